@@ -8,7 +8,8 @@ What counts: the delay of the answer, less what was not the loop's doing:
 - the time its thread waited for a CPU (run-queue delay, the second number of `/proc/self/task/TID/schedstat`; a
   kernel without it makes this 0): on an overloaded machine everything is late and no stack explains it;
 - the time by which this thread itself woke late, unless this process burned CPU meanwhile: a stopped or starved
-  process is not stuck, one whose loop holds the interpreter lock in C code is.
+  process is not stuck, one whose loop holds the interpreter lock in C code is. A sleep that ends very late counts
+  as late from its beginning, since the process may have been stopped at any moment of it.
 A stall of `THRESHOLD_S` plus one beat is always found; one between the two only if a beat falls into its beginning.
 
 At rest a beat costs one wake-up of this thread and none of the loop's: 0.1 % of a core where a wake-up costs 100 µs, as
@@ -53,6 +54,8 @@ class Beat(Struct):
     queued_s: float
     sent_at: float = 0.0
     answered_at: float | None = None
+    watched_s: float = 0.0
+    """For so long since then the process has certainly run."""
 
     def answer(self) -> None:
         self.answered_at = time.monotonic()
@@ -91,11 +94,9 @@ class Watchdog:
             except RuntimeError:
                 return  # the loop is closed: nothing left to watch
             beat.sent_at = time.monotonic()
-            late_s = self._sleep(self._beat_s)
-            stack = ""
-            if beat.answered_at is None:
-                overdue_s, stack = self._await_answer(beat)
-                late_s += overdue_s
+            self._sleep(beat, self._beat_s)
+            stack = self._await_answer(beat)
+            late_s = time.monotonic() - beat.sent_at - beat.watched_s
             if beat.answered_at is not None and beat.answered_at - beat.sent_at > THRESHOLD_S:
                 self._judge(beat, beat.answered_at - beat.sent_at, late_s, stack)
 
@@ -104,24 +105,24 @@ class Watchdog:
         frame = sys._current_frames().get(self._loop_thread)
         return frame is not None and frame.f_code is asyncio.Runner.run.__code__
 
-    def _await_answer(self, beat: Beat) -> tuple[float, str]:
-        """Returns by how much this thread woke late, and the loop's stack if the answer took too long."""
-        late_s, stack, told = 0.0, "", False
+    def _await_answer(self, beat: Beat) -> str:
+        """Returns the loop's stack if the answer took too long."""
+        stack, told = "", False
         while beat.answered_at is None and not self._stopping and not self._loop.is_closed():
             if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
                 stack = self._sample()
-            late_s += self._sleep(STUCK_SLICE_S)
+            self._sleep(beat, STUCK_SLICE_S)
             waited_s = time.monotonic() - beat.sent_at
-            if not told and waited_s - late_s > STUCK_AFTER_S:
+            if not told and beat.watched_s > STUCK_AFTER_S:
                 told = True
                 log.error("event_loop_stuck", so_far_s=round(waited_s, 1), stack=self._sample())
-        return late_s, stack
+        return stack
 
-    def _sleep(self, duration_s: float) -> float:
-        """Returns by how much the sleep was too long."""
+    def _sleep(self, beat: Beat, duration_s: float) -> None:
         began = time.monotonic()
         time.sleep(duration_s)
-        return max(0.0, time.monotonic() - began - duration_s)
+        if time.monotonic() - began < duration_s + THRESHOLD_S:
+            beat.watched_s += duration_s
 
     def _sample(self) -> str:
         frame = sys._current_frames().get(self._loop_thread)

@@ -3,6 +3,9 @@
 import asyncio
 import linecache
 import os
+import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -101,6 +104,37 @@ async def test_a_stopped_process_is_not_stuck_but_one_that_holds_the_interpreter
 
     assert _judged(watchdog, delay_s=5.0, late_s=4.95, queued_s=0.0, cpu_s=0.0) == 0
     assert _judged(watchdog, delay_s=5.0, late_s=4.95, queued_s=0.0, cpu_s=4.9) == 1
+
+
+FROZEN_WHILE_ASKED = """
+import asyncio, os, signal, threading, time
+from swarmlet.node.watchdog import Watchdog
+
+async def main():
+    loop, asked = asyncio.get_running_loop(), threading.Event()
+    ask = loop.call_soon_threadsafe
+    loop.call_soon_threadsafe = lambda *what: (ask(*what), asked.set())
+    with Watchdog() as watchdog:
+        asked.wait()
+        time.sleep(0.005)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        end = time.thread_time() + 0.02
+        while time.thread_time() < end:
+            pass
+        await asyncio.sleep(0.2)
+    return watchdog.stalls
+
+raise SystemExit(asyncio.run(main()))
+"""
+
+
+def test_a_process_that_is_frozen_while_a_beat_waits_is_not_accused() -> None:
+    with subprocess.Popen([sys.executable, "-c", FROZEN_WHILE_ASKED]) as process:
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        time.sleep(0.5)  # the length of the fault
+        process.send_signal(signal.SIGCONT)
+
+        assert process.wait(DEADLINE_S) == 0
 
 
 def test_run_queue_delay_is_read_from_the_kernel_and_0_where_there_is_none() -> None:
