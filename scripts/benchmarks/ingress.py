@@ -1,8 +1,8 @@
 """The ingress beside Caddy and nginx: `scripts/bench ingress`.
 
 A real traffic process, told by this program what an agent would tell it; another nginx answers behind all of them, and
-wrk asks. They take turns within a round. Bars are on processor time: what a proxy's process has used, by the requests
-that it has answered. It is steadier than a rate where the machine has other things to do.
+wrk asks. They take turns within a round. Each party has one thread. Beside the rates stands processor time: what a
+proxy's processes have used, by the requests that it has answered.
 """
 
 import argparse
@@ -13,11 +13,12 @@ import resource
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
 from benchmarks.proxy import BIG_BYTES, DESCRIPTORS, NGINX, answers
-from benchmarks.report import Row, finish, ratio_row, row
+from benchmarks.report import Row, compared_row, finish, ratio_row, row
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
@@ -33,13 +34,22 @@ HOST, SITE = "127.0.0.1", "localhost"
 """Caddy wants to be asked for a name by TLS, and wrk asks for the one that it is given."""
 BEHIND = Address("127.0.0.50", 9110)
 NODE, SERVICE, STAMP = NodeId("here"), ServiceId("shop.web"), Stamp(("bench", 0, ""), 1)
-HTTP = {"swarmlet": 9111, "Caddy": 9112, "nginx": 9113}
-HTTPS = {"swarmlet": 9121, "Caddy": 9122, "nginx": 9123}
+ENGINES = ("embedded", "envoy")
+PARTIES = (*ENGINES, *(f"{each} with many" for each in ENGINES), "Caddy", "nginx")
+HTTP, HTTPS = ({name: first + number for number, name in enumerate(PARTIES)} for first in (9111, 9121))
 FEW, MANY = 10, 1_000
 CONNECTIONS, BIG_CONNECTIONS = 32, 4
-COST_MAX = 2.0
-"""Times what Caddy needs, which is written in Go."""
+MANY_COST_MAX = 1.1
 BIG = "/big"
+ASKED = {
+    "requests": ("http", "/app7/page"),
+    "requests by HTTPS": ("https", "/app7/page"),
+    "requests by HTTP/2": ("h2", "/app7/page"),
+    "10 MB": ("http", BIG),
+    "10 MB by HTTPS": ("https", BIG),
+}
+BARS = {("requests", "embedded"): 0.5, ("10 MB", "embedded"): 0.7, ("requests", "envoy"): 1.0, ("10 MB", "envoy"): 1.0}
+"""Times Caddy's rate."""
 TICK_US = 1_000_000 / os.sysconf("SC_CLK_TCK")
 
 CADDYFILE = """{{
@@ -65,14 +75,14 @@ http {{ access_log off; keepalive_requests 100000000; client_body_temp_path {dir
 proxy_temp_path {directory}/p; fastcgi_temp_path {directory}/f; uwsgi_temp_path {directory}/u;
 scgi_temp_path {directory}/s; proxy_http_version 1.1; proxy_set_header Connection "";
 upstream web {{ server {behind}; keepalive 64; keepalive_requests 100000000; }}
-server {{ listen {host}:{http} backlog=4096; listen {host}:{https} ssl backlog=4096;
+server {{ listen {host}:{http} backlog=4096; listen {host}:{https} ssl http2 backlog=4096;
 ssl_certificate {directory}/site.pem; ssl_certificate_key {directory}/site.pem;
 {routes} location / {{ proxy_pass http://web; }} }} }}
 """
 
 
 def paths(count: int) -> list[str]:
-    """Of all routes but the one for the rest, which is asked."""
+    """Of all routes but the one for the rest."""
     return [f"/app{number}" for number in range(count - 1)]
 
 
@@ -83,7 +93,7 @@ class Proxy:
         self.name, self._process = name, process
 
     def used_us(self) -> float:
-        """nginx has a process of its own for the work."""
+        """nginx and Envoy do the work in a child process."""
         pid = self._process.pid
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         return sum(map(_used_us, (str(pid), *children)))
@@ -97,15 +107,15 @@ def _used_us(pid: str) -> float:
 class Ingress(Proxy):
     """A traffic process, and the agent's side of it."""
 
-    def __init__(self, workspace: Workspace) -> None:
-        self._directory = workspace.path / HOST
+    def __init__(self, workspace: Workspace, name: str) -> None:
+        self._directory = workspace.path / name
         self._directory.mkdir()
-        setup = Setup("bench", NODE, HOST, Address(HOST, 8422), 60.0, DESCRIPTORS)
-        setup = setup._replace(http_port=HTTP["swarmlet"], https_port=HTTPS["swarmlet"])
+        setup = Setup("bench", NODE, HOST, Address(HOST, HTTP[name] + 100), 60.0, DESCRIPTORS)
+        setup = setup._replace(http_port=HTTP[name], https_port=HTTPS[name], has_envoy=name.startswith("envoy"))
         credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), NODE)
         output = self._directory / OUTPUT_NAME
         process = launch(command(self._directory), environment(), Start(setup, credentials.pem), output)
-        super().__init__("swarmlet", process)
+        super().__init__(name, process)
         eventually("it serves its agent", (self._directory / SOCKET_NAME).exists)
 
     async def tell(self, routes: int, pem: bytes) -> None:
@@ -129,41 +139,43 @@ class Ingress(Proxy):
         self._process.wait()
 
 
-def cost(proxy: Proxy, url: str, seconds: int) -> tuple[float, float]:
+def cost(proxy: Proxy, protocol: str, path: str, seconds: int) -> tuple[float, float]:
     """Processor time a request in microseconds, and requests a second."""
-    connections = BIG_CONNECTIONS if url.endswith(BIG) else CONNECTIONS
+    url = (
+        f"http://{SITE}:{HTTP[proxy.name]}{path}" if protocol == "http" else f"https://{SITE}:{HTTPS[proxy.name]}{path}"
+    )
+    argv = ["wrk", "-t1", f"-c{BIG_CONNECTIONS if path == BIG else CONNECTIONS}", f"-d{seconds}s", "--timeout", "10s"]
+    if protocol == "h2":
+        argv = ["h2load", "-c4", "-m8", f"-D{seconds}", "--npn-list=h2"]
     before_us = proxy.used_us()
-    argv = ["wrk", "-t1", f"-c{connections}", f"-d{seconds}s", "--timeout", "10s", url]
-    said = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=seconds + 30).stdout
-    found = re.search(r"(\d+) requests in", said)
+    said = subprocess.run([*argv, url], capture_output=True, text=True, check=True, timeout=seconds + 30).stdout
+    found = re.search(r"(\d+) (requests in|succeeded, 0 failed)", said)
     assert found is not None and "Non-2xx" not in said and "Socket errors" not in said, said
     answered = int(found[1])
     return (proxy.used_us() - before_us) / answered, answered / seconds
 
 
-def measure(proxies: list[Proxy], asked: dict[str, tuple[dict[str, int], str]], rounds: int, seconds: int) -> list[Row]:
-    """`asked`: by title, the ports of all parties and the path."""
-    costs: dict[tuple[str, str], list[float]] = {}
-    rates: dict[tuple[str, str], list[float]] = {}
-    for _ in range(rounds):
-        for title, (ports, path) in asked.items():
-            for proxy in proxies:
-                scheme = "https" if ports is HTTPS else "http"
-                used_us, rate = cost(proxy, f"{scheme}://{SITE}:{ports[proxy.name]}{path}", seconds)
-                costs.setdefault((title, proxy.name), []).append(used_us)
-                rates.setdefault((title, proxy.name), []).append(rate)
-                print(f"  {title}, {proxy.name}: {used_us:.0f} µs, {rate:.0f}/s", flush=True)
-    rows = []
-    for title in asked:
-        ours = costs[title, "swarmlet"]
-        rows += [row(title, ours, "µs", peer=peer, peer_samples=costs[title, peer]) for peer in ("Caddy", "nginx")]
-        rows.append(ratio_row(f"{title}, ratio", ours, "Caddy", costs[title, "Caddy"], COST_MAX))
-        ours, theirs = (rates[title, each] for each in ("swarmlet", "Caddy"))
-        rows.append(row(f"{title}, rate", ours, "/s", peer="Caddy", peer_samples=theirs))
-    return rows
+def measure(proxies: list[Proxy], title: str, rounds: int, seconds: int) -> Iterator[Row]:
+    costs: dict[str, list[float]] = {each.name: [] for each in proxies}
+    rates: dict[str, list[float]] = {each.name: [] for each in proxies}
+    for proxy in proxies * rounds:
+        if title == "requests" or not proxy.name.endswith("many"):
+            used_us, rate = cost(proxy, *ASKED[title], seconds)
+            costs[proxy.name].append(used_us)
+            rates[proxy.name].append(rate)
+            print(f"  {title}, {proxy.name}: {used_us:.0f} µs, {rate:.0f}/s", flush=True)
+    for engine in ENGINES:
+        name, bar = f"{title}, {engine}", BARS.get((title, engine))
+        yield compared_row(name, rates[engine], "/s", "Caddy", rates["Caddy"], at_least_ratio=bar)
+        yield compared_row(name, rates[engine], "/s", "nginx", rates["nginx"])
+        yield row(f"{name}, processor time", costs[engine], "µs", peer="Caddy", peer_samples=costs["Caddy"])
+        if with_many := costs[f"{engine} with many"]:
+            yield ratio_row(
+                f"{name}, cost with {MANY} routes", with_many, f"{FEW} routes", costs[engine], MANY_COST_MAX
+            )
 
 
-async def run(workspace: Workspace, routes: int, rounds: int, seconds: int) -> list[Row]:
+async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
     pem = HostAuthority(*new_authority("bench")).sign([SITE], time.time())
     (workspace.path / "site.pem").write_bytes(pem)
     (workspace.path / "big").write_bytes(bytes(BIG_BYTES))
@@ -172,34 +184,34 @@ async def run(workspace: Workspace, routes: int, rounds: int, seconds: int) -> l
         "behind.conf": NGINX.format(directory=workspace.path, at=BEHIND),
         "proxy.conf": NGINX_PROXY.format(
             **places, http=HTTP["nginx"], https=HTTPS["nginx"],
-            routes="\n".join(f"location {path}/ {{ proxy_pass http://web; }}" for path in paths(routes)),
+            routes="\n".join(f"location {path}/ {{ proxy_pass http://web; }}" for path in paths(FEW)),
         ),
         "Caddyfile": CADDYFILE.format(
             **places, http=HTTP["Caddy"], https=HTTPS["Caddy"],
-            routes="\n".join(f"  reverse_proxy {path}/* {BEHIND}" for path in paths(routes)),
+            routes="\n".join(f"  reverse_proxy {path}/* {BEHIND}" for path in paths(FEW)),
         ),
     }  # fmt: skip
     for name, text in found.items():
         (workspace.path / name).write_text(text)
     home = {**os.environ, "HOME": str(workspace.path), "GOMAXPROCS": "1"}
-    caddy = ["caddy", "run", "--adapter", "caddyfile", "--config", "Caddyfile"]
+    caddy = [str(Path(sys.executable).with_name("caddy")), "run", "--adapter", "caddyfile", "--config", "Caddyfile"]
     workspace.spawn(["nginx", "-c", str(workspace.path / "behind.conf")], workspace.path / "behind.log")
     peers = [
         Proxy("Caddy", workspace.spawn(caddy, workspace.path / "caddy.log", home)),
         Proxy("nginx", workspace.spawn(["nginx", "-c", str(workspace.path / "proxy.conf")], workspace.path / "n.log")),
     ]
-    ingress = Ingress(workspace)
+    ours = [Ingress(workspace, name) for name in sorted(PARTIES) if name.startswith(ENGINES)]
     try:
-        await ingress.tell(routes, pem)
+        for ingress in ours:
+            await ingress.tell(FEW if ingress.name in ENGINES else MANY, pem)
         for port in (BEHIND.port, *HTTP.values(), *HTTPS.values()):
             at = BEHIND if port == BEHIND.port else Address(HOST, port)
             await asyncio.to_thread(eventually, f"{at} answers", partial(answers, at))
-        asked = {f"a request, {routes} routes": (HTTP, "/")}
-        if routes == FEW:
-            asked |= {"a request by HTTPS": (HTTPS, "/"), "10 MB": (HTTP, BIG), "10 MB by HTTPS": (HTTPS, BIG)}
-        return await asyncio.to_thread(measure, [ingress, *peers], asked, rounds, seconds)
+        rows = (each for title in ASKED for each in measure([*ours, *peers], title, rounds, seconds))
+        return await asyncio.to_thread(list, rows)
     finally:
-        ingress.close()
+        for ingress in ours:
+            ingress.close()
 
 
 def main() -> int:
@@ -208,13 +220,11 @@ def main() -> int:
     parser.add_argument("--seconds", type=int, default=5, help="of each measurement")
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
-    rows = []
-    for routes in (FEW, MANY):
-        workspace = Workspace.create()
-        try:
-            rows += asyncio.run(run(workspace, routes, options.rounds, options.seconds))
-        finally:
-            workspace.close()
+    workspace = Workspace.create()
+    try:
+        rows = asyncio.run(run(workspace, options.rounds, options.seconds))
+    finally:
+        workspace.close()
     return finish("ingress", rows)
 
 

@@ -215,6 +215,7 @@ class Agent:
                 config.ingress.https_port,
                 config.ingress.trusted_proxies,
                 config.ingress.access_log,
+                has_envoy=config.ingress.engine == "envoy",
             ),
             self._credentials,
             lambda: self.keyring.ring.ids,

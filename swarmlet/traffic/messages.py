@@ -111,6 +111,8 @@ class Setup(NamedTuple):
     """Networks of those who may say for whom they ask (X-Forwarded-For and the like)."""
     access_log: float = 0.0
     """Which part of all requests the log tells of."""
+    has_envoy: bool = False
+    """Envoy answers at the ingress' ports."""
 
     @classmethod
     def of(cls, plain: tuple[Any, ...]) -> "Setup":

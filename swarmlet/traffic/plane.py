@@ -30,6 +30,7 @@ from swarmlet.transport.sockets import end_lost, open_listener
 
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.engine import Ingress
+    from swarmlet.traffic.ingress.envoy.front import EnvoyFront
 
 LOOK_FOR_LOST_EVERY_S = 10.0
 USE_TOLD_EVERY_S = 1.0
@@ -104,10 +105,17 @@ class DataPlane:
             self.hear(kind, what)
         if self._names is not None:
             await self._names.open(self._names_listener)
+        if self._envoy is not None:
+            await self._envoy.settled.wait()  # the process before this one lets go of its ports next
+
+    @property
+    def _envoy(self) -> "EnvoyFront | None":
+        return self._ingress.front if self._ingress is not None else None
 
     @property
     def connections(self) -> int:
-        return self.proxy.counters.active + self._relays.active + self.proxy.lingering
+        of_envoy = self._envoy.connections if self._envoy is not None else 0
+        return self.proxy.counters.active + self._relays.active + self.proxy.lingering + of_envoy
 
     # What it is told
 
@@ -230,6 +238,8 @@ class DataPlane:
         problems = self._budget.problems(time.monotonic())
         if self._names is not None:
             problems += self._names.problems
+        if self._envoy is not None and self._envoy.problem:
+            problems.append(self._envoy.problem)
         return counters, self.proxy.problems(), problems + ([self._relay_problem] if self._relay_problem else [])
 
     def measured(self) -> list[Measured]:
@@ -267,6 +277,8 @@ class DataPlane:
     def stop_accepting(self) -> None:
         """To be called again while connections last: some may have waited for another relay."""
         self.proxy.stop_accepting()
+        if self._envoy is not None:
+            self._envoy.stop_accepting()
         self._relays.end_datagrams()
         if self._names is not None:
             self._names.stop_accepting()

@@ -323,7 +323,7 @@ def test_each_router_asks_the_service_that_it_names() -> None:
     assert ["it is for Traefik's own pages" in warning for warning in warnings] == [True]
 
 
-@pytest.mark.parametrize(("scheme", "answers"), [("http", 1), ("h2c", 0), ("https", 0)])
+@pytest.mark.parametrize(("scheme", "answers"), [("http", 1), ("h2c", 1), ("https", 0)])
 def test_services_are_asked_without_tls(scheme: str, answers: int) -> None:
     spec, warnings = labelled(f"""
         traefik.http.routers.a.rule=Host(`a.example.org`)

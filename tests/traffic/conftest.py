@@ -12,6 +12,8 @@ from traffic_host import Host
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
+    if "engine" in getattr(item, "fixturenames", ()):
+        return {"uvloop": uvloop.new_event_loop}  # it runs twice already, and the traffic process has no other loop
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
 
 

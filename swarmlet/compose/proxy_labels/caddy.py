@@ -151,12 +151,12 @@ def _place(host: str, written: str) -> Place:
 def _proxied(label: Label) -> _Way:
     """Raises `Untold`."""
     found = _UPSTREAMS.fullmatch(label.value.strip())
-    if found is None or found["scheme"] not in (None, "http"):
+    if found is None or found["scheme"] not in (None, "http", "h2c"):
         raise Untold(f"{shown(label.value)} is more than its own tasks by HTTP, write '{{{{upstreams 80}}}}'")
     port = int(found["port"]) if found["port"] else None
     if port is not None and not 0 < port < 1 << 16:
         raise Untold(f"{port} is no port, write one like 8080")
-    return _Way(found["path"] or "", {}, port)
+    return _Way(found["path"] or "", {"is_http2": found["scheme"] == "h2c"}, port)
 
 
 def _redirected(label: Label) -> str:

@@ -180,10 +180,10 @@ def _service(router: _Router, services: Groups) -> Labels:
 def _of_service(labels: Labels) -> Changes:
     """Raises `Untold`."""
     scheme = labels["loadbalancer.server.scheme"].value.lower() if "loadbalancer.server.scheme" in labels else "http"
-    if scheme != "http":
-        raise Untold(f"nodes ask services by HTTP alone (yet), and not by {shown(scheme)}")
+    if scheme not in ("http", "h2c"):
+        raise Untold(f"nodes ask services by http or h2c, and not by {shown(scheme)}")
     sticky = any(name.startswith("loadbalancer.sticky") and label.value != "false" for name, label in labels.items())
-    return {"is_sticky": sticky}
+    return {"is_sticky": sticky, "is_http2": scheme == "h2c"}
 
 
 def _chained(names: Iterable[str], middlewares: Groups) -> Iterator[str]:

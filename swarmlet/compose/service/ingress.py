@@ -141,6 +141,7 @@ class Route(Fields):
     hosts = key(_hosts, ("",), name="host")
     path = key(_path, ("/", False), below=ExactPath)
     port = key(read.port_number, None)
+    protocol = key(read.one_of("http", "h2c", "grpc"), "http")
     strips_path = key(read.boolean, False, name="strip_path")
     redirect = key(_redirect, "")
     plain = key(read.one_of(*PlainHttp), PlainHttp.AUTO, name="http")
@@ -156,7 +157,7 @@ class Route(Fields):
     def check(self) -> None:
         if not self.has("redirect"):
             return
-        for name in ("port", "strip_path", "timeout", "sticky", "canary"):
+        for name in ("port", "protocol", "strip_path", "timeout", "sticky", "canary"):
             self.refuse(name, "is for a service that is asked, and 'redirect' asks none: remove one of the two")
         path, is_exact = self.path
         goes_to = _URL.fullmatch(self.redirect)
@@ -170,6 +171,7 @@ class Route(Fields):
         policy = self.built(
             HttpPolicy,
             is_exact=is_exact,
+            is_http2=self.protocol != "http",
             redirect=self.redirect if is_exact else self.redirect.rstrip("/"),
             request_headers=self.headers.request,
             response_headers=self.headers.response,

@@ -59,6 +59,8 @@ class HttpPolicy(Frozen):
     rate: RequestRate | None = None
     is_sticky: bool = False
     """A client stays with the task that answered it first."""
+    is_http2: bool = False
+    """Tasks are asked by HTTP/2 without TLS, which gRPC needs."""
     canary: IngressCanary | None = None
 
 

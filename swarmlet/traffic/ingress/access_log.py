@@ -5,7 +5,7 @@ What a request asks after its path is left out: passwords and keys are there mor
 
 import random
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
 
@@ -23,27 +23,38 @@ class AccessLog:
         self._part = part
         self._second = self._told = self._left_out = 0
 
-    def tell(self, exchange: "Exchange") -> None:
+    def wants(self) -> bool:
+        """Whether the next request is told."""
         if random.random() >= self._part:
-            return
+            return False
         if (now := int(time.monotonic())) != self._second:
             if self._left_out:
                 log.warning("requests_not_logged", count=self._left_out)
             self._second, self._told, self._left_out = now, 0, 0
         if self._told >= A_SECOND_MAX:
             self._left_out += 1
-            return
+            return False
         self._told += 1
+        return True
+
+
+class LoggedRequest(NamedTuple):
+    id: str
+    client: str
+    method: str
+    host: str
+    path: str
+    status: int
+    took_ms: float
+    sent_bytes: int
+    service: str
+
+    @classmethod
+    def of(cls, exchange: "Exchange") -> "LoggedRequest":
         request = exchange.request
-        log.info(
-            "request",
-            id=exchange.request_id,
-            client=exchange.asker.address,
-            method=request.method.decode("latin-1"),
-            host=request.host.decode("latin-1"),
-            path=exchange.path.decode("latin-1"),
-            status=exchange.status,
-            took_ms=round(exchange.took_s * 1000, 1),
-            sent_bytes=exchange.sent_bytes,
-            service=exchange.service,
-        )
+        method, host, path = (each.decode("latin-1") for each in (request.method, request.host, exchange.path))
+        asked = exchange.request_id, exchange.asker.address, method, host, path
+        return cls(*asked, exchange.status, round(exchange.took_s * 1000, 1), exchange.sent_bytes, exchange.service)
+
+    def tell(self) -> None:
+        log.info("request", **self._asdict())

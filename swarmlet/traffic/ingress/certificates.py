@@ -9,7 +9,7 @@ Rules:
 """
 
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import structlog
@@ -18,7 +18,7 @@ from swarmlet.security.peer_tls import load_chain
 from swarmlet.traffic.ingress.challenges import ALPN, Challenges
 from swarmlet.traffic.ingress.rules import ANY_HOST
 
-PROTOCOLS = ["http/1.1"]
+PROTOCOLS = ["h2", "http/1.1"]
 """That clients are offered: those that a port of the ingress speaks, the best one first."""
 CONTEXTS_MAX = 1_000
 """Each takes 20 KB; who was asked for least recently makes room."""
@@ -37,7 +37,8 @@ class HostCertificate(NamedTuple):
 
 
 class Certificates:
-    def __init__(self) -> None:
+    def __init__(self, on_change: Callable[[], None] = lambda: None) -> None:
+        self._on_change = on_change
         self.told: dict[str, HostCertificate] = {}
         """By host, as rules name it."""
         self.challenges = Challenges()
@@ -57,6 +58,7 @@ class Certificates:
             self.told.pop(host, None)
             if found is not None:
                 self.told[host] = HostCertificate(*found)
+        self._on_change()
 
     def learn_challenges(self, texts: Mapping[str, str], certificates: Mapping[str, bytes]) -> None:
         """All that are open now (`Challenges`)."""
@@ -64,10 +66,11 @@ class Certificates:
         self._proving.clear()
         context: Any = self.context  # the attribute is CPython's own, for debugging
         context._msg_callback = self._read_first if challenges.certificates else None
+        self._on_change()
 
     def for_host(self, name: str) -> ssl.SSLContext | None:
         """`name`: in lower case; empty where the client names none."""
-        host = self._host(name)
+        host = self.host_for(name)
         if host is None:
             return None
         context = self._contexts.pop(host, None) or _made(self.told[host].pem, PROTOCOLS)
@@ -78,10 +81,11 @@ class Certificates:
 
     def is_trusted(self, name: str) -> bool:
         """Whether clients can be sent to HTTPS without being warned there."""
-        host = self._host(name)
+        host = self.host_for(name)
         return host is not None and self.told[host].is_trusted
 
-    def _host(self, name: str) -> str | None:
+    def host_for(self, name: str) -> str | None:
+        """Whose certificate a client gets that asks for this name."""
         parent = "*." + name.partition(".")[2]
         return next((each for each in (name, parent, ANY_HOST) if each in self.told), None)
 

@@ -51,6 +51,7 @@ def _rules(service: ServiceId, spec: ServiceSpec) -> Iterator[Rule]:
             answer_within_s=policy.answer_within_s,
             rate=Rate(policy.rate.requests_per_s, policy.rate.burst) if policy.rate else None,
             is_sticky=policy.is_sticky,
+            is_http2=policy.is_http2,
         )
 
 

@@ -7,19 +7,19 @@ there are rules; the ways to services are routes of the table, for which nobody 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from ipaddress import ip_network
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
 from swarmlet.connection_budget import Account
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.connecting import TcpPort
-from swarmlet.traffic.ingress.access_log import AccessLog
+from swarmlet.traffic.ingress.access_log import AccessLog, LoggedRequest
 from swarmlet.traffic.ingress.certificates import Certificates
+from swarmlet.traffic.ingress.connection import TaskConnection
 from swarmlet.traffic.ingress.exchange import Exchange
 from swarmlet.traffic.ingress.forwarding import Asker
 from swarmlet.traffic.ingress.heads import RequestHead
-from swarmlet.traffic.ingress.http1_upstream import Http1Upstream
 from swarmlet.traffic.ingress.matching import Index
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.ingress.policies import by_https
@@ -34,6 +34,9 @@ from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.table import NO_ROUTE, PublishedAddress, RoutesByPort, Stamp, backend, is_not_older, trimmed
 from swarmlet.transport.task_scope import TaskScope
 
+if TYPE_CHECKING:
+    from swarmlet.traffic.ingress.envoy.front import EnvoyFront
+
 log = structlog.get_logger()
 
 
@@ -42,17 +45,23 @@ class Ingress:
         """The account pays for clients, and for connections to tasks."""
         self._setup, self._proxy = setup, proxy
         self.tasks = proxy.tasks
-        self.account, self.counters, self.certificates = account, proxy.counters, Certificates()
+        self.account, self.counters, self.certificates = account, proxy.counters, Certificates(self._note_change)
         self.trusted = [ip_network(each) for each in setup.trusted_proxies]
-        self._access_log = AccessLog(setup.access_log) if setup.access_log else None
+        self.access_log = AccessLog(setup.access_log) if setup.access_log else None
         self.scope = TaskScope("ingress")
-        self.upstreams: set[Http1Upstream] = set()
+        self.upstreams: set[TaskConnection] = set()
         """Connections to tasks."""
         self._stamp: Stamp | None = None
         self._rules: dict[Rule, ServedRule] = {}
         self._index: Index[ServedRule] = Index(())
         self._pools: dict[PublishedAddress, TaskPool] = {}
         self._routes: RoutesByPort = {}
+        self.front: EnvoyFront | None = None
+        """It has the ports instead of the proxy."""
+        if setup.has_envoy and proxy.listens:
+            from swarmlet.traffic.ingress.envoy import front  # Envoy is installed by choice
+
+            self.front = front.EnvoyFront(self, setup)
 
     # What it is told
 
@@ -69,7 +78,15 @@ class Ingress:
             self._pools[published] = TaskPool(self, wanted[published], route, self._proxy.first_turn)
         self._rules = {rule: before.get(rule) or self._served(rule) for rule in rules}
         self._index = Index(self._rules.values())
-        self._proxy.answer_at(self._ports() if rules else {})
+        self._proxy.answer_at(self._ports() if rules and not self._setup.has_envoy else {})
+        self._note_change()
+
+    def _note_change(self) -> None:
+        if self.front is not None:
+            self.front.note_change()
+
+    def served_rules(self) -> Iterable[ServedRule]:
+        return self._rules.values()
 
     @property
     def told(self) -> tuple[Any, ...]:
@@ -85,6 +102,7 @@ class Ingress:
         for published, pool in self._pools.items():
             if (route := routes.get(published, NO_ROUTE)) is not before.get(published):
                 pool.update(route)
+                self._note_change()
 
     def _ports(self) -> dict[PublishedAddress, Callable[[], TcpPort]]:
         http, https = self._setup.http_port, self._setup.https_port
@@ -108,6 +126,11 @@ class Ingress:
             raise by_https(request, self._setup.https_port)
         return found
 
+    def may_redirect(self, rule: Rule) -> bool:
+        """Whether a request by plain HTTP may be sent to HTTPS. Each name below a wildcard has its own answer."""
+        depends_on_name = rule.plain == "auto" and rule.host.startswith("*")
+        return bool(self._setup.https_port) and (depends_on_name or self._redirects(rule.plain, rule.host.encode()))
+
     def _redirects(self, plain: str, host: bytes) -> bool:
         return plain == "redirect" or (plain == "auto" and self.certificates.is_trusted(host.decode()))
 
@@ -128,8 +151,8 @@ class Ingress:
     def ended(self, exchange: Exchange) -> None:
         if exchange.rule is not None:
             exchange.rule.measures.count(exchange.status, exchange.took_s)
-        if self._access_log is not None:
-            self._access_log.tell(exchange)
+        if self.access_log is not None and self.access_log.wants():
+            LoggedRequest.of(exchange).tell()
 
     # Now and then
 

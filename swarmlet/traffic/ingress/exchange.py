@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from swarmlet.traffic.ingress.forwarding import Asker, Forwarding, forwarding
 from swarmlet.traffic.ingress.heads import Fields, RequestHead, ResponseHead, has_body
 from swarmlet.traffic.ingress.policies import too_large
-from swarmlet.traffic.ingress.replies import OwnReply, page
+from swarmlet.traffic.ingress.replies import NO_RESPONSE, TOO_LATE, OwnReply, page
 
 if TYPE_CHECKING:
     from swarmlet.traffic.balancer import EndpointLoad
@@ -122,6 +122,11 @@ class Exchange:
         """Until the response began."""
         self.begun_at, self._until = time.monotonic(), NEVER
 
+    @property
+    def wants_http2(self) -> bool:
+        """Towards the task. Upgrades exist in HTTP/1 alone."""
+        return self.rule is not None and self.rule.rule.is_http2 and not self.request.upgrade
+
     # What the client's side says
 
     def start(self) -> None:
@@ -178,7 +183,7 @@ class Exchange:
         """To be called every second or so."""
         if now > self._until and self.rule is not None:
             limit_s = self.rule.rule.answer_within_s
-            self.reply(OwnReply(504, f"{self.service} did not answer within {limit_s:g} s"))
+            self.reply(OwnReply(504, TOO_LATE.format(service=self.service, limit=f"{limit_s:g}")))
 
     # What the service's side says
 
@@ -223,7 +228,7 @@ class Exchange:
         elif (
             self.status or self._has_sent_body or self.request.method not in REPEATABLE or len(self._tried) >= SENT_MAX
         ):
-            self.reply(OwnReply(502, f"{self.service} ended the connection without a response"))
+            self.reply(OwnReply(502, NO_RESPONSE.format(service=self.service)))
         else:
             self.rule.serve(self, self._tried)
 

@@ -11,8 +11,8 @@ from ipaddress import IPv4Network, IPv6Network
 from itertools import count, takewhile
 from typing import NamedTuple
 
-from swarmlet.traffic.callers import address_of
-from swarmlet.traffic.ingress.heads import Apart, Fields
+from swarmlet.traffic.callers import address_of, plain
+from swarmlet.traffic.ingress.heads import FRONT_CLIENT, Apart, Fields
 from swarmlet.traffic.ingress.targets import AUTHORITY
 
 Networks = Collection[IPv4Network | IPv6Network]
@@ -31,6 +31,10 @@ class Asker(NamedTuple):
     """Where it came in."""
 
 
+FRONT = Asker("", is_secure=False, port=0)
+"""This host's own Envoy, which names its client in each request."""
+
+
 class Forwarding(NamedTuple):
     asker: Asker
     request_id: str
@@ -44,6 +48,9 @@ def is_in(networks: Networks, address: str) -> bool:
 
 def forwarding(peer: Asker, authority: bytes, apart: Apart, trusted: Networks) -> Forwarding:
     """`peer`: whoever is connected to us."""
+    if peer is FRONT:
+        address, scheme, port = apart[FRONT_CLIENT].decode().split()
+        peer = Asker(plain(address.partition("%")[0]), scheme == "https", int(port))
     if trusted and is_in(trusted, peer.address):
         return _by_proxy(peer, authority, apart, trusted)
     request_id = f"{_process}{next(_requests):08x}"

@@ -31,19 +31,24 @@ OF_FORWARDING = frozenset(
 )
 
 
-def _also_as_cgi_reads_it(names: frozenset[bytes]) -> frozenset[bytes]:
+def as_cgi_reads(names: frozenset[bytes]) -> frozenset[bytes]:
     """CGI and its heirs make one variable of `X-Forwarded-For` and `X_Forwarded_For`."""
     written = (product(*([letter] if letter != "-" else ["-", "_"] for letter in name.decode())) for name in names)
     return frozenset("".join(letters).encode() for each in written for letters in each)
 
 
-NO_REQUEST_FIELD = _also_as_cgi_reads_it(OF_FORWARDING) | {b"proxy", b"proxy-authorization"}
+FRONT_CLIENT = b"x-swarmlet-client"
+"""Envoy names its client in this field (`envoy`): address, scheme and port."""
+NO_REQUEST_FIELD = as_cgi_reads(OF_FORWARDING) | {b"proxy", b"proxy-authorization"}
 """`Proxy` would become HTTP_PROXY, by which programs choose their own way out (httpoxy.org)."""
-REQUEST_APART = OF_CONNECTION | OF_FRAMING | NO_REQUEST_FIELD | {b"host", b"expect"}
+REQUEST_APART = OF_CONNECTION | OF_FRAMING | NO_REQUEST_FIELD | {b"host", b"expect", FRONT_CLIENT}
 RESPONSE_APART = OF_CONNECTION | OF_FRAMING | {b"date"}
 
 Apart = dict[bytes, bytes]
 """Fields that are not simply passed on, by their names in lower case; several of one name are joined by commas."""
+
+GRPC = b"application/grpc"
+"""Begins the content type of its calls."""
 
 UNKNOWN = -1
 """The length of a body that ends when it ends."""
@@ -66,6 +71,11 @@ class RequestHead(Struct, gc=False):
     takes_trailers: bool = False
     upgrade: bytes = b""
     """Which protocol is to follow (RFC 9110, 7.8)."""
+
+    @classmethod
+    def unread(cls) -> "RequestHead":
+        """Stands for a head that is refused."""
+        return cls(b"GET", b"", b"", b"/", b"", [], {}, UNKNOWN)
 
     def get(self, name: bytes) -> bytes:
         """`name`: in lower case. Empty where there is none; several are joined by commas."""

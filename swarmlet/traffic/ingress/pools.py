@@ -18,10 +18,12 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
 from swarmlet.traffic.balancer import EndpointLoad
 from swarmlet.traffic.endpoints import Endpoints
+from swarmlet.traffic.ingress.connection import TaskConnection
 from swarmlet.traffic.ingress.cookies import token
 from swarmlet.traffic.ingress.exchange import REPEATABLE, Exchange
-from swarmlet.traffic.ingress.http1_upstream import Http1Upstream
-from swarmlet.traffic.ingress.replies import OwnReply
+from swarmlet.traffic.ingress.http1.upstream import Http1Upstream
+from swarmlet.traffic.ingress.http2.upstream import Http2Upstream
+from swarmlet.traffic.ingress.replies import NO_CONNECTION, OwnReply
 from swarmlet.traffic.table import Route
 from swarmlet.transport.proxy_protocol import header
 
@@ -38,8 +40,8 @@ class TaskPool:
         """`service`: as people call it."""
         self._ingress, self.service = ingress, service
         self._endpoints = Endpoints(route, first_turn, ingress.tasks)
-        self._kept: dict[EndpointLoad, list[Http1Upstream]] = {}
-        """Those used last come last."""
+        self._kept: dict[tuple[EndpointLoad, type[TaskConnection]], list[TaskConnection]] = {}
+        """By task and protocol. Those used last come last."""
 
     @property
     def route(self) -> Route:
@@ -51,8 +53,8 @@ class TaskPool:
 
     def update(self, route: Route) -> None:
         self._endpoints.update(route)
-        for load in [each for each in self._kept if not self._endpoints.balancer.has(each)]:
-            for left in self._kept.pop(load):
+        for gone in [(load, kind) for load, kind in self._kept if not self._endpoints.balancer.has(load)]:
+            for left in self._kept.pop(gone):
                 left.close()
 
     def look(self, now: float) -> None:
@@ -80,12 +82,12 @@ class TaskPool:
             return
         if self.route.sleeps:
             self._ingress.tasks.on_use(self.route.service)
-        exchange.send(kept, self.service)
+        exchange.send(kept.upstream(), self.service)
 
-    def _take_kept(self, load: EndpointLoad, exchange: Exchange, now: float) -> Http1Upstream | None:
+    def _take_kept(self, load: EndpointLoad, exchange: Exchange, now: float) -> TaskConnection | None:
         is_repeatable = exchange.request.method in REPEATABLE
         limit_s = KEPT_S if is_repeatable else KEPT_JUST_NOW_S
-        kept = self._kept.get(load)
+        kept = self._kept.get((load, _protocol(exchange)))
         while kept and kept[-1].kept_at + limit_s >= now:
             found = kept.pop()
             if found.is_open and (is_repeatable or not found.is_told_more):
@@ -94,7 +96,7 @@ class TaskPool:
         return None
 
     async def _connect(self, exchange: Exchange, tried: Collection[EndpointLoad], first: EndpointLoad | None) -> None:
-        made: list[Http1Upstream] = []
+        made: list[TaskConnection] = []
 
         async def attempt(load: EndpointLoad, timeout_s: float) -> Exception | None:
             found = await self._connected(load, exchange, timeout_s)
@@ -110,19 +112,17 @@ class TaskPool:
             for each in made:
                 self.keep(each)
         elif made:
-            exchange.send(made[0], self.service)
+            exchange.send(made[0].upstream(), self.service)
         elif not is_served:
             has_tasks = bool(self.route.endpoints)
-            reason = (
-                f"no task of {self.service} takes connections" if has_tasks else f"no healthy task of {self.service}"
-            )
+            reason = NO_CONNECTION.format(service=self.service) if has_tasks else f"no healthy task of {self.service}"
             raise OwnReply(502 if has_tasks else 503, reason)
 
-    async def _connected(self, load: EndpointLoad, exchange: Exchange, timeout_s: float) -> Http1Upstream | Exception:
+    async def _connected(self, load: EndpointLoad, exchange: Exchange, timeout_s: float) -> TaskConnection | Exception:
         grant = self._ingress.account.take(1, asyncio.get_running_loop().time())
         if grant is None:
             return OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        upstream = Http1Upstream(self, load, grant, _greeting(load, exchange))
+        upstream = _protocol(exchange)(self, load, grant, _greeting(load, exchange))
         load.active += 1  # from the attempt on: many at once must not all choose the same
         try:
             await self._ingress.tasks.connect(load.endpoint, upstream, "", timeout_s)
@@ -140,24 +140,28 @@ class TaskPool:
 
     # What connections say
 
-    def keep(self, upstream: Http1Upstream) -> None:
+    def keep(self, upstream: TaskConnection) -> None:
         """For the next request."""
-        kept = self._kept.setdefault(upstream.load, [])
+        kept = self._kept.setdefault((upstream.load, type(upstream)), [])
         if upstream.is_for_one or len(kept) >= KEPT_MAX or not self._endpoints.balancer.has(upstream.load):
             upstream.close()
             return
         upstream.kept_at = asyncio.get_running_loop().time()
         kept.append(upstream)
 
-    def lost(self, upstream: Http1Upstream) -> None:
+    def lost(self, upstream: TaskConnection) -> None:
         self._ingress.upstreams.discard(upstream)
-        kept = self._kept.get(upstream.load, [])
+        kept = self._kept.get((upstream.load, type(upstream)), [])
         if upstream in kept:
             kept.remove(upstream)
 
-    def failed(self, upstream: Http1Upstream) -> None:
+    def failed(self, upstream: TaskConnection) -> None:
         """It took a new connection, and ended it without a word: to fail quickly is not to have time for more."""
         self._endpoints.balancer.penalize(upstream.load, asyncio.get_running_loop().time())
+
+
+def _protocol(exchange: Exchange) -> type[TaskConnection]:
+    return Http2Upstream if exchange.wants_http2 else Http1Upstream
 
 
 def _greeting(load: EndpointLoad, exchange: Exchange) -> bytes:

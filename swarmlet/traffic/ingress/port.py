@@ -12,8 +12,12 @@ from typing import TYPE_CHECKING
 import structlog
 
 from swarmlet.connection_budget import Grant, buffer_bytes
+from swarmlet.traffic.callers import plain
 from swarmlet.traffic.connecting import TcpPort
-from swarmlet.traffic.ingress.http1_downstream import Http1Downstream
+from swarmlet.traffic.ingress import limits
+from swarmlet.traffic.ingress.forwarding import FRONT, Asker
+from swarmlet.traffic.ingress.http1.downstream import Http1Downstream
+from swarmlet.traffic.ingress.http2.downstream import Http2Downstream
 from swarmlet.traffic.proxy import OWN_ROUTE
 from swarmlet.traffic.shown import ShownEndpoint
 from swarmlet.traffic.table import Route
@@ -23,9 +27,10 @@ if TYPE_CHECKING:
     from swarmlet.traffic.ingress.engine import Ingress
 
 LOOK_EVERY_S = 1.0
-HANDSHAKE_WITHIN_S = 15.0
 LEFT_PART = 0.25
 """Of the account: however many clients do nothing, others are taken to tasks."""
+
+HttpClient = Http1Downstream | Http2Downstream
 
 log = structlog.get_logger()
 
@@ -37,7 +42,7 @@ class IngressPort(TcpPort):
         """`context`: to accept connections with; None: without TLS."""
         super().__init__(ingress.account, ingress.counters)
         self.ingress, self._context = ingress, context
-        self._clients: dict[Http1Downstream, Grant] = {}
+        self._clients: dict[HttpClient, Grant] = {}
         self.is_leaving = False
         """No client stays after the response that it waits for."""
         ingress.scope.spawn(self._look())
@@ -55,7 +60,7 @@ class IngressPort(TcpPort):
 
     async def _serve(self, client: Http1Downstream, accepted: socket.socket) -> None:
         """Until it is connected, or has gone."""
-        limit_s = None if self._context is None else HANDSHAKE_WITHIN_S
+        limit_s = None if self._context is None else limits.HANDSHAKE_WITHIN_S
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: client, accepted, ssl=self._context, ssl_handshake_timeout=limit_s
@@ -67,7 +72,29 @@ class IngressPort(TcpPort):
                 accepted.close()
                 self.lost(client)
 
-    def lost(self, client: Http1Downstream) -> None:
+    def peer_of(self, transport: asyncio.Transport) -> Asker | None:
+        """None: the client has gone again."""
+        peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        return Asker(plain(peer[0].partition("%")[0]), self._context is not None, own[1]) if peer and own else None
+
+    def switch_to_http2(self, client: Http1Downstream, peer: Asker) -> Http2Downstream:
+        """Hands the connection of a client that has asked nothing yet to the other protocol."""
+        assert client.transport is not None
+        switched = Http2Downstream(self, peer)
+        self._clients[switched] = self._clients.pop(client)
+        client.transport.set_protocol(switched)
+        switched.connection_made(client.transport)
+        return switched
+
+    def grant_for_stream(self) -> Grant | None:
+        """None: there are too many. Clients that do nothing can't use up the room of streams."""
+        if self._account.has_room(1 + int(self._account.limit * LEFT_PART / 2), 0, self._counters.ports):
+            return self._account.take(1, self._loop.time())
+        self._account.refuse(self._loop.time())
+        self._counters.over_limit += 1
+        return None
+
+    def lost(self, client: HttpClient) -> None:
         grant = self._clients.pop(client, None)
         if grant is not None:
             self._counters.active -= 1
@@ -95,7 +122,7 @@ class IngressPort(TcpPort):
         for client in list(self._clients):
             client.reset()
 
-    def connections(self) -> list[Http1Downstream]:
+    def connections(self) -> list[HttpClient]:
         return list(self._clients)
 
     def update(self, route: Route) -> None:
@@ -103,3 +130,10 @@ class IngressPort(TcpPort):
 
     def show(self) -> tuple[ShownEndpoint, ...]:
         return ()
+
+
+class FrontPort(IngressPort):
+    """The Unix socket at which this host's Envoy asks."""
+
+    def peer_of(self, transport: asyncio.Transport) -> Asker:
+        return FRONT

@@ -11,6 +11,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.traffic.ingress.heads import Fields, ResponseHead
 
 RETRY_AFTER_S = {HTTPStatus.TOO_MANY_REQUESTS: 1, HTTPStatus.SERVICE_UNAVAILABLE: 5}
+NO_CONNECTION = "no task of {service} takes connections"
+NO_RESPONSE = "{service} ended the connection without a response"
+TOO_LATE = "{service} did not answer within {limit} s"
 
 
 class OwnReply(SwarmletError):

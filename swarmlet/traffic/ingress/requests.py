@@ -1,24 +1,23 @@
-"""What a request of HTTP/1 says, as far as it makes sense (RFC 9112, 3 and 6; RFC 9110, 7.6.1 and 7.8). Pure."""
+"""What a request's head says, as far as it makes sense (RFC 9112, 3 and 6; RFC 9110, 7.6.1 and 7.8). Pure."""
 
+from swarmlet.traffic.ingress import limits
 from swarmlet.traffic.ingress.heads import UNKNOWN, Apart, Fields, RequestHead, without_named
 from swarmlet.traffic.ingress.replies import OwnReply
 from swarmlet.traffic.ingress.targets import host_of, read_target
 
-FIELDS_MAX = 200
-TARGET_BYTES_MAX = 16 << 10
 OLD, CURRENT = "1.0", "1.1"
 
 
 def read_head(method: bytes, version: str, target: bytes, fields: Fields, apart: Apart) -> RequestHead:
     """Raises `OwnReply`."""
     if version not in (OLD, CURRENT):
-        raise OwnReply(505, "HTTP/1.1 and HTTP/1.0 are spoken here")
+        raise OwnReply(505, "this version of HTTP is not spoken here")
     if method == b"CONNECT":
         raise OwnReply(501, "this is the way to services alone")
-    if len(target) > TARGET_BYTES_MAX:
-        raise OwnReply(414, f"at most {TARGET_BYTES_MAX} bytes are read of it")
-    if len(fields) > FIELDS_MAX:
-        raise OwnReply(431, f"at most {FIELDS_MAX} fields are read")
+    if len(target) > limits.TARGET_BYTES_MAX:
+        raise OwnReply(414, f"at most {limits.TARGET_BYTES_MAX} bytes are read of it")
+    if len(fields) > limits.FIELDS_MAX:
+        raise OwnReply(431, f"at most {limits.FIELDS_MAX} fields are read")
     host = apart.pop(b"host", None)
     if host is None and version != OLD:
         raise OwnReply(400, "no host is named")

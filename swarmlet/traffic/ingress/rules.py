@@ -61,6 +61,8 @@ class Rule(NamedTuple):
     rate: Rate | None = None
     is_sticky: bool = False
     """A cookie keeps a client with the task that answered it first."""
+    is_http2: bool = False
+    """Tasks are asked by HTTP/2."""
 
     @property
     def service(self) -> str:

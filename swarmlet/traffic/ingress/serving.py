@@ -13,6 +13,7 @@ from swarmlet.traffic.ingress.policies import Edits, Policies, shared_out
 from swarmlet.traffic.ingress.pools import TaskPool
 from swarmlet.traffic.ingress.rules import Rule
 from swarmlet.traffic.ingress.targets import below
+from swarmlet.traffic.table import NO_ROUTE, Route
 
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.exchange import Exchange
@@ -29,6 +30,11 @@ class ServedRule:
         self._request_edits, self._response_edits = Edits(rule.request_headers), Edits(rule.response_headers)
         self._prefix = rule.path.rstrip("/").encode() if rule.strips_path else b""
         self.measures = Measures()
+
+    @property
+    def route(self) -> Route:
+        """To the rule's own service."""
+        return self._pools[0].route if self._pools else NO_ROUTE
 
     def takes_less(self, body_bytes: int) -> bool:
         return 0 < self.rule.body_bytes_max < body_bytes

@@ -1,15 +1,20 @@
 """An ingress over loopback, and services behind it that say what a test wants them to say."""
 
 import asyncio
+import socket
+import ssl
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
+import pytest
 from traffic_builders import ALICE, ANY_PORT, DEADLINE_S, WEB, a_free_port, an_endpoint, no_relay
 
 from swarmlet.connection_budget import Account
 from swarmlet.model.ids import Address
+from swarmlet.security.host_authority import HostAuthority, new_authority
 from swarmlet.traffic.ingress.engine import Ingress
 from swarmlet.traffic.ingress.rules import Backend, Rule
 from swarmlet.traffic.messages import Setup
@@ -21,6 +26,21 @@ PORT = 80
 """Of the service's tasks."""
 TO_WEB = (Backend(WEB, PORT),)
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+AUTHORITY, KEY = new_authority("test")
+PEM = HostAuthority(AUTHORITY, KEY).sign([HOST], time.time())
+OWN_CERTIFICATE = MappingProxyType({HOST: (PEM, False)})
+has_envoy = False
+"""Set by the fixture `engine`."""
+both_engines = pytest.mark.usefixtures("engine")
+embedded_alone = pytest.mark.parametrize("engine", ["embedded"])
+"""The test looks inside that engine, or docs/ingress.md says that Envoy differs."""
+
+
+def trusting(*protocols: str) -> ssl.SSLContext:
+    context = ssl.create_default_context(cadata=AUTHORITY)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.set_alpn_protocols(protocols)
+    return context
 
 
 def a_rule(path: str = "/", host: str = HOST, **asked: object) -> Rule:
@@ -44,9 +64,9 @@ class Service:
             writer.write(self.answer)
 
     async def _body(self, head: bytes, reader: asyncio.StreamReader) -> bytes:
-        if b"Transfer-Encoding: chunked" in head:
+        if b"\r\ntransfer-encoding: chunked" in head.lower():
             return await reader.readuntil(b"0\r\n\r\n")
-        _, found, length = head.partition(b"Content-Length: ")
+        _, found, length = head.lower().partition(b"content-length: ")
         return await reader.readexactly(int(length.split(b"\r\n")[0])) if found else b""
 
 
@@ -98,8 +118,15 @@ class Served:
         route = Route(WEB, endpoints)._replace(service=service, **others)  # type: ignore[arg-type]
         self.ingress.follow({**self.ingress._routes, backend(route.service, PORT): route})
 
+    async def settled(self) -> None:
+        """Until the engine follows all that it was told."""
+        if (front := self.ingress.front) is not None:
+            await front.settled.wait()
+            assert not front.problem, front.problem
+
     async def ask(self, request: bytes, until: bytes = b"", *, ends: bool = False) -> bytes:
         """What is answered: all of it where the connection ends then, or up to these bytes."""
+        await self.settled()
         async with asyncio.timeout(DEADLINE_S):
             reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
             try:
@@ -108,6 +135,11 @@ class Served:
             finally:
                 writer.transport.abort()
                 await asyncio.sleep(0)
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
 
 
 def told(rule: Rule) -> tuple[object, ...]:
@@ -125,7 +157,7 @@ async def an_ingress(
 ) -> AsyncIterator[Served]:
     http, https = a_free_port(), a_free_port() if certificates else 0
     setup = Setup("1", ALICE, "127.0.0.1", Address("127.0.0.1", 1), 60.0, 1_024)
-    setup = setup._replace(http_port=http, https_port=https, trusted_proxies=trusted)
+    setup = setup._replace(http_port=http, https_port=https, trusted_proxies=trusted, has_envoy=has_envoy)
     account = Account("published ports", descriptors)
     proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account)
     ingress = Ingress(setup, proxy, account)
@@ -134,6 +166,7 @@ async def an_ingress(
     served.learn(*(rules or (a_rule(),)))
     served.route(*to)
     try:
+        await served.settled()
         yield served
     finally:
         await proxy.close()

@@ -5,14 +5,11 @@ import shutil
 from pathlib import Path
 
 import pytest
-from ingress_builders import HOST, a_rule, a_service, an_ingress
+from ingress_builders import AUTHORITY, HOST, PEM, a_rule, a_service, an_ingress, both_engines, embedded_alone
 
-from swarmlet.security.host_authority import HostAuthority, new_authority
 from swarmlet.traffic.ingress.rules import Rule
 
-pytestmark = pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
-AUTHORITY, KEY = new_authority("test")
-PEM = HostAuthority(AUTHORITY, KEY).sign([HOST], 1_772_323_200.0)
+pytestmark = [both_engines, pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")]
 
 
 async def curl(*words: str) -> str:
@@ -30,12 +27,13 @@ async def curl(*words: str) -> str:
         ((), "ok 0"),
         (("--http1.0",), "ok 0"),
         (("--http2",), "ok 0"),
+        (("--http2-prior-knowledge", "-w", " %{http_version}"), "ok 2 0"),
         (("--http2", "-d", "a=b"), "ok 0"),
         (("-T", "FILE"), "ok 0"),
         (("-T", "FILE", "-H", "Transfer-Encoding: chunked"), "ok 0"),
         (("-H", "Expect: 100-continue", "--data-binary", "@FILE"), "ok 0"),
         (("-o", "/dev/null", "-w", "%{http_code}", "-H", "Host: other.example.org"), "404 0"),
-        (("-o", "/dev/null", "-w", "%{http_code}", "-H", "X: " + "a" * 70_000), "431 0"),
+        (("--http1.1", "-o", "/dev/null", "-w", "%{http_code}", "-H", "X: " + "a" * 70_000), "431 0"),
     ],
 )
 async def test_it_gets_its_answer(words: tuple[str, ...], answer: str, tmp_path: Path) -> None:
@@ -51,9 +49,19 @@ async def test_it_gets_its_answer(words: tuple[str, ...], answer: str, tmp_path:
         assert await curl(*resolve, *named, tls_at) == answer
 
 
+@embedded_alone
+async def test_it_reads_an_answer_that_comes_before_the_end_of_its_upload(tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(bytes(3_000_000))
+    async with an_ingress() as served:
+        said = await curl("--http2-prior-knowledge", "-T", str(tmp_path / "file"), f"http://127.0.0.1:{served.port}/")
+
+    assert said.startswith("404 Not Found") and said.endswith(" 0")
+
+
 async def test_it_follows_a_redirect_with_its_body() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         served.learn(a_rule(), Rule(HOST, "/old", (), redirect=f"http://{HOST}:{served.port}/new"))
+        await served.settled()
         place = f"http://{HOST}:{served.port}/old/cart?id=1"
 
         assert await curl("--connect-to", "::127.0.0.1:", "-L", "-d", "a=b", place) == "ok 0"

@@ -5,14 +5,15 @@ import json
 import socket
 
 import pytest
-from ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, an_ingress
+from ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, an_ingress, both_engines, embedded_alone
 from traffic_builders import DEADLINE_S, a_free_port, until
 
 from swarmlet.model.ids import Address
 from swarmlet.traffic import endpoints
-from swarmlet.traffic.ingress import http1_downstream
+from swarmlet.traffic.ingress import limits
 from swarmlet.transport.sockets import borrowed
 
+pytestmark = both_engines
 CLOSE = "Connection: close"
 
 
@@ -107,7 +108,8 @@ async def test_a_request_waits_for_a_task_to_come() -> None:
 
 
 async def test_a_head_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http1_downstream, "HEAD_WITHIN_S", 0.2)
+    monkeypatch.setattr(limits, "HEAD_WITHIN_S", 0.2)
+    monkeypatch.setattr(limits, "IDLE_MAX_S", 1.0)
     async with an_ingress() as served:
         silent, slow = await asyncio.gather(served.ask(b""), served.ask(a_request()[:-2]))
 
@@ -117,14 +119,15 @@ async def test_a_head_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPa
 
 
 async def test_a_body_that_does_not_come_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http1_downstream, "STILL_MAX_S", 0.2)
-    async with a_service() as web, an_ingress(to=[web.address]) as served:
+    monkeypatch.setattr(limits, "STILL_MAX_S", 0.2)
+    async with a_service() as web, an_ingress(a_rule(answer_within_s=0.2), to=[web.address]) as served:
         answer = await served.ask(a_request("/", "POST", HOST, "Content-Length: 4") + b"bo")
 
         assert answer.startswith(b"HTTP/1.1 408 ")
         await until(lambda: not served.ingress.upstreams)
 
 
+@embedded_alone
 async def test_clients_beyond_the_budget_are_refused_and_others_served() -> None:
     async with a_service() as web, an_ingress(to=[web.address], descriptors=16) as served, asyncio.timeout(DEADLINE_S):
         reader, early = await asyncio.open_connection("127.0.0.1", served.port)
@@ -163,6 +166,7 @@ async def test_a_connection_that_a_task_has_ended_is_not_used_again() -> None:
             await until(lambda: all(not each.is_open for each in served.ingress.upstreams))
 
 
+@embedded_alone
 async def test_what_can_not_be_repeated_is_not_sent_to_a_task_that_has_just_ended_the_connection() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         reader, writer = await asyncio.open_connection("127.0.0.1", served.port)

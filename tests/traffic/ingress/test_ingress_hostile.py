@@ -1,5 +1,6 @@
 """Requests by which somebody wants one end to read what the other didn't write: each is refused, and reaches nobody."""
 
+import httptools
 import pytest
 from ingress_builders import HOST, a_rule, a_service, an_ingress
 
@@ -83,6 +84,39 @@ REFUSED = {
     "a long path": (414, b"GET /" + b"a" * (20 << 10) + b" HTTP/1.1\r\nHost: shop.example.org\r\n\r\n"),
     "trailers without an end": (431, chunked(b"0\r\n" + b"X: a\r\n" * (90 << 10))),
 }
+ENVOY_SAYS = {
+    "chunks inside another encoding": 501,
+    "chunks twice": 501,
+    "a way through": 404,
+    **dict.fromkeys(("an unknown method", "a method in lower case", "HTTP/0.9", "TLS at the port for plain HTTP"), 400),
+}
+ENVOY_TAKES = (
+    *(
+        "a chunk's size with a space",
+        "bare line feeds",
+        "one bare line feed",
+        "a bare carriage return",
+        "a folded line",
+    ),
+    *("a whole URI with a user", "HTTP/1.2", "HTTP/2 in the words of HTTP/1", "an expectation that nobody has"),
+    "a long path",
+)
+"""It reads them leniently, and writes them anew."""
+
+
+@pytest.mark.parametrize("engine", ["envoy"], indirect=True)
+async def test_envoy_refuses_them_or_passes_on_what_has_one_meaning(engine: str) -> None:
+    async with a_service() as web, an_ingress(a_rule(host="*"), to=[web.address]) as served:
+        for what in REFUSED.keys() - ENVOY_TAKES:
+            status, request = REFUSED[what]
+            assert int((await served.ask(request, b"\r\n")).split()[1]) == ENVOY_SAYS.get(what, status), what
+        assert not web.asked
+
+        for what in ENVOY_TAKES:
+            await served.ask(REFUSED[what][1] + b"0\r\n\r\n", b"\r\n")
+        assert web.asked
+        for passed_on in web.asked:
+            httptools.HttpRequestParser(None).feed_data(passed_on)  # raises what the strict parser finds
 
 
 @pytest.mark.parametrize("what", REFUSED)

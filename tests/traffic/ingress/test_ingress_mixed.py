@@ -6,9 +6,10 @@ import re
 from random import Random
 
 import pytest
-from ingress_builders import HOST, a_request, a_server, an_ingress
+from ingress_builders import HOST, a_request, a_server, an_ingress, both_engines
 from traffic_builders import until
 
+pytestmark = both_engines
 CLIENTS, REQUESTS_MAX = 60, 8
 ANSWERED = re.compile(rb"<([a-z0-9-]+)>")
 

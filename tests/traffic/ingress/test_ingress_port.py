@@ -2,13 +2,14 @@
 
 import asyncio
 
-from ingress_builders import HOST, a_request, a_rule, a_service, an_ingress
+from ingress_builders import HOST, a_request, a_rule, a_service, an_ingress, both_engines, embedded_alone
 from traffic_builders import BOB, a_backend, a_table, an_endpoint, ask, until
 from traffic_nodes import two_nodes
 
 from swarmlet.model.ids import TaskId
 from swarmlet.traffic.table import Route, backend
 
+pytestmark = both_engines
 CLOSE = "Connection: close"
 BIG = bytes(range(256)) * (8 << 10)
 
@@ -29,6 +30,7 @@ async def test_a_task_on_another_node_is_asked_by_a_relay_that_is_kept() -> None
         assert len(web.connections) == 1
 
 
+@embedded_alone
 async def test_a_port_that_a_service_publishes_is_its_own_until_it_lets_go() -> None:
     async with a_service() as web, a_backend("tcp:") as other, an_ingress(to=[web.address]) as served:
         served.proxy.update(a_table(served.port, an_endpoint("a", other.address)))
@@ -43,6 +45,7 @@ async def test_a_port_that_a_service_publishes_is_its_own_until_it_lets_go() -> 
         assert not served.proxy.problems()
 
 
+@embedded_alone
 async def test_a_port_that_is_taken_is_a_problem_until_it_is_free() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
         served.learn()

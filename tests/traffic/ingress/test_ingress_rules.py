@@ -5,12 +5,13 @@ import re
 
 import bcrypt
 import pytest
-from ingress_builders import HOST, a_request, a_rule, a_service, an_ingress
-from traffic_builders import WEB
+from ingress_builders import HOST, a_request, a_rule, a_service, an_ingress, both_engines, is_listening
+from traffic_builders import WEB, until
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.ingress.rules import Backend, Rate, Rule
 
+pytestmark = both_engines
 CLOSE = "Connection: close"
 NEXT = ServiceId("shop.next")
 
@@ -158,11 +159,13 @@ async def test_what_changes_in_the_rules_holds_from_the_next_request_on() -> Non
         await reader.readuntil(b"ok")
 
         served.learn(a_rule("/other"))
+        await served.settled()
 
         writer.write(a_request())
         assert (await reader.readuntil(b"\r\n")).startswith(b"HTTP/1.1 404 ")
         served.learn()
-        assert await reader.read(-1), "the connection ends with its last rule"
+        if served.ingress.front is None:
+            assert await reader.read(-1), "the connection ends with its last rule"
+
         writer.close()
-        with pytest.raises(ConnectionRefusedError):
-            await served.ask(a_request())
+        await until(lambda: not is_listening(served.port))

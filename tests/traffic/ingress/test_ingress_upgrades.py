@@ -6,13 +6,14 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from ingress_builders import HOST, OK, a_request, a_server, a_service, an_ingress
+from ingress_builders import HOST, OK, a_request, a_server, a_service, an_ingress, both_engines, embedded_alone
 from traffic_builders import DEADLINE_S, until
 
 from swarmlet.model.ids import Address
 
-SWITCH = "Connection: Upgrade", "Upgrade: echo"
-SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n"
+pytestmark = both_engines
+SWITCH = "Connection: Upgrade", "Upgrade: websocket"
+SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
 
 
 async def echo(request: web.Request) -> web.WebSocketResponse:
@@ -43,7 +44,7 @@ async def test_a_web_socket_echoes_small_and_large_messages() -> None:
 async def test_what_a_client_says_before_the_answer_is_kept_for_the_service() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
-        assert b"\r\nConnection: Upgrade\r\nUpgrade: echo\r\n" in head
+        assert b"\r\nConnection: Upgrade\r\n" in head and b"\r\nUpgrade: websocket\r\n" in head
         writer.write(SWITCHED + b"hello ")
         writer.write(await reader.readexactly(5))
 
@@ -54,6 +55,7 @@ async def test_what_a_client_says_before_the_answer_is_kept_for_the_service() ->
     assert answer.endswith(b"\r\n\r\nhello early")
 
 
+@embedded_alone
 async def test_each_direction_ends_by_itself() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
@@ -73,6 +75,7 @@ async def test_each_direction_ends_by_itself() -> None:
         await until(lambda: served.proxy.counters.active == 0 and not served.ingress.upstreams)
 
 
+@embedded_alone
 async def test_a_service_that_does_not_switch_leaves_the_connection_as_it_was() -> None:
     async with a_service(OK) as web_, an_ingress(to=[web_.address]) as served:
         first = a_request("/1", "GET", HOST, *SWITCH)
@@ -88,9 +91,10 @@ async def test_nobody_gets_past_the_rules_by_http_2_inside_http_1() -> None:
             fields = "Connection: Upgrade, HTTP2-Settings, close", f"Upgrade: {protocols}", "HTTP2-Settings: AAAA"
             await served.ask(a_request("/", "GET", HOST, *fields))
 
-        assert b"h2c" not in web_.asked[0] and b"HTTP2" not in web_.asked[0]
+        assert not [head for head in web_.asked if b"h2c" in head or b"HTTP2" in head]
 
 
+@embedded_alone
 async def test_a_service_that_reads_nothing_holds_up_its_client_after_the_upgrade_too() -> None:
     stop = asyncio.Event()
 
@@ -115,6 +119,7 @@ async def test_a_service_that_reads_nothing_holds_up_its_client_after_the_upgrad
         writer.transport.abort()
 
 
+@embedded_alone
 async def test_requests_that_ask_for_an_upgrade_in_vain_may_be_many() -> None:
     """Each is answered before the next one is read, in a turn of its own."""
     async with a_service() as web_, an_ingress(to=[web_.address]) as served:

@@ -17,23 +17,21 @@ from typing import TYPE_CHECKING
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
-from swarmlet.traffic.callers import plain
+from swarmlet.traffic.ingress import limits
 from swarmlet.traffic.ingress.exchange import SWITCHED, Exchange
 from swarmlet.traffic.ingress.forwarding import Asker
 from swarmlet.traffic.ingress.heads import REQUEST_APART, UNKNOWN, Apart, Fields, RequestHead, ResponseHead, has_body
-from swarmlet.traffic.ingress.http1 import Http1Connection, reply_to
+from swarmlet.traffic.ingress.http1.connection import Http1Connection, reply_to
 from swarmlet.traffic.ingress.replies import OwnReply
 from swarmlet.traffic.ingress.requests import OLD, is_last, read_head
 
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.port import IngressPort
 
-HEAD_BYTES_MAX = 64 << 10
 WAITING_MAX = 64
 """Requests that a client sends before it has an answer."""
-HEAD_WITHIN_S, IDLE_MAX_S, STILL_MAX_S = 30.0, 75.0, 60.0
-LINGER_S = 2.0
-"""So long the rest of a body is read and dropped: a client that is reset loses a response that it has not read."""
+HTTP2_BEGINS = b"PRI "
+"""A client that knows that we speak it begins so (RFC 9113, 3.4)."""
 STATUS_LINES = {each.value: f"HTTP/1.1 {each.value} {each.phrase}\r\n".encode() for each in HTTPStatus}
 
 
@@ -47,30 +45,6 @@ class _Turn:
 
 
 class Http1Downstream(Http1Connection):
-    __slots__ = (
-        "_apart",
-        "_buffer_bytes",
-        "_fields",
-        "_has_moved",
-        "_incoming",
-        "_is_deaf",
-        "_is_full",
-        "_is_held",
-        "_is_switching",
-        "_lacks_body",
-        "_parser",
-        "_peer",
-        "_port",
-        "_quiet_bytes",
-        "_rest",
-        "_still_since",
-        "_target",
-        "_turn",
-        "_unsent_bytes",
-        "_until",
-        "_waiting",
-    )
-
     def __init__(self, port: "IngressPort", buffer_bytes: int) -> None:
         """`buffer_bytes`: what may wait here to be written."""
         super().__init__()
@@ -87,12 +61,12 @@ class Http1Downstream(Http1Connection):
         self._waiting: deque[_Turn] = deque()
         self._incoming: _Turn | None = None
         """Whose request is not complete yet."""
-        self._lacks_body = False
+        self._lacks_body, self._is_new = False, True
         self._is_switching, self._rest = False, b""
         """Another protocol is asked for; what has come after that."""
         self._is_deaf = self._is_held = self._is_full = False
         """What comes is dropped; the client is not read, since its requests wait; it takes no more of a response."""
-        self._until = time.monotonic() + HEAD_WITHIN_S
+        self._until = time.monotonic() + limits.HEAD_WITHIN_S
         """While nothing is answered."""
         self._has_moved, self._still_since, self._unsent_bytes = False, self._until, 0
 
@@ -100,11 +74,8 @@ class Http1Downstream(Http1Connection):
         super().connection_made(transport)
         assert self.transport is not None
         self.transport.set_write_buffer_limits(high=self._buffer_bytes)
-        peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
-        if peer and own:
-            self._peer = Asker(
-                plain(peer[0].partition("%")[0]), transport.get_extra_info("ssl_object") is not None, own[1]
-            )
+        if (peer := self._port.peer_of(self.transport)) is not None:
+            self._peer = peer
         else:
             self.reset()  # it has gone again
 
@@ -112,7 +83,10 @@ class Http1Downstream(Http1Connection):
 
     def data_received(self, data: bytes) -> None:
         self._has_moved = True
-        if self._is_raw and self._turn is not None:
+        is_first, self._is_new = self._is_new, False
+        if is_first and self._speaks_http2(data):
+            self._port.switch_to_http2(self, self._peer).data_received(data)
+        elif self._is_raw and self._turn is not None:
             self._turn.exchange.take_body(data)
             self._turn.exchange.flush_request()
         elif self._is_switching:
@@ -127,6 +101,10 @@ class Http1Downstream(Http1Connection):
                     self._turn.exchange.flush_request()
                 self._hold(bool(self._waiting))
 
+    def _speaks_http2(self, first: bytes) -> bool:
+        tls = self.transport.get_extra_info("ssl_object") if self.transport is not None else None
+        return first.startswith(HTTP2_BEGINS) if tls is None else tls.selected_alpn_protocol() == "h2"
+
     def _parse(self, data: bytes) -> None:
         self._quiet_bytes += len(data)
         rest = None
@@ -138,8 +116,8 @@ class Http1Downstream(Http1Connection):
             self._refuse(reply_to(error))
         if rest is not None:
             self._after_upgrade(rest)
-        elif self._quiet_bytes > HEAD_BYTES_MAX:
-            self._refuse(OwnReply(431, f"at most {HEAD_BYTES_MAX} bytes are read of a head"))
+        elif self._quiet_bytes > limits.HEAD_BYTES_MAX:
+            self._refuse(OwnReply(431, f"at most {limits.HEAD_BYTES_MAX} bytes are read of a head"))
 
     def _after_upgrade(self, rest: bytes) -> None:
         """llhttp takes all that follows for another protocol's, even a body that was announced (RFC 9110, 7.8)."""
@@ -172,8 +150,9 @@ class Http1Downstream(Http1Connection):
             return
         if self._is_deaf:
             raise OwnReply(400, "the connection ends with the response before")
-        if self._quiet_bytes > HEAD_BYTES_MAX and _size(fields) > HEAD_BYTES_MAX:  # else it is the body that is large
-            raise OwnReply(431, f"at most {HEAD_BYTES_MAX} bytes are read of a head")
+        # Many bytes may also have come because the body is large.
+        if self._quiet_bytes > limits.HEAD_BYTES_MAX and _size(fields) > limits.HEAD_BYTES_MAX:
+            raise OwnReply(431, f"at most {limits.HEAD_BYTES_MAX} bytes are read of a head")
         if len(self._waiting) >= WAITING_MAX:
             raise OwnReply(429, f"at most {WAITING_MAX} requests may wait")
         self._quiet_bytes = 0
@@ -205,8 +184,7 @@ class Http1Downstream(Http1Connection):
         self._is_deaf = True
         incoming, self._incoming = self._incoming, None
         if incoming is None:
-            nothing = RequestHead(b"GET", b"", b"", b"/", b"", [], {})
-            exchange = Exchange(self._port.ingress, self, self._peer, nothing)
+            exchange = Exchange(self._port.ingress, self, self._peer, RequestHead.unread())
             self._waiting.append(_Turn(exchange, is_last=True, is_old=False, refusal=reply))
             return
         incoming.is_last, incoming.refusal = True, reply
@@ -295,7 +273,7 @@ class Http1Downstream(Http1Connection):
         if self._is_raw:
             return
         turn, self._turn = self._turn, None
-        self._until = time.monotonic() + IDLE_MAX_S
+        self._until = time.monotonic() + limits.IDLE_MAX_S
         if turn is None or turn.is_last:
             self._leave(has_all=turn is None or (turn is not self._incoming and turn.refusal is None))
             return
@@ -338,7 +316,7 @@ class Http1Downstream(Http1Connection):
         if has_all:
             self.close()
             return
-        self._is_deaf, self._until = True, time.monotonic() + LINGER_S
+        self._is_deaf, self._until = True, time.monotonic() + limits.LINGER_S
         self.resume_reading()
         if self.transport.can_write_eof() and not self.transport.is_closing():
             self.transport.write_eof()
@@ -373,9 +351,9 @@ class Http1Downstream(Http1Connection):
         is_clients_turn = unsent_bytes > 0 or (turn is self._incoming and not self._is_paused)
         if self._has_moved or not is_clients_turn or unsent_bytes < self._unsent_bytes:
             self._still_since = now
-        elif now > self._still_since + STILL_MAX_S:
+        elif now > self._still_since + limits.STILL_MAX_S:
             if turn is self._incoming:
-                self._refuse(OwnReply(408, f"nothing came for {STILL_MAX_S:g} s"))
+                self._refuse(OwnReply(408, f"nothing came for {limits.STILL_MAX_S:g} s"))
             else:
                 self.reset()
         self._has_moved, self._unsent_bytes = False, unsent_bytes

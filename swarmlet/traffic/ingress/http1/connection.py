@@ -1,18 +1,13 @@
 """What both sides of the ingress have in common where they speak HTTP/1.1: how bodies are framed (RFC 9112, 7), and raw
 bytes once another protocol has taken over."""
 
-import asyncio
-from typing import cast
-
 import structlog
 from httptools import HttpParserError, HttpParserInvalidMethodError
 
 from swarmlet.errors import SwarmletError
+from swarmlet.traffic.ingress.connection import HttpConnection
 from swarmlet.traffic.ingress.heads import Fields
 from swarmlet.traffic.ingress.replies import OwnReply
-from swarmlet.traffic.pipe import reset
-from swarmlet.traffic.sockets import watch_silence
-from swarmlet.transport.sockets import is_lost
 
 JOINED_BYTES_MAX = 16 << 10
 """Smaller pieces leave as one; copying larger ones costs more than it saves."""
@@ -20,29 +15,13 @@ JOINED_BYTES_MAX = 16 << 10
 log = structlog.get_logger()
 
 
-class Http1Connection(asyncio.Protocol):
-    __slots__ = (
-        "__weakref__",
-        "_has_ended_here",
-        "_has_ended_there",
-        "_is_chunked",
-        "_is_paused",
-        "_is_raw",
-        "_is_watched",
-        "_leaving",
-        "transport",
-    )
-
+class Http1Connection(HttpConnection):
     def __init__(self) -> None:
-        self.transport: asyncio.Transport | None = None
+        super().__init__()
         self._leaving: list[bytes] = []
-        self._is_chunked = self._is_paused = self._is_watched = False
+        self._is_chunked = self._is_paused = False
         self._is_raw = self._has_ended_here = self._has_ended_there = False
         """Another protocol has taken over; who of both says no more."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods but not the class.
-        self.transport = cast(asyncio.Transport, transport)
 
     def write(self, data: bytes) -> None:
         if self._is_chunked:
@@ -79,12 +58,7 @@ class Http1Connection(asyncio.Protocol):
 
     def close(self) -> None:
         self.flush()
-        if self.transport is not None and not self.transport.is_closing():  # asyncio's TLS loses itself the second time
-            self.transport.close()
-
-    def reset(self) -> None:
-        if self.transport is not None:
-            reset(self.transport)
+        super().close()
 
     def pause_reading(self) -> None:
         if not self._is_paused and self.transport is not None and not self.transport.is_closing():
@@ -95,17 +69,6 @@ class Http1Connection(asyncio.Protocol):
         if self._is_paused and self.transport is not None and not self.transport.is_closing():
             self._is_paused = False
             self.transport.resume_reading()
-
-    def end_if_lost(self) -> None:
-        """Called now and then by the owner."""
-        if self.transport is None:
-            return
-        connected = self.transport.get_extra_info("socket")
-        if is_lost(connected):
-            reset(self.transport)
-        elif not self._is_watched and connected is not None and connected.fileno() >= 0:
-            self._is_watched = True  # not from the start: most connections are over by now
-            watch_silence(connected)
 
 
 def reply_to(error: HttpParserError) -> OwnReply:

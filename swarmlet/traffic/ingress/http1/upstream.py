@@ -1,13 +1,12 @@
 """A connection to a task by HTTP/1.1: one request after the other, while both ends agree where each of them ends."""
 
-import asyncio
 from typing import TYPE_CHECKING
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from swarmlet.connection_budget import Grant
-from swarmlet.errors import SwarmletError
 from swarmlet.traffic.balancer import EndpointLoad
+from swarmlet.traffic.ingress.connection import NotUnderstood, TaskConnection
 from swarmlet.traffic.ingress.heads import (
     RESPONSE_APART,
     UNKNOWN,
@@ -17,8 +16,7 @@ from swarmlet.traffic.ingress.heads import (
     ResponseHead,
     without_named,
 )
-from swarmlet.traffic.ingress.http1 import Http1Connection, reply_to
-from swarmlet.transport.sockets import is_told_more
+from swarmlet.traffic.ingress.http1.connection import Http1Connection, reply_to
 
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.exchange import Exchange
@@ -30,36 +28,9 @@ WITH_LENGTH = frozenset({b"POST", b"PUT", b"PATCH"})
 """Servers expect to be told of an empty body, too (RFC 9110, 8.6)."""
 
 
-class NotUnderstood(SwarmletError):
-    """A task says what no request has asked for, or what HTTP/1.1 has no meaning for."""
-
-
-class Http1Upstream(Http1Connection):
-    __slots__ = (
-        "_apart",
-        "_exchange",
-        "_fields",
-        "_grant",
-        "_greeting",
-        "_is_asked",
-        "_is_ended_by_close",
-        "_is_final",
-        "_is_over",
-        "_is_reusable",
-        "_parser",
-        "_pool",
-        "_quiet_bytes",
-        "_trailers",
-        "kept_at",
-        "load",
-    )
-
-    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes = b"") -> None:
-        """`greeting`: what the task hears before all else, of one client alone."""
-        super().__init__()
-        self.load, self.kept_at = load, 0.0
-        self._pool, self._greeting = pool, greeting
-        self._grant: Grant | None = grant
+class Http1Upstream(TaskConnection, Http1Connection):
+    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
+        super().__init__(pool, load, grant, greeting)
         self._exchange: Exchange | None = None
         self._parser = HttpResponseParser(self)
         self._fields: Fields = []
@@ -70,6 +41,9 @@ class Http1Upstream(Http1Connection):
         self._is_reusable = self._is_ended_by_close = False
         self._quiet_bytes = 0
         """That came since something was complete."""
+
+    def upstream(self) -> "Http1Upstream":
+        return self
 
     # What the exchange says
 
@@ -105,26 +79,6 @@ class Http1Upstream(Http1Connection):
         self._leave()
         super().close()
 
-    @property
-    def is_for_one(self) -> bool:
-        """No other client may use it."""
-        return bool(self._greeting)
-
-    @property
-    def is_open(self) -> bool:
-        return self.transport is not None and not self.transport.is_closing()
-
-    @property
-    def is_told_more(self) -> bool:
-        """The task has ended it, say, and that is not heard here yet."""
-        return self.transport is not None and is_told_more(self.transport.get_extra_info("socket"))
-
-    def pay_no_more(self) -> None:
-        """It is gone, or was never made."""
-        grant, self._grant = self._grant, None
-        if grant is not None:
-            grant.let_go()
-
     def _leave(self) -> "Exchange | None":
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
@@ -132,11 +86,6 @@ class Http1Upstream(Http1Connection):
         return exchange
 
     # What the task says
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        if self._greeting and self.transport is not None:
-            self.transport.write(self._greeting)
 
     def data_received(self, data: bytes) -> None:
         exchange = self._exchange
@@ -240,9 +189,7 @@ class Http1Upstream(Http1Connection):
             self._exchange.hold_request(is_full=False)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.transport = None
-        self.pay_no_more()
-        self._pool.lost(self)
+        super().connection_lost(exc)
         exchange = self._leave()
         if exchange is None:
             return

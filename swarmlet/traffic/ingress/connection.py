@@ -1,0 +1,95 @@
+"""What connections of the ingress have in common, whichever version of HTTP they speak."""
+
+import asyncio
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, cast
+
+from swarmlet.connection_budget import Grant
+from swarmlet.errors import SwarmletError
+from swarmlet.traffic.balancer import EndpointLoad
+from swarmlet.traffic.pipe import reset
+from swarmlet.traffic.sockets import watch_silence
+from swarmlet.transport.sockets import is_lost, is_told_more
+
+if TYPE_CHECKING:
+    from swarmlet.traffic.ingress.exchange import Upstream
+    from swarmlet.traffic.ingress.pools import TaskPool
+
+
+class NotUnderstood(SwarmletError):
+    """A task says what no request has asked for, or what HTTP has no meaning for."""
+
+
+class HttpConnection(asyncio.Protocol):
+    def __init__(self) -> None:
+        self.transport: asyncio.Transport | None = None
+        self._is_watched = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transports have the methods but not the class.
+        self.transport = cast(asyncio.Transport, transport)
+
+    def close(self) -> None:
+        if self.transport is not None and not self.transport.is_closing():  # asyncio's TLS loses itself the second time
+            self.transport.close()
+
+    def reset(self) -> None:
+        if self.transport is not None:
+            reset(self.transport)
+
+    def end_if_lost(self) -> None:
+        """Called now and then by the owner."""
+        if self.transport is None:
+            return
+        connected = self.transport.get_extra_info("socket")
+        if is_lost(connected):
+            reset(self.transport)
+        elif not self._is_watched and connected is not None and connected.fileno() >= 0:
+            self._is_watched = True  # not from the start: most connections are over by now
+            watch_silence(connected)
+
+
+class TaskConnection(HttpConnection, ABC):
+    """A connection to a task. It carries one request at a time, and its pool keeps it between two of them."""
+
+    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
+        """`greeting`: what the task hears before all else, of one client alone."""
+        super().__init__()
+        self.load, self.kept_at = load, 0.0
+        self._pool, self._greeting = pool, greeting
+        self._grant: Grant | None = grant
+
+    @abstractmethod
+    def upstream(self) -> "Upstream":
+        """The side that takes the next request."""
+
+    @property
+    def is_for_one(self) -> bool:
+        """No other client may use it."""
+        return bool(self._greeting)
+
+    @property
+    def is_open(self) -> bool:
+        return self.transport is not None and not self.transport.is_closing()
+
+    @property
+    def is_told_more(self) -> bool:
+        """The task has ended it, say, and that is not heard here yet."""
+        return self.transport is not None and is_told_more(self.transport.get_extra_info("socket"))
+
+    def pay_no_more(self) -> None:
+        """It is gone, or was never made."""
+        grant, self._grant = self._grant, None
+        if grant is not None:
+            grant.let_go()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        if self._greeting and self.transport is not None:
+            self.transport.write(self._greeting)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.transport = None
+        self.pay_no_more()
+        self._pool.lost(self)
+        super().connection_lost(exc)

@@ -1,0 +1,171 @@
+"""A client's connection by HTTP/2: many requests at once, each an exchange of its own.
+
+Rules:
+- A stream costs the account as much as a client of HTTP/1: it can hold as much memory.
+- A request starts when all frames that came with it are handled. No task hears of a stream that is reset at once.
+- A connection ends by GOAWAY. Its streams finish, and the client knows which requests it has to send elsewhere.
+- A call of gRPC may be silent for as long as it likes. Other requests have to go on with their bodies.
+"""
+
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from h2 import events
+from h2.errors import ErrorCodes
+from h2.exceptions import NoSuchStreamError
+
+from swarmlet.connection_budget import Grant
+from swarmlet.traffic.ingress import limits
+from swarmlet.traffic.ingress.exchange import NEVER, Exchange
+from swarmlet.traffic.ingress.forwarding import Asker
+from swarmlet.traffic.ingress.heads import GRPC, RequestHead, ResponseHead
+from swarmlet.traffic.ingress.http2.framing import CREDIT_A_SECOND, RESET_COSTS, Framing
+from swarmlet.traffic.ingress.http2.messages import MalformedMessage, read_request, response_block
+from swarmlet.traffic.ingress.http2.streams import Http2Connection, Http2Stream
+from swarmlet.traffic.ingress.replies import OwnReply
+
+if TYPE_CHECKING:
+    from swarmlet.traffic.ingress.port import IngressPort
+
+UNSENT_BYTES_MAX = 4 << 20
+"""Streams stop writing long before. A client gets beyond it only by asking for answers to frames and reading none."""
+
+
+class Http2Downstream(Http2Connection["ClientStream"]):
+    def __init__(self, port: "IngressPort", peer: Asker) -> None:
+        super().__init__()
+        self.framing = Framing(is_client=False)
+        self.port, self.peer = port, peer
+        self._is_leaving = False
+        self._until = time.monotonic() + limits.HEAD_WITHIN_S
+        """While there is no stream."""
+
+    def _hear(self, event: events.Event) -> None:
+        if not isinstance(event, events.RequestReceived):
+            return
+        refusal = None
+        try:
+            head = read_request(event.headers, has_ended=event.stream_ended is not None)
+        except MalformedMessage:
+            self._refuse(event.stream_id, ErrorCodes.PROTOCOL_ERROR)
+            return
+        except OwnReply as reply:
+            head, refusal = RequestHead.unread(), reply
+        grant = None if self._is_leaving else self.port.grant_for_stream()
+        if grant is None:
+            self._refuse(event.stream_id, ErrorCodes.REFUSED_STREAM)
+        else:
+            self.streams[event.stream_id] = ClientStream(self, event.stream_id, grant, head, refusal)
+
+    def _refuse(self, stream_id: int, code: ErrorCodes) -> None:
+        self.framing.earn(-RESET_COSTS)
+        with suppress(NoSuchStreamError):  # the client has reset it already
+            self.framing.reset_stream(stream_id, code)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self.port.lost(self)
+
+    def restart_idle_time(self) -> None:
+        self._until = time.monotonic() + (limits.LINGER_S if self._is_leaving else limits.IDLE_MAX_S)
+
+    def close_if_idle(self) -> None:
+        """Or as soon as it is."""
+        if not self._is_leaving:
+            self._is_leaving = True
+            self.restart_idle_time()
+            self.framing.go_away()
+            self.send()
+
+    def look(self, now: float) -> None:
+        """To be called every second or so."""
+        if self.transport is None:
+            return
+        self.framing.earn(CREDIT_A_SECOND)
+        for stream in list(self.streams.values()):
+            stream.look(now)
+        is_over = not self.streams and now > self._until
+        if self.transport.is_closing():
+            if is_over:
+                self.reset()  # it does not take the rest of its responses
+        elif self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+            self.reset()
+        elif is_over and self._is_leaving:
+            self._until = now + limits.STILL_MAX_S
+            self.close()
+        elif is_over:
+            self.close_if_idle()
+
+
+class ClientStream(Http2Stream):
+    def __init__(
+        self, connection: Http2Downstream, stream_id: int, grant: Grant, head: RequestHead, refusal: OwnReply | None
+    ) -> None:
+        super().__init__(connection, stream_id)
+        self._connection, self._grant, self._refusal = connection, grant, refusal
+        self._exchange = Exchange(connection.port.ingress, self, connection.peer, head)
+        self._announced_bytes = head.body_bytes
+        self._has_started, self._lingers_until = False, NEVER
+        self._frames_seen, self._still_since = 0, self._exchange.begun_at
+
+    def respond(self, head: ResponseHead) -> None:
+        self.queue.append(response_block(head))
+
+    def reset(self, code: ErrorCodes = ErrorCodes.INTERNAL_ERROR) -> None:
+        super().reset(code)
+
+    def look(self, now: float) -> None:
+        exchange = self._exchange
+        exchange.look(now)
+        owes_body = not (self._has_ended_there or self._is_paused or self._is_grpc())
+        if now > self._lingers_until:
+            self.close()
+        elif self.frames != self._frames_seen or not (self.queue or owes_body):
+            self._frames_seen, self._still_since = self.frames, now
+        elif now > self._still_since + limits.STILL_MAX_S:
+            if self.queue:
+                self.fail(TimeoutError("the client takes nothing"))
+            else:
+                exchange.reply(OwnReply(408, f"nothing came for {limits.STILL_MAX_S:g} s"))
+
+    def _is_grpc(self) -> bool:
+        return self._exchange.wants_http2 and self._exchange.request.get(b"content-type").startswith(GRPC)
+
+    def _take_head(self, event: events.Event) -> None:
+        """The stream was made from it."""
+
+    def _take_body(self, data: bytes) -> None:
+        self._exchange.take_body(data)
+
+    def _take_end(self) -> None:
+        self._exchange.end_request(self._trailers)
+        if self._lingers_until != NEVER:
+            self.close()
+
+    def pass_on(self) -> None:
+        has_started, self._has_started = self._has_started, True
+        if has_started:
+            self._exchange.flush_request()
+        elif self._refusal is not None:
+            self._exchange.reply(self._refusal)
+        else:
+            self._exchange.start()
+
+    def _hold(self, is_full: bool) -> None:
+        self._exchange.hold_response(is_full)
+
+    def _sent_all(self) -> None:
+        if self._has_ended_there:
+            self.close()
+        else:
+            # RFC 9113, 8.1 allows a reset at once, but curl then drops the response.
+            self._lingers_until = time.monotonic() + limits.LINGER_S
+            self.resume_reading()
+
+    def _lost(self, error: Exception | None) -> None:
+        self._exchange.client_lost(error)
+
+    def _closed(self) -> None:
+        self._grant.let_go()
+        self._connection.restart_idle_time()

@@ -1,0 +1,105 @@
+"""A connection to a task by HTTP/2 without TLS (RFC 9113, 3.3), as servers of gRPC want it.
+
+It carries one stream at a time, as nginx's do. So the balancer counts requests as it does for HTTP/1, and a client that
+makes a task end a connection harms no other client.
+"""
+
+from typing import TYPE_CHECKING
+
+from h2 import events
+
+from swarmlet.connection_budget import Grant
+from swarmlet.traffic.balancer import EndpointLoad
+from swarmlet.traffic.ingress.connection import TaskConnection
+from swarmlet.traffic.ingress.exchange import Exchange
+from swarmlet.traffic.ingress.heads import RequestHead, has_body
+from swarmlet.traffic.ingress.http2.framing import CREDIT_MAX, Framing
+from swarmlet.traffic.ingress.http2.messages import read_response, request_block
+from swarmlet.traffic.ingress.http2.streams import Http2Connection, Http2Stream
+
+if TYPE_CHECKING:
+    from swarmlet.traffic.ingress.pools import TaskPool
+
+STREAM_ID_MAX = 1 << 30
+"""Half of what a connection has."""
+
+
+class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
+    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
+        super().__init__(pool, load, grant, greeting)
+        self.framing = Framing(is_client=True)
+        self._is_leaving = self._has_spoken = False
+
+    def upstream(self) -> "TaskStream":
+        stream = TaskStream(self, self.framing.get_next_available_stream_id())
+        self.streams[stream.id] = stream
+        return stream
+
+    def data_received(self, data: bytes) -> None:
+        if not self._has_spoken and data.startswith(b"HTTP/1"):
+            self.reset()  # `h2` would read these letters as the length of a frame, and wait for it
+        else:
+            super().data_received(data)
+
+    def _hear(self, event: events.Event) -> None:
+        self._has_spoken = True
+        self.framing.earn(CREDIT_MAX)  # a task may ping a silent stream for weeks
+        if isinstance(event, events.ConnectionTerminated):
+            self._is_leaving = True
+            if not self.streams:
+                self.close()
+
+    def stream_closed(self, *, is_answered: bool) -> None:
+        if is_answered and not self._is_leaving and self.framing.highest_outbound_stream_id < STREAM_ID_MAX:
+            self._pool.keep(self)
+        elif is_answered:
+            self.close()
+        else:
+            self.reset()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.streams and not self._has_spoken:
+            self._pool.failed(self)
+        super().connection_lost(exc)
+
+
+class TaskStream(Http2Stream):
+    _exchange: Exchange
+
+    def __init__(self, connection: Http2Upstream, stream_id: int) -> None:
+        super().__init__(connection, stream_id)
+        self._connection, self.load = connection, connection.load
+
+    def ask(self, exchange: Exchange, head: RequestHead) -> None:
+        self._exchange = exchange
+        self.load.active += 1
+        self.queue.append(request_block(head))
+
+    def _take_head(self, event: events.Event) -> None:
+        if isinstance(event, events.ResponseReceived | events.InformationalResponseReceived):
+            head = read_response(event.headers)
+            self._announced_bytes = head.body_bytes if has_body(self._exchange.request.method, head.status) else 0
+            self._exchange.take_response(head)
+
+    def _take_body(self, data: bytes) -> None:
+        self._exchange.take_response_body(data)
+
+    def _take_end(self) -> None:
+        self.close()
+        self._exchange.end_response(self._trailers)
+
+    def pass_on(self) -> None:
+        self._exchange.flush_response()
+
+    def _hold(self, is_full: bool) -> None:
+        self._exchange.hold_request(is_full)
+
+    def _sent_all(self) -> None:
+        """The response is still to come."""
+
+    def _lost(self, error: Exception | None) -> None:
+        self._exchange.upstream_lost(error)
+
+    def _closed(self) -> None:
+        self.load.active -= 1
+        self._connection.stream_closed(is_answered=self._has_ended_there)
