@@ -16,7 +16,7 @@ from aiohttp.typedefs import Handler
 from swarmlet.api.problems import RETRY_AFTER_S
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
 from swarmlet.connection_budget import Account
-from swarmlet.transport.accepting import Acceptor, first_bytes
+from swarmlet.transport.accepting import COSTLY_BATCH_MAX, Acceptor, first_bytes
 from swarmlet.transport.sockets import refuse
 from swarmlet.transport.task_scope import TaskScope
 
@@ -44,7 +44,7 @@ class ApiConnections:
         self._farewells = TaskScope("api farewells")
 
     def open(self) -> None:
-        self._acceptor = Acceptor(self._listener, self._on_accepted)
+        self._acceptor = Acceptor(self._listener, self._on_accepted, COSTLY_BATCH_MAX)
 
     async def close(self) -> None:
         """Those who are served go on: the server ends them."""

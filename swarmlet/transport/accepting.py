@@ -17,6 +17,8 @@ import structlog
 PAUSE_S = 0.1
 FIRST_BYTES_MAX = 1_024
 BATCH_MAX = 64
+COSTLY_BATCH_MAX = 8
+"""Where each connection takes a millisecond or more: a handshake of TLS, a request to the API."""
 LOG_INTERVAL_S = 10.0
 NOBODY_THERE = frozenset({errno.EAGAIN, errno.EWOULDBLOCK, errno.EINTR, errno.ECONNABORTED})
 
@@ -26,8 +28,10 @@ log = structlog.get_logger()
 class Acceptor:
     """`on_accepted` gets each connection and where it comes from; it owns the socket and must not block."""
 
-    def __init__(self, listener: socket.socket, on_accepted: Callable[[socket.socket, Any], None]) -> None:
-        self._listener = listener
+    def __init__(
+        self, listener: socket.socket, on_accepted: Callable[[socket.socket, Any], None], batch_max: int = BATCH_MAX
+    ) -> None:
+        self._listener, self._batch_max = listener, batch_max
         self._on_accepted = on_accepted
         self._loop = asyncio.get_running_loop()
         self._pause: asyncio.TimerHandle | None = None
@@ -47,7 +51,7 @@ class Acceptor:
         self._loop.add_reader(self._listener, self._accept_some)
 
     def _accept_some(self) -> None:
-        for _ in range(BATCH_MAX):
+        for _ in range(self._batch_max):
             try:
                 accepted, source = self._listener.accept()
             except OSError as error:

@@ -27,7 +27,7 @@ from swarmlet.transport.errors import CannotListen
 DATAGRAM_SIZE_BYTES_MAX = 1400
 """On the wire, sealed: fits one Ethernet frame with IPv6 and common tunnels' headers, so nothing is fragmented."""
 PAYLOAD_SIZE_BYTES_MAX = DATAGRAM_SIZE_BYTES_MAX - OVERHEAD_BYTES
-BATCH_MAX = 64
+BATCH_MAX = 16
 """Packets taken per wake-up; then the event loop gets its turn. What is left wakes us again."""
 SOCKET_BUFFER_BYTES = 1 << 20
 """Asked of the kernel in both directions: a burst of 700 packets survives one slow turn of the loop."""

@@ -22,7 +22,7 @@ from swarmlet.connection_budget import Budget, Grant
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.security.peer_tls import CALLS, PeerContexts, UnknownPeer, proof_of
 from swarmlet.transport import unencrypted
-from swarmlet.transport.accepting import Acceptor, NothingSaid, first_bytes
+from swarmlet.transport.accepting import COSTLY_BATCH_MAX, Acceptor, NothingSaid, first_bytes
 from swarmlet.transport.dial import SHUTDOWN_TIMEOUT_S
 from swarmlet.transport.handshakes import Handshake, Handshakes
 from swarmlet.transport.protocol import PeerProtocol
@@ -135,7 +135,7 @@ class PeerListener:
     def open(self) -> None:
         """Answer peers. Only when all that handlers need runs: until then whoever dials waits in the kernel."""
         assert self.listener is not None, "not started"
-        self._acceptor = Acceptor(self.listener, self._on_accepted)
+        self._acceptor = Acceptor(self.listener, self._on_accepted, COSTLY_BATCH_MAX)
 
     def move(self, listener: socket.socket) -> None:
         """It is dialled there from now on. Connections that are open stay."""

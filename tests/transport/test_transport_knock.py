@@ -1,7 +1,9 @@
 """Whether a host takes connections: for an agent that works, one that stands still, and one that is gone."""
 
+import asyncio
 import resource
 import socket
+from itertools import pairwise
 
 import pytest
 from transport_builders import ALICE, a_cluster, a_free_address, until
@@ -46,3 +48,17 @@ async def test_a_peer_counts_knocks_apart_from_strangers() -> None:
 
         await until(lambda: alice.counters.inbound.knocks >= 1)
         assert alice.counters.inbound.strangers == 0
+
+
+async def test_connections_that_have_waited_for_a_frozen_agent_are_taken_a_few_a_turn() -> None:
+    async with a_cluster() as cluster, asyncio.timeout(10):
+        alice = await cluster.start(ALICE)
+        for _ in range(48):
+            socket.create_connection(alice.address).close()
+
+        seen = [0]
+        while seen[-1] < 48:
+            await asyncio.sleep(0)
+            seen.append(alice.counters.inbound.knocks)
+
+    assert max(after - before for before, after in pairwise(seen)) <= 16
