@@ -106,7 +106,7 @@ class DataPlane:
         if self._names is not None:
             await self._names.open(self._names_listener)
         if self._envoy is not None:
-            await self._envoy.settled.wait()  # the process before this one lets go of its ports next
+            await self._envoy.wait_until_it_serves()  # the process before this one lets go of its ports next
 
     @property
     def _envoy(self) -> "EnvoyFront | None":

@@ -109,7 +109,7 @@ class Exchange:
         self._upstream: Upstream | None = None
         self._tried: tuple[EndpointLoad, ...] = ()
         """Tasks that ended without a response."""
-        self._early: list[bytes] = []
+        self._early = bytearray()
         """Of the body, while nobody takes it."""
         self._trailers: Fields = []
         self._is_complete = self._has_sent_body = False
@@ -154,7 +154,7 @@ class Exchange:
             self._has_sent_body = True
             self._upstream.write(data)
         elif not self.is_over:
-            self._early.append(data)
+            self._early += data
             self._downstream.pause_reading()
 
     def flush_request(self) -> None:
@@ -215,21 +215,24 @@ class Exchange:
         if self.status == SWITCHED:
             _hold(self._downstream, is_full)  # the request was complete before, and what follows has no end
         elif not self._is_complete and self.rule is not None:
-            self._until = time.monotonic() + self.rule.rule.answer_within_s if is_full else NEVER
+            self._until = (
+                time.monotonic() + self.rule.rule.answer_within_s if is_full and self.status < FINAL else NEVER
+            )
             _hold(self._downstream, is_full)
 
-    def upstream_lost(self, error: Exception | None) -> None:
+    def upstream_lost(self, error: Exception | None, unprocessed: bytes | None = None) -> None:
+        """`unprocessed`: all that was sent of the body, where the task says that it has not begun with the request."""
         assert self.rule is not None and self._upstream is not None
         self._tried += (self._upstream.load,)
         self._upstream = None
+        is_repeatable = unprocessed is not None or (self.request.method in REPEATABLE and not self._has_sent_body)
         if self.status == SWITCHED:
             self._finish()
             _end(self._downstream, is_proper=error is None)
-        elif (
-            self.status or self._has_sent_body or self.request.method not in REPEATABLE or len(self._tried) >= SENT_MAX
-        ):
+        elif self.status or not is_repeatable or len(self._tried) >= SENT_MAX:
             self.reply(OwnReply(502, NO_RESPONSE.format(service=self.service)))
         else:
+            self._early += unprocessed or b""
             self.rule.serve(self, self._tried)
 
     # In between
@@ -250,10 +253,10 @@ class Exchange:
         if not self._is_complete:
             self._downstream.resume_reading()  # before anything is written: it may be too much
         upstream.ask(self, self.request)
-        early, self._early = self._early, []
-        for data in early:
+        if self._early:
             self._has_sent_body = True
-            upstream.write(data)
+            upstream.write(bytes(self._early))
+            self._early.clear()
         if self._is_complete:
             self._end_upstream(upstream)
         else:

@@ -86,9 +86,10 @@ class IngressPort(TcpPort):
         switched.connection_made(client.transport)
         return switched
 
-    def grant_for_stream(self) -> Grant | None:
-        """None: there are too many. Clients that do nothing can't use up the room of streams."""
-        if self._account.has_room(1 + int(self._account.limit * LEFT_PART / 2), 0, self._counters.ports):
+    def grant_for_stream(self, *, is_first: bool) -> Grant | None:
+        """None: there are too many. A client's further streams are refused sooner than new clients, its first later."""
+        left_part = LEFT_PART / 2 if is_first else LEFT_PART * 2
+        if self._account.used < self._account.limit * (1 - left_part):
             return self._account.take(1, self._loop.time())
         self._account.refuse(self._loop.time())
         self._counters.over_limit += 1

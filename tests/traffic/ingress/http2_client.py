@@ -13,7 +13,7 @@ from traffic_builders import DEADLINE_S
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
-END_STREAM, END_HEADERS = 1, 4
+ACK, END_STREAM, END_HEADERS = 1, 1, 4
 Block = list[tuple[str, str]]
 
 
@@ -79,6 +79,8 @@ class Http2Client:
                 answer.reset = read.error_code
             case frames.GoAwayFrame():
                 self.go_away = read
+            case frames.PingFrame() if "ACK" not in read.flags:
+                self.send(frame(PING, 0, read.opaque_data, ACK))
             case frames.PingFrame():
                 self.pongs.append(read.opaque_data)
 

@@ -6,6 +6,7 @@ import os
 import signal
 import ssl
 import time
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
@@ -189,6 +190,36 @@ async def test_it_is_started_again_and_its_keys_are_removed() -> None:
             await until(lambda: not served.ingress.front.problem)
             await served.ask(a_request(), b"ok")
             assert not directory.exists()
+
+
+async def test_a_successor_whose_envoy_does_not_start_takes_nothing_over(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port())
+    host.start()
+    async with a_service() as web, host.agent() as (agent, said):
+        tell(agent, an_endpoint("a", web.address))
+        setup, broken = host.setup._replace(has_envoy=True), environment() | {"PATH": "/nowhere"}
+        write(agent, Kind.SUCCEED, (*setup,), command(host.directory), broken)
+
+        await heard(said, Kind.LOG, "traffic_successor_failed")
+        assert (await ask(setup.http_port)).endswith(b"ok")
+
+
+async def test_the_engine_can_be_changed_there_and_back(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port())
+    host.start()
+    async with a_service() as web, asyncio.timeout(6 * DEADLINE_S):
+        for has_envoy in (True, False):
+            setup = host.setup._replace(has_envoy=has_envoy)
+            async with host.agent() as (agent, said):
+                tell(agent, an_endpoint("a", web.address))
+                write(agent, Kind.SUCCEED, (*setup,), command(host.directory), environment())
+                await heard(said, Kind.LOG, "traffic_process_drains")
+
+            while not web.asked or (b"Envoy" in web.asked[-1]) != has_envoy:
+                with suppress(ConnectionError):
+                    await ask(setup.http_port)
+        async with host.agent() as (_, said):
+            os.kill((await heard(said, Kind.SETUP))[1], signal.SIGKILL)
 
 
 async def test_it_finishes_requests_beside_a_successor_and_ends_with_its_traffic_process(host: Host) -> None:

@@ -1,5 +1,7 @@
 """HTTP/2 frame by frame: what RFC 9113 demands of a server, and attacks that others have suffered."""
 
+import asyncio
+
 import pytest
 from h2.errors import ErrorCodes
 from http2_client import (
@@ -21,7 +23,7 @@ from http2_client import (
     headers,
     setting,
 )
-from ingress_builders import OK, a_request, a_rule, a_service, an_ingress, both_engines
+from ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, an_ingress, both_engines
 from traffic_builders import until
 
 from swarmlet.traffic.ingress import limits
@@ -204,3 +206,47 @@ async def test_streams_beyond_the_budget_are_refused_and_all_is_paid_back() -> N
             await until(lambda: web.asked)
 
         await until(lambda: served.ingress.account.used == 1)
+
+
+async def test_one_clients_streams_leave_room_for_other_clients() -> None:
+    async with an_ingress(a_rule("/other"), descriptors=64) as served, a_client(served) as client:
+        client.send(setting(INITIAL_WINDOW, 0) + b"".join(headers(a_block(), n) for n in range(1, 200, 2)))
+        await client.answer(199)
+
+        assert b" 404 " in await served.ask(a_request(), b"\r\n")
+
+
+async def test_a_stream_too_many_or_a_short_body_costs_no_other_stream_anything() -> None:
+    last = 2 * limits.STREAMS_MAX + 1
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(b"".join(post(("content-length", "2"), stream=n) for n in range(1, last + 1, 2)))
+        client.send(frame(DATA, 1, b"a", END_STREAM) + frame(DATA, 3, b"ab", END_STREAM))
+
+        assert (await client.answer(3)).body == b"ok"
+        assert [client.answers[n].reset for n in (1, last)] == [ErrorCodes.PROTOCOL_ERROR, ErrorCodes.REFUSED_STREAM]
+
+
+async def test_a_huge_table_is_not_used_and_tiny_frames_arrive_in_order() -> None:
+    body = bytes(range(256)) * 40
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(setting(1, (1 << 32) - 1) + post(("content-length", str(len(body)))))  # its decoder allows 4,096
+        client.send(b"".join(frame(DATA, 1, bytes([each])) for each in body) + frame(DATA, 1, b"", END_STREAM))
+
+        assert (await client.answer()).body == b"ok" and web.asked[0].endswith(body)
+
+
+@both_engines
+@pytest.mark.parametrize("refusal", [frame(RST_STREAM, 1, (7).to_bytes(4)), frame(GOAWAY, 0, bytes(8))], ids=len)
+async def test_a_post_that_a_task_has_not_begun_with_is_sent_again(refusal: bytes) -> None:
+    answers = [refusal, headers([(":status", "204")])]
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"the body")
+        writer.write(frame(SETTINGS) + answers.pop(0))
+
+    async with (
+        a_server(serve) as one,
+        a_server(serve) as two,
+        an_ingress(a_rule(is_http2=True), to=[one, two]) as served,
+    ):
+        assert b" 204 " in await served.ask(a_request("/", "POST", HOST, "Content-Length: 8") + b"the body", b"\r\n")

@@ -85,6 +85,12 @@ async def test_a_service_that_does_not_switch_leaves_the_connection_as_it_was() 
     assert [head.split(b" ")[1] for head in web_.asked] == [b"/1", b"/2"]
 
 
+async def test_an_offer_of_tls_is_passed_over() -> None:
+    """Apache's HttpClient makes it with each request."""
+    async with a_service() as web_, an_ingress(to=[web_.address]) as served:
+        await served.ask(a_request("/", "GET", HOST, "Connection: Upgrade", "Upgrade: TLS/1.2"), until=b"ok")
+
+
 async def test_nobody_gets_past_the_rules_by_http_2_inside_http_1() -> None:
     for protocols in ("h2c", "echo,h2c", "echo ,\th2c"):
         async with a_service(OK) as web_, an_ingress(to=[web_.address]) as served:

@@ -52,6 +52,12 @@ class EnvoyFront:
         self._served: dict[str, ServedRule] = {}
         ingress.scope.spawn(self._supervise())
 
+    async def wait_until_it_serves(self) -> None:
+        """Or until it waits for a port. Raises `ChildProcessError` where Envoy does not run."""
+        await self.settled.wait()
+        if not self._routed and self.problem:
+            raise ChildProcessError(self.problem)
+
     def note_change(self) -> None:
         self.settled.clear()
         self._changed.set()

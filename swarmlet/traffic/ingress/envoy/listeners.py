@@ -131,7 +131,7 @@ def _connection_manager(scheme: str, setup: Setup, codec: str = "AUTO") -> Messa
             "idle_timeout": duration(limits.IDLE_MAX_S),
             "max_headers_count": limits.FIELDS_MAX,
         },
-        http_protocol_options=http1_options(accept_http_10=True),
+        http_protocol_options=http1_options(accept_http_10=True, ignore_http_11_upgrade=[{"prefix": "TLS/"}]),
         http2_protocol_options={
             "max_concurrent_streams": limits.STREAMS_MAX,
             "initial_stream_window_size": limits.WINDOW_BYTES,

@@ -99,6 +99,7 @@ class _Routes:
         action = {"cluster": cluster_name(rule), "timeout": "0s", "retry_policy": _retries(rule, is_repeatable)}
         if is_repeatable:
             headers.append({"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS|DELETE"}}})
+            headers.append({"name": "content-length", "present_match": False})
         elif not rule.is_http2:
             action["idle_timeout"] = duration(max(limits.STILL_MAX_S, rule.answer_within_s + 1))
         told = self._forwarding()

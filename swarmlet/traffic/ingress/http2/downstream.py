@@ -7,13 +7,14 @@ Rules:
 - A call of gRPC may be silent for as long as it likes. Other requests have to go on with their bodies.
 """
 
+import asyncio
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from h2 import events
 from h2.errors import ErrorCodes
-from h2.exceptions import NoSuchStreamError
+from h2.exceptions import NoSuchStreamError, ProtocolError
 
 from swarmlet.connection_budget import Grant
 from swarmlet.traffic.ingress import limits
@@ -28,6 +29,9 @@ from swarmlet.traffic.ingress.replies import OwnReply
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.port import IngressPort
 
+SLICE_BYTES, TURN_MAX_S = 4_096, 0.005
+"""One read can bring 25,000 frames. Other clients get their turn between its slices."""
+ALL_READ = b"all read"
 UNSENT_BYTES_MAX = 4 << 20
 """Streams stop writing long before. A client gets beyond it only by asking for answers to frames and reading none."""
 
@@ -37,11 +41,33 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         super().__init__()
         self.framing = Framing(is_client=False)
         self.port, self.peer = port, peer
-        self._is_leaving = False
+        self._is_leaving, self._unread = False, b""
         self._until = time.monotonic() + limits.HEAD_WITHIN_S
         """While there is no stream."""
 
+    def data_received(self, data: bytes) -> None:
+        is_waiting, self._unread = bool(self._unread), self._unread + data
+        if not is_waiting:
+            self._read_some()
+
+    def _read_some(self) -> None:
+        until, done = time.monotonic() + TURN_MAX_S, 0
+        while self.transport is not None and not self.transport.is_closing():
+            if done >= len(self._unread):
+                self._unread = b""
+                self.transport.resume_reading()
+                return
+            if done and time.monotonic() > until:
+                self._unread = self._unread[done:]
+                self.transport.pause_reading()
+                asyncio.get_running_loop().call_soon(self._read_some)
+                return
+            super().data_received(self._unread[done : done + SLICE_BYTES])
+            done += SLICE_BYTES
+
     def _hear(self, event: events.Event) -> None:
+        if isinstance(event, events.PingAckReceived) and self._is_leaving and not self.streams:
+            self.close()
         if not isinstance(event, events.RequestReceived):
             return
         refusal = None
@@ -52,7 +78,8 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             return
         except OwnReply as reply:
             head, refusal = RequestHead.unread(), reply
-        grant = None if self._is_leaving else self.port.grant_for_stream()
+        has_room = not self._is_leaving and len(self.streams) < limits.STREAMS_MAX
+        grant = self.port.grant_for_stream(is_first=not self.streams) if has_room else None
         if grant is None:
             self._refuse(event.stream_id, ErrorCodes.REFUSED_STREAM)
         else:
@@ -68,14 +95,19 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         self.port.lost(self)
 
     def restart_idle_time(self) -> None:
-        self._until = time.monotonic() + (limits.LINGER_S if self._is_leaving else limits.IDLE_MAX_S)
+        self._until = time.monotonic() + limits.IDLE_MAX_S
+        if self._is_leaving and not self.streams:
+            # A client that still reads sends WINDOW_UPDATE. A closed socket would answer that by a reset.
+            with suppress(ProtocolError):  # the connection has failed
+                self.framing.ping(ALL_READ)
+            self.send()
 
     def close_if_idle(self) -> None:
         """Or as soon as it is."""
         if not self._is_leaving:
             self._is_leaving = True
-            self.restart_idle_time()
             self.framing.go_away()
+            self.restart_idle_time()
             self.send()
 
     def look(self, now: float) -> None:
@@ -86,14 +118,9 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         for stream in list(self.streams.values()):
             stream.look(now)
         is_over = not self.streams and now > self._until
-        if self.transport.is_closing():
-            if is_over:
-                self.reset()  # it does not take the rest of its responses
-        elif self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+        was_told = self._is_leaving or self.transport.is_closing()
+        if (is_over and was_told) or self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
             self.reset()
-        elif is_over and self._is_leaving:
-            self._until = now + limits.STILL_MAX_S
-            self.close()
         elif is_over:
             self.close_if_idle()
 
@@ -107,7 +134,7 @@ class ClientStream(Http2Stream):
         self._exchange = Exchange(connection.port.ingress, self, connection.peer, head)
         self._announced_bytes = head.body_bytes
         self._has_started, self._lingers_until = False, NEVER
-        self._frames_seen, self._still_since = 0, self._exchange.begun_at
+        self._progress, self._still_since = (0, 0), self._exchange.begun_at
 
     def respond(self, head: ResponseHead) -> None:
         self.queue.append(response_block(head))
@@ -119,10 +146,11 @@ class ClientStream(Http2Stream):
         exchange = self._exchange
         exchange.look(now)
         owes_body = not (self._has_ended_there or self._is_paused or self._is_grpc())
+        progress = self.frames, 0 if self.queue else self._body_bytes
         if now > self._lingers_until:
             self.close()
-        elif self.frames != self._frames_seen or not (self.queue or owes_body):
-            self._frames_seen, self._still_since = self.frames, now
+        elif progress != self._progress or not (self.queue or owes_body):
+            self._progress, self._still_since = progress, now
         elif now > self._still_since + limits.STILL_MAX_S:
             if self.queue:
                 self.fail(TimeoutError("the client takes nothing"))

@@ -2,7 +2,7 @@
 
 Rules:
 - A stream queues what its window or the socket can't take, and holds up its exchange while anything is queued.
-- A stream that is paused opens its window no further. The connection is always read, so other streams go on.
+- A stream that is paused opens its window no further. The connection is still read, so other streams go on.
 - The last frame of a message ends its stream: gRPC tells an error by a head that does so.
 - A body has the length that its head announced. `h2` does not check that where a header block ends the stream, and a
   task that speaks HTTP/1 would take the next client's request for the rest.
@@ -21,6 +21,9 @@ from swarmlet.traffic.ingress.connection import HttpConnection
 from swarmlet.traffic.ingress.heads import UNKNOWN, Fields
 from swarmlet.traffic.ingress.http2.framing import FRAME_EARNS, Framing
 from swarmlet.traffic.ingress.http2.messages import MalformedMessage, read_trailers
+
+SMALL_BYTES = 1_024
+"""Smaller pieces are joined in the queue: each costs 400 bytes there."""
 
 S = TypeVar("S", bound="Http2Stream")
 
@@ -97,7 +100,7 @@ class Http2Stream(ABC):
         self.queue: deque[Fields | memoryview] = deque()
         """Header blocks and pieces of the body, to be sent."""
         self.frames = 0
-        """That were sent or received."""
+        """That were sent."""
         self.is_closed = self._is_paused = self._is_holding = False
         self._has_ended_here = self._has_ended_there = False
         self._announced_bytes, self._body_bytes, self._unacknowledged_bytes = UNKNOWN, 0, 0
@@ -106,7 +109,10 @@ class Http2Stream(ABC):
     # What the exchange says
 
     def write(self, data: bytes) -> None:
-        self.queue.append(memoryview(data))
+        if self.queue and isinstance(last := self.queue[-1], memoryview) and len(last) < SMALL_BYTES:
+            self.queue[-1] = memoryview(bytes(last) + data)
+        else:
+            self.queue.append(memoryview(data))
 
     def end(self, trailers: Fields) -> None:
         self._has_ended_here = True
@@ -149,7 +155,7 @@ class Http2Stream(ABC):
         return True
 
     def _send_block(self, block: Fields, is_last: bool) -> None:
-        if self.frames:
+        if self.frames or not self._framing.config.client_side:
             self._framing.local_flow_control_window(self.id)  # raises where `send_headers` would open it anew
         self._framing.send_headers(self.id, block, end_stream=is_last)
 
@@ -178,7 +184,6 @@ class Http2Stream(ABC):
     # What the peer says
 
     def receive(self, event: events.Event) -> None:
-        self.frames += 1
         try:
             match event:
                 case events.DataReceived():

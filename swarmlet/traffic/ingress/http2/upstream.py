@@ -7,6 +7,7 @@ makes a task end a connection harms no other client.
 from typing import TYPE_CHECKING
 
 from h2 import events
+from h2.errors import ErrorCodes
 
 from swarmlet.connection_budget import Grant
 from swarmlet.traffic.balancer import EndpointLoad
@@ -20,6 +21,8 @@ from swarmlet.traffic.ingress.http2.streams import Http2Connection, Http2Stream
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.pools import TaskPool
 
+REPLAYED_BYTES_MAX = 64 << 10
+"""A body up to this size is kept, for another task where this one refuses the stream (RFC 9113, 8.7)."""
 STREAM_ID_MAX = 1 << 30
 """Half of what a connection has."""
 
@@ -48,6 +51,8 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
             self._is_leaving = True
             if not self.streams:
                 self.close()
+        for stream in [each for each in self.streams.values() if _refuses(event, each.id)]:
+            stream.fail(ConnectionRefusedError("the task has not begun with the request"))
 
     def stream_closed(self, *, is_answered: bool) -> None:
         if is_answered and not self._is_leaving and self.framing.highest_outbound_stream_id < STREAM_ID_MAX:
@@ -69,11 +74,19 @@ class TaskStream(Http2Stream):
     def __init__(self, connection: Http2Upstream, stream_id: int) -> None:
         super().__init__(connection, stream_id)
         self._connection, self.load = connection, connection.load
+        self._sent: bytearray | None = bytearray()
 
     def ask(self, exchange: Exchange, head: RequestHead) -> None:
         self._exchange = exchange
         self.load.active += 1
         self.queue.append(request_block(head))
+
+    def write(self, data: bytes) -> None:
+        super().write(data)
+        if self._sent is not None and len(self._sent) + len(data) <= REPLAYED_BYTES_MAX:
+            self._sent += data
+        else:
+            self._sent = None
 
     def _take_head(self, event: events.Event) -> None:
         if isinstance(event, events.ResponseReceived | events.InformationalResponseReceived):
@@ -98,8 +111,15 @@ class TaskStream(Http2Stream):
         """The response is still to come."""
 
     def _lost(self, error: Exception | None) -> None:
-        self._exchange.upstream_lost(error)
+        sent = self._sent if isinstance(error, ConnectionRefusedError) else None
+        self._exchange.upstream_lost(error, None if sent is None else bytes(sent))
 
     def _closed(self) -> None:
         self.load.active -= 1
         self._connection.stream_closed(is_answered=self._has_ended_there)
+
+
+def _refuses(event: events.Event, stream_id: int) -> bool:
+    if isinstance(event, events.StreamReset):
+        return (event.stream_id, event.error_code) == (stream_id, ErrorCodes.REFUSED_STREAM)
+    return isinstance(event, events.ConnectionTerminated) and (event.last_stream_id or 0) < stream_id
