@@ -31,7 +31,7 @@ import http.server, os
 class Answer(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         body = f"{os.environ['SWARMLET_TASK']} {os.environ['SWARMLET_NODE_NAME']}\\n".encode()
-        self.send_response(200)
+        self.send_response(int(os.environ.get("STATUS", 200)))
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

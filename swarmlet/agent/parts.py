@@ -31,6 +31,7 @@ from swarmlet.controllers.scaling.autoscale import autoscaled_on
 from swarmlet.controllers.scaling.sleep import is_woken
 from swarmlet.controllers.voters import VoterSettings
 from swarmlet.counting import counters_of
+from swarmlet.drivers.canaries import CanaryReporter
 from swarmlet.drivers.certificates.host import HostCertificates
 from swarmlet.drivers.certificates.imports import CertificateFilesLoop, Imports
 from swarmlet.drivers.certificates.leader import CertificateKeeper
@@ -240,6 +241,10 @@ class Agent:
         )
         self.sleepers = Sleepers(self.consensus, partial(self.membership.publish, USES_KEY))
         self.traffic.on_use = self.sleepers.used
+        self.canaries = CanaryReporter(
+            self.traffic.poll_canaries, self.membership.publish_canary, lambda: len(self.membership.members())
+        )
+        self.traffic.on_counted = self.canaries.add
         self.watchdog = Watchdog()
         self._open_api: Callable[[], None] = lambda: None
         self.task_calls = TaskCalls(self.node_id, self.node_loop, self.network)
@@ -312,6 +317,7 @@ class Agent:
             self.certificates.run(),
             self.certificate_files.run(),
             self.usage.run(),
+            self.canaries.run(lambda: self.consensus.replica.state, self.consensus.replica.changed),
             self.stock.run(),
             self._feed_node_loop(),
             self.traffic.run(

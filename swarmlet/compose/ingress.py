@@ -35,6 +35,8 @@ def with_ingress(services: Services, declared: Services, reading: Reading) -> Se
     for name, service in services.items():
         if not service.keys.ours.has("ingress"):
             stack.take_labelled(name, service)
+    for name, service in services.items():
+        stack.check_analysis(name, service)
     return {name: stack.completed(name, service) for name, service in services.items()}
 
 
@@ -55,6 +57,14 @@ class _Stack:
         template = service.spec.template.model_copy(update={"ingress_ports": tuple(sorted(self._ports[name]))})
         spec = service.spec.model_copy(update={"ingress": tuple(self._routes[name]), "template": template})
         return replace(service, spec=spec)
+
+    def check_analysis(self, name: str, service: WrittenService) -> None:
+        """A canary that the ingress never asks would wait for ever."""
+        canary = service.spec.rollout.canary
+        is_asked = self._ports[name] or any(each.policy and not each.policy.redirect for each in self._routes[name])
+        if canary is not None and canary.analysis is not None and not is_asked:
+            message = "has an analysis, which needs requests from the ingress: write 'ingress', or remove 'analysis'"
+            service.keys.ours.rollout.refuse("canary", message)
 
     # What is said here
 

@@ -62,6 +62,7 @@ class DirtySets(Struct):
                 nodes.add(id_)
             said = _others(known.tasks if known else {}, now.tasks if now else {})
             services |= {status.service for status in said}
+            services |= changed(known.canaries if known else {}, now.canaries if now else {})
         self._observed = observed.nodes
         return Dirty(frozenset(services), frozenset(nodes), heard_of, cluster)
 

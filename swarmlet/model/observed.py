@@ -3,8 +3,9 @@
 A node publishes one `NodeFacts` under the record key `facts`, and one `TaskStatus` per task under `task/ID`; the
 leader adds a `ServiceProblem` under `problem/SERVICE` for each service it can't bring about. What its tasks use is one
 `NodeUsage` under `usage`; which feature level it understands, a `FeatureLevel` under `level`; what keeps it from its
-work, a `NodeProblems` under `node_problems`; which of its ports are taken, a `HostPorts` under `host_ports`. Only the
-owner writes its record; every peer holds a copy of all of them.
+work, a `NodeProblems` under `node_problems`; which of its ports are taken, a `HostPorts` under `host_ports`; how
+canaries answer its ingress, a `CanaryCounts` under `canary/SERVICE`. Only the owner writes its record; every peer holds
+a copy of all of them.
 """
 
 from collections.abc import Iterator, Mapping
@@ -24,6 +25,7 @@ USAGE_KEY = "usage"
 FACTS_KEY = "facts"
 TASK_KEY_PREFIX = "task/"
 PROBLEM_KEY_PREFIX = "problem/"
+CANARY_KEY_PREFIX = "canary/"
 NODE_PROBLEMS_KEY = "node_problems"
 HOST_PORTS_KEY = "host_ports"
 USES_KEY = "uses"
@@ -195,6 +197,21 @@ class NodeUses(Frozen):
     counts: dict[ServiceId, int] = Field(default_factory=dict)
 
 
+class CanaryCounts(Frozen):
+    """The requests that a node's ingress has sent to the new tasks of a service."""
+
+    window: str
+    """Names the canary step in which they were counted (`controllers.services.canary_analysis`)."""
+    requests: int = 0
+    errors: int = 0
+    slow: int = 0
+
+    def plus(self, requests: int, errors: int, slow: int) -> "CanaryCounts":
+        return CanaryCounts(
+            window=self.window, requests=self.requests + requests, errors=self.errors + errors, slow=self.slow + slow
+        )
+
+
 class TaskUsage(Struct, frozen=True):
     cpu_milli: int
     """Thousandths of a processor, on average over the last seconds."""
@@ -250,6 +267,7 @@ class ObservedNode(Struct, frozen=True):
     ports: HostPorts = field(default_factory=HostPorts)
     level: int = LEVEL_OF_THE_SILENT
     """The feature level that it understands."""
+    canaries: Mapping[ServiceId, CanaryCounts] = field(default_factory=dict)
 
 
 class ObservedState(Struct, frozen=True):

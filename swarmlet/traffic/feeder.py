@@ -32,6 +32,7 @@ from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, TaskS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.subnets import own_subnet
 from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
 from swarmlet.traffic.messages import (
@@ -119,6 +120,7 @@ class Traffic:
         """Of the ingress."""
         self.on_use: Callable[[ServiceId], None] = lambda _service: None
         """Told each second of a service that is used and sleeps otherwise."""
+        self.on_counted: Callable[[CountsByTask], None] = lambda _counts: None
         self._asked: list[asyncio.Future[tuple[tuple[Any, ...], ...]]] = []
 
     async def run(
@@ -147,6 +149,11 @@ class Traffic:
     def renew_certificates(self) -> None:
         if self._process is not None:
             write(self._process, Kind.CERTIFICATES, *self._contexts.pem, self._keys())
+
+    def poll_canaries(self, limits_s: Mapping[TaskId, float]) -> None:
+        """The answers come to `on_counted`."""
+        if self._process is not None:
+            write(self._process, Kind.CANARIES, limits_s)
 
     async def show(self) -> tuple[tuple[Any, ...], ...]:
         """What the process carries (`Kind.SHOWN`). Raises `NoTraffic`."""
@@ -363,13 +370,18 @@ class Traffic:
                 self.served = tuple(Measured(*each) for each in what[0])
             case Kind.USED:
                 self.on_use(*what)
+            case Kind.COUNTED:
+                self.on_counted(*what)
             case Kind.SHOWN:
-                asked, self._asked = self._asked, []
-                for each in asked:
-                    if not each.done():
-                        each.set_result(what[0])
+                self._on_shown(what[0])
             case Kind.LOG:
                 log_told(*what)
+
+    def _on_shown(self, ports: tuple[tuple[Any, ...], ...]) -> None:
+        asked, self._asked = self._asked, []
+        for each in asked:
+            if not each.done():
+                each.set_result(ports)
 
     def _on_setup(self, process: asyncio.StreamWriter, setup: tuple[Any, ...]) -> None:
         self._is_expected = False

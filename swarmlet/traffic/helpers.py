@@ -169,6 +169,8 @@ class Helpers:
                 helper.shown = shown_ports(what[0])  # type: ignore[arg-type]
             case Kind.USED:
                 self._plane.tell_use(*what)  # type: ignore[arg-type]
+            case Kind.COUNTED:
+                self._plane.tell_counted(*what)  # type: ignore[arg-type]
             case Kind.LOG:
                 log_told(*what)  # type: ignore[arg-type]
 
@@ -183,6 +185,7 @@ async def help_out(start: Start) -> None:
     plane = DataPlane(start)
     plane.proxy.listens = False
     plane.tell_use = lambda service: write(first, Kind.USED, service)
+    plane.tell_counted = lambda counts: write(first, Kind.COUNTED, counts)
     await plane.open(start)
     loop, life = asyncio.get_running_loop(), Life(0.0, time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, first.close)

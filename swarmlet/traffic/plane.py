@@ -15,6 +15,7 @@ from swarmlet.connection_budget import Budget
 from swarmlet.counting import counters_of
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.messages import Kind, Setup, Start
 from swarmlet.traffic.names.host import ALL_ADDRESSES, HostNames
@@ -82,6 +83,7 @@ class DataPlane:
         self._uses_told: dict[ServiceId, float] = {}
         self.tell_use: Callable[[ServiceId], None] = lambda _service: None
         """Who hears that a service is used that sleeps otherwise."""
+        self.tell_counted: Callable[[CountsByTask], None] = lambda _counts: None
         self._look_for_lost_at = time.monotonic() + LOOK_FOR_LOST_EVERY_S
 
     async def open(self, start: Start) -> None:
@@ -125,14 +127,14 @@ class DataPlane:
             case Kind.UPDATE:
                 return self._take(Update.unpack(what[0]))
             case Kind.PEERS:
-                for node, host, relay_port, agent_port in what[0]:
-                    self._nodes.ports.learn(node, PeerPlace(host, relay_port, agent_port))
-                self._network.inbound.member_hosts = {place.host for place in self._nodes.ports.places.values()}
+                self._learn_peers(what[0])
             case Kind.INGRESS:
                 self._learn_rules(*what)
             case Kind.HOST_CERTIFICATES | Kind.CHALLENGES if self._ingress is not None:
                 certificates = self._ingress.certificates
                 (certificates.learn if kind == Kind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
+            case Kind.CANARIES if self._ingress is not None:
+                self.tell_counted(self._ingress.canaries.poll(what[0]))
             case Kind.SERVICES if self._names is not None:
                 stamp, is_certain, services = what
                 self._names.learn_services(Stamp(*stamp), is_certain, services)
@@ -150,6 +152,11 @@ class DataPlane:
                 self._contexts.use(chain, trusted)
                 self._network.drop_unvouched(keys)
         return True
+
+    def _learn_peers(self, peers: tuple[tuple[NodeId, str, int, int], ...]) -> None:
+        for node, host, relay_port, agent_port in peers:
+            self._nodes.ports.learn(node, PeerPlace(host, relay_port, agent_port))
+        self._network.inbound.member_hosts = {place.host for place in self._nodes.ports.places.values()}
 
     def _learn_clients(self, clients: dict[str, ServiceId], is_whole: bool = True, subnet: str = "") -> None:
         if is_whole or subnet:  # else its agent has just started, and does not know yet

@@ -13,12 +13,12 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import structlog
 
-from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.helpers import Helpers
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.launch import OUTPUT_NAME, launch
@@ -47,7 +47,8 @@ class TrafficProcess:
     def __init__(self, directory: Path, start: Start) -> None:
         self._directory, self._setup = directory, start.setup
         self._plane = DataPlane(start)
-        self._plane.tell_use = self._tell_use
+        self._plane.tell_use = partial(self._tell_agent, Kind.USED)
+        self._plane.tell_counted = partial(self._tell_agent, Kind.COUNTED)
         self._helpers = Helpers(directory, start.setup, self._plane)
         self._life = Life(start.setup.away_max_s, time.monotonic())
         self._server: asyncio.Server | None = None
@@ -202,9 +203,9 @@ class TrafficProcess:
             self._reported = report
             write(self._agent, Kind.REPORT, *report)
 
-    def _tell_use(self, service: ServiceId) -> None:
+    def _tell_agent(self, kind: Kind, what: object) -> None:
         if self._agent is not None:
-            write(self._agent, Kind.USED, service)
+            write(self._agent, kind, what)
 
     def _tell_event(self, *event: Any) -> None:
         if self._agent is None:

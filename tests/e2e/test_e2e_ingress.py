@@ -71,3 +71,32 @@ def test_no_request_fails_while_an_agent_is_upgraded(made: Cluster, tmp_path: Pa
 
     assert load["failures"] == []
     assert load["answered"] == load["sent"] > RATE
+
+
+def test_requests_promote_a_good_canary_and_roll_back_one_that_answers_with_errors(made: Cluster) -> None:
+    name, agent = "blog.example.org", made.agents[0]
+    canary = {"steps": ["50%"], "hold": "0s", "analysis": {"max_error_rate": "20%", "min_requests": 20}}
+
+    def outcome_of(number: int, answers: int) -> tuple[str, str]:
+        web = json.loads(SHOP)["services"]["web"] | {
+            "environment": {"VERSION": str(number), "STATUS": str(answers)},
+            "x-swarmlet": {"ingress": {"host": name, "port": 8080}, "rollout": {"canary": canary}},
+        }
+        made.deploy("blog", json.dumps({"services": {"web": web}}))
+
+        def ended() -> dict[str, str]:
+            history = agent.get("/v1/services/blog.web/history")["items"]
+            return next(each for each in history if each["number"] == number and each["outcome"] != "rolling")
+
+        revision = eventually(f"the rollout of revision {number} ends", ended, 60)
+        return revision["outcome"], revision["reason"]
+
+    assert outcome_of(1, 200) == ("healthy", "")
+    with made.under_load(RATE, "--name", name, port=PORT):
+        assert outcome_of(2, 200) == ("healthy", "")
+        outcome, reason = outcome_of(3, 500)
+
+    assert outcome == "failed"
+    assert "requests to the canary failed (100 %, the limit is 20 %)" in reason
+    made.wait_converged("blog")
+    assert status(agent.host.address, name) == 200

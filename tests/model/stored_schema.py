@@ -23,6 +23,7 @@ GOSSIPED: dict[str, type[Frozen]] = {
     observed.HOST_PORTS_KEY: observed.HostPorts,
     observed.TASK_KEY_PREFIX: observed.TaskStatus,
     observed.PROBLEM_KEY_PREFIX: observed.ServiceProblem,
+    observed.CANARY_KEY_PREFIX: observed.CanaryCounts,
     observed.USAGE_KEY: observed.NodeUsage,
     observed.STATE_HASHES_KEY: observed.StateHashes,
     observed.LEVEL_KEY: FeatureLevel,

@@ -16,7 +16,7 @@ from swarmlet.compose import scalars as read
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, items, key, needed, part
 from swarmlet.compose.reading import Reading, refused
 from swarmlet.compose.service.callers import CallerFields, caller
-from swarmlet.compose.service.ingress import Route
+from swarmlet.compose.service.ingress import REQUESTS_MAX, Route
 from swarmlet.compose.service.life import HealthProbe, Readiness, http_path
 from swarmlet.compose.service.placement import OurPlacement, TolerationFields
 from swarmlet.compose.tree.marks import Mapping, Node
@@ -27,7 +27,15 @@ from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScaleP
 from swarmlet.model.service.balancing import Balancing, Nearness
 from swarmlet.model.service.job import COMPLETIONS_MAX, HISTORY_MAX, RETRIES_MAX, Concurrency, JobPolicy
 from swarmlet.model.service.placement import PRIORITY_MAX
-from swarmlet.model.service.rollout import CANARY_STEPS_MAX, Canary, FailureAction, Order, RolloutPolicy, UpdatePolicy
+from swarmlet.model.service.rollout import (
+    CANARY_STEPS_MAX,
+    Canary,
+    CanaryAnalysis,
+    FailureAction,
+    Order,
+    RolloutPolicy,
+    UpdatePolicy,
+)
 from swarmlet.model.service.schedule import schedule_of, time_zones
 from swarmlet.model.spec import REPLICAS_MAX, MaxUnavailable, Mode, RestartCondition, RestartPolicy
 
@@ -41,6 +49,7 @@ _METRIC_NAME = read.matching(_METRIC, "is no metric's name, write one like http_
 _LABEL_NAME = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]{0,99}")
 _POD = read.matching(NAME_PATTERN, "is no name for a pod, write lower-case letters, digits, - and _, like front")
 _ROLLOUT = RolloutPolicy()
+_ANALYSIS = CanaryAnalysis()
 _JOB = JobPolicy()
 _number = read.integer(0, HISTORY_MAX)
 
@@ -71,10 +80,33 @@ def _steps(node: Node) -> tuple[int, ...]:
     return steps
 
 
+def _error_rate(node: Node) -> float:
+    remedy = "is no share of the requests, write one from 0% to 100%, like 0.5%"
+    return float(read.checked(node, read.text(node), r"(100|[0-9]{1,2}(\.[0-9]{1,4})?) ?%", remedy).removesuffix("%"))
+
+
+def _percentile(node: Node) -> float:
+    remedy = "is no percentile, write one from 50 to 100, like 99.9"
+    return float(read.checked(node, read.text(node), r"100|[5-9][0-9](\.[0-9]{1,4})?", remedy))
+
+
+class AnalysisFields(Section[CanaryAnalysis]):
+    model = CanaryAnalysis
+    error_percent_max = key(_error_rate, _ANALYSIS.error_percent_max, name="max_error_rate")
+    latency_s_max = key(read.positive_duration, _ANALYSIS.latency_s_max, name="max_latency")
+    percentile = key(_percentile, _ANALYSIS.percentile)
+    requests_min = key(read.integer(1, REQUESTS_MAX), _ANALYSIS.requests_min, name="min_requests")
+
+    def check(self) -> None:
+        if not self.has("max_latency"):
+            self.refuse("percentile", "only means something beside a limit, write 'max_latency: 500ms' or remove this")
+
+
 class CanaryFields(Section[Canary]):
     model = Canary
     steps = needed(_steps, "[10%, 50%]")
     hold_s = key(lambda node: None if read.text(node) == "manual" else read.duration(node), None, name="hold")
+    analysis = key(AnalysisFields.read, None)
 
 
 class Rollout(Fields):

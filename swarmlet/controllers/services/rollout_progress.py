@@ -7,6 +7,7 @@ Rules:
   the policy says; a rollback is not rolled back. While it is paused nothing is judged.
 - Canary: no more seats get the new revision than the present step allows; when all of them have stood their trial the
   step is reached, and when they have been ready for all of its hold (or by a word from somebody) the next one begins.
+  With an analysis (`canary_analysis`) a step also has to pass that, even where it has every seat.
 - Blue-green: the traffic stays with the revision that had it until every new task has stood its trial.
 - It is done when every seat is held by a new task that has stood its trial, and by nobody else.
 
@@ -22,6 +23,7 @@ from msgspec.structs import replace
 from swarmlet.admission import Refused, Who
 from swarmlet.controllers.changes.clocks import changed_at
 from swarmlet.controllers.services import revision_history, rollout
+from swarmlet.controllers.services.canary_analysis import AnalysisRun, CanaryVerdict
 from swarmlet.controllers.services.rollout import Course, failure, is_overdue
 from swarmlet.controllers.view.cluster import ClusterView, Standing
 from swarmlet.controllers.view.task import Seat
@@ -69,6 +71,16 @@ class Progress(Struct):
     def _judges(self) -> bool:
         return self.rollout.state is RolloutState.RUNNING and self.policy.failure_action is not FailureAction.CONTINUE
 
+    @property
+    def _analysis(self) -> AnalysisRun | None:
+        """A service without tasks gets no requests to be judged by."""
+        return AnalysisRun.of(self.view.state, self.service.value, self.rollout) if self.wanted else None
+
+    def _canary_verdict(self) -> CanaryVerdict:
+        if (analysis := self._analysis) is None:
+            return CanaryVerdict()
+        return analysis.verdict(node.observed for node in self.view.nodes.values() if node.observed is not None)
+
     def course(self, seats: Collection[Seat]) -> Course:
         """How the rollout goes on; its canary step and its switch are looked after on the way."""
         declared, is_done = self.service.value.spec.rollout, self.rollout.state is RolloutState.DONE
@@ -113,12 +125,15 @@ class Progress(Struct):
             if not self.rollout.step_reached_at:
                 self._change(step_reached_at=self.view.now)
             if canary.hold_s is None:
-                if any(seat.formers for seat in seats):
+                if self._analysis or any(seat.formers for seat in seats):
                     self.message = f"the rollout waits at {percent} % until it is resumed"
                 return replace(course, new_max=new_max)
             hold_until = max([self.rollout.step_reached_at, *ready_since]) + canary.hold_s
             self.view.wake_after(hold_until)
             if self.view.now < hold_until:
+                return replace(course, new_max=new_max)
+            if objection := self._canary_verdict().objection:
+                self.message = f"the rollout waits at {percent} %: {objection}"
                 return replace(course, new_max=new_max)
             self._change(step=self.rollout.step + 1, step_reached_at=0.0, judged_from=self.view.now)
         return course
@@ -140,6 +155,8 @@ class Progress(Struct):
             )
             what = "task" if len(failed) == 1 else "tasks"
             self._fail(f"{len(failed)} new {what} of {self.wanted} failed: {shown}")
+        elif (verdict := self._canary_verdict()).has_failed:
+            self._fail(verdict.objection)
 
     def _failure(self, seat: Seat) -> str:
         current, declared = seat.current, self.service.value.spec.rollout
@@ -202,7 +219,7 @@ class Progress(Struct):
         settled = rollout.settled(self.view, seats, course.policy.monitor_s)
         self.is_proven = bool(settled)
         is_complete = len(settled) == len(seats) >= self.wanted and not any(seat.formers for seat in seats)
-        if self.rollout.state is not RolloutState.DONE and is_complete:
+        if self.rollout.state is not RolloutState.DONE and is_complete and self._analysis is None:
             self._change(state=RolloutState.DONE, serving=NOBODY)
             self.message = ""
 

@@ -122,6 +122,9 @@ class Membership:
     def publish_problem(self, service: ServiceId, problem: records.ServiceProblem | None) -> None:
         self.publish(records.PROBLEM_KEY_PREFIX + service, problem)
 
+    def publish_canary(self, service: ServiceId, counts: records.CanaryCounts | None) -> None:
+        self.publish(records.CANARY_KEY_PREFIX + service, counts)
+
     async def run(self) -> None:
         try:
             while True:
@@ -229,6 +232,10 @@ class Membership:
             service, problems = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX)), dict(known.problems)
             _set(problems, service, self._decoded(records.ServiceProblem, value))
             return replace(known, problems=problems)
+        if key.startswith(records.CANARY_KEY_PREFIX):
+            service, canaries = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX)), dict(known.canaries)
+            _set(canaries, service, self._decoded(records.CanaryCounts, value))
+            return replace(known, canaries=canaries)
         return known
 
     def _replace(self, node: ObservedNode) -> None:

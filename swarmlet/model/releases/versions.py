@@ -70,6 +70,7 @@ class Added(Struct, frozen=True):
 
 
 ADDED: Mapping[str, Added] = {
+    "Canary.analysis": Added(6, "a canary analysis"),
     "Mount.create_source": Added(6, "create_host_path: false", instead=Instead.DEFAULT),
     "HttpRoute.policy": Added(6, "an ingress"),
     "PublishedPort.protocol": Added(4, "a published UDP port", is_new=lambda protocol: protocol == "udp"),

@@ -52,6 +52,18 @@ class UpdatePolicy(Frozen):
         return self.parallelism or max(1, wanted)
 
 
+class CanaryAnalysis(Frozen):
+    """Limits for the requests that the ingress sends to the new tasks during a canary step."""
+
+    error_percent_max: float = Field(default=1.0, ge=0, le=100)
+    latency_s_max: Seconds = 0.0
+    """Until the response begins; 0: no limit."""
+    percentile: float = Field(default=99.0, ge=0, le=100)
+    """So many of a hundred requests must keep to `latency_s_max`."""
+    requests_min: int = Field(default=100, ge=1)
+    """With fewer requests a step neither passes nor fails."""
+
+
 class Canary(Frozen):
     """First a part of the tasks, in steps, then the rest."""
 
@@ -59,6 +71,7 @@ class Canary(Frozen):
     """Rising."""
     hold_s: Seconds | None = None
     """How long each step is watched; None: until somebody resumes."""
+    analysis: CanaryAnalysis | None = None
 
 
 class RolloutPolicy(Frozen):

@@ -11,7 +11,7 @@ Each piece of news crosses every node several times, so not every tiny change is
 import math
 from collections.abc import Set
 
-from swarmlet.model.frozen import encode
+from swarmlet.model.frozen import Frozen, encode
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import NodeUsage
 
@@ -29,21 +29,34 @@ FLOORS = (10, 1_024)
 """A change of less than a hundredth of a processor or of a MiB is none."""
 
 
+class NewsBudget:
+    """A token bucket for one kind of figures."""
+
+    def __init__(self) -> None:
+        self._allowance_bytes = BUDGET_BYTES_S * SAVED_S_MAX
+        self._counted_at: float | None = None
+
+    def allows(self, now: float) -> bool:
+        earned = 0.0 if self._counted_at is None else (now - self._counted_at) * BUDGET_BYTES_S
+        self._allowance_bytes = min(self._allowance_bytes + earned, BUDGET_BYTES_S * SAVED_S_MAX)
+        self._counted_at = now
+        return self._allowance_bytes > 0
+
+    def spend(self, record: Frozen, nodes: int) -> None:
+        self._allowance_bytes -= (len(encode(record)) + OVERHEAD_BYTES) * nodes * _sends(nodes)
+
+
 class UsageNews:
     def __init__(self) -> None:
         self._said: NodeUsage | None = None
         self._said_at = -math.inf
-        self._allowance_bytes = BUDGET_BYTES_S * SAVED_S_MAX
-        self._counted_at: float | None = None
+        self._budget = NewsBudget()
 
     def worth_telling(self, found: NodeUsage, scaled: Set[TaskId], nodes: int, now: float) -> bool:
         """Whether to publish it; what is told counts as said. `nodes` is the size of the cluster."""
-        earned = 0.0 if self._counted_at is None else (now - self._counted_at) * BUDGET_BYTES_S
-        self._allowance_bytes = min(self._allowance_bytes + earned, BUDGET_BYTES_S * SAVED_S_MAX)
-        self._counted_at = now
-        if self._allowance_bytes <= 0 or not self._is_news(found, scaled, now):
+        if not self._budget.allows(now) or not self._is_news(found, scaled, now):
             return False
-        self._allowance_bytes -= (len(encode(found)) + OVERHEAD_BYTES) * nodes * _sends(nodes)
+        self._budget.spend(found, nodes)
         self._said, self._said_at = found, now
         return True
 

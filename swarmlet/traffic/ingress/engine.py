@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from swarmlet.connection_budget import Account
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.traffic.connecting import TcpPort
 from swarmlet.traffic.ingress.access_log import AccessLog, LoggedRequest
+from swarmlet.traffic.ingress.canary_counter import CanaryCounter
 from swarmlet.traffic.ingress.certificates import Certificates
 from swarmlet.traffic.ingress.connection import TaskConnection
 from swarmlet.traffic.ingress.exchange import Exchange
@@ -48,6 +49,7 @@ class Ingress:
         self.account, self.counters, self.certificates = account, proxy.counters, Certificates(self._note_change)
         self.trusted = [ip_network(each) for each in setup.trusted_proxies]
         self.access_log = AccessLog(setup.access_log) if setup.access_log else None
+        self.canaries = CanaryCounter()
         self.scope = TaskScope("ingress")
         self.upstreams: set[TaskConnection] = set()
         """Connections to tasks."""
@@ -150,9 +152,14 @@ class Ingress:
 
     def ended(self, exchange: Exchange) -> None:
         if exchange.rule is not None:
-            exchange.rule.measures.count(exchange.status, exchange.took_s)
+            self.count(exchange.rule, exchange.task, exchange.status, exchange.took_s)
         if self.access_log is not None and self.access_log.wants():
             LoggedRequest.of(exchange).tell()
+
+    def count(self, rule: ServedRule, task: TaskId | None, status: int, took_s: float) -> None:
+        """One request, for the route's metrics and for canary analysis. `task`: None where no task had it."""
+        rule.measures.count(status, took_s)
+        self.canaries.count(task, status, took_s)
 
     # Now and then
 

@@ -19,6 +19,7 @@ from swarmlet.traffic.ingress.policies import too_large
 from swarmlet.traffic.ingress.replies import NO_RESPONSE, TOO_LATE, OwnReply, page
 
 if TYPE_CHECKING:
+    from swarmlet.model.ids import TaskId
     from swarmlet.traffic.balancer import EndpointLoad
     from swarmlet.traffic.ingress.engine import Ingress
     from swarmlet.traffic.ingress.passwords import Passwords
@@ -94,6 +95,7 @@ class Exchange:
         "sent_bytes",
         "service",
         "status",
+        "task",
         "took_s",
     )
 
@@ -104,6 +106,7 @@ class Exchange:
         self.rule: ServedRule | None = None
         self.service = ""
         """Who answers, as people call it."""
+        self.task: TaskId | None = None
         self.status, self.is_over = 0, False
         """What the client was told."""
         self._upstream: Upstream | None = None
@@ -175,6 +178,7 @@ class Exchange:
             return
         upstream, self._upstream = self._upstream, None
         self.status = self.status or CLIENT_GONE
+        self.took_s = self.took_s or time.monotonic() - self.begun_at
         self._finish()
         if upstream is not None:
             _end(upstream, is_proper=self.status == SWITCHED and error is None)
@@ -224,6 +228,9 @@ class Exchange:
         """`unprocessed`: all that was sent of the body, where the task says that it has not begun with the request."""
         assert self.rule is not None and self._upstream is not None
         self._tried += (self._upstream.load,)
+        if self.status != SWITCHED and unprocessed is None:  # this task has failed, even if another one answers
+            self._ingress.canaries.count(self.task, 502, 0.0)
+            self.task = None
         self._upstream = None
         is_repeatable = unprocessed is not None or (self.request.method in REPEATABLE and not self._has_sent_body)
         if self.status == SWITCHED:
@@ -249,7 +256,7 @@ class Exchange:
 
     def send(self, upstream: Upstream, service: str) -> None:
         """To the task that was chosen for it. `service`: whose."""
-        self._upstream, self.service = upstream, service
+        self._upstream, self.service, self.task = upstream, service, upstream.load.endpoint.task
         if not self._is_complete:
             self._downstream.resume_reading()  # before anything is written: it may be too much
         upstream.ask(self, self.request)

@@ -3,7 +3,7 @@
 import pytest
 from compose_builders import a_file, a_service, parse, the_error
 
-from swarmlet.model.service.rollout import Canary, FailureAction, Order, RolloutPolicy, UpdatePolicy
+from swarmlet.model.service.rollout import Canary, CanaryAnalysis, FailureAction, Order, RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import HealthCheck, HttpProbe
 
 
@@ -94,6 +94,38 @@ def test_a_canary_has_steps_and_a_hold(hold: str, hold_s: float | None) -> None:
     policy = a_service(f'x-swarmlet: {{rollout: {{canary: {{steps: [10%, "50%"], {hold}}}}}}}').rollout
 
     assert policy.canary == Canary(steps=(10, 50), hold_s=hold_s)
+
+
+@pytest.mark.parametrize(
+    ("written", "analysis"),
+    [
+        ("{}", CanaryAnalysis()),
+        (
+            "{max_error_rate: 0.5%, max_latency: 250ms, percentile: 99.9, min_requests: 20}",
+            CanaryAnalysis(error_percent_max=0.5, latency_s_max=0.25, percentile=99.9, requests_min=20),
+        ),
+    ],
+)
+def test_a_canary_behind_the_ingress_may_have_an_analysis(written: str, analysis: CanaryAnalysis) -> None:
+    service = a_service(f"x-swarmlet: {{ingress: a.org, rollout: {{canary: {{steps: [10%], analysis: {written}}}}}}}")
+
+    assert service.rollout.canary == Canary(steps=(10,), analysis=analysis)
+
+
+@pytest.mark.parametrize(
+    ("ingress", "analysis", "message"),
+    [
+        ("[]", "{}", "needs requests from the ingress"),
+        ("{redirect: 'https://b.org'}", "{}", "needs requests from the ingress"),
+        ("a.org", "{max_error_rate: 0.01}", "is no share of the requests"),
+        ("a.org", "{max_latency: 1s, percentile: 0.99}", "is no percentile"),
+        ("a.org", "{percentile: 95}", "only means something beside a limit"),
+    ],
+)
+def test_an_analysis_that_can_not_work_is_refused(ingress: str, analysis: str, message: str) -> None:
+    rollout = f"{{canary: {{steps: [10%], analysis: {analysis}}}}}"
+
+    assert message in the_error(a_file(f"x-swarmlet: {{ingress: {ingress}, rollout: {rollout}}}")).message
 
 
 def test_blue_green_patience_and_deadline_are_read() -> None:

@@ -131,3 +131,22 @@ async def test_helping_processes_serve_clients_too_and_all_are_counted(host: Hos
             (served,) = await heard(said, Kind.SERVED)
             counted = Measured(*served[0]).by_status[1]
         assert counted == 8
+
+
+async def test_each_process_reports_its_requests_to_a_canary(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port(), cores=2)
+    host.start()
+    async with a_service() as web, host.agent() as (agent, said):
+        await heard(said, Kind.LOG, "traffic_helper_started")
+        canary = an_endpoint("a", web.address)
+        tell(agent, canary)
+
+        async def poll() -> list[object]:
+            write(agent, Kind.CANARIES, {canary.task: 0.0})
+            return [(await heard(said, Kind.COUNTED))[0] for _ in range(2)]
+
+        await poll()
+        for _ in range(4):
+            await ask(host.setup.http_port)
+
+        assert await poll() == [{canary.task: (2, 0, 0)}] * 2

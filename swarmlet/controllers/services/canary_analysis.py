@@ -1,0 +1,87 @@
+"""Canary analysis: judges the new tasks of a rollout by the errors and the latency that the ingress sees. Pure.
+
+Rules:
+- Each canary step has a window of its own, and a rollout that is resumed gets a new one. The leader adds up the counts
+  of all nodes for the present window, and ignores all others.
+- Below the minimum of requests a step neither passes nor fails. From there on it fails as soon as it exceeds a limit.
+- A rollback is not analysed, nor is a service that has no healthy revision to go back to.
+
+Decision record 0142.
+"""
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.objects import Service
+from swarmlet.model.observed import CanaryCounts, ObservedNode
+from swarmlet.model.revisions import Rollout, RolloutState
+from swarmlet.model.service.rollout import CanaryAnalysis
+from swarmlet.model.state import ClusterState
+
+PERCENT_DIGITS = 9
+"""Shares are compared after rounding: in floating point 100 - 99.9 is less than 0.1."""
+
+
+class CanaryVerdict(Struct, frozen=True):
+    objection: str = ""
+    """Why the step may not end, with the figures; empty where it may."""
+    has_failed: bool = False
+
+
+class AnalysisRun(Struct, frozen=True):
+    """The analysis of one canary step."""
+
+    service: Service
+    limits: CanaryAnalysis
+    window: str
+
+    @classmethod
+    def of(cls, state: ClusterState, service: Service, rollout: Rollout) -> "AnalysisRun | None":
+        canary = service.spec.rollout.canary
+        if canary is None or canary.analysis is None or rollout.step >= len(canary.steps):
+            return None
+        if rollout.rollback or rollout.state is RolloutState.DONE or rollout.revision != service.revision:
+            return None
+        if state.last_healthy(service.id, service.revision) is None:
+            return None
+        # Under another latency limit other requests are slow.
+        window = f"{rollout.step}/{rollout.judged_from or rollout.begun_at:.3f}/{canary.analysis.latency_s_max:g}"
+        return cls(service, canary.analysis, window)
+
+    def new_tasks(self, state: ClusterState) -> list[TaskId]:
+        tasks = (each.value for each in state.tasks_of(self.service.id))
+        return [task.id for task in tasks if task.revision == self.service.revision]
+
+    def verdict(self, nodes: Iterable[ObservedNode]) -> CanaryVerdict:
+        total = CanaryCounts(window=self.window)
+        for node in nodes:
+            counts = node.canaries.get(self.service.id)
+            if counts is not None and counts.window == self.window:
+                total = total.plus(counts.requests, counts.errors, counts.slow)
+        return _judged(total, self.limits)
+
+
+def running_analyses(state: ClusterState) -> dict[ServiceId, AnalysisRun]:
+    """The nodes count requests for these."""
+    found = (
+        AnalysisRun.of(state, state.services[id_].value, rollout.value)
+        for id_, rollout in state.rollouts.items()
+        if rollout.value.state is RolloutState.RUNNING and id_ in state.services
+    )
+    return {run.service.id: run for run in found if run is not None}
+
+
+def _judged(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
+    if total.requests < limits.requests_min:
+        return CanaryVerdict(f"the canary has had {total.requests} of the {limits.requests_min} requests that it needs")
+    for count, percent_max, what in (
+        (total.errors, limits.error_percent_max, "failed"),
+        (total.slow, 100 - limits.percentile, f"took longer than {limits.latency_s_max:g} s"),
+    ):
+        percent = 100 * count / total.requests
+        if round(percent - percent_max, PERCENT_DIGITS) > 0:
+            figures = f"{percent:.3g} %, the limit is {percent_max:g} %"
+            return CanaryVerdict(f"{count} of {total.requests} requests to the canary {what} ({figures})", True)
+    return CanaryVerdict()
