@@ -34,6 +34,7 @@ from swarmlet.compose.rules import (
     with_shared_networks,
 )
 from swarmlet.compose.scalars import mapping
+from swarmlet.compose.service.ingress import RouteCertificate
 from swarmlet.compose.service.network import refuse_clashes
 from swarmlet.compose.service.service import Service, WrittenService
 from swarmlet.compose.tree.interpolation import layered
@@ -63,6 +64,12 @@ class ParsedStack:
     @property
     def spec(self) -> StackSpec:
         return StackSpec(name=self.name, services=dict(self.services))
+
+    @property
+    def certificates(self) -> list[RouteCertificate]:
+        """Those that routes take from secrets, each once."""
+        routes = (route for name in self.services for route in self.written[name].keys.ours.ingress)
+        return list(dict.fromkeys(route.certificate for route in routes if route.certificate))
 
     def place_of(self, service: str, key: str) -> Place | None:
         """Where a service says something, such as `ports.8080` or `deploy.replicas`; else where it begins."""

@@ -36,6 +36,7 @@ NAMES = {
     "secrets": "key",
 }
 BESIDE: Mapping[str, Mapping[str, Any]] = {
+    "services.*.x-swarmlet.ingress[].certificate": {"cert": "key", "key": "key"},
     "include[]": {"path": "x"},
     "services.*.extends": {"service": "db"},
     "services.*.env_file[]": {"path": "x"},

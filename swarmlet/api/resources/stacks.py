@@ -19,12 +19,14 @@ from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest, ExportView, StackView
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.stacks.commands import services_of
+from swarmlet.drivers.certificates.imports import CheckedCertificate
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, STACKS, Task
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.security.host_certificates import CertificateRefused
 
 if TYPE_CHECKING:
     from swarmlet.compose import ComposeError, ParsedStack
@@ -50,6 +52,7 @@ async def deploy_stack(request: web.Request) -> web.Response:
     parsed, peer = await wanted_stack(request), request.app[PEER]
     name, salt = StackName(parsed.spec.name), secrets.token_hex(SALT_BYTES)
     revisions: dict[ServiceId, RevisionHash] = {}
+    certificates = await asyncio.to_thread(_checked_certificates, parsed)
 
     def make(state: ClusterState) -> Transaction:
         nonlocal revisions
@@ -62,6 +65,8 @@ async def deploy_stack(request: web.Request) -> web.Response:
         return made
 
     revision, transaction = await commit(request, make, parsed)
+    # After the commit: a dry run and a deploy that is refused import nothing.
+    imported = [each.host for each in certificates if await peer.imports.take_if_changed(each)]
     await _retry_parked(peer, name)
     changed = [op.key.removeprefix(SERVICES) for op in transaction.operations if op.key.startswith(SERVICES)]
     warnings = [str(warning) for warning in parsed.warnings]
@@ -72,8 +77,26 @@ async def deploy_stack(request: web.Request) -> web.Response:
         for problem in (*closed_ports(moment.observed, each.value, moment.http_ports), kept_by_data(moment, each.value))
         if problem
     ]
-    reply = DeployReply.of(parsed, revision=revision, changed=changed, warnings=warnings, revisions=revisions)
+    reply = DeployReply.of(
+        parsed, revision=revision, changed=changed, warnings=warnings, revisions=revisions, imported=imported
+    )
     return answer(reply, revision)
+
+
+def _checked_certificates(parsed: "ParsedStack") -> list[CheckedCertificate]:
+    """Raises `Refused`."""
+    from swarmlet.compose.reading import refused
+
+    by_host: dict[str, CheckedCertificate] = {}
+    for each in parsed.certificates:
+        try:
+            checked = CheckedCertificate.of(each.hosts, each.chain_pem, each.key_pem, time.time())
+        except CertificateRefused as error:
+            raise Refused(_of_file(parsed.name, refused(each.node, str(error)))) from error
+        if by_host.setdefault(checked.host, checked).chain != checked.chain:
+            message = f"another route has another certificate for {checked.host}, write the same secrets in both"
+            raise Refused(_of_file(parsed.name, refused(each.node, message)))
+    return list(by_host.values())
 
 
 async def _retry_parked(peer: Peer, stack: StackName) -> None:

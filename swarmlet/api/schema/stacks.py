@@ -51,6 +51,8 @@ class DeployReply(Schema):
     """Images that somebody has to build, by service."""
     revisions: dict[str, str] = Field(default_factory=dict)
     """What each service of the stack is to become, by service id."""
+    imported: list[str] = Field(default_factory=list)
+    """Hosts that got another certificate from its secrets."""
 
 
 class NoteView(Schema):

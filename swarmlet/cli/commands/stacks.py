@@ -50,7 +50,8 @@ def deploy(
     reply = client.request("PUT", path_to("stacks", stack), DeployReply, request)
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    changed = f"changed: {', '.join(reply.changed)}" if reply.changed else "nothing changed"
+    changes = [*reply.changed, *(f"the certificate of {host}" for host in reply.imported)]
+    changed = f"changed: {', '.join(changes)}" if changes else "nothing changed"
     if detach:
         report(reply, f"{stack}: committed, {changed}")
         return

@@ -3,12 +3,14 @@
 A host alone is enough. The port is the one that the service names otherwise (`port_of`).
 """
 
+import base64
 import re
 from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
 
 from swarmlet.compose import scalars as read
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, key, needed, part
-from swarmlet.compose.reading import Reading, refused
+from swarmlet.compose.reading import Reading, nearest, refused
 from swarmlet.compose.service.callers import addresses
 from swarmlet.compose.tree.marks import Mapping, Node, Sequence
 from swarmlet.errors import shown
@@ -137,6 +139,32 @@ class Canary(Section[IngressCanary]):
     percent = needed(read.integer(1, 100), "10")
 
 
+@dataclass(frozen=True, slots=True)
+class RouteCertificate:
+    """A deploy imports it. It is no part of the service's specification, which is stored unsealed."""
+
+    hosts: tuple[str, ...]
+    """Empty where the route is for any host."""
+    chain_pem: bytes = field(repr=False)
+    key_pem: bytes = field(repr=False)
+    node: Node = field(compare=False)
+
+
+def _secret(node: Node, reading: Reading) -> bytes:
+    """Its content; empty where that is not here, which is reported at the secret."""
+    name, declared = read.string(node), reading.contents.get("secrets", {})
+    if name not in declared:
+        # Not quoted: somebody may have written the private key itself here.
+        remedy = nearest(name, declared, "the name of one below 'secrets:' at the top level")
+        raise refused(node, f"is no declared secret, {remedy}")
+    return base64.b64decode(declared[name] or "")
+
+
+class CertificateSecrets(Fields):
+    chain_pem = needed(_secret, "shop-cert", name="cert")
+    key_pem = needed(_secret, "shop-key", name="key")
+
+
 class Route(Fields):
     hosts = key(_hosts, ("",), name="host")
     path = key(_path, ("/", False), below=ExactPath)
@@ -153,6 +181,14 @@ class Route(Fields):
     rate = key(Rate.read, None, name="rate_limit")
     is_sticky = key(read.boolean, False, name="sticky")
     canary = key(Canary.read, None)
+    secrets = key(CertificateSecrets, None, name="certificate")
+
+    @property
+    def certificate(self) -> RouteCertificate | None:
+        if self.secrets is None:
+            return None
+        hosts = tuple(filter(None, self.hosts))
+        return RouteCertificate(hosts, self.secrets.chain_pem, self.secrets.key_pem, self.secrets.node)
 
     def check(self) -> None:
         if not self.has("redirect"):

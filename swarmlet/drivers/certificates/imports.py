@@ -1,8 +1,9 @@
-"""Certificates that people bring: by the API, or in files that another program keeps up to date on a node."""
+"""Certificates that people bring: by the API, in secrets of a stack, or in files that a program renews on a node."""
 
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import structlog
 
@@ -22,20 +23,42 @@ FILE_BYTES_MAX = 256 * 1024
 log = structlog.get_logger()
 
 
+class CheckedCertificate(NamedTuple):
+    host: str
+    """It is stored under this name."""
+    chain: Chain
+    key: ServerKey
+
+    @classmethod
+    def of(cls, hosts: Sequence[str], certificates: bytes, private_key: bytes, now: float) -> "CheckedCertificate":
+        """Raises `CertificateRefused` unless it can be served for all these hosts."""
+        key = read_key(private_key)
+        chain = read_chain(certificates, key)
+        for host in hosts:
+            if not {host, pattern_of(host)} & set(chain.names):
+                raise CertificateRefused(f"the certificate is not for {host}, but for {', '.join(chain.names)}")
+        if chain.ends_at <= now:
+            raise CertificateRefused("the certificate has ended")
+        return cls((hosts or chain.names)[0], chain, key)
+
+
 class Imports:
     def __init__(self, records: Records, vault: Vault) -> None:
         self._records, self._vault = records, vault
 
     async def take(self, host: str, certificates: bytes, private_key: bytes, now: float) -> Chain:
         """Serve it from now on. Raises `CertificateRefused`."""
-        key = read_key(private_key)
-        chain = read_chain(certificates, key)
-        if not {host, pattern_of(host)} & set(chain.names):
-            raise CertificateRefused(f"the certificate is not for {host}, but for {', '.join(chain.names)}")
-        if chain.ends_at <= now:
-            raise CertificateRefused("the certificate has ended")
-        await self._keep(host, chain, key)
-        return chain
+        checked = CheckedCertificate.of((host,), certificates, private_key, now)
+        await self._keep(*checked)
+        return checked.chain
+
+    async def take_if_changed(self, checked: CheckedCertificate) -> bool:
+        """Whether it has changed. A deploy that brings the same certificate again writes nothing."""
+        before = self._stored(checked.host)
+        if before is not None and before.value.chain == checked.chain.pem and not self._is_lost(before.value):
+            return False
+        await self._keep(*checked)
+        return True
 
     async def take_if_newer(self, chain: Chain, key: ServerKey) -> None:
         """Nodes whose files differ for a while don't undo each other's."""

@@ -1,11 +1,14 @@
 """Certificates are imported and listed over the API, and no answer, listing or event has a private key."""
 
+import json
 import time
+from base64 import b64encode
 from pathlib import Path
 
 from api_builders import a_peer, an_api
 from certificates_builders import a_service
 
+from swarmlet.model.certificates import CERTIFICATES
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.recovery.backup_file import read_backup
 from swarmlet.security.host_authority import HostAuthority, new_authority
@@ -53,3 +56,35 @@ async def test_what_cant_be_served_is_refused_with_the_reason_and_without_the_ke
         assert malformed.status == 422 and SECRET not in await malformed.text()
         assert (await api.post(f"/v1/certificates/{SHOP}/renew")).status == 404
         assert (await api.get("/v1/certificate-authority")).status == 404
+
+
+def a_deploy(*hosts: str, pem: str = PEM) -> dict[str, object]:
+    web = {"image": "web", "x-swarmlet": {"ingress": {"host": hosts, "certificate": {"cert": "tls", "key": "tls"}}}}
+    compose = {"services": {"web": web}, "secrets": {"tls": {"environment": "TLS"}}}
+    return {"compose": json.dumps(compose), "variables": {"TLS": pem}}
+
+
+async def test_a_deploy_imports_a_certificate_from_secrets_sealed_and_only_when_it_changes(tmp_path: Path) -> None:
+    renewed = HostAuthority(AUTHORITY, KEY).sign([SHOP], time.time()).decode()
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        changed, imported = [], []
+        for pem in (PEM, PEM, renewed):
+            reply = await (await api.put("/v1/stacks/shop", json=a_deploy(SHOP, pem=pem))).json()
+            changed.append(reply["changed"] + reply["imported"])
+            imported += peer.consensus.replica.state.tables[CERTIFICATES].objects.values()
+
+        assert changed == [["shop.web", SHOP], [], [SHOP]]
+        assert imported[0] == imported[1] and imported[2].value.chain in renewed
+        (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
+        stored = b"".join(read_backup(tmp_path / "backup")[1])
+        assert b"PRIVATE KEY" not in stored and b64encode(renewed.encode()) not in stored
+
+
+async def test_a_dry_run_and_a_refused_deploy_import_nothing(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        assert (await api.post("/v1/stacks/shop/plan", json=a_deploy(SHOP))).status == 200
+        refused = await api.put("/v1/stacks/shop", json=a_deploy(SHOP, "b.example.org"))
+
+        assert "certificate: the certificate is not for b.example.org" in (await refused.json())["detail"]
+        state = peer.consensus.replica.state
+        assert not state.services and not state.tables[CERTIFICATES].objects

@@ -148,3 +148,9 @@ def test_on_its_nodes_own_network_a_service_takes_the_port_there() -> None:
     service = a_service("x-swarmlet: {ingress: {host: a.example.org, port: 3000}}\nnetwork_mode: host")
 
     assert service.template.host_ports == (3000,)
+
+
+def test_a_certificate_names_declared_secrets_and_the_refusal_quotes_no_key() -> None:
+    error = the_error(a_file("x-swarmlet: {ingress: {certificate: {cert: MIGHAgEA, key: MIGHAgEA}}}"))
+
+    assert "is no declared secret" in error.message and "MIGHAgEA" not in error.message
