@@ -18,6 +18,8 @@ from pathlib import Path
 START_DEADLINE_S = 15.0
 REFUSED_NONCES = "20"
 """Of a hundred."""
+ORDERED, POLLED, ISSUED = "Added order", "POST /my-order/", "Issued certificate serial"
+"""In its log."""
 
 
 def why_no_authority() -> str | None:
@@ -33,6 +35,11 @@ class CertificateAuthority:
         self.own_management = f"https://localhost:{own_port}"
         self.management = f"http://127.0.0.1:{names_port}"
         """Of the name server."""
+        self._log_file = directory / "pebble.log"
+
+    def logged(self, event: str) -> int:
+        """How often: `ORDERED`, `POLLED` or `ISSUED`."""
+        return self._log_file.read_text().count(event)
 
     def root(self) -> str:
         """Of what it certifies, as PEM. It is another one after each start."""

@@ -1,22 +1,21 @@
-"""Three real agents and a real certificate authority: every host answers by HTTPS, whoever leads, whatever changes."""
+"""Five real agents and a real certificate authority: every host answers by HTTPS, whoever leads, whatever changes."""
 
 import socket
 import ssl
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from lab.cluster import Agent, Cluster, cluster, eventually
-from lab.pebble import CertificateAuthority, certificate_authority, why_no_authority
+from lab.pebble import ISSUED, ORDERED, POLLED, CertificateAuthority, certificate_authority, why_no_authority
 from lab.workspace import end_traffic
 from swarmlet.security.host_authority import HostAuthority, new_authority
 
 pytestmark = pytest.mark.skipif(why_no_authority() is not None, reason=str(why_no_authority()))
 
 HTTP_PORT, HTTPS_PORT = 8088, 8443
-SHOP, OTHER, INTERNAL = "shop.example.org", "www.example.org", "shop.internal"
+SHOP, INTERNAL = "shop.example.org", "shop.internal"
 COMPOSE = """
 services:
   web:
@@ -40,14 +39,13 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CertificateA
 def settings(authority: CertificateAuthority) -> list[str]:
     acme = f'{{ directory = "{authority.url}", ca_file = "{authority.ca_file}" }}'
     told = {"http_port": HTTP_PORT, "https_port": HTTPS_PORT, "acme": acme}
-    return [word for key, value in told.items() for word in ("--set", f"ingress.{key}={value}")]
+    ingress = [word for key, value in told.items() for word in ("--set", f"ingress.{key}={value}")]
+    return [*ingress, "--set", "scheduling.agent_grace=60s"]
 
 
 @pytest.fixture(scope="module")
-def three(settings: list[str], authority: CertificateAuthority) -> Iterator[Cluster]:
-    with cluster(3, "process") as made:
-        for host in (SHOP, OTHER):
-            authority.point(host, *made.addresses)
+def five(settings: list[str]) -> Iterator[Cluster]:
+    with cluster(5, "process") as made:
         made.start(*settings)
         yield made
         assert made.stalls() == [], "no agent's event loop may stall"
@@ -71,38 +69,40 @@ def answers_everywhere(made: Cluster, host: str, trusted_pem: str) -> None:
         )
 
 
-def test_hosts_that_no_authority_certifies_have_the_clusters_own(three: Cluster) -> None:
-    three.deploy("shop", COMPOSE.format(hosts=INTERNAL))
+def test_hosts_that_no_authority_certifies_have_the_clusters_own(five: Cluster) -> None:
+    five.deploy("shop", COMPOSE.format(hosts=INTERNAL))
 
-    own = eventually("there is an authority", lambda: three.agents[1].cli("cert", "authority", check=False).stdout)
+    own = eventually("there is an authority", lambda: five.agents[1].cli("cert", "authority", check=False).stdout)
 
-    answers_everywhere(three, INTERNAL, own)
+    answers_everywhere(five, INTERNAL, own)
 
 
-def test_every_host_has_the_certificate_though_the_leader_is_killed_while_it_is_got(
-    three: Cluster, authority: CertificateAuthority, settings: list[str], tmp_path: Path
+def test_a_leader_that_is_killed_between_order_and_finalisation_leaves_one_order_and_one_certificate(
+    five: Cluster, authority: CertificateAuthority, settings: list[str]
 ) -> None:
-    leader = three.leader()
-    asked = next(agent for agent in three.agents if agent is not leader)
-    three.deploy("shop", COMPOSE.format(hosts=f"{SHOP}, {OTHER}, {INTERNAL}"))
-    eventually("it is ordered", lambda: leader.get("/v1/objects/certificate_orders")["items"])
+    leader = five.leader()
+    asked = next(agent for agent in five.agents if agent is not leader)
+    authority.point(SHOP, leader.host.address)  # the worst case: the authority asks the host that has no agent
+    five.deploy("shop", COMPOSE.format(hosts=f"{SHOP}, {INTERNAL}"))
+    eventually("the leader polls its order", lambda: authority.logged(POLLED), ISSUED_WITHIN_S, pause_s=0.001)
 
     leader.kill()
 
-    for host in (SHOP, OTHER):
-        answers_everywhere(three, host, authority.root())
+    assert authority.logged(ISSUED) == 0
+    answers_everywhere(five, SHOP, authority.root())
     assert not asked.get("/v1/objects/certificate_orders")["items"]
     shown = asked.cli("cert", "list").stdout
-    assert shown.count("Pebble") == 2 and "it is no public name" in shown
-    leader.start(three.addresses, *settings)
-    three.wait_formed(30)
-    answers_everywhere(three, SHOP, authority.root())
+    assert shown.count("Pebble") == 1 and "it is no public name" in shown
+    leader.start(five.addresses, *settings)
+    five.wait_formed(30)
+    answers_everywhere(five, SHOP, authority.root())
+    assert (authority.logged(ORDERED), authority.logged(ISSUED)) == (1, 1)
 
 
 def test_certificates_outlive_the_cluster_key_that_they_were_sealed_with(
-    three: Cluster, authority: CertificateAuthority, settings: list[str]
+    five: Cluster, authority: CertificateAuthority, settings: list[str]
 ) -> None:
-    agent, root = three.agents[0], authority.root()
+    agent, root = five.agents[0], authority.root()
     (old,) = agent.get("/v1/keyring")["keys"]
     new = agent.request("POST", "/v1/keyring/keys")["key"]
     agent.cli("keyring", "use", new)
@@ -110,10 +110,10 @@ def test_certificates_outlive_the_cluster_key_that_they_were_sealed_with(
 
     agent.stop()
     end_traffic(agent.host.directory)
-    agent.start(three.addresses, *settings)
-    three.wait_formed(30)
+    agent.start(five.addresses, *settings)
+    five.wait_formed(30)
 
-    answers_everywhere(three, SHOP, root)
+    answers_everywhere(five, SHOP, root)
     assert agent.cli("cert", "renew", SHOP).returncode == 0
     eventually(
         "another one is there",

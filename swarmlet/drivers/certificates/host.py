@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from swarmlet.controllers.certificates.hosts import ANY, certificates_of, own_authority, served
 from swarmlet.controllers.certificates.wishes import DAY_S
-from swarmlet.model.certificates import CERTIFICATES, ORDERS, Certificate, Challenge, Method, Source
+from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, Certificate, Challenge, Method, Source
 from swarmlet.model.dirty import changed
 from swarmlet.model.secrets import DATA_KEYS
 from swarmlet.model.state import ClusterState
@@ -25,7 +25,7 @@ HERE = ("localhost", "127.0.0.1", "::1")
 
 HostCertificate = tuple[bytes, bool]
 """The chain with its key, and whether clients trust it (`traffic.ingress.certificates`)."""
-Challenges = tuple[Mapping[str, str], Mapping[str, bytes]]
+Challenges = tuple[Mapping[str, str], Mapping[str, bytes], Mapping[str, str]]
 """`traffic.ingress.challenges`"""
 
 
@@ -50,7 +50,8 @@ class HostCertificates:
     def begin(self) -> None:
         """Another process is told from now on."""
         self._told: dict[str, HostCertificate] = {}
-        self._told_challenges: Challenges = {}, {}
+        self._told_challenges: Challenges | None = None
+        """The process may still have those of the agent before."""
         self._is_all_told = False
 
     def news(self, state: ClusterState, hosts: Collection[str], is_certain: bool) -> Iterator[tuple[Any, ...]]:
@@ -59,9 +60,10 @@ class HostCertificates:
         told, is_whole = {host: each.told for host, each in self._made.items()}, is_certain and not self._is_all_told
         if changes := {host: told.get(host) for host in (told if is_whole else changed(self._told, told))}:
             yield Kind.HOST_CERTIFICATES, changes, is_whole
-        if (challenges := self._challenges(state)) != self._told_challenges:
+        if is_certain and (challenges := self._challenges(state)) != self._told_challenges:
+            self._told_challenges = challenges
             yield Kind.CHALLENGES, *challenges
-        self._told, self._told_challenges, self._is_all_told = told, challenges, is_certain
+        self._told, self._is_all_told = told, is_certain
 
     def _look(self, state: ClusterState, hosts: Collection[str]) -> None:
         """What has not changed stays the very same."""
@@ -112,4 +114,13 @@ class HostCertificates:
             if each.method is Method.TLS
         }
         texts = {each.token: each.answer for each in open_ if each.method is Method.HTTP}
-        return texts, {each.name: pem for each, pem in self._proofs.items()}
+        return texts, {each.name: pem for each, pem in self._proofs.items()}, self._thumbprints(state)
+
+    def _thumbprints(self, state: ClusterState) -> dict[str, str]:
+        accounts, now = state.tables[ACCOUNTS].objects, self._clock()
+        return {
+            name: accounts[order.value.directory].value.thumbprint
+            for order in state.tables[ORDERS].objects.values()
+            if order.value.wait_until <= now and order.value.directory in accounts
+            for name in order.value.names
+        }

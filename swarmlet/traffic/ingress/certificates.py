@@ -60,9 +60,11 @@ class Certificates:
                 self.told[host] = HostCertificate(*found)
         self._on_change()
 
-    def learn_challenges(self, texts: Mapping[str, str], certificates: Mapping[str, bytes]) -> None:
+    def learn_challenges(
+        self, texts: Mapping[str, str], certificates: Mapping[str, bytes], thumbprints: Mapping[str, str] = {}
+    ) -> None:
         """All that are open now (`Challenges`)."""
-        self.challenges = challenges = Challenges(texts, certificates)
+        self.challenges = challenges = Challenges(texts, certificates, thumbprints)
         self._proving.clear()
         context: Any = self.context  # the attribute is CPython's own, for debugging
         context._msg_callback = self._read_first if challenges.certificates else None

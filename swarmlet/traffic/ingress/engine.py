@@ -119,7 +119,7 @@ class Ingress:
 
     def find(self, request: RequestHead, asker: Asker) -> ServedRule:
         """Raises `OwnReply`."""
-        if (answer := self.certificates.challenges.answer(request.path)) is not None:
+        if (answer := self.certificates.challenges.answer(request.path, request.host)) is not None:
             raise OwnReply(200, "", body=answer)
         found = self._index.find(request.host, judged(request.path))
         if found is None:

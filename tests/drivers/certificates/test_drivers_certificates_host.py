@@ -2,18 +2,19 @@
 
 from typing import Any
 
-from certificates_builders import DAY_S, NOW, a_certificate, a_service, an_order
+from certificates_builders import AUTHORITY, DAY_S, NOW, SEALED, a_certificate, a_service, an_order
 from certificates_world import RING
 from cryptography import x509
 
 from swarmlet.drivers.certificates.host import SIGNED_AGAIN_S, HostCertificates
-from swarmlet.model.certificates import Certificate, Challenge, Method, Source
+from swarmlet.model.certificates import AcmeAccount, Certificate, Challenge, Method, Source
 from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Put
 from swarmlet.security.host_authority import new_authority
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.vault import Vault
+from swarmlet.traffic.ingress.challenges import PATH, Challenges
 from swarmlet.traffic.messages import Kind
 
 SHOP = "shop.example.org"
@@ -92,7 +93,7 @@ def test_a_certificate_whose_key_is_lost_is_none() -> None:
     host.write(host.certificate(SHOP))
     elsewhere = HostCertificates(Vault(lambda: KeyRing((ClusterKey(b"x" * 32),))), (), lambda: NOW)
 
-    assert list(elsewhere.news(host.state, (SHOP,), True)) == []
+    assert Kind.HOST_CERTIFICATES not in [kind for kind, *_ in elsewhere.news(host.state, (SHOP,), True)]
     assert elsewhere.problems(host.state) == []
     host.write(host.certificate(SHOP, source=Source.IMPORTED))
     assert elsewhere.problems(host.state) == [
@@ -109,10 +110,26 @@ def test_open_challenges_are_told_to_every_host() -> None:
     )
 
     host.write(an_order(SHOP, challenges=(by_http, by_tls, by_dns)))
-    texts, certificates = host.told()[Kind.CHALLENGES]
+    texts, certificates, _ = host.told()[Kind.CHALLENGES]
     assert texts == {"http-01": "http-01.key"}
     assert names_in(certificates[by_tls.name]) == [by_tls.name]
     assert host.told() == {}
 
     host.state.delete(an_order(SHOP).key, host.state.revision + 1)
-    assert host.told() == {Kind.CHALLENGES: [{}, {}]}
+    assert host.told() == {Kind.CHALLENGES: [{}, {}, {}]}
+
+
+def test_a_host_whose_agent_dies_before_the_token_is_known_answers_the_challenge() -> None:
+    host, token = Host(), b"t" * 43
+    account = AcmeAccount(directory=AUTHORITY, private_key=SEALED, thumbprint="print")
+    host.write(account, an_order(SHOP), an_order("later.example.org", wait_until=NOW + 1))
+
+    challenges = Challenges(*host.told()[Kind.CHALLENGES])
+
+    assert challenges.answer(PATH + token, SHOP.encode()) == token + b".print"
+    assert challenges.answer(PATH + token + b"<script>", SHOP.encode()) is None
+    assert challenges.answer(PATH + token, b"later.example.org") is None
+
+
+def test_a_new_agent_takes_back_the_challenges_of_the_agent_before() -> None:
+    assert Host().told()[Kind.CHALLENGES] == [{}, {}, {}]
