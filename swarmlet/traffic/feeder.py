@@ -228,14 +228,17 @@ class Traffic:
 
     def _tell_ingress(self, process: asyncio.StreamWriter, state: ClusterState) -> None:
         """Rules after the routes that they lead to, and then the certificates of their hosts."""
+        certificates = []
+        if self.certificates is not None and self._table.rules:
+            # Signing takes a while. Rules open the port, where handshakes fail until the certificates are there.
+            certificates = [*self.certificates.news(state, {rule.host for rule in self._table.rules}, self._is_certain)]
         rules = self._is_certain, self._table.rules
         if self._told_names.get(Kind.INGRESS) != rules:
             stamp = Stamp(self._lineage(), state.revision)
             write(process, Kind.INGRESS, stamp, self._is_certain, tuple(map(trimmed, self._table.rules)))
             self._told_names[Kind.INGRESS] = rules
-        if self.certificates is not None and self._table.rules:
-            for news in self.certificates.news(state, {rule.host for rule in self._table.rules}, self._is_certain):
-                write(process, *news)
+        for news in certificates:
+            write(process, *news)
 
     def _tell_names(self, process: asyncio.StreamWriter, stamp: Stamp) -> None:
         """Services first: clients are found among them."""

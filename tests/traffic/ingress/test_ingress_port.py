@@ -1,9 +1,10 @@
 """The ingress' ports among the proxy's others, and tasks on other nodes."""
 
 import asyncio
+from contextlib import closing
 
 from ingress_builders import HOST, a_request, a_rule, a_service, an_ingress, both_engines, embedded_alone
-from traffic_builders import BOB, a_backend, a_table, an_endpoint, ask, until
+from traffic_builders import BOB, DEADLINE_S, a_backend, a_table, an_endpoint, ask, until
 from traffic_nodes import two_nodes
 
 from swarmlet.model.ids import TaskId
@@ -58,3 +59,19 @@ async def test_a_port_that_is_taken_is_a_problem_until_it_is_free() -> None:
 
         await until(lambda: not served.proxy.problems())
         assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok")
+
+
+@embedded_alone
+async def test_a_port_that_drains_closes_kept_connections_and_answers_the_first_request_of_a_new_one() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served, asyncio.timeout(DEADLINE_S):
+        from_new, new = await asyncio.open_connection("127.0.0.1", served.port)
+        from_kept, kept = await asyncio.open_connection("127.0.0.1", served.port)
+        with closing(new), closing(kept):
+            kept.write(a_request())
+            await from_kept.readuntil(b"ok")
+
+            served.proxy.stop_accepting()
+
+            assert await from_kept.read() == b""
+            new.write(a_request())
+            assert (await from_new.read()).endswith(b"ok")

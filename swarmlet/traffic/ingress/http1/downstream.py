@@ -324,7 +324,10 @@ class Http1Downstream(Http1Connection):
     # Now and then
 
     def close_if_idle(self) -> None:
-        if self._turn is None and not self._quiet_bytes and self.transport is not None:
+        """A new connection gets a moment for its first request: browsers retry only where a kept one ends."""
+        if self._is_new:
+            self._until = min(self._until, time.monotonic() + limits.LINGER_S)
+        elif self._turn is None and not self._quiet_bytes and self.transport is not None:
             self.close()
 
     def look(self, now: float) -> None:
