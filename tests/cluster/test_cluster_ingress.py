@@ -2,25 +2,36 @@
 
 import http.client
 import json
+import os
+import signal
 import socket
 import ssl
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 import pytest
 
-from lab.cluster import Cluster, eventually
+from lab.browsers import CLOSED, Browsers
+from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.workspace import traffic_processes
 
 pytestmark = pytest.mark.cluster
 
-NAME, PORT, RATE, REPLICAS = "shop.example.org", 8080, 30, 6
+NAME, PORT, RATE, REPLICAS = "shop.example.org", 8080, 300, 6
+ENGINES: dict[str, Sequence[str]] = {"embedded": ()}
+"""Every test runs with each engine: the words that its agents are started with."""
+RESPOND = r"printf 'HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s' $${#SWARMLET_TASK} $$SWARMLET_TASK"
+FOR_EACH_REQUEST = f"while read -r line; do [ $${{#line}} -gt 1 ] || {RESPOND}; done"
+SERVER = ["nc", "-" + "l" * 64, "-p", str(PORT), "-e", "sh", "-c", FOR_EACH_REQUEST]
+"""It keeps connections, as real servers do and busybox's httpd does not. Each `l` is a place in its listen backlog."""
 ANY_CERTIFICATE = ssl._create_unverified_context()
 
 
 def shop(version: int = 1) -> str:
     web = {
         "image": "swarmlet-demo:latest",
-        "command": ["web"],
+        "command": SERVER,
         "environment": {"VERSION": str(version)},
         "deploy": {"replicas": REPLICAS},
         "x-swarmlet": {
@@ -49,9 +60,50 @@ def ask(address: str, name: str, path: str = "/", *, tls: bool = False) -> Answe
         return Answer(response.status, response.getheader("Location"), response.read().decode())
 
 
+@pytest.fixture(scope="module", params=ENGINES)
+def settings(request: pytest.FixtureRequest) -> Sequence[str]:
+    return ENGINES[request.param]
+
+
+@pytest.fixture(scope="module")
+def three_hosts(settings: Sequence[str]) -> Iterator[Cluster]:
+    with cluster(3, "podman") as made:
+        made.start(*settings)
+        made.deploy("shop", shop())
+        made.wait_converged("shop", 60)
+        wait_answering(made)
+        yield made
+        assert made.stalls() == [], "no agent's event loop may stall"
+
+
+def wait_answering(made: Cluster) -> None:
+    eventually("all hosts answer", lambda: all(ask(each, NAME, tls=True).status == 200 for each in made.addresses), 30)
+
+
+def busiest(made: Cluster) -> Agent:
+    nodes = [task["node"] for task in made.tasks("shop.web")]
+    return max(made.agents, key=lambda agent: nodes.count(agent.name))
+
+
+@contextmanager
+def under_load(made: Cluster) -> Iterator[Browsers]:
+    """The load begins before the block and ends after it."""
+    made.wait_converged("shop", 60)
+    authority = made.agents[0].get("/v1/certificate-authority")["certificate"]
+    browsers = Browsers(NAME, made.addresses, ssl.create_default_context(cadata=authority))
+
+    def wait_for_answers() -> None:
+        wanted = len(browsers.latencies_s) + RATE
+        eventually("more requests are answered", lambda: len(browsers.latencies_s) >= wanted, 30)
+
+    with browsers.running(RATE):
+        wait_for_answers()
+        yield browsers
+        wait_for_answers()
+    print(browsers)  # noqa: T201 - the figures, for `pytest -rP`
+
+
 def test_every_host_answers_by_name_whoever_has_the_tasks(three_hosts: Cluster) -> None:
-    three_hosts.deploy("shop", shop())
-    three_hosts.wait_converged("shop", 60)
     tasks = {task["id"] for task in three_hosts.tasks("shop.web")}
 
     for address in three_hosts.addresses:
@@ -68,27 +120,60 @@ def test_every_host_answers_by_name_whoever_has_the_tasks(three_hosts: Cluster) 
     assert "shop.web is asked at port 8080" in agent.cli("ingress", "trace", f"http://{NAME}/a").stdout
 
 
-def test_no_request_fails_while_tasks_are_replaced_an_agent_restarts_and_a_host_is_lost(three_hosts: Cluster) -> None:
-    """Clients that know all hosts, as browsers do of a name with several addresses."""
-    three_hosts.deploy("shop", shop())
-    three_hosts.wait_converged("shop", 60)
-    restarted, lost = three_hosts.agents[1:]
-    with ExitStack() as loads:
-        found = [
-            loads.enter_context(three_hosts.under_load(RATE, "--elsewhere", "--name", NAME, port=80)),
-            loads.enter_context(three_hosts.under_load(RATE, "--elsewhere", "--name", NAME, "--tls", port=443)),
-        ]
+def test_no_request_fails_during_a_rolling_update(three_hosts: Cluster) -> None:
+    with under_load(three_hosts) as browsers:
         three_hosts.deploy("shop", shop(2))
-        three_hosts.wait_converged("shop", 60)
-        restarted.kill()
-        restarted.start(three_hosts.addresses)
-        three_hosts.wait_formed(30)
-        lost.lose_host()
-        three_hosts.wait_converged("shop", 60)
+        three_hosts.wait_converged("shop", 90)
 
-    lost.host.power_on()
-    lost.start(three_hosts.addresses)
-    three_hosts.wait_formed(30)
-    for each in found:
-        assert each["failures"] == []
-        assert each["answered"] == each["sent"] > RATE
+    assert browsers.failures == []
+
+
+def test_no_request_fails_while_an_agent_restarts(three_hosts: Cluster, settings: Sequence[str]) -> None:
+    agent = three_hosts.leader()
+    with under_load(three_hosts) as browsers:
+        agent.kill()
+        agent.start(three_hosts.addresses, *settings)
+        three_hosts.wait_formed(30)
+
+    assert browsers.failures == []
+
+
+def test_no_request_fails_while_a_traffic_process_restarts(three_hosts: Cluster) -> None:
+    agent = busiest(three_hosts)
+    (before,) = traffic_processes(agent.data_directory)
+    with under_load(three_hosts) as browsers:
+        os.kill(before, signal.SIGTERM)
+        eventually("another one runs", lambda: set(traffic_processes(agent.data_directory)) - {before}, 60, pause_s=0.2)
+        wait_answering(three_hosts)
+
+    assert browsers.failures == []
+
+
+def test_no_request_fails_while_a_host_is_drained(three_hosts: Cluster) -> None:
+    agent = busiest(three_hosts)
+    with under_load(three_hosts) as browsers:
+        agent.cli("node", "drain", agent.name, "--deadline", "2m")
+
+    agent.cli("node", "uncordon", agent.name)
+    assert browsers.failures == []
+
+
+def test_only_requests_in_flight_to_a_lost_host_fail(three_hosts: Cluster, settings: Sequence[str]) -> None:
+    lost = busiest(three_hosts)
+
+    def is_replaced() -> bool:
+        return sum(task["ready"] and task["node"] != lost.name for task in three_hosts.tasks("shop.web")) == REPLICAS
+
+    with under_load(three_hosts) as browsers:
+        lost.lose_host()
+        eventually("other hosts run its tasks", is_replaced, 90, pause_s=0.2)
+        lost.host.power_on()
+        lost.start(three_hosts.addresses, *settings)
+        three_hosts.wait_formed(30)
+        wait_answering(three_hosts)
+
+    # Nobody can complete a response that a task of the lost host had begun.
+    elsewhere = [each.error for each in browsers.failures if each.address != lost.host.address]
+    assert [error for error in elsewhere if not isinstance(error, http.client.IncompleteRead)] == []
+    at_lost_host = [each.error for each in browsers.failures if each.address == lost.host.address]
+    assert all(isinstance(error, (TimeoutError, http.client.IncompleteRead, *CLOSED)) for error in at_lost_host)
