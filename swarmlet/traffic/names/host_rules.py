@@ -118,7 +118,7 @@ class HostRules:
 
     def look_at_firewall(self) -> None:
         """Raises `CannotProgram`."""
-        ruleset = self._nftables.run("list ruleset") if self._nftables is not None else ""
+        ruleset = self._nftables.ruleset() if self._nftables is not None else ""
         subnet = (self._wanted.subnet if self._wanted is not None else "") or "10.88.0.0/16"
         self.firewall_problem = firewall_problem(ruleset, self._port, subnet)
         self.is_forwarding_shut = is_forwarding_shut(ruleset, subnet)

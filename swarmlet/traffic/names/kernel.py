@@ -25,6 +25,7 @@ from swarmlet.traffic.names.conntrack import (
 )
 
 LIBRARY = "libnftables.so.1"
+NFT_CTX_OUTPUT_TERSE = 1 << 11
 GET_GENERATION, GENERATION_ID = 10 << 8 | 16, 1
 """NFT_MSG_GETGEN of NFNL_SUBSYS_NFTABLES, and NFTA_GEN_ID"""
 
@@ -149,6 +150,16 @@ class Nftables:
         if status:
             raise CannotProgram(" ".join(problem.split()) or "nftables gives no reason")
         return output
+
+    def ruleset(self) -> str:
+        """Without the elements of named sets: a long block list takes seconds, and each change starts the reading anew.
+        Raises `CannotProgram`."""
+        with self.one_at_a_time:
+            self._library.nft_ctx_output_set_flags(self._context, NFT_CTX_OUTPUT_TERSE)
+            try:
+                return self.run("list ruleset")
+            finally:
+                self._library.nft_ctx_output_set_flags(self._context, 0)
 
 
 def generation() -> bytes:
