@@ -14,7 +14,7 @@ from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.membership import Membership
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import listening, wait_at_most
-from swarmlet.model.observed import FACTS_KEY, NODE_PROBLEMS_KEY, NodeFacts, NodeProblems
+from swarmlet.model.observed import FACTS_KEY, NODE_PROBLEMS_KEY, NodeFacts, NodeProblems, VipStatus
 from swarmlet.node.host_news import StockKeys
 from swarmlet.node.loop import NodeLoop
 from swarmlet.storage import DataDirectory
@@ -36,6 +36,7 @@ class Facts:
         self._consensus, self._membership = consensus, membership
         self._stock: StockKeys = ((), ())
         self._is_new = True
+        self._vips: dict[str, VipStatus] = {}
 
     async def run(self) -> None:
         """Once the cluster is formed nobody need wait for this node any longer."""
@@ -47,6 +48,10 @@ class Facts:
 
     def take_stock(self, stock: StockKeys) -> None:
         self._stock = stock
+        self.publish()
+
+    def take_vip(self, address: str, status: VipStatus) -> None:
+        self._vips = {**self._vips, address: status}
         self.publish()
 
     def has_told_of_tasks(self) -> None:
@@ -73,6 +78,8 @@ class Facts:
                 volumes=self._stock[1],
                 is_new=self._is_new,
                 bootstrap_expect=0 if self._consensus.formed else config.bootstrap_expect,
+                takes_ingress=config.takes_ingress,
+                vips=self._vips,
             ),
         )
 

@@ -77,6 +77,9 @@ from swarmlet.traffic.names.fences import SHUT_IN_LINKS
 from swarmlet.traffic.names.host_networks import ROUTES, network_within
 from swarmlet.traffic.names.kernel import name_server_of
 from swarmlet.traffic.relay import RelayServer
+from swarmlet.traffic.vip.binding import KernelBinding
+from swarmlet.traffic.vip.calls import VipCalls
+from swarmlet.traffic.vip.keeper import VipKeeper, why_ineligible
 from swarmlet.transport import PeerNetwork
 from swarmlet.transport.datagrams import DatagramEndpoint
 
@@ -212,8 +215,8 @@ class Agent:
                 self._containers,
                 config.proxy.direct,
                 config.proxy.unencrypted_networks,
-                config.ingress.http_port,
-                config.ingress.https_port,
+                config.ingress.http_port if config.takes_ingress else 0,
+                config.ingress.https_port if config.takes_ingress else 0,
                 config.ingress.trusted_proxies,
                 config.ingress.access_log,
                 has_envoy=config.ingress.engine == "envoy",
@@ -245,6 +248,11 @@ class Agent:
             self.traffic.poll_canaries, self.membership.publish_canary, lambda: len(self.membership.members())
         )
         self.traffic.on_counted = self.canaries.add
+        vip_calls = VipCalls(self.consensus, self.network)
+        self.vips = [
+            VipKeeper(address, KernelBinding(address), vip_calls, self._why_no_vip, self.facts.take_vip)
+            for address in (config.ingress.vip if config.takes_ingress else ())
+        ]
         self.watchdog = Watchdog()
         self._open_api: Callable[[], None] = lambda: None
         self.task_calls = TaskCalls(self.node_id, self.node_loop, self.network)
@@ -314,6 +322,7 @@ class Agent:
             self.state_refresh.run(),
             self.node_loop.run(),
             self.exclusive.run(),
+            *(vip.run() for vip in self.vips),
             self.certificates.run(),
             self.certificate_files.run(),
             self.usage.run(),
@@ -342,6 +351,7 @@ class Agent:
             self._open_api()
             await stop.wait()
             log.info("agent_stopping", node=self.node_id)
+            await asyncio.gather(*(vip.stop() for vip in self.vips))
             await self._hand_over()
             self.membership.leave()
             await self._old_relays.drain(self.config.proxy.drain_s)
@@ -387,6 +397,10 @@ class Agent:
         links = SHUT_IN_LINKS if stored is not None and stored.value.spec.isolated else ""
         return ContainerNetwork(self._names_at, own_subnet(state, self.node_id, self._containers), links)
 
+    def _why_no_vip(self, address: str) -> str:
+        state, observed = self.consensus.replica.state, self.membership.observed()
+        return why_ineligible(address, self.node_id, state, observed) or self.traffic.why_no_ingress()
+
     async def _feed_membership(self) -> None:
         with listening(self.consensus.replica.changed) as changed:
             while True:
@@ -419,6 +433,7 @@ class Agent:
         problems += [self._names_problem] if self._names_problem else []
         problems += without_subnet(self.consensus.replica.state, self.node_id, self._containers)
         problems += self._budget.problems(asyncio.get_running_loop().time())
+        problems += [problem for vip in self.vips for problem in vip.problems()]
         problems += self.consensus.problems()
         problems += self.consensus.replica.problems()
         problems += feature_level.problems(self.consensus.replica.state, self.membership.observed())

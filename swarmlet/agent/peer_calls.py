@@ -21,6 +21,7 @@ from swarmlet.node.loop import NodeLoop
 from swarmlet.runtime.interface import LogLine
 from swarmlet.traffic.feeder import Traffic
 from swarmlet.traffic.shown import ShownPort, shown_ports
+from swarmlet.traffic.vip.calls import VIP_LEASE
 from swarmlet.transport import PeerNetwork
 
 LOGS, RETRY, TRAFFIC = "node.logs", "node.retry", "node.traffic"
@@ -47,6 +48,7 @@ MEMBERS_MAY = {
     LOGS,
     RETRY,
     TRAFFIC,
+    VIP_LEASE,
 }
 
 

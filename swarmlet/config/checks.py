@@ -141,6 +141,8 @@ def advertised_address(config: Config) -> Address:
             problem = f"leaves open where peers reach this node, and there is no way to {toward.host} to tell"
             raise config.error("address", f"{problem} ({error.strerror}): give this host's own address") from error
         host: str = probe.getsockname()[0]
+    if host in config.ingress.vip:
+        raise config.error("address", f"would be the floating address {host}: give this host's own address")
     return Address(host, config.address.port)
 
 

@@ -34,6 +34,7 @@ def broken_rules(config: "Config") -> Iterator[Broken]:
     for name in (name for name, count in names.items() if count > 1):
         yield "resources.devices", f"has {name} in two kinds: two tasks would get it, name it in one of them"
     yield from _addresses(config)
+    yield from _vips(config)
     yield from _timings(config)
 
 
@@ -94,6 +95,20 @@ def _ingress_ports(config: "Config") -> Iterator[Broken]:
     for key, port in (("ingress.http_port", http), ("ingress.https_port", https)):
         if port in own:
             yield key, "is one of this node's own (address and the ports above it, api.listen): use another one"
+
+
+def _vips(config: "Config") -> Iterator[Broken]:
+    proxy = config.proxy
+    fixed = {each.host for each in (config.address, config.advertise, config.api.listen, *config.join) if each}
+    for vip in config.ingress.vip:
+        if vip in fixed:
+            yield "ingress.vip", f"has a node's own address ({vip}): choose a free one"
+        for inner in filter(None, (proxy.task_addresses, proxy.virtual_addresses)):
+            if ipaddress.ip_address(vip) in ipaddress.ip_network(inner):
+                yield "ingress.vip", f"has an address of tasks or services ({inner}): choose one in the nodes' subnet"
+        wildcard = "::" if ":" in vip else "0.0.0.0"
+        if config.takes_ingress and proxy.listen_address not in (wildcard, "::"):
+            yield "ingress.vip", f'needs ports that listen at {vip}: set proxy.listen_address = "{wildcard}"'
 
 
 def _timings(config: "Config") -> Iterator[Broken]:

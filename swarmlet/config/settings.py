@@ -32,6 +32,7 @@ JOIN_MAX = 100
 LABELS_MAX = 100
 DEVICE_KINDS_MAX = 32
 NETWORKS_MAX = 100
+INGRESS_NODES_MAX = 100
 TRUSTED_MAX, FILES_MAX = 100, 100
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 DeviceKind = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9_.-]{0,61}[a-z0-9])?$")]
@@ -129,6 +130,14 @@ class IngressSettings(Section):
     """Where every node answers plain HTTP. Every node should have the same. 0: this node does not answer."""
     https_port: IngressPort = 443
     """And HTTPS."""
+    nodes: tuple[values.Name, ...] = Field(
+        default=(), strict=False, max_length=INGRESS_NODES_MAX, examples=[["node1", "node2"]]
+    )
+    """The names of the nodes that answer. Every node should have the same; each looks for its own name. Not given: all
+    nodes answer."""
+    vip: values.Vips = Field(default=(), examples=["10.77.0.100"])
+    """A floating address, IPv4 or IPv6, or a list of them: a free address in the nodes' subnet. One healthy node that
+    answers holds it, and another one takes over when that fails. It needs root, nftables and a majority of voters."""
     trusted_proxies: tuple[values.Network, ...] = Field(
         default=(), strict=False, max_length=TRUSTED_MAX, examples=[["10.0.0.0/8"]]
     )
@@ -322,6 +331,11 @@ class Config(Section):
     @property
     def file(self) -> Path:
         return self._source.file
+
+    @property
+    def takes_ingress(self) -> bool:
+        """Whether this node answers HTTP from outside."""
+        return bool(self.ingress.ports) and (not self.ingress.nodes or self.name in self.ingress.nodes)
 
     @property
     def cluster_key_path(self) -> Path:

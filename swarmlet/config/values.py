@@ -23,6 +23,7 @@ PEER_PORT = 8421
 ADDRESSES_MIN = 256
 DEVICES_MAX = 10_000
 URL_LENGTH_MAX = 400
+VIPS_MAX = 4
 NAMED_DEVICES_MAX = 64
 """Of one kind: their ids are gossiped."""
 
@@ -79,6 +80,22 @@ def _network(value: str) -> str:
         return str(ipaddress.ip_network(value))
     except ValueError:
         raise ValueError('must be a range of addresses, or one of them, as in "10.0.0.0/8" or "192.0.2.7"') from None
+
+
+def parse_vips(value: object) -> tuple[str, ...]:
+    """One address, or a list of them. Each gets its canonical spelling, which names its lease."""
+    given = value if isinstance(value, list | tuple) else [value]
+    try:
+        found = dict.fromkeys(ipaddress.ip_address(str(each)) for each in given)
+    except ValueError:
+        raise ValueError('must be an IP address without a prefix, as in "192.0.2.10", or a list of them') from None
+    for ip in found:
+        is_special = ip.is_unspecified or ip.is_loopback or ip.is_multicast or ip.is_link_local or ip.is_reserved
+        if is_special or (isinstance(ip, ipaddress.IPv6Address) and (ip.scope_id or ip.ipv4_mapped)):
+            raise ValueError(f"can't be {ip}: choose a free address in the nodes' subnet")
+    if len(found) > VIPS_MAX:
+        raise ValueError(f"has {len(found)} addresses, at most {VIPS_MAX} can float")
+    return tuple(map(str, found))
 
 
 def parse_size(value: object) -> object:
@@ -187,6 +204,7 @@ PeerAddress = Annotated[Address, PlainValidator(lambda value: parse_address(valu
 ApiAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, API_PORT))]
 IpAddress = Annotated[str, AfterValidator(_ip_only)]
 Network = Annotated[str, AfterValidator(_network)]
+Vips = Annotated[tuple[str, ...], PlainValidator(parse_vips)]
 AddressRange = Annotated[str, AfterValidator(_range_of_addresses)]
 PortRange = Annotated[tuple[Port, Port], AfterValidator(_check_range)]
 DurationS = Annotated[float, BeforeValidator(parse_duration)]

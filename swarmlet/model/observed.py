@@ -143,6 +143,14 @@ class ServiceProblem(Frozen):
     unplaceable: tuple[UnplaceableTasks, ...] = ()
 
 
+class VipStatus(Frozen):
+    """What a node does about a floating address. It is for people: the lease decides who holds the address."""
+
+    is_held: bool = False
+    problem: str = ""
+    """Why the node can't hold it."""
+
+
 class NodeFacts(Frozen):
     """What a node says of itself; changes seldom."""
 
@@ -166,6 +174,10 @@ class NodeFacts(Frozen):
     """Its agent has just started: of what it says nothing, that may run all the same."""
     bootstrap_expect: int = 0
     """How many nodes it waits for before a new cluster is formed; 0 once it belongs to one or never waits."""
+    takes_ingress: bool = True
+    """It answers HTTP from outside (`ingress.nodes`)."""
+    vips: dict[str, VipStatus] = Field(default_factory=dict)
+    """By floating address (`ingress.vip`)."""
 
     @property
     def all_labels(self) -> dict[str, str]:
@@ -268,6 +280,10 @@ class ObservedNode(Struct, frozen=True):
     level: int = LEVEL_OF_THE_SILENT
     """The feature level that it understands."""
     canaries: Mapping[ServiceId, CanaryCounts] = field(default_factory=dict)
+
+    @property
+    def takes_ingress(self) -> bool:
+        return self.facts is None or self.facts.takes_ingress
 
 
 class ObservedState(Struct, frozen=True):

@@ -171,6 +171,15 @@ class Traffic:
     def port_problems(self) -> tuple[PortProblem, ...]:
         return self._port_problems
 
+    def why_no_ingress(self) -> str:
+        """What keeps this node from answering requests from outside; empty where nothing does."""
+        if not self._is_certain:
+            return "the node has not caught up with the cluster yet"
+        if self._has_ports.is_set() and self._process is None:
+            return "the traffic process does not run"
+        own = PublishedAddress("", self._setup.http_port), PublishedAddress("", self._setup.https_port)
+        return next((str(each) for each in self._port_problems if each.published in own), "")
+
     def problems(self) -> list[str]:
         missing = self._start_problem
         if not missing and self._has_ports.is_set() and self._process is None:

@@ -60,6 +60,9 @@ async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_the
     try:
         await until(lambda: _status(setup.http_port, "a.example.org") == 308, 30)
         assert _status(setup.http_port, "c.example.org") == 404
+        assert "not caught up" in traffic.why_no_ingress()
+        traffic.be_certain()
+        assert traffic.why_no_ingress() == ""
 
         state.put(service.key, encode(service), 2)
         changed.set()

@@ -7,13 +7,15 @@ from aiohttp import web
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, Routes, answer, aside
 from swarmlet.api.resources.services import why_closed
-from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, IngressView, RequestTrace
+from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
 from swarmlet.controllers.certificates.hosts import hosts_of, served
 from swarmlet.model.certificates import Certificate
 from swarmlet.model.objects import Desired, Service
-from swarmlet.model.observed import Liveness
+from swarmlet.model.observed import Liveness, ObservedNode, VipStatus
 from swarmlet.traffic.ingress.rules import ANY_HOST
+
+NOT_CONFIGURED = VipStatus(problem="its ingress.vip lacks the address")
 
 routes = Routes()
 
@@ -23,10 +25,16 @@ def show_ingress(moment: Moment, _request: web.Request) -> IngressView:
     services = (each.value for _, each in sorted(moment.state.services.items()))
     certificates = served(moment.state, hosts_of(moment.state), moment.now)
     places = [place for service in services for place in _places(moment, service, certificates)]
+    nodes = _ingress_nodes(moment)
+    drained = {id_ for id_, node in moment.state.nodes.items() if node.value.drain}
     return IngressView(
         revision=moment.state.revision,
         places=sorted(places, key=lambda each: (each.host, each.path, not each.exact)),
-        nodes=_nodes(moment),
+        nodes=[
+            AnsweringNode(node=each.name, address=each.address.host, problems=_closed(moment, each)) for each in nodes
+        ],
+        round_robin=tuple(each.address.host for each in nodes if each.id not in drained and not _closed(moment, each)),
+        vips=tuple(_vips(nodes)),
     )
 
 
@@ -66,13 +74,22 @@ def _places(moment: Moment, service: Service, certificates: Mapping[str, Certifi
         )
 
 
-def _nodes(moment: Moment) -> list[AnsweringNode]:
-    alive = [node for node in moment.observed.nodes.values() if node.liveness is Liveness.ALIVE]
-    return [
-        AnsweringNode(
-            node=node.name,
-            address=node.address.host,
-            problems=[f"port {port}: {why}" for port in moment.http_ports if (why := why_closed(node, port))],
+def _ingress_nodes(moment: Moment) -> list[ObservedNode]:
+    alive = (node for node in moment.observed.nodes.values() if node.liveness is Liveness.ALIVE)
+    return sorted((node for node in alive if node.takes_ingress), key=lambda each: each.name)
+
+
+def _closed(moment: Moment, node: ObservedNode) -> list[str]:
+    return [f"port {port}: {why}" for port in moment.http_ports if (why := why_closed(node, port))]
+
+
+def _vips(nodes: list[ObservedNode]) -> Iterator[FloatingAddress]:
+    told = {node.name: node.facts.vips for node in nodes if node.facts}
+    for address in sorted({address for vips in told.values() for address in vips}):
+        statuses = {name: vips.get(address, NOT_CONFIGURED) for name, vips in told.items()}
+        yield FloatingAddress(
+            address=address,
+            holder=next((name for name, each in statuses.items() if each.is_held), None),
+            standby=[name for name, each in statuses.items() if not each.is_held and not each.problem],
+            problems={name: each.problem for name, each in statuses.items() if each.problem},
         )
-        for node in sorted(alive, key=lambda each: each.name)
-    ]

@@ -314,7 +314,8 @@ def closed_ports(observed: ObservedState, service: Service, http_ports: Iterable
     nodes = sorted(alive, key=lambda node: node.name)
     published = [(port.published or 0, port.protocol) for port in service.spec.template.published_ports]
     for number, protocol in (*published, *((port, "tcp") for port in http_ports if service.spec.answered)):
-        closed = {node.name: why for node in nodes if (why := why_closed(node, number, protocol))}
+        listening = (node for node in nodes if node.takes_ingress or (number, protocol) in published)
+        closed = {node.name: why for node in listening if (why := why_closed(node, number, protocol))}
         if closed:
             yield f"port {number} does not answer on {', '.join(closed)}: {next(iter(closed.values()))}"
 

@@ -35,11 +35,23 @@ class AnsweringNode(Schema):
     """Ports at which it does not answer, and why."""
 
 
+class FloatingAddress(Schema):
+    address: str
+    holder: str | None
+    standby: list[str]
+    """Nodes that can take it over."""
+    problems: dict[str, str]
+    """By node: why that one can't."""
+
+
 class IngressView(Schema):
     revision: int
     places: list[AnsweredPlace]
     nodes: list[AnsweringNode]
     """To which hosts' names may point."""
+    round_robin: tuple[str, ...] = ()
+    """For DNS records: the addresses of the nodes that answer and are not drained."""
+    vips: tuple[FloatingAddress, ...] = ()
 
 
 class RequestTrace(Schema):

@@ -17,8 +17,13 @@ ingress_app = typer.Typer(
 @ingress_app.callback()
 def show(context: typer.Context) -> None:
     """Which hosts and paths lead to which services, and which nodes answer: a host's name should point to these."""
-    if context.invoked_subcommand is not None:
-        return
+    if context.invoked_subcommand is None:
+        list_ingress()
+
+
+@ingress_app.command("list")
+def list_ingress() -> None:
+    """Hosts and paths with their services, the addresses for DNS records, and who holds each floating address."""
     found = Client.from_environment().get("/v1/ingress", schema.IngressView)
     if told_programs(found):
         return
@@ -30,7 +35,7 @@ def show(context: typer.Context) -> None:
         certificate=lambda place: place.certificate or "the cluster's own",
         tasks=lambda place: "" if place.redirect else f"{place.ready}/{place.wanted}",
     )
-    print("\n".join(["", *_nodes(found)]))
+    print("\n".join(["", *_nodes(found), *_vips(found)]))
 
 
 def _who_answers(place: schema.AnsweredPlace) -> str:
@@ -49,6 +54,16 @@ def _nodes(found: schema.IngressView) -> Iterator[str]:
     for each in found.nodes:
         if each.problems:
             yield f"{each.node} ({each.address}) does not: {'; '.join(each.problems)}"
+    if found.round_robin:
+        yield f"DNS round robin: {' '.join(found.round_robin)}"
+
+
+def _vips(found: schema.IngressView) -> Iterator[str]:
+    for vip in found.vips:
+        standby = ", ".join(vip.standby) or "none"
+        yield f"Floating address {vip.address}: held by {vip.holder or 'no node'}; standby: {standby}"
+        for node, problem in vip.problems.items():
+            yield f"  {node} can't hold it: {problem}"
 
 
 @ingress_app.command()

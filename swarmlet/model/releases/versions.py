@@ -83,6 +83,8 @@ ADDED: Mapping[str, Added] = {
     "ServiceSpec.networks": Added(4, "networks", instead=Instead.DEFAULT),
     "Task.data_left_on": Added(5, "data on lost nodes", instead=Instead.DEFAULT),
     "NodeProblems.disk_failed": Added(6, "disks that take no writes", instead=Instead.DEFAULT),
+    "NodeFacts.takes_ingress": Added(6, "nodes without an ingress", instead=Instead.DEFAULT),
+    "NodeFacts.vips": Added(6, "floating addresses", instead=Instead.DEFAULT),
     "NodeFacts.is_new": Added(5, "agents that have just started", instead=Instead.DEFAULT),
     "TaskTemplate.ingress_ports": Added(6, "an ingress"),
     "TaskTemplate.proxy_protocol": Added(5, "the PROXY protocol"),

@@ -8,7 +8,7 @@ import pytest
 from cli_builders import JsonAnswers, asked_by_the_command
 from typer.testing import CliRunner
 
-from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, IngressView, RequestTrace
+from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
 from swarmlet.cli.main import app
 from swarmlet.cli.output import Failed
@@ -29,6 +29,8 @@ SHOWN = IngressView(
         AnsweringNode(node="n1", address="192.0.2.1", problems=[]),
         AnsweringNode(node="n2", address="192.0.2.2", problems=["port 80: another program listens there"]),
     ],
+    round_robin=("192.0.2.1",),
+    vips=(FloatingAddress(address="192.0.2.9", holder="n1", standby=[], problems={"n2": "the node is drained"}),),
 )  # fmt: skip
 
 
@@ -57,7 +59,11 @@ def test_places_are_a_table_and_nodes_that_answer_are_named_for_dns() -> None:
         "",
         "Nodes that answer: n1 (192.0.2.1)",
         "n2 (192.0.2.2) does not: port 80: another program listens there",
+        "DNS round robin: 192.0.2.1",
+        "Floating address 192.0.2.9: held by n1; standby: none",
+        "  n2 can't hold it: the node is drained",
     ]
+    assert CliRunner().invoke(app, ["ingress", "list"]).stdout == shown.stdout
 
 
 def test_programs_get_all_of_it() -> None:

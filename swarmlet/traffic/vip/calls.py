@@ -1,0 +1,49 @@
+"""Requests for leases of floating addresses: any node asks, and the leader answers by the rules of `lease`.
+
+Every agent answers while it leads, whatever its own configuration says of floating addresses.
+"""
+
+import time
+
+from msgspec import DecodeError, msgpack
+
+from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.drivers.raft.leader_calls import NotTaken, interruptible
+from swarmlet.errors import SwarmletError
+from swarmlet.raft.events import Refusal
+from swarmlet.traffic.vip.lease import LeaseRequest, Lessor
+from swarmlet.transport import PeerNetwork
+
+VIP_LEASE = "vip.lease"
+CALL_TIMEOUT_S = 1.0
+
+
+class VipCalls:
+    def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
+        self._consensus = consensus
+        self._lessor = Lessor(0, time.monotonic())
+        network.on_call(VIP_LEASE, lambda _sender, body: self._answer(body))
+
+    async def ask(self, request: LeaseRequest) -> float | None:
+        """What `Lessor.answer` says; None where no leader answers in time."""
+        body, leader = msgpack.encode(request), self._consensus.leader_calls
+        try:
+            answer = await leader.call(VIP_LEASE, body, lambda: interruptible(self._answer(body)), CALL_TIMEOUT_S)
+            return msgpack.decode(answer, type=float)
+        except (SwarmletError, DecodeError):
+            return None
+
+    async def _answer(self, body: bytes) -> bytes:
+        request, term = msgpack.decode(body, type=LeaseRequest), self._consensus.raft.term
+        self._check_leads(term)
+        arrived_at = time.monotonic()
+        if self._lessor.term != term:
+            self._lessor = Lessor(term, arrived_at)
+        if request.wants_grant:
+            await self._consensus.barrier(CALL_TIMEOUT_S)
+            self._check_leads(term)  # another leader may have answered the barrier
+        return msgpack.encode(self._lessor.answer(request, arrived_at))
+
+    def _check_leads(self, term: int) -> None:
+        if not self._consensus.is_leader or self._consensus.raft.term != term:
+            raise NotTaken(Refusal.NOT_LEADER, self._consensus.leader_id)

@@ -1,0 +1,86 @@
+"""A floating address among real hosts: two of three take requests from outside, and one of those holds it."""
+
+import signal
+from collections.abc import Iterator
+
+import pytest
+
+from lab.cluster import Agent, Cluster, ask, cluster, eventually
+from lab.workspace import run
+
+pytestmark = pytest.mark.cluster
+
+WEB = """
+services:
+  web: {image: "swarmlet-demo:latest", command: [web], deploy: {mode: global}, x-swarmlet: {ingress: {port: 8080}}}
+"""
+WITHIN_S = 30
+
+
+def vip(hosts: Cluster) -> str:
+    return hosts.addresses[0].rpartition(".")[0] + ".100"
+
+
+@pytest.fixture(scope="module")
+def hosts() -> Iterator[Cluster]:
+    with cluster(3, "linked") as made:
+        made.start("--set", f"ingress.vip={vip(made)}", "--set", 'ingress.nodes=["node1", "node2"]')
+        eventually("the stack is taken", lambda: made.deploy("shop", WEB))
+        made.wait_converged("shop")
+        yield made
+
+
+def bound(hosts: Cluster) -> list[Agent]:
+    return [each for each in hosts.agents if f"{vip(hosts)}/" in run(*each.host.enter(), "ip", "address")]
+
+
+def holder_and_standby(hosts: Cluster) -> tuple[Agent, Agent]:
+    def settled() -> tuple[Agent, Agent] | None:
+        shown = [(each["holder"], each["standby"]) for each in hosts.agents[2].get("/v1/ingress")["vips"]]
+        a, b, _ = hosts.agents
+        return next(((x, y) for x, y in ((a, b), (b, a)) if shown == [(x.name, [y.name])]), None)
+
+    found: tuple[Agent, Agent] = eventually("one holds the address, and one stands by", settled, WITHIN_S)
+    return found
+
+
+def wait_served_by(hosts: Cluster, agent: Agent) -> None:
+    eventually(f"{agent.name} alone serves", lambda: bound(hosts) == [agent] and ask(vip(hosts), 80), WITHIN_S, 0.1)
+
+
+def test_only_the_named_nodes_answer_and_are_listed(hosts: Cluster) -> None:
+    eventually("the address answers", lambda: ask(vip(hosts), 80), WITHIN_S)
+    listed = f"DNS round robin: {' '.join(hosts.addresses[:2])}\nFloating address {vip(hosts)}: held by node"
+
+    eventually("they are listed", lambda: listed in hosts.agents[2].cli("ingress", "list").stdout, WITHIN_S)
+    with pytest.raises(ConnectionRefusedError):
+        ask(hosts.addresses[2], 80)
+
+
+def test_the_address_leaves_a_frozen_agents_host(hosts: Cluster) -> None:
+    holder, standby = holder_and_standby(hosts)
+
+    holder.signal(signal.SIGSTOP)
+    try:
+        wait_served_by(hosts, standby)
+    finally:
+        holder.signal(signal.SIGCONT)
+
+
+def test_the_address_and_dns_leave_a_drained_node(hosts: Cluster) -> None:
+    holder, standby = holder_and_standby(hosts)
+
+    holder.cli("node", "drain", holder.name)
+
+    wait_served_by(hosts, standby)
+    eventually("one is listed", lambda: standby.get("/v1/ingress")["round_robin"] == [standby.host.address])
+    holder.cli("node", "uncordon", holder.name)
+
+
+def test_the_address_leaves_a_lost_host(hosts: Cluster) -> None:
+    hosts.wait_formed()
+    holder, standby = holder_and_standby(hosts)
+
+    holder.lose_host()
+
+    wait_served_by(hosts, standby)
