@@ -78,7 +78,7 @@ from swarmlet.traffic.names.host_networks import ROUTES, network_within
 from swarmlet.traffic.names.kernel import name_server_of
 from swarmlet.traffic.relay import RelayServer
 from swarmlet.traffic.vip.binding import KernelBinding
-from swarmlet.traffic.vip.calls import VipCalls
+from swarmlet.traffic.vip.calls import VipCalls, keep_voters_connected
 from swarmlet.traffic.vip.keeper import VipKeeper, why_ineligible
 from swarmlet.transport import PeerNetwork
 from swarmlet.transport.datagrams import DatagramEndpoint
@@ -323,6 +323,7 @@ class Agent:
             self.node_loop.run(),
             self.exclusive.run(),
             *(vip.run() for vip in self.vips),
+            *([keep_voters_connected(self.consensus, self.network)] if self.config.ingress.vip else ()),
             self.certificates.run(),
             self.certificate_files.run(),
             self.usage.run(),

@@ -3,12 +3,15 @@
 Every agent answers while it leads, whatever its own configuration says of floating addresses.
 """
 
+import asyncio
 import time
+from contextlib import suppress
 
 from msgspec import DecodeError, msgpack
 
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.leader_calls import NotTaken, interruptible
+from swarmlet.drivers.voter_clocks import CLOCK
 from swarmlet.errors import SwarmletError
 from swarmlet.raft.events import Refusal
 from swarmlet.traffic.vip.lease import LeaseRequest, Lessor
@@ -16,6 +19,17 @@ from swarmlet.transport import PeerNetwork
 
 VIP_LEASE = "vip.lease"
 CALL_TIMEOUT_S = 1.0
+CONNECT_EVERY_S = 2.0
+
+
+async def keep_voters_connected(consensus: Consensus, network: PeerNetwork) -> None:
+    """Until cancelled. Followers that have to dial each other for an election often split the vote, and a floating
+    address has no time for a second round. Any cheap call opens the connection."""
+    while True:
+        for voter in consensus.raft.membership.voters - {consensus.node_id} if consensus.votes else ():
+            with suppress(SwarmletError):
+                await network.call(voter, CLOCK, b"", CALL_TIMEOUT_S)
+        await asyncio.sleep(CONNECT_EVERY_S)
 
 
 class VipCalls:

@@ -12,6 +12,7 @@ from controllers_builders import an_observed_node
 from drivers_builders import Node, nodes, until
 from vip_world import ADDRESS
 
+from swarmlet.drivers.voter_clocks import CLOCK
 from swarmlet.model import objects
 from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState
@@ -19,7 +20,7 @@ from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.state import ClusterState
 from swarmlet.runtime.lease_files import boot_clock_s
 from swarmlet.traffic.vip.binding import Binding, KernelBinding
-from swarmlet.traffic.vip.calls import VipCalls
+from swarmlet.traffic.vip.calls import VipCalls, keep_voters_connected
 from swarmlet.traffic.vip.keeper import DRAINED, VipKeeper, why_ineligible
 from swarmlet.traffic.vip.lease import LeaseRequest, Verb
 
@@ -105,6 +106,24 @@ async def test_a_leader_that_freezes_judges_as_of_the_arrival(tmp_path: Path, mo
         monkeypatch.setattr(leader.consensus, "barrier", confirm_and_freeze)
 
         assert await VipCalls(leader.consensus, leader.network).ask(LeaseRequest(Verb.ACQUIRE, ADDRESS, "a")) != 0
+
+
+async def test_a_follower_connects_to_the_other_before_any_election(tmp_path: Path) -> None:
+    callers: list[str] = []
+
+    async def note(caller: str, _body: bytes) -> bytes:
+        callers.append(caller)
+        return b""
+
+    async with nodes(tmp_path) as made, asyncio.TaskGroup() as group:
+        leader = await made.led()
+        one, other = (each for each in made if each is not leader)
+        other.network.on_call(CLOCK, note)
+
+        connecting = group.create_task(keep_voters_connected(one.consensus, one.network))
+
+        await until(lambda: one.id in callers)
+        connecting.cancel()
 
 
 async def test_an_agent_without_root_says_so_and_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
