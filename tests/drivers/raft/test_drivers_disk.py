@@ -159,7 +159,7 @@ async def test_the_only_voter_knows_what_is_agreed_when_it_starts_on_a_full_disk
         await small.fill(node, made)
 
         again = await made.start("a")
-        await until(lambda: not again.consensus.takes_part)
+        await until(lambda: again.consensus._rests)  # some turns after it has stopped taking part
         await again.consensus.barrier()
         assert again.consensus.store.get("kv/before/0000") is not None
 
