@@ -245,9 +245,11 @@ class DataPlane:
         problems = self._budget.problems(time.monotonic())
         if self._names is not None:
             problems += self._names.problems
+        ports = self.proxy.problems()
         if self._envoy is not None and self._envoy.problem:
+            ports += self._envoy.port_problems()
             problems.append(self._envoy.problem)
-        return counters, self.proxy.problems(), problems + ([self._relay_problem] if self._relay_problem else [])
+        return counters, ports, problems + ([self._relay_problem] if self._relay_problem else [])
 
     def measured(self) -> list[Measured]:
         """What the ingress has served."""

@@ -19,7 +19,7 @@ from lab.workspace import traffic_processes
 pytestmark = pytest.mark.cluster
 
 NAME, PORT, RATE, REPLICAS = "shop.example.org", 8080, 300, 6
-ENGINES: dict[str, Sequence[str]] = {"embedded": ()}
+ENGINES: dict[str, Sequence[str]] = {"embedded": (), "envoy": ("--set", "ingress.engine=envoy")}
 """Every test runs with each engine: the words that its agents are started with."""
 RESPOND = r"printf 'HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s' $${#SWARMLET_TASK} $$SWARMLET_TASK"
 FOR_EACH_REQUEST = f"while read -r line; do [ $${{#line}} -gt 1 ] || {RESPOND}; done"

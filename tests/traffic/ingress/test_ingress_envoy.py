@@ -62,6 +62,7 @@ async def shown(served: Served, host: str, protocol: str = "http/1.1") -> x509.C
 async def test_a_plain_request_goes_past_the_traffic_process_and_is_counted_there() -> None:
     rule = a_rule(request_headers=(("X-Home", "%ENVIRONMENT(HOME)%"),))
     async with a_service() as web, an_ingress(rule, to=[web.address]) as served:
+        served.ingress.canaries.poll({"0": 0.0})
         lies = "X-Forwarded-For: 6.6.6.6", "X_Real_IP: 6.6.6.6", "X-Request-Id: 6.6.6.6", "Forwarded: for=6.6.6.6"
         await served.ask(a_request("/a.css?v=1", "GET", HOST, *lies), b"ok")
 
@@ -69,6 +70,7 @@ async def test_a_plain_request_goes_past_the_traffic_process_and_is_counted_ther
         assert b"6.6.6.6" not in web.asked[0] and b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in web.asked[0]
         assert b": %ENVIRONMENT(HOME)%\r\n" in web.asked[0]
         await until(lambda: [each.by_status for each in served.ingress.measured()] == [(0, 1, 0, 0, 0)])
+        assert served.ingress.canaries.poll({}) == {"0": (1, 0, 0)}
 
 
 async def test_a_client_can_not_name_another_address_to_the_embedded_engine() -> None:
@@ -186,7 +188,7 @@ async def test_it_is_started_again_and_its_keys_are_removed() -> None:
             directory = await asyncio.to_thread(Path(f"/proc/{pid}/cwd").readlink)
             os.kill(pid, signal.SIGKILL)
 
-            await until(lambda: served.ingress.front.problem)
+            await until(served.ingress.front.port_problems)
             await until(lambda: not served.ingress.front.problem)
             await served.ask(a_request(), b"ok")
             assert not directory.exists()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from swarmlet.backoff import Backoff
-from swarmlet.model.ids import Address
+from swarmlet.model.ids import Address, TaskId
 from swarmlet.traffic.ingress.access_log import LoggedRequest
 from swarmlet.traffic.ingress.envoy import xds
 from swarmlet.traffic.ingress.envoy.clusters import cluster, cluster_name, embedded_clusters
@@ -26,6 +26,7 @@ from swarmlet.traffic.ingress.exchange import CLIENT_GONE
 from swarmlet.traffic.ingress.rules import Rule
 from swarmlet.traffic.ingress.serving import ServedRule
 from swarmlet.traffic.messages import Setup
+from swarmlet.traffic.table import PortProblem, PublishedAddress
 
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.engine import Ingress
@@ -57,6 +58,11 @@ class EnvoyFront:
         await self.settled.wait()
         if not self._routed and self.problem:
             raise ChildProcessError(self.problem)
+
+    def port_problems(self) -> tuple[PortProblem, ...]:
+        """While Envoy may not listen. A floating address leaves such a node."""
+        ports = (self._setup.http_port, self._setup.https_port) if self.problem and self._listening is None else ()
+        return tuple(PortProblem(PublishedAddress("", port), self.problem) for port in ports if port)
 
     def note_change(self) -> None:
         self.settled.clear()
@@ -177,7 +183,7 @@ class EnvoyFront:
             return
         line = LogLine(*text.split("\t", len(LogLine._fields) - 1))
         status, took_s = int(line.status or 0) or CLIENT_GONE, int(line.took_us or 0) / 1e6
-        served.measures.count(status, took_s)
+        self._ingress.count(served, TaskId(line.task), status, took_s)
         if (access_log := self._ingress.access_log) is not None and access_log.wants():
             asked = line.id, line.client, line.method, line.authority.partition(":")[0], line.path
             LoggedRequest(*asked, status, round(took_s * 1000, 1), int(line.sent_bytes), served.rule.service).tell()
@@ -185,5 +191,5 @@ class EnvoyFront:
     def _tell(self, problem: str) -> None:
         if self.problem != (problem := f"Envoy: {problem}"):
             log.error("envoy_failed", problem=problem)
-        self.problem = problem
+        self.problem, self._listening = problem, None
         self.settled.set()
