@@ -42,9 +42,9 @@ CONNECTIONS, BIG_CONNECTIONS = 32, 4
 MANY_COST_MAX = 1.1
 BIG = "/big"
 ASKED = {
-    "requests": ("http", "/app7/page"),
-    "requests by HTTPS": ("https", "/app7/page"),
-    "requests by HTTP/2": ("h2", "/app7/page"),
+    "requests": ("http", "/"),
+    "requests by HTTPS": ("https", "/"),
+    "requests by HTTP/2": ("h2", "/"),
     "10 MB": ("http", BIG),
     "10 MB by HTTPS": ("https", BIG),
 }
@@ -82,7 +82,7 @@ ssl_certificate {directory}/site.pem; ssl_certificate_key {directory}/site.pem;
 
 
 def paths(count: int) -> list[str]:
-    """Of all routes but the one for the rest."""
+    """Of all routes but the one for the rest, which is asked: a list would find it last."""
     return [f"/app{number}" for number in range(count - 1)]
 
 

@@ -2,7 +2,7 @@
 
 Rules:
 - A request is sent when it is due, to the addresses in turn, on a kept connection if there is one.
-- While `IN_FLIGHT_MAX` are under way, requests are skipped and counted: a busy machine gets less load, and no collapse.
+- While `IN_FLIGHT_MAX` are under way, further requests wait, as in a browser. Their waiting counts as latency.
 - An address that takes no connection is followed by the next one (RFC 8305), and comes last for a while.
 - A request is repeated when a kept connection ends before the response (RFC 9112, 9.3.1).
 - All else fails: a status other than 200, a TLS alert, a new connection that ends without a response, half a response.
@@ -36,7 +36,7 @@ class Browsers:
         self._name, self._addresses, self._context = name, list(addresses), context
         self._kept: dict[str, list[HTTPConnection]] = {address: [] for address in addresses}
         self._avoided_until = dict.fromkeys(addresses, 0.0)
-        self.sent = self.skipped = 0
+        self.sent = 0
         self.latencies_s: list[float] = []
         """Of the answered requests, from the moment when they were due."""
         self.failures: list[Failure] = []
@@ -44,9 +44,7 @@ class Browsers:
     def __str__(self) -> str:
         ordered = sorted(self.latencies_s) or [0.0]
         times = f"p50 {ordered[len(ordered) // 2]:.3f} s, p99 {ordered[len(ordered) * 99 // 100]:.3f} s"
-        return (
-            f"{self.sent} sent, {self.skipped} skipped, {len(self.failures)} failed, {times}, max {ordered[-1]:.3f} s"
-        )
+        return f"{self.sent} sent, {len(self.failures)} failed, {times}, max {ordered[-1]:.3f} s"
 
     @contextmanager
     def running(self, rate: float) -> Iterator[None]:
@@ -68,17 +66,14 @@ class Browsers:
         due_at = time.monotonic()
         with ThreadPoolExecutor(IN_FLIGHT_MAX) as pool:
             while not ended.wait(due_at - time.monotonic()):
-                if self.sent - len(self.latencies_s) - len(self.failures) < IN_FLIGHT_MAX:
-                    pool.submit(self._request, self.sent, due_at)
-                    self.sent += 1
-                else:
-                    self.skipped += 1
+                pool.submit(self._request, self.sent, due_at)
+                self.sent += 1
                 due_at += 1 / rate
 
     def _request(self, number: int, due_at: float) -> None:
         turn = number % len(self._addresses)
         in_turn = self._addresses[turn:] + self._addresses[:turn]
-        for address in sorted(in_turn, key=lambda each: self._avoided_until[each] > due_at):
+        for address in sorted(in_turn, key=lambda each: self._avoided_until[each] > time.monotonic()):
             try:
                 if self._ask(address, keeps=number % CLOSES_EVERY > 0):
                     self.latencies_s.append(time.monotonic() - due_at)
