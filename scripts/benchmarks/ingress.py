@@ -216,8 +216,8 @@ async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench ingress", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=5, help="of each measurement")
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--seconds", type=int, default=2, help="of each measurement")
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
     workspace = Workspace.create()

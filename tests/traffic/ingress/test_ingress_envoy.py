@@ -64,10 +64,11 @@ async def test_a_plain_request_goes_past_the_traffic_process_and_is_counted_ther
     async with a_service() as web, an_ingress(rule, to=[web.address]) as served:
         served.ingress.canaries.poll({"0": 0.0})
         lies = "X-Forwarded-For: 6.6.6.6", "X_Real_IP: 6.6.6.6", "X-Request-Id: 6.6.6.6", "Forwarded: for=6.6.6.6"
-        await served.ask(a_request("/a.css?v=1", "GET", HOST, *lies), b"ok")
+        await served.ask(a_request("/a.css?v=1", "GET", HOST, *lies, "X-Forwarded-Proto: https"), b"ok")
 
         assert served.proxy.counters.accepted == 0
         assert b"6.6.6.6" not in web.asked[0] and b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in web.asked[0]
+        assert b"\r\nX-Forwarded-Proto: http\r\n" in web.asked[0]
         assert b": %ENVIRONMENT(HOME)%\r\n" in web.asked[0]
         await until(lambda: [each.by_status for each in served.ingress.measured()] == [(0, 1, 0, 0, 0)])
         assert served.ingress.canaries.poll({}) == {"0": (1, 0, 0)}

@@ -25,6 +25,7 @@ LABEL, ANY_PORT = "[a-z0-9-]+", "(:[0-9]{1,5})?"
 DASHES_MAX = 4
 """In the name of a field that a rule replaces. Envoy has to remove each way to write it with underscores."""
 CLIENT = "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
+SET_BY_ENVOY = frozenset({"x-request-id", "x-forwarded-proto"})
 BEFORE_SENDING = "connect-failure,refused-stream,reset-before-request"
 
 
@@ -114,7 +115,9 @@ class _Routes:
             "match": {kind: path, "headers": headers},
             "route": action,
             "metadata": {"filter_metadata": {"swarmlet": about}},
-            "request_headers_to_remove": sorted(name.decode() for name in removed - {b"x-request-id"}),
+            "request_headers_to_remove": sorted(
+                {name.decode() for name in removed} - (told.keys() - asked) - SET_BY_ENVOY
+            ),
             "request_headers_to_add": _set(told | asked),
             "response_headers_to_remove": list(answered),
             "response_headers_to_add": _set(answered),
@@ -126,7 +129,6 @@ class _Routes:
             "x-forwarded-for": CLIENT,
             "x-real-ip": CLIENT,
             "x-forwarded-host": "%REQ(:authority)%",
-            "x-forwarded-proto": self._scheme,
             "x-forwarded-port": str(self._port),
             "forwarded": f'for="%DOWNSTREAM_DIRECT_REMOTE_ADDRESS%";host="%REQ(:authority)%";proto={self._scheme}',
         }
