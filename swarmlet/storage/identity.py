@@ -152,16 +152,24 @@ class DataDirectory:
     def grant_file(self) -> Path:
         return self.path / GRANT_FILE
 
-    def grant(self, node_id: NodeId) -> NodeId:
+    def grant(self, node_id: NodeId, instead_of: NodeId | None = None) -> NodeId:
         """Promise a node that it may form the cluster. Who has the promise: another one may have got it before.
 
+        `instead_of`: a node that gives the promise up, if it has it.
         The promise is on disk before it is given. Raises `DirectoryUnusable` and `DirectoryDamaged`.
         """
         with self._granting:
-            plain = read_object(self.grant_file)
-            if plain is None:
-                write_object(self.grant_file, {"granted_to": node_id})
-                return node_id
+            holder = self.granted_to()
+            if holder is not None and holder != instead_of:
+                return holder
+            write_object(self.grant_file, {"granted_to": node_id})
+            return node_id
+
+    def granted_to(self) -> NodeId | None:
+        """Raises `DirectoryUnusable` and `DirectoryDamaged`."""
+        plain = read_object(self.grant_file)
+        if plain is None:
+            return None
         if not isinstance(plain.get("granted_to"), str):
             raise DirectoryDamaged(self.grant_file, "it holds no grant")
         return NodeId(plain["granted_to"])
