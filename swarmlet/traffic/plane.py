@@ -27,6 +27,7 @@ from swarmlet.traffic.shown import ShownPort, marked
 from swarmlet.traffic.table import ANY_PORT, BACKEND, HERE, PortProblem, PublishedAddress, Stamp, Table, Update
 from swarmlet.traffic.to_nodes import ToNodes
 from swarmlet.transport import CannotListen, PeerNetwork
+from swarmlet.transport.accepting import BATCH_MAX
 from swarmlet.transport.sockets import end_lost, open_listener
 
 if TYPE_CHECKING:
@@ -95,6 +96,7 @@ class DataPlane:
                 self._relay_problem = f"relays from other nodes go through the agent: {error}"
                 self._relay_listener = open_listener(Address(self._setup.relays.host, 0))
         await self._network.start(self._relay_listener)
+        self._network.inbound.batch_max = BATCH_MAX  # relays keep pace with the clients of published ports
         self._network.inbound.open()
         self.hear(Kind.PEERS, (start.peers,))
         self.hear(Kind.LEVEL, (start.level,))

@@ -118,6 +118,8 @@ class PeerListener:
         self._under_way: dict[Handshake, InboundConnection] = {}
         self._acceptor: Acceptor | None = None
         self._logged_at = -LOG_INTERVAL_S
+        self.batch_max = COSTLY_BATCH_MAX
+        """Connections that one turn of the loop accepts."""
         self.member_hosts: Collection[str] = ()
         """Where members dial from, as far as is known before they do: they have room of their own, which no stranger
         can take."""
@@ -135,7 +137,7 @@ class PeerListener:
     def open(self) -> None:
         """Answer peers. Only when all that handlers need runs: until then whoever dials waits in the kernel."""
         assert self.listener is not None, "not started"
-        self._acceptor = Acceptor(self.listener, self._on_accepted, COSTLY_BATCH_MAX)
+        self._acceptor = Acceptor(self.listener, self._on_accepted, self.batch_max)
 
     def move(self, listener: socket.socket) -> None:
         """It is dialled there from now on. Connections that are open stay."""
