@@ -152,14 +152,15 @@ def test_a_rollout_is_paused_goes_on_and_is_taken_back(three_hosts: Cluster, tmp
 def test_blue_green_switches_all_traffic_at_once(three_hosts: Cluster, tmp_path: Path) -> None:
     roll = Roll(three_hosts, tmp_path, replicas=6, extension="rollout: {strategy: blue-green}")
     roll.deploy("1")
+    rate = RATE // 2  # six containers start at once on the same processors, and busybox queues nine clients
 
-    with three_hosts.under_load(200) as load:
+    with three_hosts.under_load(rate) as load:
         eventually("the load has begun", lambda: roll.versions() == {"1"})
         assert roll.deploy("2").returncode == 0
 
     assert load["failed"] == 0, load["failures"]
     overlap = load["words"]["1"]["last"] - load["words"]["2"]["first"]
-    assert overlap < 200 * 0.5, "hosts switch within half a second of each other"
+    assert overlap < rate * 0.5, "hosts switch within half a second of each other"
     assert roll.versions() == {"2"}
 
 

@@ -35,7 +35,8 @@ services:
   web:
     image: swarmlet-demo:latest
     pull_policy: never
-    command: [web]
+    # A file: the image's own `web` starts a shell for each request, which takes most of a small machine.
+    command: [sh, -c, 'echo $$SWARMLET_TASK >/tmp/index.html; exec httpd -f -p 8080 -h /tmp']
     ports: ["8080:8080"]
     configs: [greeting]
     deploy: {{replicas: {REPLICAS}}}
