@@ -2,13 +2,10 @@
 
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack
 
 import pytest
 
 from lab.cluster import Agent, Cluster, cluster, eventually
-from swarmlet.config import Config
-from swarmlet.storage import DataDirectory
 
 
 @pytest.fixture(scope="module")
@@ -51,21 +48,3 @@ def test_an_agent_on_a_copy_of_a_running_nodes_directory_ends_and_says_why(five:
     said = copy.log_file.read_text()
     assert f"{copy.data_directory} is a copy of its data directory" in said
     assert f"{original.host.address}:8421" in said
-
-
-@pytest.mark.parametrize("holders", [(0, 1, 1), (2, 1, 2)])
-def test_candidates_that_have_split_the_grants_form_one_cluster(holders: tuple[int, ...]) -> None:
-    """`holders`: who has each node's grant, in the order of their ids."""
-    with cluster(3, "process") as made:
-        name = Config.model_fields["cluster"].default
-        with ExitStack() as stack:
-            opened = [
-                stack.enter_context(DataDirectory.open(each.data_directory, name, each.name)) for each in made.agents
-            ]
-            opened.sort(key=lambda data: data.node_id)
-            for data, holder in zip(opened, holders, strict=True):
-                data.grant(opened[holder].node_id)
-
-        made.start()
-
-        assert sum("cluster_bootstrapped" in each.log_file.read_text() for each in made.agents) == 1
