@@ -36,10 +36,13 @@ async def test_a_request_whose_task_fails_goes_to_another_one() -> None:
 async def test_a_request_that_may_not_be_repeated_is_not() -> None:
     async with a_service() as web, a_server(fails) as bad, an_ingress(to=[bad, web.address]) as served:
         asked = a_request("/", "POST", HOST, CLOSE, "Content-Length: 0")
-        answers = [await served.ask(asked) for _ in range(2)]
+        served_well = 0
+        async with asyncio.timeout(DEADLINE_S):  # Envoy chooses among idle tasks by chance
+            while (answer := await served.ask(asked)).endswith(b"ok"):
+                served_well += 1
 
-        assert sorted(answer.split(b" ")[1] for answer in answers) == [b"200", b"502"]
-        assert b"shop.web ended the connection without a response" in b"".join(answers)
+        assert answer.startswith(b"HTTP/1.1 502 ") and b"shop.web ended the connection without a response" in answer
+        assert len(web.asked) == served_well
 
 
 async def test_any_request_goes_elsewhere_when_a_task_takes_no_connections() -> None:
