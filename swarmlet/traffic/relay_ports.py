@@ -2,6 +2,9 @@
 
 Its traffic process has a port of its own, which outlives its agent. Agents of the release before have none, and a
 firewall may not know the new port yet: then the agent's port is tried, where relays are answered as well.
+
+Only news changes the port: a failure of a relay that began after the last change and after the last answer. Each change
+costs all kept connections, and a node that is merely busy would get the handshakes for new ones on top of its load.
 """
 
 from typing import NamedTuple
@@ -24,6 +27,8 @@ class RelayPorts:
         self.places: dict[NodeId, PeerPlace] = {}
         """Nodes that left stay in it: some bytes each."""
         self._detour_until: dict[NodeId, float] = {}
+        self._known_at: dict[NodeId, float] = {}
+        """When its port has answered, or was changed, last."""
 
     def learn(self, node: NodeId, place: PeerPlace) -> None:
         """A port that is not told (yet) stays as it was."""
@@ -41,8 +46,14 @@ class RelayPorts:
         is_detour = not place.relay_port or self._detour_until.get(node, now) > now
         return Address(place.host, place.agent_port if is_detour else place.relay_port)
 
-    def failed(self, node: NodeId, now: float) -> None:
-        """Nobody answered there: the other port is next."""
+    def answered(self, node: NodeId, now: float) -> None:
+        self._known_at[node] = now
+
+    def failed(self, node: NodeId, began_at: float, now: float) -> None:
+        """Nobody has answered a relay that began then: the other port is next, if that is news."""
+        if began_at < self._known_at.get(node, began_at):
+            return
+        self._known_at[node] = now
         if self._detour_until.get(node, now) > now:
             del self._detour_until[node]
         else:

@@ -61,15 +61,20 @@ class ToNodes:
         return await self._straight(node, header, factory, timeout_s)
 
     async def _straight(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
+        began_at = time.monotonic()
         try:
             found = await self.open_straight(node, header, factory, timeout_s)
         except RemoteError:
-            self._detours.reached(node)
+            self._reached(node)
             raise
         except PeerUnavailable as error:  # not a time-out: a task that hangs may be the reason
             if not lacks_resources(error):
-                self.ports.failed(node, time.monotonic())
+                self.ports.failed(node, began_at, time.monotonic())
                 self._detours.failed(node, time.monotonic())
             raise
-        self._detours.reached(node)
+        self._reached(node)
         return found
+
+    def _reached(self, node: NodeId) -> None:
+        self.ports.answered(node, time.monotonic())
+        self._detours.reached(node)

@@ -88,7 +88,7 @@ class PeerNetwork:
         self._scope = TaskScope("peers")
         self._links: dict[Target, PeerLink] = {}
         networks = Networks(unencrypted_networks)
-        self._relays = RelayPool(credentials, self._budget.relays.limit // IDLE_RELAYS_PART, networks)
+        self._relays = RelayPool(credentials, self._scope, self._budget.relays.limit // IDLE_RELAYS_PART, networks)
         self.inbound = PeerListener(
             credentials, self._budget, self._handlers, self._scope, self._on_inbound_peer, networks
         )

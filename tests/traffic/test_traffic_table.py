@@ -148,12 +148,32 @@ def test_where_the_proper_port_does_not_answer_the_agent_is_asked_for_a_while() 
     ports.learn(BOB, PeerPlace("10.0.0.2", 0, 8421))
     assert ports.address(BOB, 0.0) == ("10.0.0.2", 8422), "an agent that has just started has not told it yet"
 
-    ports.failed(BOB, 0.0)
+    ports.failed(BOB, 0.0, 0.0)
     assert ports.address(BOB, 1.0) == ("10.0.0.2", 8421)
-    ports.failed(BOB, 2.0)
+    ports.failed(BOB, 2.0, 2.0)
     assert ports.address(BOB, 3.0) == ("10.0.0.2", 8422)
-    ports.failed(BOB, 4.0)
+    ports.failed(BOB, 4.0, 4.0)
     assert ports.address(BOB, 4.0 + DETOUR_S) == ("10.0.0.2", 8422)
+
+
+def test_relays_that_fail_together_change_the_port_once() -> None:
+    ports = RelayPorts()
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+
+    for began_at in (0.0, 0.1, 0.2, 0.3):
+        ports.failed(BOB, began_at, began_at + 2.0)
+
+        assert ports.address(BOB, began_at + 2.0) == ("10.0.0.2", 8421)
+
+
+def test_a_port_that_answers_others_meanwhile_is_busy_and_is_not_left() -> None:
+    ports = RelayPorts()
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+
+    ports.answered(BOB, 1.0)
+    ports.failed(BOB, 0.0, 2.0)
+
+    assert ports.address(BOB, 2.0) == ("10.0.0.2", 8422)
 
 
 def test_an_agent_of_the_release_before_is_asked_itself() -> None:

@@ -8,7 +8,7 @@ from transport_builders import ALICE, BOB, DEADLINE_S, LOOPBACK, Cluster, a_clus
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
-from swarmlet.transport import dial
+from swarmlet.transport import dial, listener
 from swarmlet.transport.errors import PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.transport.peers import PeerNetwork
 from swarmlet.transport.relays import client
@@ -197,6 +197,70 @@ async def test_tasks_that_take_long_to_connect_delay_no_relay_to_another_on_thei
         for each in slow:
             each.cancel()
         await asyncio.gather(*slow, return_exceptions=True)
+
+
+@pytest.fixture
+def handshakes_go_on(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """While it is clear, whoever is dialled is too busy to answer."""
+    go_on, take_over = asyncio.Event(), listener.PeerListener._take_over
+
+    async def later(*given: Any) -> None:
+        await go_on.wait()
+        await take_over(*given)
+
+    monkeypatch.setattr(listener.PeerListener, "_take_over", later)
+    for module, name in (dial, "CONNECT_TIMEOUT_S"), (listener, "HANDSHAKE_TIMEOUT_S"), (listener, "HELLO_TIMEOUT_S"):
+        monkeypatch.setattr(module, name, 3 * DEADLINE_S)
+    return go_on
+
+
+async def test_a_dial_that_is_too_late_for_its_relay_serves_the_next(handshakes_go_on: asyncio.Event) -> None:
+    async with a_cluster() as cluster:
+        alice, bob = await two_agents(cluster, [])
+        given_up = asyncio.create_task(open_recorder(alice))
+        await until(lambda: bool(bob.inbound.connections))
+        given_up.cancel()
+
+        handshakes_go_on.set()
+        await until(lambda: bool(alice._relays._idle.get(BOB)))
+        await open_recorder(alice)
+
+        assert (bob.counters.inbound.accepted, bob.counters.inbound.strangers) == (1, 0)
+
+
+async def test_a_connection_that_becomes_idle_goes_to_the_newest_relay(handshakes_go_on: asyncio.Event) -> None:
+    """The oldest would be given up while it is asked for, and take the connection with it."""
+    served: list[int] = []
+    async with a_cluster() as cluster:
+        alice, bob = await two_agents(cluster, [])
+        handshakes_go_on.set()
+        first = await open_recorder(alice)
+        handshakes_go_on.clear()
+
+        async def relay(number: int) -> None:
+            (await open_recorder(alice, timeout_s=DEADLINE_S)).end()
+            served.append(number)
+
+        waiting = asyncio.gather(*map(relay, range(2 * DIALS_PER_PEER_MAX)))
+        await until(lambda: len(alice._relays.connections) > DIALS_PER_PEER_MAX)
+        first.end()
+        await waiting
+
+        assert served == [*reversed(range(2 * DIALS_PER_PEER_MAX))]
+        assert bob.counters.inbound.accepted == 1
+
+
+@pytest.mark.usefixtures("handshakes_go_on")
+async def test_relays_that_wait_for_dials_are_told_when_their_agent_stops() -> None:
+    async with a_cluster() as cluster:
+        alice, _ = await two_agents(cluster, [])
+        opening = (open_recorder(alice, timeout_s=DEADLINE_S) for _ in range(2 * DIALS_PER_PEER_MAX))
+        waiting = asyncio.gather(*opening, return_exceptions=True)
+        await until(lambda: len(alice._relays.connections) == DIALS_PER_PEER_MAX)
+
+        await alice.close()
+
+        assert {str(each) for each in await waiting} == {f"peer {BOB} is unavailable: this agent is stopping"}
 
 
 async def test_an_abort_is_seen_as_a_reset_by_the_other_side() -> None:

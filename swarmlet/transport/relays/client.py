@@ -5,8 +5,10 @@ Rules:
   refused or lost attempt can be made again elsewhere without losing a byte.
 - A connection whose relay ended cleanly (or was refused) waits for the next one: at most `IDLE_PER_PEER_MAX` per
   peer and `idle_max` in all, for `IDLE_S`. One that turns out to be dead is replaced by a fresh one, once.
-- At most `DIALS_PER_PEER_MAX` connections to a peer are being made; further relays wait for one of them, or for one
-  that becomes idle. Many at once would only slow each other down.
+- At most `DIALS_PER_PEER_MAX` connections to a peer are being made: many at once would only slow each other down.
+- Overload must not feed itself. A relay that is given up costs its connection, and the oldest of a long queue is about
+  to be given up. So a connection that is made, or becomes idle, goes to the newest relay that waits (Maurer, "Fail at
+  Scale", ACM Queue 2015: LIFO), and a dial goes on when the relay that caused it is gone.
 - One whose peer's host has vanished is ended when its bytes are unanswered for too long, or by `drop`.
 - On networks that people trust, connections are not encrypted (`unencrypted`). Where that fails, all to the peer are
   for `ENCRYPTED_FOR_S`.
@@ -16,7 +18,7 @@ import asyncio
 from collections.abc import Callable
 
 import structlog
-from msgspec import Struct
+from msgspec import Struct, field
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId
@@ -26,11 +28,13 @@ from swarmlet.transport.dial import dial
 from swarmlet.transport.errors import PeerUnavailable, RemoteError
 from swarmlet.transport.relays.stream import RelayCarrier
 from swarmlet.transport.rpc.requests import Form, decode_refusal, encode_request
+from swarmlet.transport.task_scope import TaskScope
 from swarmlet.transport.unencrypted import Networks, StaysEncrypted
 
 IDLE_PER_PEER_MAX = 16
 IDLE_S = 30.0
-DIALS_PER_PEER_MAX = 32
+DIALS_PER_PEER_MAX = 8
+"""A handshake costs as much as ten short relays. With 32 at once a busy peer does little else while any relay waits."""
 ENCRYPTED_FOR_S = 60.0
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
@@ -114,18 +118,40 @@ class RelayCounters(Struct):
     refused: int = 0
 
 
+class _Queue(Struct):
+    """The relays that wait for a connection to one address of a peer."""
+
+    target: NodeId
+    address: Address
+    waiting: dict[asyncio.Future[RelayClient], None] = field(default_factory=dict)
+    """Oldest first."""
+    dials: int = 0
+    """Under way."""
+
+    def pop(self, *, newest: bool) -> asyncio.Future[RelayClient] | None:
+        while self.waiting:
+            wanted = next(reversed(self.waiting) if newest else iter(self.waiting))
+            del self.waiting[wanted]
+            if not wanted.cancelled():
+                return wanted
+        return None
+
+
 class RelayPool:
     """All relay connections of this agent to its peers, in use or idle."""
 
-    def __init__(self, credentials: PeerContexts, idle_max: int, unencrypted_networks: Networks) -> None:
-        self._credentials = credentials
+    def __init__(
+        self, credentials: PeerContexts, scope: TaskScope, idle_max: int, unencrypted_networks: Networks
+    ) -> None:
+        """`scope` owns the dials."""
+        self._credentials, self._scope = credentials, scope
         self._idle_max = idle_max
         self._unencrypted_networks = unencrypted_networks
         self._encrypted_until: dict[Address, float] = {}
         """Of those in such networks, where it had to be."""
         self.connections: set[RelayClient] = set()
         self._idle: dict[NodeId, list[RelayClient]] = {}
-        self._dialling: dict[NodeId, asyncio.Semaphore] = {}
+        self._queues: dict[tuple[NodeId, Address], _Queue] = {}
         self.counters = RelayCounters()
 
     async def open(
@@ -154,8 +180,35 @@ class RelayPool:
 
     async def _idle_or_fresh(self, target: NodeId, address: Address) -> RelayClient:
         """The peer's answer to a relay is not waited for here: a task that takes long to connect delays no other."""
-        async with self._dialling.setdefault(target, asyncio.Semaphore(DIALS_PER_PEER_MAX)):
-            return self._take_idle(target, address) or await self._dial_fresh(target, address)
+        queue = self._queues.setdefault((target, address), _Queue(target, address))
+        wanted: asyncio.Future[RelayClient] = asyncio.get_running_loop().create_future()
+        queue.waiting[wanted] = None
+        self._dial_enough(queue)
+        try:
+            return await wanted
+        except asyncio.CancelledError:
+            queue.waiting.pop(wanted, None)
+            if not wanted.cancelled() and wanted.exception() is None:  # it got one in this very turn
+                self._keep(wanted.result())
+            raise
+
+    def _dial_enough(self, queue: _Queue) -> None:
+        while queue.dials < min(len(queue.waiting), DIALS_PER_PEER_MAX):
+            queue.dials += 1
+            self._scope.spawn(self._dial_for(queue))
+
+    async def _dial_for(self, queue: _Queue) -> None:
+        try:
+            fresh = await self._dial_fresh(queue.target, queue.address)
+        except PeerUnavailable as error:
+            if (wanted := queue.pop(newest=False)) is not None:  # it has waited longest for this news
+                wanted.set_exception(error)
+        else:
+            if not self._hand_on(fresh):
+                self._keep(fresh)
+        finally:
+            queue.dials -= 1
+        self._dial_enough(queue)
 
     async def _dial_fresh(self, target: NodeId, address: Address) -> RelayClient:
         is_encrypted, credentials = self._is_encrypted(address), self._credentials
@@ -193,11 +246,14 @@ class RelayPool:
                 client.close()
             if not clients:
                 del self._idle[target]
-        connected = {client.peer for client in self.connections}
-        self._dialling = {target: slots for target, slots in self._dialling.items() if target in connected}
+        self._queues = {place: queue for place, queue in self._queues.items() if queue.waiting or queue.dials}
 
     def close(self) -> None:
+        """After its scope."""
         self._idle.clear()
+        for queue in self._queues.values():
+            while (wanted := queue.pop(newest=False)) is not None:
+                wanted.set_exception(PeerUnavailable(queue.target, "this agent is stopping"))
         for client in list(self.connections):
             client.abort()
 
@@ -210,13 +266,23 @@ class RelayPool:
             client.close()
         return None
 
+    def _hand_on(self, client: RelayClient) -> bool:
+        """False: no relay waits for it."""
+        queue = self._queues.get((client.peer, client.address))
+        wanted = None if queue is None else queue.pop(newest=True)
+        if wanted is not None:
+            wanted.set_result(client)
+        return wanted is not None
+
     def _keep(self, client: RelayClient) -> None:
+        client.is_fresh = False
+        if client.is_open and self._hand_on(client):
+            return
         clients = self._idle.setdefault(client.peer, [])
         is_full = len(clients) >= IDLE_PER_PEER_MAX or sum(map(len, self._idle.values())) >= self._idle_max
         if is_full or not client.is_open:
             client.close()
             return
-        client.is_fresh = False
         client.idle_since = asyncio.get_running_loop().time()
         clients.append(client)
 
