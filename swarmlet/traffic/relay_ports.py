@@ -3,8 +3,8 @@
 Its traffic process has a port of its own, which outlives its agent. Agents of the release before have none, and a
 firewall may not know the new port yet: then the agent's port is tried, where relays are answered as well.
 
-Only news changes the port: a failure of a relay that began after the last change and after the last answer. Each change
-costs all kept connections, and a node that is merely busy would get the handshakes for new ones on top of its load.
+Only news changes the port: a failure of a relay that began after the last change, and after all that were answered.
+Each change costs all kept connections, and a node that is merely busy would get new handshakes on top of its load.
 """
 
 from typing import NamedTuple
@@ -28,7 +28,7 @@ class RelayPorts:
         """Nodes that left stay in it: some bytes each."""
         self._detour_until: dict[NodeId, float] = {}
         self._known_at: dict[NodeId, float] = {}
-        """When its port has answered, or was changed, last."""
+        """When its port was changed, or the latest relay began that it has answered."""
 
     def learn(self, node: NodeId, place: PeerPlace) -> None:
         """A port that is not told (yet) stays as it was."""
@@ -46,8 +46,8 @@ class RelayPorts:
         is_detour = not place.relay_port or self._detour_until.get(node, now) > now
         return Address(place.host, place.agent_port if is_detour else place.relay_port)
 
-    def answered(self, node: NodeId, now: float) -> None:
-        self._known_at[node] = now
+    def answered(self, node: NodeId, began_at: float) -> None:
+        self._known_at[node] = max(began_at, self._known_at.get(node, began_at))
 
     def failed(self, node: NodeId, began_at: float, now: float) -> None:
         """Nobody has answered a relay that began then: the other port is next, if that is news."""

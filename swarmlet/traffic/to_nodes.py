@@ -65,16 +65,16 @@ class ToNodes:
         try:
             found = await self.open_straight(node, header, factory, timeout_s)
         except RemoteError:
-            self._reached(node)
+            self._reached(node, began_at)
             raise
         except PeerUnavailable as error:  # not a time-out: a task that hangs may be the reason
             if not lacks_resources(error):
                 self.ports.failed(node, began_at, time.monotonic())
                 self._detours.failed(node, time.monotonic())
             raise
-        self._reached(node)
+        self._reached(node, began_at)
         return found
 
-    def _reached(self, node: NodeId) -> None:
-        self.ports.answered(node, time.monotonic())
+    def _reached(self, node: NodeId, began_at: float) -> None:
+        self.ports.answered(node, began_at)
         self._detours.reached(node)

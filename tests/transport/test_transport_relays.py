@@ -1,6 +1,7 @@
 """Relays between agents: raw bytes with half-close, refusal and reuse, encrypted or not."""
 
 import asyncio
+import socket
 from typing import Any, cast
 
 import pytest
@@ -247,6 +248,36 @@ async def test_a_connection_that_becomes_idle_goes_to_the_newest_relay(handshake
         await waiting
 
         assert served == [*reversed(range(2 * DIALS_PER_PEER_MAX))]
+        assert bob.counters.inbound.accepted == 1
+
+
+async def test_a_dial_that_fails_costs_no_relay_that_came_later(handshakes_go_on: asyncio.Event) -> None:
+    async with a_cluster() as cluster:
+        alice, bob = await two_agents(cluster, [])
+        given_up = asyncio.create_task(open_recorder(alice))
+        await until(lambda: bool(bob.inbound.connections))
+        given_up.cancel()
+        await asyncio.wait([given_up])
+        later = asyncio.create_task(open_recorder(alice))
+
+        next(iter(bob.inbound.connections)).accepted.shutdown(socket.SHUT_RDWR)
+        handshakes_go_on.set()
+
+        assert (await later).transport is not None
+
+
+async def test_a_relay_on_a_kept_connection_is_told_when_its_agent_stops() -> None:
+    async with a_cluster() as cluster:
+        alice, bob = await two_agents(cluster, [])
+        (await open_recorder(alice)).end()
+        await until(lambda: bool(alice._relays._idle.get(BOB)))
+        undecided = asyncio.create_task(open_recorder(alice, b"hang"))
+        await until(lambda: not alice._relays._idle[BOB])
+
+        await alice.close()
+
+        with pytest.raises(PeerUnavailable, match="this agent is stopping"):
+            await undecided
         assert bob.counters.inbound.accepted == 1
 
 

@@ -15,6 +15,7 @@ Rules:
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 
 import structlog
@@ -36,6 +37,7 @@ IDLE_S = 30.0
 DIALS_PER_PEER_MAX = 8
 """A handshake costs as much as ten short relays. With 32 at once a busy peer does little else while any relay waits."""
 ENCRYPTED_FOR_S = 60.0
+STOPPING = "this agent is stopping"
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
@@ -123,18 +125,26 @@ class _Queue(Struct):
 
     target: NodeId
     address: Address
-    waiting: dict[asyncio.Future[RelayClient], None] = field(default_factory=dict)
-    """Oldest first."""
+    waiting: dict[asyncio.Future[RelayClient], float] = field(default_factory=dict)
+    """Oldest first, and since when. One that was given up stays until the next turn of the loop."""
     dials: int = 0
     """Under way."""
 
-    def pop(self, *, newest: bool) -> asyncio.Future[RelayClient] | None:
+    def serve_newest(self, client: RelayClient) -> bool:
+        """False: no relay waits."""
         while self.waiting:
-            wanted = next(reversed(self.waiting) if newest else iter(self.waiting))
-            del self.waiting[wanted]
+            wanted, _ = self.waiting.popitem()
             if not wanted.cancelled():
-                return wanted
-        return None
+                wanted.set_result(client)
+                return True
+        return False
+
+    def fail_oldest(self, error: PeerUnavailable, dialled_at: float) -> None:
+        """Unless it came after the dial began: the peer may be back since, so it gets a dial of its own."""
+        wanted = next((each for each in self.waiting if not each.cancelled()), None)
+        if wanted is not None and self.waiting[wanted] <= dialled_at:
+            del self.waiting[wanted]
+            wanted.set_exception(error)
 
 
 class RelayPool:
@@ -152,6 +162,7 @@ class RelayPool:
         self.connections: set[RelayClient] = set()
         self._idle: dict[NodeId, list[RelayClient]] = {}
         self._queues: dict[tuple[NodeId, Address], _Queue] = {}
+        self._closed = False
         self.counters = RelayCounters()
 
     async def open(
@@ -180,9 +191,11 @@ class RelayPool:
 
     async def _idle_or_fresh(self, target: NodeId, address: Address) -> RelayClient:
         """The peer's answer to a relay is not waited for here: a task that takes long to connect delays no other."""
+        if self._closed:
+            raise PeerUnavailable(target, STOPPING)
         queue = self._queues.setdefault((target, address), _Queue(target, address))
         wanted: asyncio.Future[RelayClient] = asyncio.get_running_loop().create_future()
-        queue.waiting[wanted] = None
+        queue.waiting[wanted] = time.monotonic()
         self._dial_enough(queue)
         try:
             return await wanted
@@ -198,14 +211,14 @@ class RelayPool:
             self._scope.spawn(self._dial_for(queue))
 
     async def _dial_for(self, queue: _Queue) -> None:
+        dialled_at = time.monotonic()
         try:
             fresh = await self._dial_fresh(queue.target, queue.address)
         except PeerUnavailable as error:
-            if (wanted := queue.pop(newest=False)) is not None:  # it has waited longest for this news
-                wanted.set_exception(error)
+            queue.fail_oldest(error, dialled_at)
         else:
-            if not self._hand_on(fresh):
-                self._keep(fresh)
+            if not queue.serve_newest(fresh):
+                self._keep(fresh)  # until the peer misses its hello, in two seconds: for the rest of this rush
         finally:
             queue.dials -= 1
         self._dial_enough(queue)
@@ -250,10 +263,11 @@ class RelayPool:
 
     def close(self) -> None:
         """After its scope."""
+        self._closed = True
         self._idle.clear()
         for queue in self._queues.values():
-            while (wanted := queue.pop(newest=False)) is not None:
-                wanted.set_exception(PeerUnavailable(queue.target, "this agent is stopping"))
+            for _ in range(len(queue.waiting)):
+                queue.fail_oldest(PeerUnavailable(queue.target, STOPPING), time.monotonic())
         for client in list(self.connections):
             client.abort()
 
@@ -266,17 +280,10 @@ class RelayPool:
             client.close()
         return None
 
-    def _hand_on(self, client: RelayClient) -> bool:
-        """False: no relay waits for it."""
-        queue = self._queues.get((client.peer, client.address))
-        wanted = None if queue is None else queue.pop(newest=True)
-        if wanted is not None:
-            wanted.set_result(client)
-        return wanted is not None
-
     def _keep(self, client: RelayClient) -> None:
         client.is_fresh = False
-        if client.is_open and self._hand_on(client):
+        queue = self._queues.get((client.peer, client.address))
+        if client.is_open and queue is not None and queue.serve_newest(client):
             return
         clients = self._idle.setdefault(client.peer, [])
         is_full = len(clients) >= IDLE_PER_PEER_MAX or sum(map(len, self._idle.values())) >= self._idle_max
