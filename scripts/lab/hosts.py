@@ -146,6 +146,9 @@ class NamespaceHost(Host):
         end_traffic(self.directory)
         for lost in ("run", "tmp"):
             shutil.rmtree(self.directory / lost, ignore_errors=True)
+        # The engine gives out its addresses anew, and a bridge that stayed would remember other links (ARP) for them.
+        for bridge in json.loads(run("ip", "-j", "-n", self.namespace, "link", "show", "type", "bridge")):
+            run("ip", "-n", self.namespace, "link", "del", bridge["ifname"], check=False)  # or the engine just has
 
     def power_on(self) -> None:
         self.heal()
