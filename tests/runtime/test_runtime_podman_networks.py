@@ -1,7 +1,9 @@
 """Containers' own addresses: out of their node's subnet, and the engine's own choice where that can't be had."""
 
 import asyncio
+import json
 import subprocess
+from ipaddress import ip_address
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +13,7 @@ from runtime_builders import World, a_spec, all_lines, eventually, seen, started
 from swarmlet.runtime.interface import ContainerNetwork, ContainerSpec
 
 SUBNET = ContainerNetwork(subnet="10.210.7.0/24")
+BRIDGE = "sw-10-210-7"
 
 
 def a_networked(world: World, network: ContainerNetwork = SUBNET, pod: str = "") -> ContainerSpec:
@@ -48,6 +51,31 @@ async def test_where_the_host_uses_such_addresses_itself_the_engine_chooses(podm
         said("ip", "link", "delete", "own-subnet")
 
     assert address.startswith("10.88.")
+
+
+async def test_the_gateway_stays_at_its_link_when_the_first_container_ends(podman: World) -> None:
+    def link() -> str:
+        return str(json.loads(said("ip", "-j", "link", "show", BRIDGE))[0]["address"])
+
+    first = await started(podman, a_networked(podman))
+    known = link()
+    stays = await address_of(podman, a_networked(podman))
+
+    await podman.runtime.remove(first)
+
+    assert link() == known
+    with pytest.raises(ConnectionRefusedError):  # so packets pass both ways
+        await asyncio.wait_for(asyncio.open_connection(stays, 9), 10)
+
+
+async def test_a_container_is_not_sought_at_the_link_of_one_that_had_its_address(podman: World) -> None:
+    following, gone = str(ip_address(await address_of(podman, a_networked(podman))) + 1), "02:00:00:00:00:01"
+    said("ip", "link", "set", BRIDGE, "address", "02:00:00:00:00:02")  # as systemd does: a change would forget all
+    said("ip", "neighbour", "replace", following, "lladdr", gone, "nud", "reachable", "dev", BRIDGE)
+
+    assert await address_of(podman, a_networked(podman)) == following
+
+    assert gone not in said("ip", "neighbour", "show", following)
 
 
 async def test_removed_firewall_rules_of_a_subnet_come_back(podman: World) -> None:

@@ -227,6 +227,7 @@ class PodmanRuntime:
             check_lacks(str(refused))
             failure = why_not_run(str(refused))
             raise ContainerFailed(failure[1]) if failure else refused from None
+        await self._networks.settle_bridges()
         try:
             await self._observer.look(container_id)
         except ContainerFailed as unclear:
