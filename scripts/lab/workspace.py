@@ -12,10 +12,12 @@ import signal
 import subprocess
 import tempfile
 import time
+from itertools import pairwise
 from pathlib import Path
 
 PREFIX = "swarmlet-lab-"
 PROCESS_END_DEADLINE_S = 10.0
+CGROUPS, CGROUP_END_DEADLINE_S = Path("/sys/fs/cgroup"), 2.0
 
 
 def run(*argv: str, check: bool = True, timeout_s: float = 60.0, env: dict[str, str] | None = None) -> str:
@@ -138,16 +140,32 @@ def _empty_podman(remote: list[str]) -> None:
 
 def kill_monitored(path: Path) -> None:
     """As by a power cut: end containers whose monitors name the directory. The monitors go first and note nothing."""
+    containers = []
     for cmdline in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
             words = cmdline.read_bytes().split(b"\0")
             if not words[0].endswith(b"/conmon") or not any(word.startswith(bytes(path)) for word in words):
                 continue
             monitor = int(cmdline.parent.name)
+            containers += [value.decode() for option, value in pairwise(words) if option == b"-c"]
             children = (cmdline.parent / f"task/{monitor}/children").read_text().split()
             for pid in (monitor, *map(int, children)):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
+    _remove_cgroups(containers)
+
+
+def _remove_cgroups(containers: list[str]) -> None:
+    """Their engine can't any more, and an hour of power cuts leaves hundreds. One that stays in use is left."""
+    deadline = time.monotonic() + CGROUP_END_DEADLINE_S
+    for container in containers:
+        for pattern in ("libpod_parent", "*/libpod_parent"):  # cgroups v2, and v1
+            for group in CGROUPS.glob(f"{pattern}/libpod-{container}"):
+                while group.exists() and time.monotonic() < deadline:
+                    try:
+                        group.rmdir()
+                    except OSError:  # its processes are still ending
+                        time.sleep(0.01)
 
 
 def traffic_processes(path: Path) -> list[int]:

@@ -1,5 +1,6 @@
 """What a soak needs of its hosts beyond the lab's: a clock that can be set, and a disk that can be full."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from lab.workspace import run
 
 CLOCK_SOURCE = Path(__file__).with_name("clock.c")
 DISK_MIB = 256
+RUNNABLE_A_CORE_MAX = 4
 
 
 def prepare(agent: Agent) -> None:
@@ -24,6 +26,13 @@ def set_clock(agent: Agent, ahead_s: int) -> None:
     """How far its wall clock is ahead of everybody's, from now on."""
     with _clock(agent).open("r+b" if _clock(agent).exists() else "xb") as clock:
         clock.write(ahead_s.to_bytes(8, sys.byteorder, signed=True))
+
+
+def overload() -> str:
+    """A remark for whoever reads that something took too long; empty unless this machine may be the reason."""
+    runnable, cores = os.getloadavg()[0], len(os.sched_getaffinity(0))
+    is_overloaded = runnable > RUNNABLE_A_CORE_MAX * cores
+    return f"; this machine is overloaded: {runnable:.0f} processes wanted its {cores} cores" if is_overloaded else ""
 
 
 def _clock(agent: Agent) -> Path:

@@ -31,6 +31,10 @@ AT_ONCE_MAX = 2
 """Of three hosts: now and then the majority is gone."""
 OPERATOR_EVERY_S = 8.0
 PACE_S = 0.2
+LOOK_EVERY_S = 0.5
+"""For peace. A look costs each host a call of Podman: without a pause it takes the processor from those who heal."""
+RECORDS_EVERY_S = 5.0
+"""Logs and beats keep what has happened, so reading them seldom misses nothing. They grow to megabytes."""
 
 
 class Suffering(Struct):
@@ -68,6 +72,7 @@ class Soak:
     def _trouble(self) -> None:
         end = time.monotonic() + TROUBLE_S
         operator_at = time.monotonic() + self._rng.uniform(0, OPERATOR_EVERY_S)
+        records_at = time.monotonic() + RECORDS_EVERY_S
         while (now := time.monotonic()) < end:
             for each in [each for each in self._suffering if each.until <= now]:
                 self._relieve(each)
@@ -76,7 +81,10 @@ class Soak:
             if now >= operator_at and self._cluster.alive():
                 operator_at = now + self._rng.uniform(1, 2 * OPERATOR_EVERY_S)
                 self._operator.act()
-            self._check_always()
+            self._check_agents_run()
+            if now >= records_at:
+                records_at = now + RECORDS_EVERY_S
+                self._check_records()
             time.sleep(PACE_S)
         for each in list(self._suffering):
             self._relieve(each)
@@ -105,11 +113,12 @@ class Soak:
             return not last
 
         try:
-            eventually("everything is as declared", at_rest, within_s)
+            eventually("everything is as declared", at_rest, within_s, LOOK_EVERY_S)
         except AssertionError as error:
-            raise Violation(f"{within_s:.0f} s after the last fault: {'; '.join(last)} ({error})") from error
+            found = f"{'; '.join(last)} ({error}){machines.overload()}"
+            raise Violation(f"{within_s:.0f} s after the last fault: {found}") from error
         self._timeline.tell(f"all is as declared after {time.monotonic() - began:.1f} s")
-        self._check_always()
+        self._check_records()
         self._weigh()
 
     def _check_agents_run(self) -> None:
@@ -118,8 +127,7 @@ class Soak:
                 said = agent.log_file.read_text().splitlines()[-1]
                 raise Violation(f"{agent.name}'s agent has ended: {said}")
 
-    def _check_always(self) -> None:
-        self._check_agents_run()
+    def _check_records(self) -> None:
         if overlaps := checks.exclusive_overlaps(self._beats):
             raise Violation(f"an exclusive service ran twice: {overlaps}")
         if stalls := self._cluster.stalls():

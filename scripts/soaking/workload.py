@@ -16,7 +16,7 @@ REPLICAS = (4, 6, 9)
 CLIENTS = 4
 KEYS_A_ROUND = 3
 PAUSE_MAX_S = 0.1
-"""Thirty operations a second: a machine with two cores can bear three soaks at once."""
+"""Thirty operations a second: they are to find lost writes, and leave the processors to those who heal."""
 BEAT = 'trap "" TERM; while :; do read up rest </proc/uptime; echo $$up >>/beats/$$SWARMLET_TASK; sleep 0.1; done'
 
 
