@@ -3,6 +3,9 @@
 A real traffic process, told by this program what an agent would tell it; another nginx answers behind all of them, and
 wrk asks. They take turns within a round. Each party has one thread. Beside the rates stands processor time: what a
 proxy's processes have used, by the requests that it has answered.
+
+What many routes cost is measured otherwise, since turns differ by a third on a shared machine and the bar is a tenth:
+an engine with few routes and one with many work at the same time on the same core, so that noise hits both alike.
 """
 
 import argparse
@@ -14,6 +17,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -93,10 +97,17 @@ class Proxy:
         self.name, self._process = name, process
 
     def used_us(self) -> float:
+        return sum(map(_used_us, self._pids()))
+
+    def keep_to(self, core: int) -> None:
+        for pid in self._pids():
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                os.sched_setaffinity(int(thread.name), {core})
+
+    def _pids(self) -> list[str]:
         """nginx and Envoy do the work in a child process."""
         pid = self._process.pid
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        return sum(map(_used_us, (str(pid), *children)))
+        return [str(pid), *Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 def _used_us(pid: str) -> float:
@@ -159,20 +170,37 @@ def measure(proxies: list[Proxy], title: str, rounds: int, seconds: int) -> Iter
     costs: dict[str, list[float]] = {each.name: [] for each in proxies}
     rates: dict[str, list[float]] = {each.name: [] for each in proxies}
     for proxy in proxies * rounds:
-        if title == "requests" or not proxy.name.endswith("many"):
-            used_us, rate = cost(proxy, *ASKED[title], seconds)
-            costs[proxy.name].append(used_us)
-            rates[proxy.name].append(rate)
-            print(f"  {title}, {proxy.name}: {used_us:.0f} µs, {rate:.0f}/s", flush=True)
+        used_us, rate = cost(proxy, *ASKED[title], seconds)
+        costs[proxy.name].append(used_us)
+        rates[proxy.name].append(rate)
+        print(f"  {title}, {proxy.name}: {used_us:.0f} µs, {rate:.0f}/s", flush=True)
     for engine in ENGINES:
         name, bar = f"{title}, {engine}", BARS.get((title, engine))
         yield compared_row(name, rates[engine], "/s", "Caddy", rates["Caddy"], at_least_ratio=bar)
         yield compared_row(name, rates[engine], "/s", "nginx", rates["nginx"])
         yield row(f"{name}, processor time", costs[engine], "µs", peer="Caddy", peer_samples=costs["Caddy"])
-        if with_many := costs[f"{engine} with many"]:
-            yield ratio_row(
-                f"{name}, cost with {MANY} routes", with_many, f"{FEW} routes", costs[engine], MANY_COST_MAX
-            )
+
+
+def measure_many_routes(few: Proxy, many: Proxy, rounds: int, seconds: int) -> Row:
+    """Both stay on one core afterwards."""
+
+    def used_us(proxy: Proxy) -> float:
+        return cost(proxy, *ASKED["requests"], seconds)[0]
+
+    for proxy in (few, many):
+        proxy.keep_to(min(os.sched_getaffinity(0)))
+    with ThreadPoolExecutor(2) as at_once:
+        pairs = [list(at_once.map(used_us, (few, many))) for _ in range(rounds)]
+    with_few, with_many = map(list, zip(*pairs, strict=True))
+    name = f"requests, {few.name}, cost with {MANY} routes"
+    return ratio_row(name, with_many, f"{FEW} routes", with_few, MANY_COST_MAX)
+
+
+def measure_all(parties: dict[str, Proxy], rounds: int, seconds: int) -> Iterator[Row]:
+    for title in ASKED:
+        yield from measure([parties[name] for name in (*ENGINES, "Caddy", "nginx")], title, rounds, seconds)
+    for engine in ENGINES:
+        yield measure_many_routes(parties[engine], parties[f"{engine} with many"], rounds, seconds)
 
 
 async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
@@ -207,7 +235,7 @@ async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
         for port in (BEHIND.port, *HTTP.values(), *HTTPS.values()):
             at = BEHIND if port == BEHIND.port else Address(HOST, port)
             await asyncio.to_thread(eventually, f"{at} answers", partial(answers, at))
-        rows = (each for title in ASKED for each in measure([*ours, *peers], title, rounds, seconds))
+        rows = measure_all({each.name: each for each in (*ours, *peers)}, rounds, seconds)
         return await asyncio.to_thread(list, rows)
     finally:
         for ingress in ours:
