@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from msgspec import Struct
 
@@ -48,6 +49,9 @@ class Verdict(Struct, frozen=True):
 
 def main() -> int:
     options = _options()
+    if options.beside and not _reads_compose(options.beside):
+        print(f"compose-corpus: '{options.beside}' takes no file at all: is it installed?", file=sys.stderr)
+        return 2
     paths = [path for folder in options.folders for path in found_below(folder, options.all)]
     verdicts = [check(path) for path in paths]
     incomplete = sum(verdict.is_incomplete for verdict in verdicts)
@@ -105,6 +109,17 @@ def is_taken_by(command: str, verdict: Verdict) -> bool:
         [*argv, "config", "--quiet"], env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
     return done.returncode == 0 or "env file" in done.stderr
+
+
+def _reads_compose(command: str) -> bool:
+    """A command that refuses everything would excuse each of our own refusals."""
+    with TemporaryDirectory() as folder:
+        plain = Path(folder, "compose.yaml")
+        plain.write_text("services: {web: {image: nginx}}")
+        try:
+            return is_taken_by(command, Verdict(plain, (), {}))
+        except OSError:
+            return False
 
 
 def cause(error: ComposeError) -> str:

@@ -38,3 +38,14 @@ def test_files_are_judged_by_their_format_and_refusals_grouped(
     assert lines[0].split() == ["2", "services.*.prots:", "unknown", "key,", "write", "'…'", "instead"]
     assert lines[-1] == "1 of 3 files accepted (33.3 %), 1 more lack files that they include"
     assert status == 1
+
+
+@pytest.mark.parametrize("command", ["false", "no-such-program compose"])
+def test_a_reader_that_takes_nothing_excuses_no_refusal(
+    command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: x, prots: []}}")
+    monkeypatch.setattr("sys.argv", ["compose-corpus", str(tmp_path), "--beside", command])
+
+    assert main() == 2
+    assert "is it installed?" in capsys.readouterr().err
