@@ -58,9 +58,9 @@ class Budget(Struct):
         return view.standing is Standing.UNREADY or self.unavailable < self.allowed
 
     def take(self, view: TaskView) -> bool:
-        """The same; if so, it is counted."""
+        """The same; if so, its seat is counted, unless it was already: as one that is not known to serve."""
         allowed = self.allows(view)
-        if allowed and view.standing is not Standing.UNREADY:
+        if allowed and view.standing in SERVING:
             self.unavailable += 1
         return allowed
 

@@ -404,6 +404,19 @@ def test_a_task_that_leaves_in_its_turn_of_a_rollout_says_why_it_had_to_go() -> 
     assert reasons == {"n1": "n1 is drained", "n2": room, "n3": room}
 
 
+def test_a_task_of_which_nothing_is_known_takes_the_budget_once() -> None:
+    policy = RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST, parallelism=2))
+    spec = a_service(replicas=3, rollout=policy).model_copy(update={"max_unavailable": MaxUnavailable(count=2)})
+    cluster = a_cluster(spec)
+    cluster.deploy(a_stack(spec.model_copy(update={"replicas": 4})))
+    cluster.reconcile()  # the fourth task is made, and its node says nothing of it yet
+    cluster.deploy(a_stack(spec.model_copy(update={"replicas": 4, "template": a_template("2")})))
+
+    cluster.reconcile()
+
+    assert {task.slot for task in stopped(cluster)} == {1, 4}
+
+
 def test_what_leaves_within_the_budget_waits_for_the_look_after_its_node_has_changed() -> None:
     cluster = a_cluster(a_service_with_a_volume(replicas=3, budget=MaxUnavailable(count=2)))
     (task,) = on(cluster, N1)
