@@ -4,6 +4,7 @@ from own_network import said_in_own_network
 
 SUCCEEDED = """
 import asyncio, os, sys, tempfile
+from contextlib import suppress
 from pathlib import Path
 sys.path.append("tests/traffic")
 from lab.bridge import join
@@ -32,8 +33,9 @@ async def succeed(host, backend):
         host.started.append(after)
         assert setup[0] == "2" and after != before
         assert await ask(port, b"x") == b"1x"
-        _, names = await asyncio.open_connection("127.0.0.1", host.setup.relays.port + 1)
-        names.close()
+        with suppress(ConnectionResetError):  # it listens, and sends away whoever is no task, maybe at once
+            _, names = await asyncio.open_connection("127.0.0.1", host.setup.relays.port + 1)
+            names.close()
 
 async def main():
     join("10.210.7", 24, [2])
