@@ -9,6 +9,8 @@ BUSY = "Busy"
 """The `code` of a `RemoteError` that says: not now."""
 NOT_PERMITTED = "NotPermitted"
 """Likewise: not you, as far as that peer knows."""
+STOPPING = "this agent is stopping"
+"""Why every peer is unavailable once the network is closed."""
 
 
 class CannotListen(SwarmletError):

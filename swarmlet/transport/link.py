@@ -17,7 +17,7 @@ from swarmlet.model.ids import Address
 from swarmlet.mux import Urgency
 from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.transport.dial import dial
-from swarmlet.transport.errors import PeerRefused, PeerUnavailable, Target
+from swarmlet.transport.errors import STOPPING, PeerRefused, PeerUnavailable, Target
 from swarmlet.transport.redial import Redial
 from swarmlet.transport.rpc.client import RpcClient
 from swarmlet.transport.task_scope import TaskScope
@@ -79,7 +79,7 @@ class PeerLink:
         if self._dial is not None:
             self._dial.cancel()
         if self._client is not None:
-            self._client.end(PeerUnavailable(self._target, "this agent is stopping"))
+            self._client.end(PeerUnavailable(self._target, STOPPING))
 
     def _follow_address(self) -> bool:
         """Give up what leads to an address that is no longer the peer's. False: it has none."""

@@ -23,7 +23,15 @@ from swarmlet.connection_budget import Budget
 from swarmlet.model.ids import Address, KeyId, NodeId
 from swarmlet.mux import Urgency
 from swarmlet.security.peer_tls import PeerContexts
-from swarmlet.transport.errors import ForeignPeer, FrameTooLarge, PeerRefused, PeerTimeout, PeerUnavailable, Target
+from swarmlet.transport.errors import (
+    STOPPING,
+    ForeignPeer,
+    FrameTooLarge,
+    PeerRefused,
+    PeerTimeout,
+    PeerUnavailable,
+    Target,
+)
 from swarmlet.transport.link import PeerLink
 from swarmlet.transport.listener import LOG_INTERVAL_S, ListenerCounters, PeerListener
 from swarmlet.transport.protocol import PeerProtocol
@@ -266,7 +274,7 @@ class PeerNetwork:
 
     def _check_open(self, target: Target) -> None:
         if self._closed:
-            raise PeerUnavailable(target, "this agent is stopping")
+            raise PeerUnavailable(target, STOPPING)
 
     def _link(self, target: Target) -> PeerLink:
         link = self._links.get(target)

@@ -215,12 +215,17 @@ def handshakes_go_on(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return go_on
 
 
+async def give_up_during_the_dial(alice: PeerNetwork, bob: PeerNetwork) -> None:
+    given_up = asyncio.create_task(open_recorder(alice))
+    await until(lambda: bool(bob.inbound.connections))
+    given_up.cancel()
+    await asyncio.wait([given_up])
+
+
 async def test_a_dial_that_is_too_late_for_its_relay_serves_the_next(handshakes_go_on: asyncio.Event) -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
-        given_up = asyncio.create_task(open_recorder(alice))
-        await until(lambda: bool(bob.inbound.connections))
-        given_up.cancel()
+        await give_up_during_the_dial(alice, bob)
 
         handshakes_go_on.set()
         await until(lambda: bool(alice._relays._idle.get(BOB)))
@@ -254,10 +259,7 @@ async def test_a_connection_that_becomes_idle_goes_to_the_newest_relay(handshake
 async def test_a_dial_that_fails_costs_no_relay_that_came_later(handshakes_go_on: asyncio.Event) -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])
-        given_up = asyncio.create_task(open_recorder(alice))
-        await until(lambda: bool(bob.inbound.connections))
-        given_up.cancel()
-        await asyncio.wait([given_up])
+        await give_up_during_the_dial(alice, bob)
         later = asyncio.create_task(open_recorder(alice))
 
         next(iter(bob.inbound.connections)).accepted.shutdown(socket.SHUT_RDWR)

@@ -26,7 +26,7 @@ from swarmlet.model.ids import Address, NodeId
 from swarmlet.mux import Received, Stream
 from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.transport.dial import dial
-from swarmlet.transport.errors import PeerUnavailable, RemoteError
+from swarmlet.transport.errors import STOPPING, PeerUnavailable, RemoteError
 from swarmlet.transport.relays.stream import RelayCarrier
 from swarmlet.transport.rpc.requests import Form, decode_refusal, encode_request
 from swarmlet.transport.task_scope import TaskScope
@@ -37,7 +37,6 @@ IDLE_S = 30.0
 DIALS_PER_PEER_MAX = 8
 """A handshake costs as much as ten short relays. With 32 at once a busy peer does little else while any relay waits."""
 ENCRYPTED_FOR_S = 60.0
-STOPPING = "this agent is stopping"
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
