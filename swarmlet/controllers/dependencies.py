@@ -3,6 +3,7 @@
 Rules:
 - The first start waits. A service that has had a task since it was deployed is not held up again, so a dependency that
   fails later costs nothing more than itself.
+- A task is healthy enough when its check has passed as late as Docker would have run it (`node.tasks.health`).
 - Each new revision waits again for what runs before it (an init service) or is updated with it
   (`restart: true`), until a task of that revision has been made. It does not wait where that run was meant for
   another revision: the service was rolled back, and what ran for a later one has run.
@@ -43,6 +44,7 @@ _WORDS = {
     DependencyCondition.HEALTHY: "ready",
     DependencyCondition.COMPLETED: "ended with status 0",
 }
+_EARLY = ": a health check counts after its first 'interval', or 'start_interval' if that is written"
 
 
 class Wait(Struct, frozen=True):
@@ -97,7 +99,10 @@ def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Wai
     mode = dependency.spec.mode
     wanted = len(view.hosts_of(dependency)) if mode is Mode.GLOBAL else view.state.replicas_of(dependency)
     met = len({seat_key(each.task, mode) for each in tasks if _meets(each, condition)})
-    return Wait(f"{name} ({met} of {wanted} tasks {_WORDS[condition]})") if met < wanted else None
+    if met >= wanted:
+        return None
+    hint = _EARLY if condition is DependencyCondition.HEALTHY and any(map(_is_early, tasks)) else ""
+    return Wait(f"{name} ({met} of {wanted} tasks {_WORDS[condition]}{hint})")
 
 
 def _concerns(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
@@ -143,10 +148,14 @@ def _meets(view: TaskView, condition: DependencyCondition) -> bool:
     if condition is DependencyCondition.COMPLETED:
         return view.standing is Standing.ENDED and view.succeeded
     if condition is DependencyCondition.HEALTHY:
-        return view.standing is Standing.READY
+        return view.standing is Standing.READY and not _is_early(view)
     if view.standing is Standing.ENDED:
         return True
     return view.phase is Phase.RUNNING and view.standing in (Standing.READY, Standing.UNREADY)
+
+
+def _is_early(view: TaskView) -> bool:
+    return view.status is not None and view.status.early
 
 
 def deployed_run(state: ClusterState, service: Service) -> JobRun | None:

@@ -85,6 +85,8 @@ class TaskStatus(Frozen):
     phase: Phase
     health: Health = Health.UNKNOWN
     """HEALTHY when it has run steadily for a moment, where there is nothing to probe it by."""
+    early: bool = False
+    """It is healthy sooner than Docker would have asked it: it gets connections, but what depends on it still waits."""
     unready: bool = False
     """It has a readiness probe that does not succeed (yet): it gets no connections for that, and no restart."""
     endpoints: tuple[Endpoint, ...] = ()

@@ -173,6 +173,9 @@ class TcpProbe(_TaggedProbe):
 Probe = Annotated[CommandProbe | HttpProbe | TcpProbe, Field(discriminator="kind")]
 
 
+START_INTERVAL_S = 0.5
+
+
 class HealthCheck(Frozen):
     """Defaults are Compose's (30 s, 30 s, 3, 0 s); before the first success probes run each `start_interval_s`."""
 
@@ -181,7 +184,7 @@ class HealthCheck(Frozen):
     timeout_s: float = Field(default=30.0, gt=0)
     retries: int = Field(default=3, ge=1)
     start_period_s: float = Field(default=0.0, ge=0)
-    start_interval_s: float = Field(default=0.5, gt=0)
+    start_interval_s: float = Field(default=START_INTERVAL_S, gt=0)
 
 
 SHELL = ("/bin/sh", "-c")

@@ -88,6 +88,7 @@ ADDED: Mapping[str, Added] = {
     "NodeFacts.is_new": Added(5, "agents that have just started", instead=Instead.DEFAULT),
     "TaskTemplate.ingress_ports": Added(6, "an ingress"),
     "TaskTemplate.proxy_protocol": Added(5, "the PROXY protocol"),
+    "TaskStatus.early": Added(6, "tasks that are healthy early", instead=Instead.DEFAULT),
     "TaskStatus.out_of_sight": Added(5, "tasks out of their node's sight", instead=Instead.DEFAULT),
     "TaskStatus.address": Added(4, "addresses of tasks", instead=Instead.DEFAULT),
 }

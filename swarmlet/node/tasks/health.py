@@ -10,6 +10,10 @@ Three kinds of task:
 - with neither: healthy once it has run for `steady_s`, so that one which ends as soon as it starts never is. What
   has proven itself (its last run lasted so long, or it was met running) is healthy at once.
 
+A command that passes before Docker would have run it first makes its task healthy, but *early*: many say yes too soon
+(`rabbitmq-diagnostics ping`, `pg_isready` during `initdb`), and their files work only because nobody asks so soon. It
+runs again when Docker would run it, and what depends on the task waits for that (decision record 0144).
+
 A probe that could not be carried out (the engine was away) says nothing about the task and counts for nothing.
 """
 
@@ -17,7 +21,7 @@ from enum import StrEnum
 from itertools import chain
 
 from swarmlet.model.observed import Health
-from swarmlet.model.spec import HealthCheck, TaskTemplate, TcpProbe
+from swarmlet.model.spec import START_INTERVAL_S, CommandProbe, HealthCheck, TaskTemplate, TcpProbe
 from swarmlet.node.settings import NodeSettings
 
 START_INTERVAL_S_MAX = 5.0
@@ -49,11 +53,18 @@ def check_of(
     return check
 
 
+def _first_probe_s(check: HealthCheck) -> float:
+    """When Docker runs a check for the first time, after its container's start."""
+    if check.start_interval_s != START_INTERVAL_S:  # its author has said how soon it may be asked
+        return min(check.start_interval_s, check.interval_s)
+    return min(START_INTERVAL_S_MAX, check.interval_s) if check.start_period_s else check.interval_s
+
+
 class HealthTracker:
     """The health of one run of a task's container, from its start (or adoption) to its end.
 
     Its readiness, too, where a task has a probe for that (`called` is for messages): the same counting, and nobody
-    restarts it for that.
+    restarts it for that. `adopted`: the run began before `now`, nobody knows when.
     """
 
     def __init__(
@@ -63,6 +74,7 @@ class HealthTracker:
         now: float,
         proven: bool = False,
         called: str = "health check",
+        adopted: bool = False,
     ) -> None:
         self.check = check
         self._called = called
@@ -73,13 +85,17 @@ class HealthTracker:
         self.health = Health.UNKNOWN
         self.message = ""
         self.healthy_since: float | None = None
+        self.is_early = False
+        """Its command has passed, but only before Docker would have run it."""
         self._settings = settings
         self._attempts = 0
         self._failures = 0
         self._ever_passed = False
-        self._began_at = self._count_from = now
+        self._began_at = self._count_from = self._early_until = now
         if check is not None:
             self._begin(check, now)
+            if isinstance(check.probe, CommandProbe) and not adopted:
+                self._early_until += _first_probe_s(check)
         elif proven:
             self._passed(now)
         else:
@@ -118,6 +134,7 @@ class HealthTracker:
     def _passed(self, now: float) -> None:
         self._failures = 0
         self._ever_passed = True
+        self.is_early = now < self._early_until
         self.message = ""
         if self.health is not Health.HEALTHY:
             self.health = Health.HEALTHY
@@ -147,6 +164,6 @@ class HealthTracker:
         if isinstance(check, ImpliedCheck):
             return None if self._ever_passed else now + self._settings.readiness.delay_s(self._attempts)
         if self._ever_passed:
-            return now + check.interval_s
+            return self._early_until if now < self._early_until else now + check.interval_s
         slowed_down = min((now - self._began_at) / _SLOWDOWN, START_INTERVAL_S_MAX)
         return now + min(max(check.start_interval_s, slowed_down), check.interval_s)

@@ -321,7 +321,7 @@ class TaskKnowledge:
 
     def _runs(self, now: float) -> None:
         """A run began, or is met for the first time."""
-        proven = self._proven or not self.start_uncertain
+        adopted = not self.start_uncertain
         self.state = ContainerState.RUNNING
         self.start_uncertain = False
         self.stop_returned = False
@@ -335,7 +335,7 @@ class TaskKnowledge:
         self.doubt, self._hinted = self._hinted, False
         if self.task is not None:
             check = check_of(self.task.template, self._settings, self.image_check)
-            self.health = HealthTracker(check, self._settings, now, proven)
+            self.health = HealthTracker(check, self._settings, now, self._proven or adopted, adopted=adopted)
             readiness = self.task.template.readiness
             self.readiness = (
                 HealthTracker(readiness, self._settings, now, called="readiness check") if readiness else None

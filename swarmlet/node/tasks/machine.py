@@ -208,6 +208,7 @@ class TaskMachine:
             revision=known.task.revision,
             phase=phase,
             health=health,
+            early=health is Health.HEALTHY and known.health is not None and known.health.is_early,
             unready=unready,
             endpoints=known.endpoints if health is Health.HEALTHY and not unready else (),
             address=known.address if phase in (Phase.RUNNING, Phase.STOPPING) else "",

@@ -6,7 +6,7 @@ from controllers_builders import APP, FakeCluster, a_service, a_stack, a_templat
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Desired
-from swarmlet.model.observed import Liveness, Phase
+from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.spec import DependencyCondition, Mode, StackSpec
 from swarmlet.model.transaction import write
@@ -226,6 +226,22 @@ def test_the_first_start_waits_until_the_dependency_is_healthy() -> None:
 
     assert cluster.settle().problems == {}
     assert len(cluster.ready()) == 1
+
+
+def test_a_dependency_that_is_healthy_early_is_still_waited_for() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.deploy(dependent_stack(DependencyCondition.HEALTHY))
+    cluster.reconcile()
+    one, other = cluster.tasks(DB)
+
+    cluster.publish(one, Phase.RUNNING, Health.HEALTHY)
+    cluster.publish(other, Phase.RUNNING, Health.HEALTHY, early=True)
+    assert "(1 of 2 tasks ready: a health check counts after" in cluster.reconcile().problems[APP].message
+    assert cluster.tasks() == []
+
+    cluster.publish(other, Phase.RUNNING, Health.HEALTHY)
+    cluster.reconcile()
+    assert len(cluster.tasks()) == 1
 
 
 def test_a_dependency_that_runs_or_has_ended_has_started() -> None:

@@ -2,10 +2,11 @@
 
 from itertools import pairwise
 
+import pytest
 from node_builders import SETTINGS, a_task, an_http_check
 
 from swarmlet.model.observed import Health
-from swarmlet.model.spec import HealthCheck, PublishedPort, TcpProbe
+from swarmlet.model.spec import CommandProbe, HealthCheck, PublishedPort, TcpProbe
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.health import HealthTracker, Verdict, check_of
 
@@ -100,6 +101,40 @@ def test_after_a_success_failures_in_a_row_count_at_each_interval() -> None:
 
     assert health.health is Health.UNHEALTHY
     assert health.healthy_for_s(61.0) == 0.0
+
+
+PING = CommandProbe(argv=("rabbitmq-diagnostics", "ping"))
+
+
+@pytest.mark.parametrize(
+    ("check", "counts_at"),
+    [
+        (HealthCheck(probe=PING), 30.0),
+        (HealthCheck(probe=PING, interval_s=10), 10.0),
+        (HealthCheck(probe=PING, start_period_s=60), 5.0),
+        (HealthCheck(probe=PING, start_period_s=60, interval_s=2), 2.0),
+        (HealthCheck(probe=PING, start_interval_s=1), 1.0),
+    ],
+)
+def test_a_command_that_passes_before_docker_would_ask_is_asked_again_then(
+    check: HealthCheck, counts_at: float
+) -> None:
+    health = _tracker(check=check)
+
+    health.answered(Verdict.PASSED, "", 0.25)
+    assert (health.health, health.is_early, health.probe_at) == (Health.HEALTHY, True, counts_at)
+    health.answered(Verdict.FAILED, "not yet", counts_at)
+    assert (health.is_early, health.probe_at) == (True, counts_at + check.interval_s)
+    health.answered(Verdict.PASSED, "", counts_at + check.interval_s)
+
+    assert not health.is_early
+
+
+def test_neither_a_probe_by_the_node_nor_a_container_that_was_met_running_is_early() -> None:
+    for health in _tracker(check=an_http_check()), HealthTracker(HealthCheck(probe=PING), SETTINGS, 0.0, adopted=True):
+        health.answered(Verdict.PASSED, "", 0.25)
+
+        assert (health.health, health.is_early) == (Health.HEALTHY, False)
 
 
 def test_a_probe_that_could_not_be_carried_out_says_nothing() -> None:
