@@ -233,14 +233,12 @@ class Swarm:
 
         return timed(lambda: eventually("it is back", back, REPAIR_DEADLINE_S))
 
-    def lose_a_host(self, lost: Daemon) -> float:
+    def lose_a_host(self, lost: Daemon) -> float | None:
+        """None where it runs no task: Swarm may shun a host for a while after it has returned."""
         asked = next(daemon for daemon in self.swarm.daemons if daemon is not lost)
         lost_id = self.node_id(lost, asked)
-
-        def moved() -> int:
-            return len([task for task in asked.running(self.service) if task["NodeID"] == lost_id])
-
-        assert moved(), "the host runs no task: nothing to measure"
+        if all(task["NodeID"] != lost_id for task in asked.running(self.service)):
+            return None
 
         def act() -> None:
             lost.host.cut()
@@ -367,7 +365,10 @@ class Measurements:
         leader = self.docker.swarm.leader()
         followers = [daemon for daemon in self.docker.swarm.daemons if daemon is not leader]
         manager = leader if name == "leader host" else followers[0]
-        self.take(f"{name} (peer)", self.docker.lose_a_host(manager))
+        if (taken := self.docker.lose_a_host(manager)) is None:
+            say(f"  {name} (peer): no sample, it runs no task")
+            return
+        self.take(f"{name} (peer)", taken)
         self.docker.bring_back(manager)
 
     def rows(self) -> list[Row]:
