@@ -3,6 +3,8 @@
 The figures were found by measuring the store under load (`scripts/bench store`); see decision 28.
 """
 
+import asyncio
+import ctypes
 import gc
 import mimetypes
 import os
@@ -20,10 +22,12 @@ between its calls of SQLite; with Python's own 5 ms a busy event loop delays eve
 COLLECT_AFTER = 10_000
 """Allocations between two collections of the youngest garbage, instead of 700: most of what a busy agent allocates
 either dies by its reference count or stays (log, store, history), and looking at it often finds nothing."""
+TRIM_EVERY_S = 10.0
 
 
-UNNEEDED = ("rich",)
-"""What libraries take where they find it, and an agent has no use for: structlog paints tracebacks with rich."""
+UNNEEDED = ("rich", "bcrypt", "frozenlist._frozenlist")
+"""What libraries take where they find it, and an agent has no use for: structlog paints tracebacks with rich,
+cryptography reads SSH keys with bcrypt, and aiohttp's few frozen lists would bring the library of C++ with them."""
 NO_AUTHORITIES = {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": os.devnull}
 """What OpenSSL reads certificate authorities from. aiohttp does when it is imported, for requests to the web; an agent
 makes none, and they would be 1 MB of its memory."""
@@ -92,3 +96,12 @@ def unsettle() -> None:
     """Before another agent is made in this process: the last one, with all its state, is garbage now."""
     gc.unfreeze()
     gc.collect()
+
+
+async def give_memory_back() -> None:
+    """All along. glibc keeps what was freed between blocks in use, so a process would stay as large as after its
+    largest deploy or snapshot (malloc_trim(3)). Returns at once with another library of C."""
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    while trim is not None:
+        await asyncio.to_thread(trim, 0)
+        await asyncio.sleep(TRIM_EVERY_S)

@@ -49,8 +49,28 @@ import swarmlet.agent.process
 from aiohttp import connector
 assert dict(os.environ) == before
 assert connector._SSL_CONTEXT_VERIFIED.cert_store_stats()["x509"] == 0
-assert not {"prometheus_client", "typer", "yaml"} & sys.modules.keys()
-assert sys.modules["rich"] is None
+assert not {"prometheus_client", "typer", "yaml", "dnslib", "h2"} & sys.modules.keys()
+assert sys.modules["rich"] is sys.modules["bcrypt"] is None
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_memory_that_was_freed_between_blocks_in_use_goes_back_to_the_system() -> None:
+    program = """
+import asyncio
+from swarmlet import interpreter
+def pages():
+    return int(open("/proc/self/statm").read().split()[1])
+async def main():
+    before = pages()
+    blocks = [b"x" * 50_000 for _ in range(2_000)]
+    kept, taken = blocks[19::20], pages() - before
+    del blocks
+    assert pages() - before > taken / 2
+    giving = asyncio.create_task(interpreter.give_memory_back())
+    while pages() - before > taken / 4:
+        await asyncio.sleep(0.01)
+asyncio.run(main())
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 

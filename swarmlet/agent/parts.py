@@ -342,6 +342,7 @@ class Agent:
             keep_address(self.config, self.membership, self.data),
             tell_problems(self.node_loop, self.formation, self.traffic, self.consensus, self.membership),
             self.host_ports.run(),
+            interpreter.give_memory_back(),
             self.peers.run(self.membership, self.consensus, self.network),
         )
         async with asyncio.TaskGroup() as group:

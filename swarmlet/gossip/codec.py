@@ -43,7 +43,8 @@ JUDGED = {Kind.SUSPECT: Liveness.SUSPECT, Kind.DEAD: Liveness.DEAD, Kind.LEFT: L
 KIND_OF_VERDICT = {liveness: kind for kind, liveness in JUDGED.items()}
 NEWS = frozenset(bytes([kind]) for kind in (Kind.ALIVE, *JUDGED, Kind.RECORD))
 """Second byte of the messages that are passed on from node to node."""
-DECODED_NEWS_MAX = 4096
+DECODED_NEWS_MAX = 512
+"""News is heard again within seconds or never, and each one that is kept takes 0.7 KB."""
 LIST_HEADER_BYTES = 3
 """msgpack's for a list of 16 to 65,535 elements."""
 

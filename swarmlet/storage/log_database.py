@@ -49,6 +49,7 @@ PRAGMAS = (
     "PRAGMA locking_mode = EXCLUSIVE",  # one process only, and no shared-memory file
     "PRAGMA journal_mode = WAL",
     "PRAGMA synchronous = FULL",
+    "PRAGMA cache_size = -512",  # KiB, not 2,000: it is read at the start, and then written at its end
     f"PRAGMA journal_size_limit = {WAL_SIZE_BYTES_KEPT}",
 )
 

@@ -13,8 +13,7 @@ from swarmlet.model.observed import Liveness, ObservedState, Phase
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.state import ClusterState
 from swarmlet.traffic.callers import may_call
-from swarmlet.traffic.names.answers import ALL_TASKS
-from swarmlet.traffic.names.directory import DOMAIN, NODES, Directory, NamedService
+from swarmlet.traffic.names.directory import ALL_TASKS, DOMAIN, NODES, Directory, NamedService
 from swarmlet.traffic.routes import RouteTable
 from swarmlet.traffic.table import ANY_PORT, NO_ROUTE, PublishedAddress, Route, at_port
 

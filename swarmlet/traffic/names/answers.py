@@ -18,13 +18,12 @@ from enum import Enum
 
 from dnslib import AAAA, PTR, QTYPE, RCODE, RR, SRV, A, DNSError, DNSHeader, DNSLabel, DNSRecord
 
-from swarmlet.traffic.names.directory import DOMAIN, Directory, NamedService
+from swarmlet.traffic.names.directory import ALL_TASKS, DOMAIN, Directory, NamedService
 from swarmlet.traffic.table import ANY_PORT, PublishedAddress, RoutedEndpoint, RoutesByPort
 
 TTL_S, TASK_TTL_S = 5, 1
 DATAGRAM_BYTES = 512
 """What all clients take."""
-ALL_TASKS = "tasks"
 NO_ROUTES: RoutesByPort = {}
 REVERSE = ".in-addr.arpa"
 

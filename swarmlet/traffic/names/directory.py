@@ -18,7 +18,7 @@ from swarmlet.model.ids import ServiceId
 DOMAIN = "swarmlet.internal"
 """RFC 9476 and ICANN keep `.internal` for private use."""
 
-NODES = "node"
+NODES, ALL_TASKS = "node", "tasks"
 
 
 class NamedService(NamedTuple):
