@@ -38,8 +38,14 @@ def explain_one_service(moment: Moment, request: web.Request) -> PlacementExplan
     """Where one more task of it would go."""
     service = named_service(request, moment.state)
     nodes = _nodes(explain_place(moment.situation, service.id, service.spec.template))
-    waiting = unplaceable_views(moment.problem(service.id))
-    return PlacementExplanation(service=service.id, priority=service.spec.priority, nodes=nodes, unplaceable=waiting)
+    problem = moment.problem(service.id)
+    return PlacementExplanation(
+        service=service.id,
+        state=problem.message,
+        priority=service.spec.priority,
+        nodes=nodes,
+        unplaceable=unplaceable_views(problem),
+    )
 
 
 def _nodes(verdicts: PlacementVerdicts) -> list[NodeVerdictView]:

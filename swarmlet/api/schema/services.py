@@ -302,7 +302,7 @@ class PlacementExplanation(Schema):
     """Where the task is."""
     node_id: str = ""
     state: str = ""
-    """Of the task: what it is told to do and what its node says of it, in words."""
+    """Of the task: what it is told to do and what its node says of it. Of the service: why it is not as declared."""
     leaves: str = ""
     """Why it is to leave its node."""
     priority: int = 0

@@ -47,8 +47,6 @@ def _service_lines(client: Client, view: schema.ScalingView, placement: schema.P
     else:
         declared = client.get(path_to("services", view.service), schema.ServiceView)
         yield f"{view.service}: {declared.wanted} tasks as declared ({declared.mode}); it is not autoscaled"
-        if declared.problem:
-            yield f"problem   {declared.problem}"
     yield from placement_lines(placement)
 
 
@@ -74,6 +72,8 @@ def placement_lines(view: schema.PlacementExplanation) -> Iterator[str]:
         yield f"{view.service}: task {view.task} on {view.node} {view.state}"
         if view.leaves:
             yield f"leaves    {view.leaves}"
+    elif view.state:
+        yield f"problem   {view.state}"
     what = "placed now, it would go to" if view.task else "one more task would go to"
     for each in view.unplaceable:
         yield f"waiting   {each.count} without a node ({each.reason}){_asking_for(each)}"

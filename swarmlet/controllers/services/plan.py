@@ -331,8 +331,8 @@ def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
     waited_for = [seat.current for seat in plan.seats.values() if seat.formers and seat.current is not None]
     stuck = [(each, why) for each in waited_for if (why := rollout.trouble(each))]
     if stuck:
-        what = "task does" if len(stuck) == 1 else "tasks do"
-        plan.report.say(f"the rollout waits: {len(stuck)} new {what} not become ready; the old ones go on serving")
+        # Without a number: the rollout's own message counts those that have failed, which may be fewer.
+        plan.report.say("the rollout waits for new tasks that do not become ready; the old ones go on serving")
         for each, why in stuck:
             plan.report.per_node.setdefault(view.name_of(each.task.node), f"task {each.id} {why}")
 

@@ -1,11 +1,17 @@
 """Why a task is where it is, and why it can't be elsewhere, over HTTP."""
 
+import asyncio
+import threading
 from pathlib import Path
+from typing import Any
 
+import pytest
 from api_builders import NODE, a_peer, an_api
 
+from swarmlet.api.resources import explain
 from swarmlet.api.schema.services import PlacementExplanation
 from swarmlet.cli.commands.explain import placement_lines
+from swarmlet.controllers.placement.allocations import PlacementVerdicts, explain_place
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Node, NodeStatus, Task
@@ -80,7 +86,7 @@ def test_people_read_refusals_first() -> None:
     ]
 
 
-async def test_tasks_without_a_node_are_told_as_data(tmp_path: Path) -> None:
+async def test_a_services_problem_is_told_and_tasks_without_a_node_as_data(tmp_path: Path) -> None:
     service = ServiceId("shop.web")
     wanted = Resources(cpus=2, memory_bytes=1024**3, devices={"gpu": 1})
     waiting = UnplaceableTasks(count=3, reason="constraints-hold", reservations=wanted, constraints=SSD.constraints)
@@ -96,7 +102,30 @@ async def test_tasks_without_a_node_are_told_as_data(tmp_path: Path) -> None:
         )
 
     assert 'swarmlet_unplaceable_tasks{reason="constraints-hold",service="shop.web"} 3.0' in metrics
-    assert next(placement_lines(explained)) == (
+    why, waits, *_ = placement_lines(explained)
+    assert why == "problem   no node can take 3 of 3 tasks"
+    assert waits == (
         "waiting   3 without a node (constraints-hold): each asks for 2 CPUs, 1024.0 MiB of memory, 1 × gpu, "
         "node.labels.disk==ssd"
     )
+
+
+async def test_the_peer_answers_others_while_it_works_an_explanation_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def slowly(*given: Any) -> PlacementVerdicts:
+        has_begun.set()
+        assert may_end.wait(10), "the event loop stands still"
+        return explain_place(*given)
+
+    monkeypatch.setattr(explain, "explain_place", slowly)
+    async with a_peer(tmp_path) as peer, an_api(peer) as client:
+        await client.put("/v1/stacks/shop", json={"compose": "services: {web: {image: web:1}}"})
+        explaining = asyncio.ensure_future(client.get("/v1/explain/services/shop.web"))
+        assert await asyncio.to_thread(has_begun.wait, 10)
+
+        assert (await client.get("/v1/services")).status == 200
+        may_end.set()
+        assert (await explaining).status == 200
