@@ -61,10 +61,24 @@ async def test_a_stack_in_a_services_place_is_told_with_its_services(api: Api) -
     assert "'shop' is a stack" in str((await typed(api, "scale", "shop", "3")).exception)
 
 
-async def test_words_of_other_tools_lead_to_the_right_command(api: Api) -> None:
-    done = await typed(api, "ps", "--all")
+async def test_a_service_is_inspected_with_what_was_deployed(api: Api) -> None:
+    assert (await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)).exit_code == 0
 
-    assert (done.exit_code, "swarmlet tasks" in done.stderr) == (2, True)
+    shown = json.loads((await typed(api, "inspect", "shop.web")).stdout)
+
+    assert (shown["service"]["id"], shown["declared"]["shop.web"]["image"]) == ("shop.web", "web:1")
+    assert "no node, stack or task is called 'web'" in str((await typed(api, "inspect", "web")).exception)
+
+
+async def test_a_backup_replaces_a_file_only_by_force(api: Api, tmp_path: Path) -> None:
+    file = tmp_path / "backup"
+    file.write_bytes(b"of yesterday")
+
+    assert "--force replaces it" in str((await typed(api, "backup", str(file))).exception)
+    assert file.read_bytes() == b"of yesterday"
+
+    assert (await typed(api, "backup", str(file), "--force")).exit_code == 0
+    assert file.read_bytes() != b"of yesterday"
 
 
 async def test_the_shell_is_offered_names_and_nothing_without_a_peer(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:

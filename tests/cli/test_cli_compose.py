@@ -51,6 +51,13 @@ def test_a_request_holds_all_that_the_files_need(shop: Path) -> None:
     assert (request.profiles, request.folder, request.unbuilt) == (["live", "more"], str(shop), "expect")
 
 
+def test_an_included_file_is_kept_from_its_own_variables_by_dev_null(shop: Path) -> None:
+    (shop / "compose.yaml").write_text("include: [{path: db/db.yaml, env_file: /dev/null}]\n")
+    (shop / "db/db.yaml").write_text("services: {db: {image: 'postgres:${DB:-17}'}}\n")
+
+    assert read_compose_files([shop / "compose.yaml"]).files.keys() == {"db/db.yaml", "/dev/null"}
+
+
 def test_the_stack_s_name_may_be_in_a_path(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services: {web: {image: x, env_file: '$COMPOSE_PROJECT_NAME.env'}}")
     (tmp_path / "shop.env").write_text("A=1")

@@ -1,12 +1,15 @@
 """Commands are loaded one by one, and called without typer's parser where there is nothing to parse."""
 
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+import swarmlet
 from swarmlet.cli import main
 from swarmlet.cli.commands import host, services
 
@@ -79,3 +82,26 @@ def test_what_can_t_be_printed_fails_the_command_in_a_line(words: str) -> None:
         done = subprocess.run(program, stdout=full, stderr=subprocess.PIPE, text=True, env=buffered, check=False)
 
     assert (done.returncode, done.stderr) == (1, "swarmlet: [Errno 28] No space left on device\n")
+
+
+@pytest.mark.parametrize(("word", "meant"), [("ps", "tasks"), ("up", "deploy"), ("down", "remove"), ("rm", "remove")])
+def test_words_of_other_tools_lead_to_the_right_command(word: str, meant: str) -> None:
+    done = CliRunner().invoke(main.app, [word, "--all"])
+
+    assert (done.exit_code, f"swarmlet {meant}" in done.stderr) == (2, True)
+
+
+def test_the_version_is_an_option_too() -> None:
+    assert CliRunner().invoke(main.app, ["--version"]).stdout == f"{swarmlet.__version__}\n"
+
+
+def test_programs_get_a_new_key_as_json() -> None:
+    assert json.loads(CliRunner().invoke(main.app, ["keygen", "-o", "json"]).stdout).keys() == {"key"}
+
+
+def test_who_asks_for_help_with_completion_gets_nothing_installed(tmp_path: Path) -> None:
+    argv = [sys.executable, "-c", LOADED, "--install-completion", "--help"]
+    done = subprocess.run(argv, env={**os.environ, "HOME": str(tmp_path)}, capture_output=True, text=True, check=True)
+
+    assert "Usage" in done.stdout
+    assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,5 @@
 import json
+import os
 import socket
 import threading
 from collections.abc import Iterator
@@ -7,11 +8,15 @@ from pathlib import Path
 
 import pytest
 from config_builders import a_config
+from typer.testing import CliRunner
 
+from swarmlet.cli.main import app
+from swarmlet.cli.output import Output, choose
 from swarmlet.config import Config, ConfigError, address_now, advertised_address, check_host, load_secrets
 from swarmlet.config.checks import check_addresses, check_data_dir, check_engine
 from swarmlet.config.reading import Source
 from swarmlet.model.observed import Address
+from swarmlet.security.keyring import generate_key
 from swarmlet.storage import DataDirectory
 
 
@@ -25,13 +30,16 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-def a_local_config(tmp_path: Path, peer_port: int, api_port: int) -> Config:
-    text = (
+def a_local_text(tmp_path: Path, peer_port: int, api_port: int) -> str:
+    return (
         f'name = "node1"\naddress = "127.0.0.1:{peer_port}"\ndata_dir = "{tmp_path}/data"\n'
         f'[api]\nlisten = "127.0.0.1:{api_port}"\nunix = "{tmp_path}/api.sock"\n'
         '[runtime]\nkind = "process"\n'
     )
-    return Config.parse(Source(tmp_path / "node.toml", text))
+
+
+def a_local_config(tmp_path: Path, peer_port: int, api_port: int) -> Config:
+    return Config.parse(Source(tmp_path / "node.toml", a_local_text(tmp_path, peer_port, api_port)))
 
 
 def test_free_addresses_pass_and_nothing_is_written(tmp_path: Path) -> None:
@@ -144,6 +152,23 @@ def test_a_secret_that_others_can_read_is_refused_before_the_start(
     assert refused.value.key == key
     file.chmod(0o600)
     assert any(load_secrets(config))
+
+
+def test_config_check_refuses_the_key_file_that_an_agent_would_and_names_who_runs_plain_processes(
+    tmp_path: Path,
+) -> None:
+    file, key = tmp_path / "node.toml", tmp_path / "cluster.key"
+    file.write_text(f'key_file = "{key}"\n{a_local_text(tmp_path, *free_ports(2))}')
+    key.write_text(generate_key())
+    argv = ["config", "check", str(file), "-o", "json"]
+
+    key.chmod(0o644)
+    assert f"chmod 600 {key}" in str(CliRunner().invoke(app, argv).exception)
+
+    key.chmod(0o600)
+    runtime = json.loads(CliRunner().invoke(app, argv).stdout)["runtime"]
+    assert ("as root" in runtime) is (os.geteuid() == 0)
+    choose(Output.TABLE)
 
 
 def test_without_podman_a_new_node_is_told_what_to_start_and_one_that_has_run_goes_on(tmp_path: Path) -> None:

@@ -1,14 +1,17 @@
-"""Dials that are called off."""
+"""Dials that are called off, or fail late."""
 
 import asyncio
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
+from drivers_builders import until
 from transport_builders import ALICE, BOB, KEY, LOOPBACK, a_cluster
 
 from swarmlet.security.keyring import KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.transport.dial import dial
+from swarmlet.transport.errors import PeerUnavailable
 from swarmlet.transport.protocol import PeerProtocol
 
 TURNS_MAX = 400
@@ -50,3 +53,20 @@ async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_t
                 await asyncio.sleep(0)
             assert protocol.heard == [], f"called off after {turns} turns"
     assert 0 < called_off < TURNS_MAX
+
+
+def sockets() -> int:
+    return sum(each.is_socket() for each in Path("/proc/self/fd").iterdir())
+
+
+async def test_a_dial_that_fails_after_its_handshake_keeps_no_descriptor() -> None:
+    context = PeerCredentials(KeyRing((KEY,)), ALICE).client_context
+    async with a_cluster() as cluster:
+        bob = await cluster.start(BOB)
+        before = sockets()
+
+        for _ in range(20):
+            with pytest.raises(PeerUnavailable, match="belongs to node"):
+                await dial(ALICE, bob.address, context, Recording())
+
+        await until(lambda: sockets() <= before)

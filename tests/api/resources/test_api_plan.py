@@ -166,7 +166,7 @@ async def test_what_has_no_room_is_told_with_the_reason(api: TestClient[Any, Any
     assert (plan["settled"], service["tasks_after"], service["wanted"]) == (False, 2, 3)
     assert "1 of 3 tasks" in service["problem"]
     assert service["per_node"].keys() == {"node1"}
-    assert "it would not become as declared" in shown.stdout
+    assert (shown.exit_code, "it would not become as declared" in shown.stdout) == (1, True)
     assert f"node1: {service['per_node']['node1']}" in shown.stdout
 
 

@@ -1,6 +1,7 @@
 """`swarmlet logs` of services: whose logs, in which order, and what becomes of one that can't be had."""
 
 from collections.abc import Iterator
+from datetime import datetime
 from http.server import ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
@@ -80,6 +81,17 @@ def test_lines_of_all_tasks_that_are_to_run_come_in_the_order_of_their_time(peer
 
     assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["1", "2", "3", "4"]
     assert [line.split()[-1] for line in everything.stdout.splitlines()] == ["2", "3", "4"]
+
+
+def test_lines_of_a_whole_stack_say_whose_they_are_and_by_choice_when(peer: Logs) -> None:
+    peer.tasks = [a_task("t1"), a_task("t2", service="shop.db")]
+    peer.lines = {"t1": [86_400.25], "t2": [86_400.5]}
+
+    shown = CliRunner().invoke(app, ["logs", "shop", "--timestamps"])
+
+    times, names = zip(*(line.split()[:2] for line in shown.stdout.splitlines()), strict=True)
+    assert [datetime.fromisoformat(each).timestamp() for each in times] == [86_400.25, 86_400.5]
+    assert names == ("shop.web.1@n", "shop.db.1@n")
 
 
 def test_a_log_that_ended_with_its_task_is_no_failure_and_one_of_a_task_that_is_to_run_is(peer: Logs) -> None:

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import DrainRequest, DrainView, NodeChange, NodeView, RaftRole
+from swarmlet.cli.commands import nodes
 from swarmlet.cli.main import app
 from swarmlet.cli.output import Failed
 from swarmlet.cli.words import BadWord
@@ -21,12 +22,13 @@ class OneNode(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Answers)
         self.asked: list[tuple[str, str, bytes]] = []
         self.drains = True
+        self.grace_s = 0.0
         self.lefts: list[dict[str, int]] = []
 
     def view(self) -> NodeView:
         left = self.lefts.pop(0) if len(self.lefts) > 1 else self.lefts[0] if self.lefts else {}
         waits_for = {service: "no room" for service in left}
-        drain = DrainView(since=1.0, left=left, waits_for=waits_for) if self.drains else None
+        drain = DrainView(since=1.0, left=left, waits_for=waits_for, stop_grace_s=self.grace_s) if self.drains else None
         return NodeView(
             id="id1", name="node1", address="10.0.0.1:8421", liveness="alive", status="up", role=RaftRole.VOTER,
             cordoned=True, drain=drain,
@@ -112,6 +114,16 @@ def test_a_drain_that_is_not_done_in_time_fails_and_says_what_is_left(peer: OneN
 
     assert isinstance(shown.exception, Failed) and shown.exception.kind == "NotDrained"
     assert "left there: shop.web 2 (no room)" in str(shown.exception)
+
+
+@pytest.mark.parametrize(("grace_s", "status"), [(120.0, 0), (0.0, 1)])
+def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
+    peer: OneNode, monkeypatch: pytest.MonkeyPatch, grace_s: float, status: int
+) -> None:
+    monkeypatch.setattr(nodes, "DEADLINE_PATIENCE_S", 0.0)
+    peer.grace_s, peer.lefts = grace_s, [*[{"shop.web": 1}] * 4, {}]
+
+    assert CliRunner().invoke(app, ["node", "drain", "node1", "--deadline", "1ms"]).exit_code == status
 
 
 def test_a_drain_that_somebody_ended_is_not_done(peer: OneNode) -> None:

@@ -156,3 +156,12 @@ def test_a_counted_device_that_is_written_twice_counts_once() -> None:
         """
 
     assert merged(reserved % 1, reserved % 2).template.reservations.devices == {"licence": 2}
+
+
+def test_a_counted_device_of_a_service_and_of_the_one_it_extends_counts_once() -> None:
+    licence = "{discrete_resource_spec: {kind: licence, value: 1}}"
+    both = "deploy: {resources: {reservations: {generic_resources: [" + licence + "]}}}"
+
+    extended = parse(f"services: {{base: {{image: x, {both}}}, web: {{extends: base, {both}}}}}")
+
+    assert extended.spec.services["web"].template.reservations.devices == {"licence": 1}

@@ -74,6 +74,8 @@ def test_always_is_warned_of() -> None:
             "    x-swarmlet: {job: {schedule: '@daily', time_zone: Mars}}\n",
             "'Mars' is no time zone, write one like UTC",
         ),
+        ("    x-swarmlet: {job: {schedule: '@daily', time_zone: localtime}}\n", "write one like UTC"),
+        ("    x-swarmlet: {job: {schedule: '@daily', time_zone: right/UTC}}\n", "write one like UTC"),
         ("    x-swarmlet: {job: {time_zone: UTC}}\n", "only means something beside a schedule"),
         ("    x-swarmlet: {job: {schedule: '@daily', concurrency: none}}\n", "write allow or forbid or replace"),
         ("    deploy: {replicas: 2}\n    x-swarmlet: {job: {completions: 3}}\n", "says something else than replicas"),

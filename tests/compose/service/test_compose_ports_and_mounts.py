@@ -220,3 +220,12 @@ def test_a_volume_is_undeclared_also_beside_an_empty_section(rest: str) -> None:
     error = the_error(a_file("volumes: ['data:/data']", rest))
 
     assert error.message == "the volume 'data' is not declared, write 'data:' below 'volumes:' at the top level"
+
+
+def test_a_port_of_mode_host_is_published_as_any_other_with_a_warning() -> None:
+    text = a_file("ports: [{target: 80, published: 8080, mode: host}]")
+
+    (warning,) = the_warnings(text)
+
+    assert "the port answers on every node" in warning
+    assert parse(text).spec.services["web"].template.ports == a_template("ports: ['8080:80']").ports
