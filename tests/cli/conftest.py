@@ -3,14 +3,6 @@ from collections.abc import Callable, Iterator
 import pytest
 from cli_builders import RawPeer
 
-from swarmlet.cli.output import Output, choose
-
-
-@pytest.fixture(autouse=True)
-def for_people() -> None:
-    """As each command begins; the one before may have been told otherwise."""
-    choose(Output.TABLE)
-
 
 @pytest.fixture
 def raw_peer() -> Iterator[Callable[..., RawPeer]]:

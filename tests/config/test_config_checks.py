@@ -11,7 +11,6 @@ from config_builders import a_config
 from typer.testing import CliRunner
 
 from swarmlet.cli.main import app
-from swarmlet.cli.output import Output, choose
 from swarmlet.config import Config, ConfigError, address_now, advertised_address, check_host, load_secrets
 from swarmlet.config.checks import check_addresses, check_data_dir, check_engine
 from swarmlet.config.reading import Source
@@ -168,7 +167,6 @@ def test_config_check_refuses_the_key_file_that_an_agent_would_and_names_who_run
     key.chmod(0o600)
     runtime = json.loads(CliRunner().invoke(app, argv).stdout)["runtime"]
     assert ("as root" in runtime) is (os.geteuid() == 0)
-    choose(Output.TABLE)
 
 
 def test_without_podman_a_new_node_is_told_what_to_start_and_one_that_has_run_goes_on(tmp_path: Path) -> None:

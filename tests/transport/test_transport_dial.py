@@ -5,8 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from drivers_builders import until
-from transport_builders import ALICE, BOB, KEY, LOOPBACK, a_cluster
+from transport_builders import ALICE, BOB, KEY, LOOPBACK, a_cluster, until
 
 from swarmlet.security.keyring import KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials

@@ -96,7 +96,7 @@ class HealthTracker:
             self._begin(check, now)
             if isinstance(check.probe, CommandProbe) and not adopted:
                 self._early_until += _first_probe_s(check)
-        elif proven:
+        elif proven or adopted:
             self._passed(now)
         else:
             self.steady_at = now + settings.steady_s

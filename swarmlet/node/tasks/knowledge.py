@@ -335,7 +335,7 @@ class TaskKnowledge:
         self.doubt, self._hinted = self._hinted, False
         if self.task is not None:
             check = check_of(self.task.template, self._settings, self.image_check)
-            self.health = HealthTracker(check, self._settings, now, self._proven or adopted, adopted=adopted)
+            self.health = HealthTracker(check, self._settings, now, self._proven, adopted=adopted)
             readiness = self.task.template.readiness
             self.readiness = (
                 HealthTracker(readiness, self._settings, now, called="readiness check") if readiness else None
