@@ -6,7 +6,8 @@ moment from which on time alone may change it. Rules:
 
 - A service that had something written is looked at again, whatever became of that. So is one that is exclusive, since
   its leases change without a word.
-- Who asked for room that was not there is looked at again when any task took or left some, and every `ROOM_AGAIN_S`.
+- Who asked for room that was not there is looked at again when any task took or left some, when there are others
+  who could give way, and every `ROOM_AGAIN_S`.
 - Whoever is placed competes with all who want room, the important first: these are decided about together.
 - Services that share pods are decided about together.
 - What concerns all services is answered by a whole pass: a change of nodes or of the cluster's settings, and somebody
@@ -24,6 +25,7 @@ from swarmlet.controllers.changes.clocks import is_any_ahead
 from swarmlet.controllers.isolation import NeedsWholePass, ServiceFault
 from swarmlet.controllers.outcome import Decisions, Outcome, Situation, legible
 from swarmlet.controllers.placement.allocations import Allocations, takes_nothing
+from swarmlet.controllers.placement.reservations import lowest_priority
 from swarmlet.controllers.reconcile import decide, outcome_of, whole_pass
 from swarmlet.controllers.view.cluster import ClusterView, Standing
 from swarmlet.controllers.view.pods import held_by_data, members, sharing_with, stand_together
@@ -47,6 +49,7 @@ class _Bonds(Struct, frozen=True):
     exclusive: frozenset[ServiceId]
     held: frozenset[ServiceId]
     """Whose tasks stay where their data is."""
+    lowest_priority: int
 
     @classmethod
     def of(cls, state: ClusterState) -> "_Bonds":
@@ -59,6 +62,7 @@ class _Bonds(Struct, frozen=True):
             frozenset(each.id for sharing in members(state).values() for each in sharing),
             frozenset(id_ for id_, each in state.services.items() if each.value.spec.template.exclusive),
             held_by_data(state),
+            lowest_priority(state),
         )
 
 
@@ -166,10 +170,12 @@ def _due(kept: _Kept, situation: Situation, dirty: Dirty) -> frozenset[ServiceId
             return None
         declared = (state.services[id_] for id_ in dirty.services if id_ in state.services)
         is_other = any(each.revision > kept.revision for each in declared)
+        is_other |= bonds.lowest_priority != kept.bonds.lowest_priority
         kept.bonds, kept.revision = bonds, state.revision
     kept.situation = situation
     heard_of = {id_: situation.observed.nodes[id_] for id_ in dirty.heard_of}
     aside = sharing_with(state, situation.aside)
+    is_other |= aside != view.aside
     changed = dirty.services | kept.bonds.exclusive | (aside ^ view.aside)
     if any(_is_restocked(view, node) for node in heard_of.values()):
         changed |= view.lacking_images

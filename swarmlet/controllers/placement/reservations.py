@@ -16,6 +16,7 @@ Rules:
 """
 
 from collections import defaultdict
+from collections.abc import Container
 
 from msgspec import Struct, field
 
@@ -25,6 +26,7 @@ from swarmlet.controllers.plans import Plans
 from swarmlet.controllers.services.plan import Plan
 from swarmlet.controllers.view.cluster import ClusterView
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.state import ClusterState
 from swarmlet.scheduler import ClusterCapacity, Placed, PlacementRequest
 from swarmlet.scheduler.preemption import Displacement, Preemption, Resident
 
@@ -34,6 +36,13 @@ SEARCHED_AGAIN_MAX = 32
 """Nodes that one look may search for tasks to displace, beyond as many as there are: one search of all of them, and
 some more for further tasks like the first. A node takes a quarter of a millisecond, and meanwhile the agent does
 nothing else."""
+
+
+def lowest_priority(state: ClusterState, aside: Container[ServiceId] = ()) -> int:
+    """Of any service, or job that has runs: who is no more important than this displaces nobody."""
+    services = (each.value for id_, each in state.services.items() if id_ not in aside)
+    priorities = (each.spec.priority for each in services if each.spec.job is None or state.runs_of(each.id))
+    return min(priorities, default=0)
 
 
 class Reservations(Struct):
@@ -59,14 +68,6 @@ class Reservations(Struct):
         return self._ledger
 
     @property
-    def _lowest(self) -> int:
-        """Priority of any service, or job that has runs."""
-        state, aside = self.view.state, self.view.aside
-        services = (each.value for id_, each in state.services.items() if id_ not in aside)
-        priorities = (each.spec.priority for each in services if each.spec.job is None or state.runs_of(each.id))
-        return min(priorities, default=0)
-
-    @property
     def used_up(self) -> bool:
         """This look has displaced what it may: nobody else has a turn in it."""
         return self._searched > len(self.view.nodes) + SEARCHED_AGAIN_MAX
@@ -90,7 +91,7 @@ class Reservations(Struct):
 
     def reserve(self, plan: Plan, request: PlacementRequest, only: NodeId | None) -> bool:
         """Whether a task that finds no room now will have some: then it is kept for it."""
-        if request.priority <= self._lowest:
+        if request.priority <= lowest_priority(self.view.state, self.view.aside):
             return False
         if not self.is_whole:
             raise NeedsWholePass  # whoever is to give way may be of a service that this one does not look at

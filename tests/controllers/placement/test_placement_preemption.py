@@ -88,6 +88,17 @@ def test_while_they_stop_their_room_is_promised_and_nobody_else_is_displaced(ful
     assert len(full.ready()) == 4
 
 
+def test_who_waits_is_looked_at_again_when_the_last_lesser_service_is_removed(full: FakeCluster) -> None:
+    """Its tasks were stopping already, so no room changes with that."""
+    full.deploy(a_stack(sized(1000, replicas=3, priority=10), name="vip"))
+    full.reconcile()
+    assert "wait until those that make room" in full.reconcile().problems[VIP].message
+
+    assert full.commit(stacks.remove(full.state, StackName("web")))
+
+    assert "wait until others that are stopping" in full.reconcile().problems[VIP].message
+
+
 def test_a_new_leader_goes_on_where_the_old_one_stopped(full: FakeCluster) -> None:
     """Every look starts from nothing but what is agreed and observed, so one transaction at a time is enough."""
     full.deploy(a_stack(sized(900, replicas=2, priority=10), name="vip"))
