@@ -15,7 +15,7 @@ kv_app = typer.Typer(no_args_is_help=True, help="Keep small values in the cluste
 KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="May contain slashes.")]
 RevisionOption = Annotated[
     int | None,
-    typer.Option("--revision", min=0, help="Only if the object is at this revision; 0: only if there is none."),
+    typer.Option("--revision", min=0, help="Only if it was written at this store revision; 0: only if it is new."),
 ]
 
 

@@ -36,7 +36,7 @@ def status() -> None:
 
 
 def events(
-    since: Annotated[int | None, typer.Option("--from", help="Start after this revision instead of now.")] = None,
+    since: Annotated[int | None, typer.Option("--from", help="Start after this store revision, not now.")] = None,
 ) -> None:
     """Follow what happens in the cluster: what is agreed, and what is observed."""
 
