@@ -102,3 +102,9 @@ def test_who_asked_for_json_gets_failures_so_too(
 
     assert ended.value.code == 1
     assert "no peer answered" in json.loads(capsys.readouterr().err)["error"]
+
+
+async def test_a_node_is_inspected_by_its_name(api: Api) -> None:
+    shown = json.loads((await typed(api, "inspect", "node1")).stdout)
+
+    assert shown["node"]["name"] == "node1" and "stack" not in shown

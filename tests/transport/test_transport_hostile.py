@@ -16,6 +16,7 @@ from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.transport import dial as dialling
 from swarmlet.transport import handshakes, peers
 from swarmlet.transport.errors import PeerTimeout, PeerUnavailable
+from swarmlet.transport.rpc import client as rpc_client
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -201,3 +202,27 @@ async def test_a_stream_goes_on_though_its_readers_backlog_was_full() -> None:
 
         async with asyncio.timeout(5):
             assert len([item async for item in stream]) == 63 - len(before_credit)
+
+
+async def test_a_call_over_the_limit_is_refused_at_once_and_room_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rpc_client, "OPEN_REQUESTS_MAX", 3)
+    arrived: list[bytes] = []
+    goes_on = asyncio.Event()
+
+    async def slow(_sender: NodeId, body: bytes) -> bytes:
+        arrived.append(body)
+        await goes_on.wait()
+        return body
+
+    async with a_cluster() as cluster:
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+        bob.on_call("slow", slow)
+        waiting = asyncio.gather(*(alice.call(BOB, "slow", b"early", 20) for _ in range(3)))
+        await until(lambda: len(arrived) == 3)
+
+        with pytest.raises(PeerUnavailable, match="3 requests are open already"):
+            await alice.call(BOB, "slow", b"too many", 20)
+
+        goes_on.set()
+        assert await waiting == [b"early"] * 3
+        assert await alice.call(BOB, "slow", b"later", 20) == b"later"

@@ -8,9 +8,14 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientResponse
 from api_builders import NODE, a_peer, an_api
+from controllers_builders import APP, an_observed_node
+from msgspec.structs import replace
 
 from swarmlet.api.peer import Peer
+from swarmlet.api.resources.events import observed_events
 from swarmlet.api.schema.cluster import EventView
+from swarmlet.model.ids import RevisionHash, TaskId
+from swarmlet.model.observed import ObservedState, Phase, TaskStatus
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.raft.durable import Membership, Snapshot
 from swarmlet.raft.events import Persist
@@ -142,3 +147,13 @@ async def test_a_restarted_peer_replays_what_came_after_its_snapshot_and_says_wh
             assert response.status == 410
 
     assert (event_id, event.key) == (4, "kv/after")
+
+
+def test_an_event_says_nothing_of_a_health_that_is_not_known_yet() -> None:
+    idle = an_observed_node("n1")
+    status = TaskStatus(task=TaskId("t1"), service=APP, revision=RevisionHash("r"), phase=Phase.PULLING)
+    pulling = replace(idle, tasks={status.task: status})
+
+    (event,) = observed_events(ObservedState({idle.id: idle}), ObservedState({idle.id: pulling}), revision=1)
+
+    assert event.message == "web.app on n1: pulling"

@@ -47,7 +47,8 @@ class Answers(JsonAnswers):
                 self.reply(a_task(task, phase=phase).model_dump_json())
             case ["tasks", task, "logs"] if task in self.server.lines:
                 since = float(parse_qs(asked.query).get("since", ["0"])[0])
-                written = [at for at in self.server.lines[task] if at > since]
+                tail = int(parse_qs(asked.query).get("tail", ["0"])[0])
+                written = [at for at in self.server.lines[task] if at > since][-tail:]
                 lines = [LogLineView(task=task, node="n", at=at, stream="stdout", text=f"at {at:g}") for at in written]
                 texts = [line.model_dump_json() + "\n" for line in lines]
                 if self.server.away:
@@ -81,6 +82,15 @@ def test_lines_of_all_tasks_that_are_to_run_come_in_the_order_of_their_time(peer
 
     assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["1", "2", "3", "4"]
     assert [line.split()[-1] for line in everything.stdout.splitlines()] == ["2", "3", "4"]
+
+
+def test_the_last_lines_of_a_service_are_those_of_each_of_its_tasks(peer: Logs) -> None:
+    peer.tasks = [a_task("t1"), a_task("t2")]
+    peer.lines = {"t1": [1, 5, 6], "t2": [2, 3, 4]}
+
+    shown = CliRunner().invoke(app, ["logs", "shop.web", "-n", "2"])
+
+    assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["3", "4", "5", "6"]
 
 
 def test_lines_of_a_whole_stack_say_whose_they_are_and_by_choice_when(peer: Logs) -> None:
