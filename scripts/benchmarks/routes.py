@@ -2,6 +2,8 @@
 
 Five agents with plain processes as tasks. The time runs from sending the deploy, to each agent in turn, until the last
 host has answered by the new route, over HTTPS with a certificate for the name.
+
+Changes come at a steady pace for longer than Envoy gathers them, so that some come while it reads its files.
 """
 
 import argparse
@@ -17,41 +19,54 @@ from lab import image
 from lab.cluster import Cluster, cluster, eventually
 
 HOSTS, PORT = 5, 8443
+EDITED = "edited.internal"
 LIVE_MS_MAX = 500
 POLL_S = 0.005
+CHANGE_EVERY_S = 1.0
 
 
-def compose(name: str, routes: int) -> str:
-    hosts = [name, *(f"other{number}.internal" for number in range(routes - 1))]
-    web = {"image": image.NAME, "command": ["web"], "x-swarmlet": {"ingress": {"host": hosts, "port": 8080}}}
+def compose(name: str, edition: int, routes: int) -> str:
+    others = {"host": [f"other{number}.internal" for number in range(routes - 2)], "port": 8080}
+    edited = {"host": EDITED, "port": 8080, "headers": {"response": {"X-Edition": f"<{edition}>"}}}
+    ingress = [{"host": name, "port": 8080}, edited, others]
+    web = {"image": image.NAME, "command": ["web"], "x-swarmlet": {"ingress": ingress}}
     return json.dumps({"services": {"web": web}})
 
 
-def answers(address: str, name: str, context: ssl.SSLContext) -> bool:
+def answers(address: str, name: str, with_text: str, context: ssl.SSLContext) -> bool:
     with socket.create_connection((address, PORT), 5) as plain, context.wrap_socket(plain, server_hostname=name) as tls:
         tls.sendall(f"GET / HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n".encode())
-        return tls.recv(12) == b"HTTP/1.1 200"
+        head = tls.recv(4096)
+        return head.startswith(b"HTTP/1.1 200") and with_text.encode() in head
 
 
 def measure(made: Cluster, routes: int, rounds: int) -> list[Row]:
-    made.deploy("bench", compose("first.internal", routes))
+    name, edition = f"first-of-{routes}.internal", 0
+    made.deploy("bench", compose(name, edition, routes))
     made.wait_converged("bench")
     authority = eventually("there is an authority", lambda: made.agents[0].get("/v1/certificate-authority"))
     context = ssl.create_default_context(cadata=authority["certificate"])
 
-    def wait_live(name: str) -> None:
+    def wait_live(host: str, with_text: str = "") -> None:
         for address in made.addresses:
-            eventually(f"{address} answers for {name}", partial(answers, address, name, context), 30, POLL_S)
+            eventually(f"{address} answers for {host}", partial(answers, address, host, with_text, context), 30, POLL_S)
 
-    wait_live("first.internal")
-    took_ms = []
-    for number in range(rounds):
-        name, began = f"round{number}.internal", time.monotonic()
-        made.deploy("bench", compose(name, routes), made.agents[number % HOSTS])
-        wait_live(name)
-        took_ms.append((time.monotonic() - began) * 1000)
+    wait_live(name)
+    took_ms: dict[str, list[float]] = {"a new name": [], "another header": []}
+    for number in range(1, rounds + 1):
+        for kind, samples in took_ms.items():
+            began, is_new = time.monotonic(), kind == "a new name"
+            name, edition = (f"round{number}-of-{routes}.internal", edition) if is_new else (name, number)
+            made.deploy("bench", compose(name, edition, routes), made.agents[number % HOSTS])
+            wait_live(*((name,) if is_new else (EDITED, f"<{edition}>")))
+            samples.append((time.monotonic() - began) * 1000)
+            time.sleep(max(0.0, began + CHANGE_EVERY_S - time.monotonic()))
+    return [each for kind, samples in took_ms.items() for each in _rows(f"one route of {routes}: {kind}", samples)]
+
+
+def _rows(what: str, took_ms: list[float]) -> list[Row]:
     return [
-        row(f"one route of {routes} changed, live on {HOSTS} hosts", took_ms, "ms", at_most=LIVE_MS_MAX),
+        row(f"{what}, live on {HOSTS} hosts", took_ms, "ms", at_most=LIVE_MS_MAX),
         row("  the slowest change", [max(took_ms)], "ms"),
     ]
 

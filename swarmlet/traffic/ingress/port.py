@@ -15,7 +15,7 @@ from swarmlet.connection_budget import Grant, buffer_bytes
 from swarmlet.traffic.callers import plain
 from swarmlet.traffic.connecting import TcpPort
 from swarmlet.traffic.ingress import limits
-from swarmlet.traffic.ingress.forwarding import FRONT, Asker
+from swarmlet.traffic.ingress.forwarding import Asker
 from swarmlet.traffic.ingress.http1.downstream import Http1Downstream
 from swarmlet.traffic.ingress.http2.downstream import Http2Downstream
 from swarmlet.traffic.proxy import OWN_ROUTE
@@ -60,11 +60,8 @@ class IngressPort(TcpPort):
 
     async def _serve(self, client: Http1Downstream, accepted: socket.socket) -> None:
         """Until it is connected, or has gone."""
-        limit_s = None if self._context is None else limits.HANDSHAKE_WITHIN_S
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: client, accepted, ssl=self._context, ssl_handshake_timeout=limit_s
-            )
+            await self._connect(client, accepted)
         except OSError:  # no TLS, or none that both understand: scanners and old clients do that all day
             self.ingress.counters.failed += 1
         finally:
@@ -72,9 +69,17 @@ class IngressPort(TcpPort):
                 accepted.close()
                 self.lost(client)
 
-    def peer_of(self, transport: asyncio.Transport) -> Asker | None:
-        """None: the client has gone again."""
-        peer, own = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+    async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
+        """Raises `OSError`."""
+        limit_s = None if self._context is None else limits.HANDSHAKE_WITHIN_S
+        await self._loop.connect_accepted_socket(
+            lambda: client, accepted, ssl=self._context, ssl_handshake_timeout=limit_s
+        )
+
+    def peer_of(self, client: Http1Downstream) -> Asker | None:
+        """While it is being connected. None: it has gone again."""
+        assert client.transport is not None
+        peer, own = client.transport.get_extra_info("peername"), client.transport.get_extra_info("sockname")
         return Asker(plain(peer[0].partition("%")[0]), self._context is not None, own[1]) if peer and own else None
 
     def switch_to_http2(self, client: Http1Downstream, peer: Asker) -> Http2Downstream:
@@ -131,10 +136,3 @@ class IngressPort(TcpPort):
 
     def show(self) -> tuple[ShownEndpoint, ...]:
         return ()
-
-
-class FrontPort(IngressPort):
-    """The Unix socket at which this host's Envoy asks."""
-
-    def peer_of(self, transport: asyncio.Transport) -> Asker:
-        return FRONT

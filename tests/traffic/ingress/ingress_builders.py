@@ -121,7 +121,7 @@ class Served:
     async def settled(self) -> None:
         """Until the engine follows all that it was told."""
         if (front := self.ingress.front) is not None:
-            await front.settled.wait()
+            await front.wait_until_it_serves()
             assert not front.problem, front.problem
 
     async def ask(self, request: bytes, until: bytes = b"", *, ends: bool = False) -> bytes:

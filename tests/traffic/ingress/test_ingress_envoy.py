@@ -146,7 +146,7 @@ async def test_an_authority_is_shown_its_challenge_and_all_others_the_wildcard()
         assert await shown(served, HOST) == x509.load_pem_x509_certificate(wildcard)
 
 
-async def test_a_certificate_that_it_can_not_show_is_told_and_costs_no_other_host_anything() -> None:
+async def test_a_certificate_that_it_can_not_show_is_shown_by_the_embedded_engine() -> None:
     def certified(host: str, key: ec.EllipticCurvePrivateKey) -> bytes:
         name, now = x509.Name.from_rfc4514_string(f"CN={host}"), datetime.datetime.now(datetime.UTC)
         made = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now).sign(keys["rsa"], SHA256())
@@ -158,8 +158,8 @@ async def test_a_certificate_that_it_can_not_show_is_told_and_costs_no_other_hos
         served.ingress.certificates.learn({host: (certified(host, key), True) for host, key in keys.items()})
         await served.ingress.front.settled.wait()
 
-        assert "the certificate of odd:" in served.ingress.front.problem
-        for host in ("rsa", "secp384r1"):
+        assert not served.ingress.front.problem
+        for host in ("rsa", "secp384r1", "odd"):
             assert (await shown(served, host)).public_key() == keys[host].public_key()
 
 

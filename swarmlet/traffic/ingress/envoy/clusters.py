@@ -5,11 +5,12 @@ from collections.abc import Mapping
 from swarmlet.model.ids import Address
 from swarmlet.traffic.endpoints import ATTEMPT_TIMEOUT_S
 from swarmlet.traffic.ingress import limits
-from swarmlet.traffic.ingress.envoy.xds import Message, duration, http1_options, typed
+from swarmlet.traffic.ingress.envoy.xds import Message, duration, extension, http1_options, typed
 from swarmlet.traffic.ingress.pools import KEPT_JUST_NOW_S
 from swarmlet.traffic.ingress.rules import Rule
 
 EMBEDDED, EMBEDDED_HTTP2, EMBEDDED_SOCKET = "embedded", "embedded/h2c", "embedded.sock"
+PASSTHROUGH, PASSTHROUGH_SOCKET = "passthrough", "passthrough.sock"
 UNLIMITED = 1_000_000
 """Envoy's own limits are 1,024 requests and 3 retries at a time. The number of its clients is the limit here."""
 HTTP_OPTIONS = "extensions.upstreams.http.v3.HttpProtocolOptions"
@@ -20,10 +21,17 @@ def cluster_name(rule: Rule) -> str:
 
 
 def embedded_clusters() -> dict[str, Message]:
-    return {
+    found = {
         name: cluster(name, {EMBEDDED: EMBEDDED_SOCKET}, is_http2=name == EMBEDDED_HTTP2)
         for name in (EMBEDDED, EMBEDDED_HTTP2)
     }
+    tells_client = extension(
+        "transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
+        config={"version": "V2"},
+        transport_socket=extension("transport_sockets.raw_buffer.v3.RawBuffer"),
+    )
+    passthrough = cluster(PASSTHROUGH, {PASSTHROUGH: PASSTHROUGH_SOCKET}, is_http2=False)
+    return found | {PASSTHROUGH: passthrough | {"transport_socket": tells_client}}
 
 
 def cluster(name: str, tasks: Mapping[str, Address | str], *, is_http2: bool) -> Message:

@@ -1,6 +1,7 @@
 """Envoy's listeners: ports, certificates, limits, error pages and the access log. Pure.
 
 Each certificate has a filter chain. When it is renewed, Envoy lets the connections of that chain alone finish.
+Connections for any other name are passed through to the embedded engine, which may know a certificate for it by now.
 """
 
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from swarmlet.model.ids import Address
 from swarmlet.traffic.ingress import limits
 from swarmlet.traffic.ingress.certificates import PROTOCOLS, Certificates
 from swarmlet.traffic.ingress.challenges import ALPN
-from swarmlet.traffic.ingress.envoy.clusters import address
+from swarmlet.traffic.ingress.envoy.clusters import PASSTHROUGH, address
 from swarmlet.traffic.ingress.envoy.xds import Message, duration, extension, http1_options, routes_of, typed
 from swarmlet.traffic.ingress.replies import NO_CONNECTION, NO_RESPONSE, TOO_LATE, OwnReply, page
 from swarmlet.traffic.ingress.rules import ANY_HOST
@@ -53,18 +54,18 @@ def can_show(pem: bytes) -> bool:
 def listeners(setup: Setup, certificates: Certificates) -> Iterator[Message]:
     if setup.http_port:
         yield _listener("http", setup, filter_chains=[{"filters": [_connection_manager("http", setup)]}])
-    if not (setup.https_port and any(can_show(each.pem) for each in certificates.told.values())):
+    if not setup.https_port:
         return
     inspector = extension("filters.listener.tls_inspector.v3.TlsInspector")
     yield _listener("https", setup, listener_filters=[inspector], filter_chains=list(_tls_chains(setup, certificates)))
-    chains = list(_quic_chains(setup, certificates))
-    yield _listener("http3", setup, udp_listener_config={"quic_options": {}}, filter_chains=chains)
+    if chains := list(_quic_chains(setup, certificates)):
+        yield _listener("http3", setup, udp_listener_config={"quic_options": {}}, filter_chains=chains)
 
 
 def _listener(name: str, setup: Setup, **fields: object) -> Message:
     at = address(Address(setup.listen_host, setup.http_port if name == "http" else setup.https_port))
     at["socket_address"] |= {"protocol": "UDP" if name == "http3" else "TCP", "ipv4_compat": setup.listen_host == "::"}
-    return typed("config.listener.v3.Listener", name=name, address=at, **fields)
+    return typed("config.listener.v3.Listener", name=name, address=at, stat_prefix="ingress", **fields)
 
 
 def _tls_chains(setup: Setup, certificates: Certificates) -> Iterator[Message]:
@@ -77,10 +78,14 @@ def _tls_chains(setup: Setup, certificates: Certificates) -> Iterator[Message]:
         }
 
     filters, proofs = [_connection_manager("https", setup)], certificates.challenges.certificates
+    passthrough = [extension("filters.network.tcp_proxy.v3.TcpProxy", stat_prefix=PASSTHROUGH, cluster=PASSTHROUGH)]
     # Envoy tries no wildcard for a name that any chain has, so a name with a challenge needs both chains.
-    for host in sorted({*certificates.told, *proofs}):
-        if (shown := certificates.host_for(host)) is not None and can_show(certificates.told[shown].pem):
+    for host in sorted({ANY_HOST, *certificates.told, *proofs}):
+        shown = certificates.host_for(host)
+        if shown is not None and shown != ANY_HOST and can_show(certificates.told[shown].pem):
             yield chain(_named(host), certificates.told[shown].pem, PROTOCOLS, filters)
+        else:
+            yield {"filter_chain_match": _named(host), "filters": passthrough}
     for host, pem in proofs.items():
         yield chain(_named(host) | {"application_protocols": [ALPN]}, pem, [ALPN], filters)
 

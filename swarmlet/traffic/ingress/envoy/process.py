@@ -67,6 +67,7 @@ class EnvoyProcess:
         write_atomically(directory / BOOTSTRAP, json.dumps(xds.bootstrap(setup.descriptors // 3)).encode())
         for each in (xds.CLUSTERS, xds.LISTENERS):
             write_atomically(directory / each.file, xds.response("0", []))
+        write_atomically(directory / xds.SWITCHES.file, xds.response("0", [xds.switches(())]))
         pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(
             *("setpriv", "--pdeathsig", "KILL", str(get_envoy_path()), "--config-path", BOOTSTRAP),
@@ -109,9 +110,9 @@ class EnvoyProcess:
         content = xds.response(version, resources)
         refusals = _refusals(await self.stats())
         await asyncio.to_thread(write_atomically, self._directory / subscription.file, content)
+        if_missing = "" if subscription.is_read_from_start else version
         async with asyncio.timeout(ANSWER_WITHIN_S):
-            # Routes have no statistics before a listener uses them.
-            while (stats := await self.stats()).get(subscription.stat, version) != version:
+            while (stats := await self.stats()).get(subscription.stat, if_missing) != version:
                 if _refusals(stats) > refusals:
                     raise EnvoyRefuses(f"it refuses {subscription.file}: {self._last_words}")
                 await asyncio.sleep(ASK_EVERY_S)

@@ -4,6 +4,7 @@ Rules:
 - Envoy serves a request itself only where no other rule could be meant: its host and path are written plainly, and the
   longest path of its host's rules fits. All other requests go to the embedded engine, which knows every rule.
 - Paths are looked up in a trie, so a request costs the same with a thousand rules as with ten.
+- The routes of each host have a switch. While it is off, the embedded engine gets all of that host's requests.
 """
 
 import re
@@ -12,7 +13,7 @@ from urllib.parse import unquote
 
 from swarmlet.traffic.ingress import challenges, limits
 from swarmlet.traffic.ingress.envoy.clusters import EMBEDDED, EMBEDDED_HTTP2, cluster_name
-from swarmlet.traffic.ingress.envoy.xds import Message, duration, extension, typed
+from swarmlet.traffic.ingress.envoy.xds import Message, duration, extension, typed, unless_off
 from swarmlet.traffic.ingress.exchange import SENT_MAX
 from swarmlet.traffic.ingress.heads import FRONT_CLIENT, GRPC, NO_REQUEST_FIELD, as_cgi_reads
 from swarmlet.traffic.ingress.rules import ANY_HOST, Rule
@@ -44,6 +45,22 @@ def direct_endpoints(rule: Rule, route: Route) -> list[RoutedEndpoint]:
 def route_key(rule: Rule) -> str:
     """Names a rule in Envoy's access log."""
     return ("=" if rule.is_exact else "") + rule.host + rule.path
+
+
+def outdated(scheme: str, read: Mapping[Rule, bool], wanted: Mapping[Rule, bool]) -> set[str]:
+    """The switches of those routes that Envoy has `read` and that may serve a request otherwise than `wanted` says.
+
+    And of those that it is to read in their place: they may be outdated, too, when it is done.
+    """
+    hosts = {rule.host for rule, _ in read.items() ^ wanted.items()}
+    unknown = hosts - {rule.host for rule in read}  # to Envoy, which takes them for names below its patterns
+    hosts |= {pattern for host in unknown for pattern in (ANY_HOST, "*." + host.partition(".")[2])}
+    both = (*read.items(), *wanted.items())
+    return {_switch(scheme, rule.host) for rule, is_direct in both if is_direct and rule.host in hosts}
+
+
+def _switch(scheme: str, host: str) -> str:
+    return f"{scheme}://{host}"
 
 
 def route_configuration(scheme: str, port: int, rules: Mapping[Rule, bool]) -> Message:
@@ -112,7 +129,7 @@ class _Routes:
         about = {"route": rule.host + rule.path, "service": rule.service, "limit": f"{rule.answer_within_s:g}"}
         return {
             "name": route_key(rule),
-            "match": {kind: path, "headers": headers},
+            "match": {kind: path, "headers": headers, **unless_off(_switch(self._scheme, rule.host))},
             "route": action,
             "metadata": {"filter_metadata": {"swarmlet": about}},
             "request_headers_to_remove": sorted(

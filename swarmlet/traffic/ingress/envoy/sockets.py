@@ -4,6 +4,7 @@ Bytes for a task elsewhere take the same encrypted relay as those of a published
 socket for one to the task, so it would not try another task with a POST. The socket does that in its place.
 """
 
+import asyncio
 import errno
 import os
 import socket
@@ -13,10 +14,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarmlet.model.ids import Address, ServiceId
+from swarmlet.traffic.callers import plain
 from swarmlet.traffic.connecting import ProxyListener, TcpPort
-from swarmlet.traffic.ingress.envoy.clusters import EMBEDDED_SOCKET
-from swarmlet.traffic.ingress.port import FrontPort
+from swarmlet.traffic.ingress import limits
+from swarmlet.traffic.ingress.envoy.clusters import EMBEDDED_SOCKET, PASSTHROUGH_SOCKET
+from swarmlet.traffic.ingress.forwarding import FRONT, Asker
+from swarmlet.traffic.ingress.http1.downstream import Http1Downstream
+from swarmlet.traffic.ingress.port import IngressPort
 from swarmlet.traffic.table import Route, RoutedEndpoint
+from swarmlet.transport import proxy_protocol
 from swarmlet.transport.sockets import ACCEPT_BACKLOG
 
 if TYPE_CHECKING:
@@ -25,11 +31,52 @@ if TYPE_CHECKING:
 STAND_INS = 2
 
 
+class FrontPort(IngressPort):
+    """Where Envoy asks what it has been asked."""
+
+    def peer_of(self, client: Http1Downstream) -> Asker:
+        return FRONT
+
+
+class PassthroughPort(IngressPort):
+    """Where Envoy passes on connections for which it has no certificate, and says first whose they are."""
+
+    def __init__(self, ingress: "Ingress") -> None:
+        super().__init__(ingress, ingress.certificates.context)
+        self._connecting: dict[Http1Downstream, Asker] = {}
+
+    async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
+        accepted.setblocking(False)
+        async with asyncio.timeout(limits.HANDSHAKE_WITHIN_S):
+            head = await self._read(accepted, proxy_protocol.HEAD.size)
+            whole = head + await self._read(accepted, proxy_protocol.rest_bytes(head))
+        try:
+            source, asked = proxy_protocol.parsed(whole)
+        except ValueError as error:
+            raise ConnectionError(str(error)) from error
+        self._connecting[client] = Asker(plain(source.host), is_secure=True, port=asked.port)
+        try:
+            await super()._connect(client, accepted)
+        finally:
+            del self._connecting[client]
+
+    async def _read(self, accepted: socket.socket, size_bytes: int) -> bytes:
+        """No more, since TLS follows; less where the connection ends."""
+        data = b""
+        while len(data) < size_bytes and (more := await self._loop.sock_recv(accepted, size_bytes - len(data))):
+            data += more
+        return data
+
+    def peer_of(self, client: Http1Downstream) -> Asker | None:
+        return self._connecting.get(client)
+
+
 class EnvoySockets:
     def __init__(self, ingress: "Ingress", directory: Path) -> None:
         """Raises `OSError`."""
         self._ingress, self._directory = ingress, directory
         self._embedded = self._listen(EMBEDDED_SOCKET, FrontPort(ingress, None))
+        self.passthrough = self._listen(PASSTHROUGH_SOCKET, PassthroughPort(ingress))
         self._relays: dict[str, TcpPort] = {}
         self._draining: list[TcpPort] = []
 
@@ -51,7 +98,7 @@ class EnvoySockets:
         self._draining = [each for each in self._draining if each.active]
 
     def close(self) -> None:
-        for each in (self._embedded, *self._relays.values(), *self._draining):
+        for each in (self._embedded, self.passthrough, *self._relays.values(), *self._draining):
             each.abort()
 
     def _relay(self, name: str, route: Route) -> str:

@@ -3,7 +3,7 @@
 Paths are relative to Envoy's own directory. https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -19,6 +19,8 @@ class Subscription(NamedTuple):
     file: str
     stat: str
     """Shows the version that Envoy has accepted."""
+    is_read_from_start: bool = True
+    """Routes are not read, and have no statistics, before a listener uses them."""
 
     @property
     def source(self) -> Message:
@@ -27,10 +29,13 @@ class Subscription(NamedTuple):
 
 CLUSTERS = Subscription("clusters.json", "cluster_manager.cds.version_text")
 LISTENERS = Subscription("listeners.json", "listener_manager.lds.version_text")
+SWITCHES = Subscription("switches.json", "runtime.version_text")
+"""Values of Envoy's runtime, which turn routes off."""
+CONNECTIONS = "listener.ingress.downstream_cx_active"
 
 
 def routes_of(scheme: str) -> Subscription:
-    return Subscription(f"{scheme}.json", f"http.ingress.rds.{scheme}.version_text")
+    return Subscription(f"{scheme}.json", f"http.ingress.rds.{scheme}.version_text", is_read_from_start=False)
 
 
 def typed(kind: str, /, **fields: Any) -> Message:
@@ -59,18 +64,30 @@ def response(version: str, resources: Sequence[Message]) -> bytes:
     return msgspec.json.encode({"version_info": version, "resources": resources})
 
 
+def switches(off: Iterable[str]) -> Message:
+    layer = dict.fromkeys(off, 0)
+    return typed("service.runtime.v3.Runtime", name=SWITCHES.file, layer=layer)
+
+
+def unless_off(switch: str) -> Message:
+    """For a route's match."""
+    return {"runtime_fraction": {"runtime_key": switch, "default_value": {"numerator": 100}}}
+
+
 def bootstrap(connections_max: int) -> Message:
     limit = extension(
         "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
         max_active_downstream_connections=connections_max,
     ) | {"name": "envoy.resource_monitors.global_downstream_max_connections"}
     # All other statistics would cost 10 KB a cluster, and nobody reads them.
-    counted = [{"prefix": each} for each in ("cluster_manager.", "listener_manager.", "http.ingress.", "server.")]
+    prefixes = "cluster_manager.", "listener_manager.", "http.ingress.", "runtime.", "server.", CONNECTIONS
+    counted = [{"prefix": each} for each in prefixes]
+    switched = {"name": "switches", "rtds_layer": {"name": SWITCHES.file, "rtds_config": SWITCHES.source}}
     return {
         "node": {"id": "ingress", "cluster": "swarmlet"},
         "admin": {"address": {"pipe": {"path": ADMIN_SOCKET}}, "ignore_global_conn_limit": True},
         "dynamic_resources": {"cds_config": CLUSTERS.source, "lds_config": LISTENERS.source},
         "overload_manager": {"resource_monitors": [limit]},
         "stats_config": {"stats_matcher": {"inclusion_list": {"patterns": counted}}},
-        "layered_runtime": {"layers": [{"name": "own", "static_layer": RUNTIME}]},
+        "layered_runtime": {"layers": [{"name": "own", "static_layer": RUNTIME}, switched]},
     }

@@ -74,7 +74,7 @@ class Http1Downstream(Http1Connection):
         super().connection_made(transport)
         assert self.transport is not None
         self.transport.set_write_buffer_limits(high=self._buffer_bytes)
-        if (peer := self._port.peer_of(self.transport)) is not None:
+        if (peer := self._port.peer_of(self)) is not None:
             self._peer = peer
         else:
             self.reset()  # it has gone again

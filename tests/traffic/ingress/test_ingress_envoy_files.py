@@ -1,0 +1,201 @@
+"""A change holds before Envoy has read its large files, and it reads them by itself in the end."""
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from itertools import product
+from random import Random
+
+import pytest
+from cryptography import x509
+from ingress_builders import (
+    AUTHORITY,
+    HOST,
+    KEY,
+    OK,
+    OWN_CERTIFICATE,
+    Served,
+    a_request,
+    a_rule,
+    a_service,
+    an_ingress,
+    trusting,
+)
+from test_ingress_envoy import shown
+from traffic_builders import DEADLINE_S, until
+
+from swarmlet.security.host_authority import HostAuthority
+from swarmlet.traffic.ingress.envoy import files
+from swarmlet.traffic.ingress.envoy.files import Gathering
+from swarmlet.traffic.ingress.envoy.routes import outdated
+from swarmlet.traffic.ingress.matching import Index
+
+pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.parametrize("engine", ["envoy"], indirect=True)]
+NEW = "new.example.org"
+NEW_CERTIFICATE = {NEW: (HostAuthority(AUTHORITY, KEY).sign([NEW], time.time()), False)}
+BY_ENVOY = b'for="127.0.0.1:'
+"""Only Envoy names the client's port."""
+
+
+@pytest.fixture
+def gathers_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Envoy reads a large file again only when the test waits for it to settle."""
+    monkeypatch.setattr(files, "GATHER_FACTOR", 1e9)
+    monkeypatch.setattr(files, "GATHER_MAX_S", 1e9)
+
+
+@asynccontextmanager
+async def asking(served: Served, host: str, path: str = "/", *, by_https: bool) -> AsyncIterator[asyncio.StreamReader]:
+    how = {"ssl": trusting(), "server_hostname": host, "local_addr": ("127.0.0.9", 0)} if by_https else {}
+    reader, writer = await asyncio.open_connection("127.0.0.1", served.https_port if by_https else served.port, **how)
+    try:
+        writer.write(a_request(path, "GET", host))
+        yield reader
+    finally:
+        writer.transport.abort()
+        await asyncio.sleep(0)
+
+
+async def head(served: Served, host: str, path: str = "/", *, by_https: bool = False) -> str:
+    async with asyncio.timeout(DEADLINE_S), asking(served, host, path, by_https=by_https) as reader:
+        return (await reader.readuntil(b"\r\n\r\n")).decode()
+
+
+async def soon(is_so: Callable[[], Awaitable[bool]]) -> None:
+    async with asyncio.timeout(3 * DEADLINE_S):
+        while not await is_so():  # noqa: ASYNC110 - what is waited for has no event
+            await asyncio.sleep(0.005)
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_a_new_name_is_answered_by_https_at_once_and_its_client_is_known() -> None:
+    async with a_service() as web, an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        served.learn(a_rule(), a_rule(host=NEW))
+        served.ingress.certificates.learn(NEW_CERTIFICATE)
+
+        assert "alt-svc" not in (await head(served, NEW, by_https=True)).lower()
+        await served.settled()
+        assert "alt-svc" in (await head(served, NEW, by_https=True)).lower()
+
+    assert len(web.asked) == 2
+    for each in web.asked:
+        assert b"\r\nX-Forwarded-For: 127.0.0.9\r\n" in each and b"\r\nX-Forwarded-Proto: https\r\n" in each
+        assert b"\r\nX-Forwarded-Port: %d\r\n" % served.https_port in each
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_a_client_that_is_passed_through_can_not_name_another_address() -> None:
+    async with a_service() as web, an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        served.learn(a_rule(host=NEW, allow_from=("192.0.2.0/24",)))
+        served.ingress.certificates.learn(NEW_CERTIFICATE)
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", served.https_port, ssl=trusting(), server_hostname=NEW
+        )
+        writer.write(a_request("/", "GET", NEW, "X-Swarmlet-Client: 192.0.2.1 https 443", "X-Forwarded-For: 192.0.2.1"))
+
+        assert b" 403 " in await reader.readline()
+        writer.transport.abort()
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+@pytest.mark.parametrize("by_https", [False, True])
+async def test_a_new_condition_holds_at_once_and_other_hosts_stay_with_envoy(by_https: bool) -> None:
+    rules = a_rule(), a_rule(host=NEW)
+    async with a_service() as web, an_ingress(*rules, to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        served.learn(a_rule(allow_from=("192.0.2.0/24",)), rules[1])
+
+        async def is_refused() -> bool:
+            return " 403 " in await head(served, HOST, by_https=by_https)
+
+        await soon(is_refused)
+        assert " 200 " in await head(served, NEW) and BY_ENVOY in web.asked[-1]
+        assert not served.ingress.front.settled.is_set()
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
+    rng, paths = Random(1), ("/", "/a", "/a/b")
+    places = list(product(("*", "*.a.org", "*.x.a.org", "a.org", "x.a.org", "y.x.a.org"), paths))
+    rules = [a_rule(path, host, response_headers=(("Rule", f"<{host}{path}>"),)) for host, path in places]
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+
+        async def all_agree() -> bool:
+            index = Index(served.ingress.served_rules())
+            for host, path in product(("a.org", "x.a.org", "y.x.a.org", "z.a.org", "b.org"), paths):
+                found = index.find(host.encode(), path.encode())
+                if (found.rule.response_headers[0][1] if found else " 404 ") not in await head(served, host, path):
+                    return False
+            return True
+
+        for _ in range(6):
+            read = set(rng.sample(rules, 5))
+            served.learn(*sorted(read))
+            await served.settled()
+            for changed in rng.sample(rules, 6):
+                served.learn(*sorted(read ^ {changed}))
+                await soon(all_agree)
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+@pytest.mark.parametrize("before", [HOST, "*.example.org", "*.org"])
+async def test_a_certificate_in_place_of_one_that_envoy_shows_does_not_wait(before: str) -> None:
+    old, new = (HostAuthority(AUTHORITY, KEY).sign([name], time.time()) for name in (before, HOST))
+    async with an_ingress(certificates={before: (old, False)}) as served:
+        served.ingress.certificates.learn({HOST: (new, True)})
+
+        async def is_shown() -> bool:
+            return await shown(served, HOST) == x509.load_pem_x509_certificate(new)
+
+        await soon(is_shown)
+
+
+async def test_it_takes_a_changed_route_back_by_itself() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        served.learn(a_rule(response_headers=(("Edition", "2"),)))
+
+        async def is_envoys() -> bool:
+            return "edition: 2" in (await head(served, HOST)).lower() and BY_ENVOY in web.asked[-1]
+
+        await soon(is_envoys)
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_a_request_that_was_passed_through_is_finished_when_envoy_drains() -> None:
+    async with a_service(b"") as web, an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        served.learn(a_rule(host=NEW))
+        served.ingress.certificates.learn(NEW_CERTIFICATE)
+        front = served.ingress.front
+        async with asyncio.timeout(3 * DEADLINE_S), asking(served, NEW, by_https=True) as reader:
+            await until(lambda: web.asked)
+            front.stop_accepting()
+            front.connections = -1
+            await until(lambda: front.connections >= 0)
+            assert front.connections == 1
+
+            web.connections[0].write(OK)
+            assert b"\r\nConnection: close\r\n" in await reader.readuntil(b"ok")
+        await until(lambda: front.connections == served.proxy.counters.active == 0)
+
+
+async def test_who_speaks_no_tls_at_the_port_for_https_leaves_nothing_behind() -> None:
+    async with an_ingress(certificates=OWN_CERTIFICATE) as served, asyncio.timeout(DEADLINE_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.https_port)
+        writer.write(a_request())
+        with suppress(ConnectionError):
+            assert b"HTTP" not in await reader.read(-1)
+        writer.transport.abort()
+
+        await until(lambda: served.proxy.counters.failed == 1 and served.proxy.counters.active == 0)
+
+
+def test_routes_that_are_being_read_arrive_turned_off() -> None:
+    assert outdated("http", {a_rule(): True}, {a_rule(): True, a_rule(host=NEW): True}) == {f"http://{NEW}"}
+
+
+def test_changes_that_go_on_do_not_put_a_reading_off() -> None:
+    gathering = Gathering(took_s=0.5)
+
+    assert gathering.due_at(100.0) == gathering.due_at(104.0) == 105.0
+    assert Gathering(took_s=math.inf).due_at(100.0) == 100.0 + files.GATHER_MAX_S
