@@ -4,7 +4,8 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
+from functools import partial
 from itertools import product
 from random import Random
 
@@ -27,8 +28,11 @@ from test_ingress_envoy import shown
 from traffic_builders import DEADLINE_S, until
 
 from swarmlet.security.host_authority import HostAuthority
-from swarmlet.traffic.ingress.envoy import files
+from swarmlet.traffic.ingress import limits
+from swarmlet.traffic.ingress.envoy import files, xds
+from swarmlet.traffic.ingress.envoy.clusters import embedded_clusters
 from swarmlet.traffic.ingress.envoy.files import Gathering
+from swarmlet.traffic.ingress.envoy.process import EnvoyProcess
 from swarmlet.traffic.ingress.envoy.routes import outdated
 from swarmlet.traffic.ingress.matching import Index
 
@@ -139,16 +143,18 @@ async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
 
 
 @pytest.mark.usefixtures("gathers_for_ever")
-@pytest.mark.parametrize("before", [HOST, "*.example.org", "*.org"])
+@pytest.mark.parametrize("before", [HOST, "*.example.org", "*.org", "*"])
 async def test_a_certificate_in_place_of_one_that_envoy_shows_does_not_wait(before: str) -> None:
-    old, new = (HostAuthority(AUTHORITY, KEY).sign([name], time.time()) for name in (before, HOST))
+    old, new = (HostAuthority(AUTHORITY, KEY).sign([name], time.time()) for name in ("old.org", HOST))
     async with an_ingress(certificates={before: (old, False)}) as served:
+
+        async def is_shown(pem: bytes) -> bool:
+            return await shown(served, HOST) == x509.load_pem_x509_certificate(pem)
+
         served.ingress.certificates.learn({HOST: (new, True)})
-
-        async def is_shown() -> bool:
-            return await shown(served, HOST) == x509.load_pem_x509_certificate(new)
-
-        await soon(is_shown)
+        await soon(partial(is_shown, new))
+        served.ingress.certificates.learn({HOST: None, before: (old, False)})
+        await soon(partial(is_shown, old))
 
 
 async def test_it_takes_a_changed_route_back_by_itself() -> None:
@@ -179,15 +185,39 @@ async def test_a_request_that_was_passed_through_is_finished_when_envoy_drains()
         await until(lambda: front.connections == served.proxy.counters.active == 0)
 
 
-async def test_who_speaks_no_tls_at_the_port_for_https_leaves_nothing_behind() -> None:
-    async with an_ingress(certificates=OWN_CERTIFICATE) as served, asyncio.timeout(DEADLINE_S):
-        reader, writer = await asyncio.open_connection("127.0.0.1", served.https_port)
+async def test_who_speaks_no_tls_and_then_stays_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "IDLE_MAX_S", 1.0)
+    monkeypatch.setattr(limits, "HANDSHAKE_WITHIN_S", 1.0)
+    async with an_ingress(certificates=OWN_CERTIFICATE) as served:
+        _, writer = await asyncio.open_connection("127.0.0.1", served.https_port)
         writer.write(a_request())
-        with suppress(ConnectionError):
-            assert b"HTTP" not in await reader.read(-1)
+        await until(lambda: served.proxy.counters.failed == 1 and served.proxy.counters.active == 0)
+
+        served.ingress.front.stop_accepting()
+        await until(lambda: served.ingress.front.connections == 0)
         writer.transport.abort()
 
-        await until(lambda: served.proxy.counters.failed == 1 and served.proxy.counters.active == 0)
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_a_route_that_is_outdated_while_clusters_are_read_stays_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    apply, applied = EnvoyProcess.apply, list[xds.Subscription]()
+
+    async def with_a_change(envoy: EnvoyProcess, subscription: xds.Subscription, resources: list[xds.Message]) -> None:
+        if subscription == xds.CLUSTERS and not applied:
+            served.learn(a_rule(allow_from=("192.0.2.0/24",)))
+        await apply(envoy, subscription, resources)
+        if subscription == xds.CLUSTERS or applied:
+            assert " 403 " in await head(served, HOST), subscription
+            applied.append(subscription)
+
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        served.route()
+        await until(lambda: len(served.ingress.front._files._clusters) == len(embedded_clusters()))
+        monkeypatch.setattr(EnvoyProcess, "apply", with_a_change)
+        served.route(web.address)
+        await served.settled()
+
+    assert xds.routes_of("http") in applied
 
 
 def test_routes_that_are_being_read_arrive_turned_off() -> None:

@@ -9,7 +9,7 @@ Rules:
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -23,9 +23,10 @@ from swarmlet.traffic.ingress.envoy.listeners import listeners
 from swarmlet.traffic.ingress.envoy.process import EnvoyProcess, EnvoyRefuses
 from swarmlet.traffic.ingress.envoy.routes import direct_endpoints, outdated, route_configuration, route_key
 from swarmlet.traffic.ingress.envoy.sockets import EnvoySockets
-from swarmlet.traffic.ingress.rules import Rule
+from swarmlet.traffic.ingress.rules import ANY_HOST, Rule
 from swarmlet.traffic.ingress.serving import ServedRule
 from swarmlet.traffic.messages import Setup
+from swarmlet.traffic.table import RoutedEndpoint
 
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.engine import Ingress
@@ -80,42 +81,52 @@ class EnvoyFiles:
 
         It lets Envoy read one large file at most, so that the next change need not wait for the others.
         """
-        self.served = {route_key(each.rule): each for each in self._ingress.served_rules()}
-        is_direct, clusters, in_use = self._straight_to_tasks(sockets)
-        is_plain = {rule: direct and not self._ingress.may_redirect(rule) for rule, direct in is_direct.items()}
-        wanted = {scheme: is_direct if scheme == "https" else is_plain for scheme in self._ports}
-        off = {switch for scheme, read in self._routed.items() for switch in outdated(scheme, read, wanted[scheme])}
-
-        await self._turn_off(envoy, self._off | off)
+        clusters, in_use = self._make_clusters(sockets)
         if clusters != self._clusters:
+            await self._switch(envoy, self._wanted(self._clusters.keys() & clusters.keys()))
             await envoy.apply(xds.CLUSTERS, list(clusters.values()))
             self._clusters = clusters
         sockets.keep(in_use)
-        await self._turn_off(envoy, off)
+        wanted = self._wanted(clusters)  # anew after each wait: what was outdated meanwhile must not be turned on
+        if await self._switch(envoy, wanted):
+            return 0.0
         return await self._read_large(envoy, wanted, hurries)
 
-    def _straight_to_tasks(self, sockets: EnvoySockets) -> tuple[Rules, dict[str, xds.Message], set[Address | str]]:
-        """Which rules Envoy can serve itself, by which clusters, and where their tasks are."""
-        is_direct, clusters, in_use = Rules(), embedded_clusters(), set[Address | str]()
-        for each in self.served.values():
-            endpoints = [] if self._setup.trusted_proxies else direct_endpoints(each.rule, each.route)
-            is_direct[each.rule] = bool(endpoints)
-            if endpoints and (name := cluster_name(each.rule)) not in clusters:
+    def _direct_endpoints(self, served: ServedRule) -> list[RoutedEndpoint]:
+        return [] if self._setup.trusted_proxies else direct_endpoints(served.rule, served.route)
+
+    def _make_clusters(self, sockets: EnvoySockets) -> tuple[dict[str, xds.Message], set[Address | str]]:
+        """For the rules that Envoy can serve itself; and where their tasks are."""
+        clusters, in_use = embedded_clusters(), set[Address | str]()
+        for each in self._ingress.served_rules():
+            if (endpoints := self._direct_endpoints(each)) and (name := cluster_name(each.rule)) not in clusters:
                 try:
                     places = sockets.places(each.route.service, endpoints)
                 except OSError as error:
                     log.warning("envoy_socket_not_opened", service=each.rule.service, problem=str(error))
-                    is_direct[each.rule] = False
                     continue
                 clusters[name] = cluster(name, places, is_http2=each.rule.is_http2)
                 in_use.update(places.values())
-        return is_direct, clusters, in_use
+        return clusters, in_use
 
-    async def _turn_off(self, envoy: EnvoyProcess, off: set[str]) -> None:
-        """These switches, and all others on."""
-        if off != self._off:
-            await envoy.apply(xds.SWITCHES, [xds.switches(off)])
-            self._off = off
+    def _wanted(self, clusters: Container[str]) -> dict[str, Rules]:
+        """By scheme, as the ingress has it now. `clusters`: to which routes may lead."""
+        self.served = {route_key(each.rule): each for each in self._ingress.served_rules()}
+        is_direct = {
+            each.rule: bool(self._direct_endpoints(each)) and cluster_name(each.rule) in clusters
+            for each in self.served.values()
+        }
+        is_plain = {rule: direct and not self._ingress.may_redirect(rule) for rule, direct in is_direct.items()}
+        return {scheme: is_direct if scheme == "https" else is_plain for scheme in self._ports}
+
+    async def _switch(self, envoy: EnvoyProcess, wanted: dict[str, Rules]) -> bool:
+        """Turns outdated routes off, and all others on. Whether there was anything to do."""
+        off = {switch for scheme, read in self._routed.items() for switch in outdated(scheme, read, wanted[scheme])}
+        if off == self._off:
+            return False
+        await envoy.apply(xds.SWITCHES, [xds.switches(off)])
+        self._off = off
+        return True
 
     async def _read_large(self, envoy: EnvoyProcess, wanted: dict[str, Rules], hurries: bool) -> float | None:
         reads: dict[str, Callable[[], Awaitable[None]]] = {
@@ -174,10 +185,11 @@ class _Listening(Struct, frozen=True):
         """The embedded engine can't stand in for a port, nor for a name that Envoy has a certificate for."""
         if read is None or (read.has_rules, read.challenges) != (self.has_rules, self.challenges):
             return True
-        return any(read.shown_for(host) not in (None, pem) for host, pem in self.certificates.items())
+        shown = ((read.shown_for(host), self.shown_for(host)) for host in {*read.certificates, *self.certificates})
+        return any(before and after and before != after for before, after in shown)
 
     def shown_for(self, host: str) -> bytes | None:
         """Envoy's wildcard stands for any number of labels."""
         labels = host.split(".")
-        names = host, *(".".join(["*", *labels[start:]]) for start in range(1, len(labels)))
+        names = host, *(".".join(["*", *labels[start:]]) for start in range(1, len(labels))), ANY_HOST
         return next((self.certificates[name] for name in names if name in self.certificates), None)

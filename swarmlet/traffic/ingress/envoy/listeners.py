@@ -78,16 +78,23 @@ def _tls_chains(setup: Setup, certificates: Certificates) -> Iterator[Message]:
         }
 
     filters, proofs = [_connection_manager("https", setup)], certificates.challenges.certificates
-    passthrough = [extension("filters.network.tcp_proxy.v3.TcpProxy", stat_prefix=PASSTHROUGH, cluster=PASSTHROUGH)]
     # Envoy tries no wildcard for a name that any chain has, so a name with a challenge needs both chains.
     for host in sorted({ANY_HOST, *certificates.told, *proofs}):
         shown = certificates.host_for(host)
-        if shown is not None and shown != ANY_HOST and can_show(certificates.told[shown].pem):
+        if shown is not None and can_show(certificates.told[shown].pem):
             yield chain(_named(host), certificates.told[shown].pem, PROTOCOLS, filters)
         else:
-            yield {"filter_chain_match": _named(host), "filters": passthrough}
+            yield {"filter_chain_match": _named(host), "filters": [_passthrough()]}
     for host, pem in proofs.items():
         yield chain(_named(host) | {"application_protocols": [ALPN]}, pem, [ALPN], filters)
+
+
+def _passthrough() -> Message:
+    """Envoy keeps a silent client whom the embedded engine has given up: for an hour, unless it is told less."""
+    silent_max = duration(limits.IDLE_MAX_S + limits.HANDSHAKE_WITHIN_S)
+    return extension(
+        "filters.network.tcp_proxy.v3.TcpProxy", stat_prefix=PASSTHROUGH, cluster=PASSTHROUGH, idle_timeout=silent_max
+    )
 
 
 def _quic_chains(setup: Setup, certificates: Certificates) -> Iterator[Message]:
