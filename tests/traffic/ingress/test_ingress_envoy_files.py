@@ -75,7 +75,8 @@ async def soon(is_so: Callable[[], Awaitable[bool]]) -> None:
 
 @pytest.mark.usefixtures("gathers_for_ever")
 async def test_a_new_name_is_answered_by_https_at_once_and_its_client_is_known() -> None:
-    async with a_service() as web, an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served:
+    as_agents_tell = {**OWN_CERTIFICATE, "*": OWN_CERTIFICATE[HOST]}
+    async with a_service() as web, an_ingress(to=[web.address], certificates=as_agents_tell) as served:
         served.learn(a_rule(), a_rule(host=NEW))
         served.ingress.certificates.learn(NEW_CERTIFICATE)
 
@@ -146,7 +147,7 @@ async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
 @pytest.mark.parametrize("before", [HOST, "*.example.org", "*.org", "*"])
 async def test_a_certificate_in_place_of_one_that_envoy_shows_does_not_wait(before: str) -> None:
     old, new = (HostAuthority(AUTHORITY, KEY).sign([name], time.time()) for name in ("old.org", HOST))
-    async with an_ingress(certificates={before: (old, False)}) as served:
+    async with an_ingress(a_rule(host=before), certificates={before: (old, False)}) as served:
 
         async def is_shown(pem: bytes) -> bool:
             return await shown(served, HOST) == x509.load_pem_x509_certificate(pem)

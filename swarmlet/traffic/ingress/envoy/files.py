@@ -164,7 +164,7 @@ class EnvoyFiles:
     async def _read_listeners(self, envoy: EnvoyProcess) -> None:
         listening = _Listening.of(self._ingress)
         self._listening = None  # Envoy takes the good listeners of a file that it refuses
-        made = list(listeners(self._setup, self._ingress.certificates)) if listening.has_rules else []
+        made = list(listeners(self._setup, self._ingress.certificates, listening.pems)) if listening.has_rules else []
         await envoy.apply(xds.LISTENERS, made)
         self._listening = listening
 
@@ -173,23 +173,26 @@ class _Listening(Struct, frozen=True):
     """What listeners are made from."""
 
     has_rules: bool
-    certificates: dict[str, bytes]
+    pems: dict[str, bytes]
     challenges: Mapping[str, bytes]
 
     @classmethod
     def of(cls, ingress: "Ingress") -> "_Listening":
         pems = {host: each.pem for host, each in ingress.certificates.told.items()}
-        return cls(any(ingress.served_rules()), pems, ingress.certificates.challenges.certificates)
+        hosts = {each.rule.host for each in ingress.served_rules()}
+        if ANY_HOST not in hosts:
+            pems.pop(ANY_HOST, None)  # or Envoy would show it for a new name
+        return cls(bool(hosts), pems, ingress.certificates.challenges.certificates)
 
     def is_urgent_after(self, read: "_Listening | None") -> bool:
         """The embedded engine can't stand in for a port, nor for a name that Envoy has a certificate for."""
         if read is None or (read.has_rules, read.challenges) != (self.has_rules, self.challenges):
             return True
-        shown = ((read.shown_for(host), self.shown_for(host)) for host in {*read.certificates, *self.certificates})
+        shown = ((read.shown_for(host), self.shown_for(host)) for host in {*read.pems, *self.pems})
         return any(before and after and before != after for before, after in shown)
 
     def shown_for(self, host: str) -> bytes | None:
         """Envoy's wildcard stands for any number of labels."""
         labels = host.split(".")
         names = host, *(".".join(["*", *labels[start:]]) for start in range(1, len(labels))), ANY_HOST
-        return next((self.certificates[name] for name in names if name in self.certificates), None)
+        return next((self.pems[name] for name in names if name in self.pems), None)

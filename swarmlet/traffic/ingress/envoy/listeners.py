@@ -4,7 +4,7 @@ Each certificate has a filter chain. When it is renewed, Envoy lets the connecti
 Connections for any other name are passed through to the embedded engine, which may know a certificate for it by now.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -51,14 +51,16 @@ def can_show(pem: bytes) -> bool:
     return isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2048
 
 
-def listeners(setup: Setup, certificates: Certificates) -> Iterator[Message]:
+def listeners(setup: Setup, certificates: Certificates, pems: Mapping[str, bytes]) -> Iterator[Message]:
+    """`pems`: those of the certificates that are for Envoy to show, by host."""
     if setup.http_port:
         yield _listener("http", setup, filter_chains=[{"filters": [_connection_manager("http", setup)]}])
     if not setup.https_port:
         return
     inspector = extension("filters.listener.tls_inspector.v3.TlsInspector")
-    yield _listener("https", setup, listener_filters=[inspector], filter_chains=list(_tls_chains(setup, certificates)))
-    if chains := list(_quic_chains(setup, certificates)):
+    chains = list(_tls_chains(setup, certificates, pems))
+    yield _listener("https", setup, listener_filters=[inspector], filter_chains=chains)
+    if chains := list(_quic_chains(setup, pems)):
         yield _listener("http3", setup, udp_listener_config={"quic_options": {}}, filter_chains=chains)
 
 
@@ -68,7 +70,7 @@ def _listener(name: str, setup: Setup, **fields: object) -> Message:
     return typed("config.listener.v3.Listener", name=name, address=at, stat_prefix="ingress", **fields)
 
 
-def _tls_chains(setup: Setup, certificates: Certificates) -> Iterator[Message]:
+def _tls_chains(setup: Setup, certificates: Certificates, pems: Mapping[str, bytes]) -> Iterator[Message]:
     def chain(match: Message, pem: bytes, protocols: list[str], filters: list[Message]) -> Message:
         return {
             "filter_chain_match": match,
@@ -81,8 +83,8 @@ def _tls_chains(setup: Setup, certificates: Certificates) -> Iterator[Message]:
     # Envoy tries no wildcard for a name that any chain has, so a name with a challenge needs both chains.
     for host in sorted({ANY_HOST, *certificates.told, *proofs}):
         shown = certificates.host_for(host)
-        if shown is not None and can_show(certificates.told[shown].pem):
-            yield chain(_named(host), certificates.told[shown].pem, PROTOCOLS, filters)
+        if shown in pems and can_show(pems[shown]):
+            yield chain(_named(host), pems[shown], PROTOCOLS, filters)
         else:
             yield {"filter_chain_match": _named(host), "filters": [_passthrough()]}
     for host, pem in proofs.items():
@@ -97,12 +99,12 @@ def _passthrough() -> Message:
     )
 
 
-def _quic_chains(setup: Setup, certificates: Certificates) -> Iterator[Message]:
+def _quic_chains(setup: Setup, pems: Mapping[str, bytes]) -> Iterator[Message]:
     filters = [_connection_manager("https", setup, codec="HTTP3")]
-    for host, each in sorted(certificates.told.items()):
-        if not can_show(each.pem):
+    for host, pem in sorted(pems.items()):
+        if not can_show(pem):
             continue
-        tls = _tls(each.pem, ["h3"])
+        tls = _tls(pem, ["h3"])
         # Whoever listens in could repeat a request that comes with the handshake.
         quic = extension(
             "transport_sockets.quic.v3.QuicDownstreamTransport", downstream_tls_context=tls, enable_early_data=False
