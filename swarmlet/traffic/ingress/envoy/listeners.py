@@ -82,9 +82,9 @@ def _tls_chains(setup: Setup, certificates: Certificates, pems: Mapping[str, byt
     filters, proofs = [_connection_manager("https", setup)], certificates.challenges.certificates
     # Envoy tries no wildcard for a name that any chain has, so a name with a challenge needs both chains.
     for host in sorted({ANY_HOST, *certificates.told, *proofs}):
-        shown = certificates.host_for(host)
-        if shown in pems and can_show(pems[shown]):
-            yield chain(_named(host), pems[shown], PROTOCOLS, filters)
+        pem = pems.get(certificates.host_for(host) or ANY_HOST)
+        if pem is not None and can_show(pem):
+            yield chain(_named(host), pem, PROTOCOLS, filters)
         else:
             yield {"filter_chain_match": _named(host), "filters": [_passthrough()]}
     for host, pem in proofs.items():
