@@ -262,7 +262,7 @@ def test_a_service_that_names_its_callers_is_reached_by_them_alone(three_hosts: 
         assert not answers("worker", name)
 
     def is_served(agent: Agent) -> bool:
-        words = ["wget", "-q", "-T", "3", "-t", "1", "-O", "-", f"http://{three_hosts.addresses[0]}:8282/"]
+        words = f"busybox timeout 5 busybox wget -q -O - http://{three_hosts.addresses[0]}:8282/".split()
         return subprocess.run([*agent.host.enter(), *words], check=False, capture_output=True).returncode == 0
 
     assert is_served(three_hosts.agents[1])
