@@ -308,17 +308,28 @@ class Network:
             for link in json.loads(run("ip", "-j", "addr"))
             for info in link.get("addr_info", [])
         }
-        self.subnet = next(number for number in range(256) if ipaddress.ip_address(f"10.77.{number}.254") not in taken)
+        free = (number for number in range(256) if ipaddress.ip_address(f"10.77.{number}.254") not in taken)
+        self.subnet = next(number for number in free if _is_bridge_made(f"sw{number}br"))
         self.tag = f"sw{self.subnet}"
         self.bridge = f"{self.tag}br"
         self.gateway = self.address(254)
         workspace.record("link", name=self.bridge)
-        run("ip", "link", "add", self.bridge, "type", "bridge")
         run("ip", "addr", "add", f"{self.gateway}/24", "dev", self.bridge)
         run("ip", "link", "set", self.bridge, "up")
 
     def address(self, index: int) -> str:
         return f"10.77.{self.subnet}.{index}"
+
+
+def _is_bridge_made(name: str) -> bool:
+    """False where another lab, begun at the same moment, has got the name."""
+    try:
+        run("ip", "link", "add", name, "type", "bridge")
+    except RuntimeError as error:
+        if "File exists" not in str(error):
+            raise
+        return False
+    return True
 
 
 def make_hosts(workspace: Workspace, count: int, runtime: str, images: Path | None = None) -> list[Host]:

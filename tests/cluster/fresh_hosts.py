@@ -78,11 +78,15 @@ class FreshHost:
     def type(self, commands: str, check: bool = True) -> str:
         """Run them in the checkout, as in a terminal; what they say."""
         inside = ("nsenter", f"--target={self._first}", "--mount", "--pid", "--net")
-        done = subprocess.run(
-            [*inside, "env", "-i", "HOME=/root", PATH, "bash", "-ec", f"cd {CHECKOUT}\n{commands}"],
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-            timeout=COMMAND_TIMEOUT_S, check=False,
-        )  # fmt: skip
+        try:
+            done = subprocess.run(
+                [*inside, "env", "-i", "HOME=/root", PATH, "bash", "-ec", f"cd {CHECKOUT}\n{commands}"],
+                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+                timeout=COMMAND_TIMEOUT_S, check=False,
+            )  # fmt: skip
+        except subprocess.TimeoutExpired as late:
+            said, sockets = (late.output or b"").decode(errors="replace"), run(*inside, "ss", "-tanpi")
+            raise AssertionError(f"{self.name}: no end\n$ {commands}\n{said}\n{sockets}\n{self._log()}") from None
         assert done.returncode == 0 or not check, (
             f"{self.name}: status {done.returncode}\n$ {commands}\n{done.stdout}\n{self._log()}"
         )
