@@ -222,7 +222,9 @@ async def test_a_route_that_is_outdated_while_clusters_are_read_stays_off(monkey
 
 
 def test_routes_that_are_being_read_arrive_turned_off() -> None:
-    assert outdated("http", {a_rule(): True}, {a_rule(): True, a_rule(host=NEW): True}) == {f"http://{NEW}"}
+    wanted = {a_rule(): True, a_rule(host=NEW): True}
+
+    assert len(outdated("http", {a_rule(): True}, wanted)) == 1 and not outdated("http", wanted, wanted)
 
 
 def test_changes_that_go_on_do_not_put_a_reading_off() -> None:

@@ -124,7 +124,7 @@ class EnvoyFiles:
         off = {switch for scheme, read in self._routed.items() for switch in outdated(scheme, read, wanted[scheme])}
         if off == self._off:
             return False
-        await envoy.apply(xds.SWITCHES, [xds.switches(off)])
+        await envoy.switch(off - self._off, on=self._off - off)
         self._off = off
         return True
 

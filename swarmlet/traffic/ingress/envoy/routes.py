@@ -60,7 +60,8 @@ def outdated(scheme: str, read: Mapping[Rule, bool], wanted: Mapping[Rule, bool]
 
 
 def _switch(scheme: str, host: str) -> str:
-    return f"{scheme}://{host}"
+    """Of characters that a form carries as they are."""
+    return f"{scheme}.{host.encode().hex()}"
 
 
 def route_configuration(scheme: str, port: int, rules: Mapping[Rule, bool]) -> Message:

@@ -3,7 +3,7 @@
 Paths are relative to Envoy's own directory. https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -29,8 +29,6 @@ class Subscription(NamedTuple):
 
 CLUSTERS = Subscription("clusters.json", "cluster_manager.cds.version_text")
 LISTENERS = Subscription("listeners.json", "listener_manager.lds.version_text")
-SWITCHES = Subscription("switches.json", "runtime.version_text")
-"""Values of Envoy's runtime, which turn routes off."""
 CONNECTIONS = "listener.ingress.downstream_cx_active"
 
 
@@ -64,13 +62,8 @@ def response(version: str, resources: Sequence[Message]) -> bytes:
     return msgspec.json.encode({"version_info": version, "resources": resources})
 
 
-def switches(off: Iterable[str]) -> Message:
-    layer = dict.fromkeys(off, 0)
-    return typed("service.runtime.v3.Runtime", name=SWITCHES.file, layer=layer)
-
-
 def unless_off(switch: str) -> Message:
-    """For a route's match."""
+    """For a route's match. `switch`: a key of Envoy's runtime."""
     return {"runtime_fraction": {"runtime_key": switch, "default_value": {"numerator": 100}}}
 
 
@@ -80,9 +73,9 @@ def bootstrap(connections_max: int) -> Message:
         max_active_downstream_connections=connections_max,
     ) | {"name": "envoy.resource_monitors.global_downstream_max_connections"}
     # All other statistics would cost 10 KB a cluster, and nobody reads them.
-    prefixes = "cluster_manager.", "listener_manager.", "http.ingress.", "runtime.", "server.", CONNECTIONS
+    prefixes = "cluster_manager.", "listener_manager.", "http.ingress.", "server.", CONNECTIONS
     counted = [{"prefix": each} for each in prefixes]
-    switched = {"name": "switches", "rtds_layer": {"name": SWITCHES.file, "rtds_config": SWITCHES.source}}
+    switched = {"name": "switches", "admin_layer": {}}
     return {
         "node": {"id": "ingress", "cluster": "swarmlet"},
         "admin": {"address": {"pipe": {"path": ADMIN_SOCKET}}, "ignore_global_conn_limit": True},
