@@ -89,7 +89,8 @@ def _on_host(here: str, tasks: Mapping[str, NamedService], ranges: Collection[st
     if shut_in:
         yield f"ip saddr {_any_of(shut_in)} drop"
     links = f"{SHUT_IN_LINKS}:00:00:00:00-{SHUT_IN_LINKS}:ff:ff:ff:ff"
-    yield f"ether saddr {links} ip saddr != @tasks drop\n}}"
+    # Of this host's containers alone: a neighbour's or the router's link may begin like that by chance.
+    yield f"ether saddr {links} ip saddr {here} ip saddr != @tasks drop\n}}"
     yield "chain entering {\ntype filter hook input priority -200;"
     yield "ct state established,related accept"
     if ranges:

@@ -84,6 +84,7 @@ run("ip", "link", "add", "out", "type", "veth", "peer", "name", "eth0", "netns",
 for where, address, link in ((), "198.51.100.1/24", "out"), (("-n", "outside"), "198.51.100.9/24", "eth0"):
     run("ip", *where, "address", "add", address, "dev", link)
     run("ip", *where, "link", "set", link, "up")
+run("ip", "-n", "outside", "link", "set", "eth0", "address", f"{SHUT_IN_LINKS}:12:34:56:78")
 run("ip", "-n", "outside", "route", "add", "default", "via", "198.51.100.1")
 servers = [
     subprocess.Popen([*where, "busybox", "httpd", "-f", "-p", port])
@@ -112,6 +113,8 @@ try:
     while reached(3) != {OUTSIDE, HOST, BY_NAME}:
         pass  # they are being started
     assert reached(2) == {BY_NAME}, "nobody knows it yet"
+    neighbour = ["ip", "netns", "exec", "outside", "busybox", "nc", "-w", "3", "198.51.100.1", "80"]
+    assert subprocess.run(neighbour, stdin=subprocess.DEVNULL).returncode == 0, "its link begins so by chance"
     told(c2=back, c3=back)
     assert reached(2) == reached(3) == {BY_NAME}
     told(c2=front, c3=front)
