@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import threading
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from api_builders import NODE, a_peer, an_api, cli_environment
 from typer.testing import CliRunner
 
 from swarmlet.api.requests import PEER
+from swarmlet.api.resources import plan
 from swarmlet.cli.main import app
 from swarmlet.compose import Given, Source, Unbuilt, parse_stack
 from swarmlet.controllers.stacks import dry_run
@@ -248,3 +250,18 @@ def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
 
 def test_all_real_stacks_are_here() -> None:
     assert len(REAL) == 19
+
+
+async def test_a_look_at_the_whole_cluster_is_taken_off_the_event_loop(
+    api: TestClient[Any, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    look, threads = plan._plan, []
+
+    def noted(*given: Any) -> Any:
+        threads.append(threading.current_thread())
+        return look(*given)
+
+    monkeypatch.setattr(plan, "_plan", noted)
+    await planned(api, WEB)
+
+    assert threads and threading.current_thread() not in threads
