@@ -136,7 +136,7 @@ class EnvoyFiles:
         }
         now, listening = time.monotonic(), _Listening.of(self._ingress)
         if listening != self._listening:
-            reads["listeners"] = partial(self._read_listeners, envoy)
+            reads["listeners"] = partial(self._read_listeners, envoy, listening)
         for file in self._gatherings.keys() - reads:
             self._gatherings[file].since = None
         if not reads:
@@ -161,8 +161,7 @@ class EnvoyFiles:
             await envoy.apply(xds.routes_of(scheme), [route_configuration(scheme, self._ports[scheme], {})])
         self._routed[scheme] = rules
 
-    async def _read_listeners(self, envoy: EnvoyProcess) -> None:
-        listening = _Listening.of(self._ingress)
+    async def _read_listeners(self, envoy: EnvoyProcess, listening: "_Listening") -> None:
         self._listening = None  # Envoy takes the good listeners of a file that it refuses
         made = list(listeners(self._setup, self._ingress.certificates, listening.pems)) if listening.has_rules else []
         await envoy.apply(xds.LISTENERS, made)

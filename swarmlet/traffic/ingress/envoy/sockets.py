@@ -46,7 +46,6 @@ class PassthroughPort(IngressPort):
         self._connecting: dict[Http1Downstream, Asker] = {}
 
     async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
-        accepted.setblocking(False)
         async with asyncio.timeout(limits.HANDSHAKE_WITHIN_S):
             head = await self._read(accepted, proxy_protocol.HEAD.size)
             whole = head + await self._read(accepted, proxy_protocol.rest_bytes(head))
