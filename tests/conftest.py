@@ -1,6 +1,9 @@
 """For all tests."""
 
+import sys
+
 import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 
 from swarmlet.cli.output import Output, choose
@@ -8,6 +11,10 @@ from swarmlet.cli.output import Output, choose
 # Hypothesis would fail an example for its time, or for that of its making: both are the machine's business.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
+
+# Left alone, structlog prints to whatever `sys.stdout` is at the moment. While a command runs, that is the command's
+# output, and a peer in the same process would write its events into it. pytest captures the descriptor all the same.
+structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.__stderr__))
 
 
 @pytest.fixture(autouse=True)
