@@ -49,7 +49,7 @@ async def trace(request: web.Request) -> web.Response:
         asked = Asked.of(url)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
-    moment, steps = await aside(request, lambda moment: trace_request(moment.state, moment.observed, node, asked))
+    moment, steps = await aside(request, lambda at: trace_request(at.state, at.observed, node, asked, at.now))
     told = [TraceStep(**each._asdict()) for each in steps]
     view = RequestTrace(url=url, arrives=all(step.passes for step in steps), steps=told)
     return answer(view, moment.state.revision)

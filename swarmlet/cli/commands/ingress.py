@@ -68,7 +68,7 @@ def _vips(found: schema.IngressView) -> Iterator[str]:
 
 @ingress_app.command()
 def trace(url: Annotated[str, typer.Argument(metavar="URL", help="As a browser has it.")]) -> None:
-    """Say step by step what becomes of a request: which rule is for it, what that asks, which tasks answer."""
+    """Say step by step what becomes of a request: which certificate and rule are for it, and which tasks answer."""
     found = Client.from_environment().get("/v1/ingress/trace", schema.RequestTrace, url=url)
     width = max(len(step.what) for step in found.steps)
     report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))

@@ -67,6 +67,17 @@ def served(state: ClusterState, hosts: Collection[str], now: float) -> dict[str,
     return found
 
 
+def shown(state: ClusterState, name: str, now: float) -> tuple[str, Certificate | None]:
+    """To a client that asks for this name: the host that stands for it, and that one's certificate.
+
+    None: the cluster's own authority signs one.
+    """
+    hosts = hosts_of(state)
+    found = served(state, hosts, now)
+    host = next((each for each in (name, pattern_of(name)) if each in hosts or each in found), ANY)
+    return host, found.get(host)
+
+
 def _rank(certificate: Certificate, host: str, now: float) -> tuple[bool, bool, bool, float]:
     is_valid = certificate.begins_at <= now < certificate.ends_at
     return is_valid, certificate.source is Source.IMPORTED, host in certificate.names, certificate.ends_at

@@ -47,4 +47,5 @@ def _ending(state: ClusterState, now: float) -> Iterator[str]:
 
 
 def day(at: float) -> str:
+    """Of a wall time, in UTC, for people."""
     return datetime.fromtimestamp(at, UTC).date().isoformat()

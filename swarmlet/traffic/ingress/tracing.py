@@ -1,4 +1,4 @@
-"""What becomes of a request from outside, step by step: which rule is for it, what that asks, which tasks answer. Pure.
+"""What becomes of a request from outside, step by step: its certificate, its rule, and the tasks that answer. Pure.
 
 It asks what the ingress itself asks: the same rules, found in the same way.
 """
@@ -7,6 +7,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from swarmlet.controllers.certificates.hosts import ANY, shown
+from swarmlet.controllers.certificates.problems import day
+from swarmlet.model.certificates import Source
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.state import ClusterState
@@ -42,14 +45,31 @@ class _Candidate(NamedTuple):
     rule: Rule
 
 
-def trace_request(state: ClusterState, observed: ObservedState, node: NodeId, asked: Asked) -> list[Step]:
-    """`node`: which answers."""
-    steps: list[Step] = []
-    for step in _steps(RouteTable.of(state, observed, node), TaskSteps(state, observed, node), asked):
+def trace_request(state: ClusterState, observed: ObservedState, node: NodeId, asked: Asked, now: float) -> list[Step]:
+    """`node`: which answers. `now`: wall time."""
+    table = RouteTable.of(state, observed, node)
+    steps = (
+        [Step("certificate", _certificate(state, asked.host.decode(), now))] if asked.is_secure and table.rules else []
+    )
+    for step in _steps(table, TaskSteps(state, observed, node), asked):
         steps.append(step)
         if not step.passes:
             break
     return steps
+
+
+def _certificate(state: ClusterState, name: str, now: float) -> str:
+    host, found = shown(state, name, now)
+    if found is None:
+        whose = f"the node's own, since no route or certificate names {name}" if host == ANY else f"for {host}"
+        return f"{whose}, from the cluster's authority: browsers warn until they trust that (swarmlet cert authority)"
+    told = f"for {', '.join(found.names)}, from {found.issuer}"
+    told += " (imported)" if found.source is Source.IMPORTED else ""
+    if now < found.begins_at:
+        return f"{told}, not valid before {day(found.begins_at)}: browsers warn"
+    if now >= found.ends_at:
+        return f"{told}, ended on {day(found.ends_at)}: browsers warn (swarmlet cert list)"
+    return f"{told}, valid until {day(found.ends_at)}"
 
 
 def _steps(table: RouteTable, tasks: TaskSteps, asked: Asked) -> Iterator[Step]:

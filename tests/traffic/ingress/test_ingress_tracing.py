@@ -1,8 +1,11 @@
 """What is said of a request from outside."""
 
+import certificates_builders as certified
 import pytest
+from certificates_builders import NOW, a_certificate
 from traffic_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
 
+from swarmlet.model.certificates import Source
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.model.objects import Service
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
@@ -44,7 +47,7 @@ def told(url: str) -> list[str]:
 
 
 def steps(url: str) -> list:  # type: ignore[type-arg]
-    return trace_request(a_state(*SERVICES, *TASKS), OBSERVED, ALICE, Asked.of(url))
+    return trace_request(a_state(*SERVICES, *TASKS), OBSERVED, ALICE, Asked.of(url), NOW)
 
 
 def test_the_most_exact_rule_is_named_with_what_it_asks_and_who_answers() -> None:
@@ -74,6 +77,32 @@ def test_the_most_exact_rule_is_named_with_what_it_asks_and_who_answers() -> Non
 def test_a_request_is_followed_as_far_as_it_gets(url: str, last: str, arrives: bool) -> None:
     assert told(url)[-1].endswith(last)
     assert all(step.passes for step in steps(url)) is arrives
+
+
+@pytest.mark.parametrize(
+    ("host", "begins"),
+    [
+        ("acme.example.org", "for acme.example.org, from CA, valid until 2026-04-30"),
+        ("a.own.example.org", "for *.own.example.org, from CA (imported), valid until"),
+        ("old.example.org", "for old.example.org, from CA, ended on 2026-03-01: browsers warn"),
+        ("new.example.org", "for new.example.org, from CA, not valid before 2026-03-02: browsers warn"),
+        ("wiki.internal", "for wiki.internal, from the cluster's authority: browsers warn"),
+        ("a.lab.internal", "for *.lab.internal, from the cluster's authority"),
+        ("other.example.org", "the node's own, since no route or certificate names other.example.org"),
+    ],
+)
+def test_the_certificate_that_a_client_is_shown_comes_first(host: str, begins: str) -> None:
+    state = certified.a_state(
+        *("acme.example.org", "a.own.example.org", "old.example.org", "wiki.internal", "*.lab.internal"),
+        a_certificate("acme.example.org"),
+        a_certificate("*.own.example.org", source=Source.IMPORTED),
+        a_certificate("old.example.org", ends_at=NOW),
+        a_certificate("new.example.org", begins_at=NOW + certified.DAY_S),
+    )
+
+    first = trace_request(state, observed_nodes({ALICE: []}), ALICE, Asked.of(host), NOW)[0]
+
+    assert (first.what, first.says[: len(begins)]) == ("certificate", begins)
 
 
 @pytest.mark.parametrize("url", ["", "https://", "ftp://a.example.org", "https://a.example.org/%zz"])
