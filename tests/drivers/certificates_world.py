@@ -154,10 +154,16 @@ class SimulatedAuthority:
         self.orders: dict[str, Pending] = {}
         self.issued: list[tuple[str, ...]] = []
         self.failures: list[tuple[float, str]] = []
+        self.limited = 0
+        """Orders that were refused for a rate limit."""
         self.is_down, self.reuses_orders, self.life_s = False, True, 90 * DAY_S
         self.finds: Callable[[str], bool] = lambda _name: True
         """Whether a host of the cluster answers when it asks there."""
         self.window: tuple[float, float] | None = None
+
+    @property
+    def open_orders(self) -> list[Pending]:
+        return [each for each in self.orders.values() if each.status in ("pending", "ready")]
 
     def reached(self) -> None:
         self._world.now += 0.2
@@ -167,12 +173,12 @@ class SimulatedAuthority:
     def order(self, account: str, names: Sequence[str]) -> Pending:
         now = self._world.now
         recent = [at for at, name in self.failures if name in names and at > now - HOUR_S]
-        if len(recent) >= FAILURES_AN_HOUR_MAX:
-            raise AuthorityRefuses("rateLimited", "too many failures", {}, HOUR_S)
-        if sum(each.made_at > now - 3 * HOUR_S for each in self.orders.values()) >= ORDERS_IN_3_HOURS_MAX:
-            raise AuthorityRefuses("rateLimited", "too many new orders", {}, HOUR_S)
-        same = (each for each in self.orders.values() if each.names == tuple(names) and each.account == account)
-        if self.reuses_orders and (found := next((each for each in same if each.status in ("pending", "ready")), None)):
+        made_lately = sum(each.made_at > now - 3 * HOUR_S for each in self.orders.values())
+        if len(recent) >= FAILURES_AN_HOUR_MAX or made_lately >= ORDERS_IN_3_HOURS_MAX:
+            self.limited += 1
+            raise AuthorityRefuses("rateLimited", "too many failures or new orders", {}, HOUR_S)
+        same = (each for each in self.open_orders if each.names == tuple(names) and each.account == account)
+        if self.reuses_orders and (found := next(same, None)):
             return found
         made = Pending(f"order{next(self._numbers)}", account, names, now, self._tokens)
         self.orders[made.url] = made

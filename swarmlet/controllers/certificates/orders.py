@@ -5,7 +5,9 @@ Rules:
   for anything. All else the authority knows: so whoever leads looks there, and goes on.
 - How a name is proved changes with each failure: where port 80 can't be reached, 443 may.
 - What failed is tried again after 5 minutes, and then twice as long each time, up to half a day. So no name fails more
-  than four times in an hour (Let's Encrypt takes five), and one whose DNS leads elsewhere costs next to nothing.
+  than four times in an hour (Let's Encrypt takes five).
+- For a name that the authority does not find here, and that has no valid certificate to lose, the wait goes on
+  doubling, up to a month: its DNS leads elsewhere.
 """
 
 from collections.abc import Collection, Mapping
@@ -15,11 +17,13 @@ from random import Random
 from msgspec import Struct
 
 from swarmlet.backoff import Backoff
-from swarmlet.controllers.certificates.hosts import WILDCARD
+from swarmlet.controllers.certificates.hosts import WILDCARD, served
 from swarmlet.model.certificates import Certificate, CertificateOrder, Challenge, Method
+from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, write
 
 RETRIES = Backoff(300.0, 43_200.0)
+RETRIES_OF_STRAYS = Backoff(RETRIES.first_s, 30 * 86_400.0)
 JITTER = 0.2
 """Up or down: names that failed together aren't tried again together."""
 UNDECIDED_S_MAX = 3600.0
@@ -138,12 +142,15 @@ def _chosen(question: Question, failures: int, by_dns: bool) -> Offer | None:
 
 
 def failed(
-    stored: Versioned[CertificateOrder], why: GiveUp, now: float, rng: Random, not_before_s: float = 0.0
+    state: ClusterState, stored: Versioned[CertificateOrder], why: GiveUp, now: float, rng: Random, not_before_s: float
 ) -> Transaction:
     """The names that are at fault wait, each by itself; the others are due again. `not_before_s`: at the earliest."""
     order, at_fault = stored.value, [each for each in stored.value.names if each in why.problems]
     failures = order.failures + 1
-    wait_s = max(RETRIES.delay_s(failures) * rng.uniform(1 - JITTER, 1 + JITTER), not_before_s)
+    held = served(state, at_fault, now)
+    are_strays = at_fault and not any(name in held and now < held[name].ends_at for name in at_fault)
+    retries = RETRIES_OF_STRAYS if are_strays else RETRIES
+    wait_s = max(retries.delay_s(failures) * rng.uniform(1 - JITTER, 1 + JITTER), not_before_s)
     waiting = order.model_copy(
         update={"url": "", "asked_at": 0.0, "challenges": (), "failures": failures, "wait_until": now + wait_s}
     )

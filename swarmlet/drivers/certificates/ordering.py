@@ -303,7 +303,7 @@ class Ordering:
 
     async def _fail(self, stored: Versioned[CertificateOrder], why: GiveUp, not_before_s: float = 0.0) -> None:
         await self._dns.clean_up(stored.value.challenges)
-        await self._records.commit(failed(stored, why, self._clock(), self._rng, not_before_s))
+        await self._records.commit(failed(self._records.state, stored, why, self._clock(), self._rng, not_before_s))
         log.warning("certificate_not_got", hosts=stored.value.names, problem=why.problem, problems=dict(why.problems))
 
     # Renewals

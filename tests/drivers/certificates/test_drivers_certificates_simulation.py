@@ -1,7 +1,7 @@
 """Certificates are got once and renewed in time, whatever becomes of leaders, of names and of the authority."""
 
 from certificates_builders import NOW
-from certificates_world import DAY_S, DIRECTORY, HOUR_S, World, run
+from certificates_world import DAY_S, DIRECTORY, FAILURES_AN_HOUR_MAX, HOUR_S, World, run
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -47,17 +47,20 @@ def test_a_hundred_renewals_with_a_fifth_of_the_challenges_failing_let_no_certif
     hosts = [f"h{number}.example.org" for number in range(10)]
     world = World(seed=7)
     world.route(*hosts)
+    world.authority.reuses_orders = False  # it would hide a second order
     world.authority.finds = lambda _name: world.rng.random() > 0.2
     run(world, for_s=DAY_S)
 
     def all_are_served() -> None:
         assert all(map(world.is_served, hosts))
+        names = [name for order in world.authority.open_orders for name in order.names]
+        assert len(names) == len(set(names)), "no name has two open orders at the authority"
 
     world.observe = all_are_served
     while len(world.authority.issued) < 110:
         run(world, for_s=100 * DAY_S, idle_s=6 * HOUR_S)
 
-    assert world.authority.failures
+    assert world.authority.failures and not world.authority.limited
     assert world.now < NOW + 11 * 70 * DAY_S, "none is renewed much too early"
 
 
@@ -89,11 +92,38 @@ def test_a_name_that_leads_elsewhere_is_asked_for_less_and_less_and_told() -> No
     world.route("shop.example.org", "other.example.org")
     world.authority.finds = lambda name: name == "shop.example.org"
 
-    run(world, for_s=7 * DAY_S)
+    run(world, for_s=DAY_S)
+    run(world, for_s=364 * DAY_S, idle_s=6 * HOUR_S)
 
     assert world.is_served("shop.example.org")
-    assert 10 < len(world.authority.failures) < 30
+    assert 6 <= sum(at < NOW + DAY_S for at, _ in world.authority.failures) <= 10
+    assert 20 <= len(world.authority.failures) <= 30
     assert "other.example.org: no new certificate (the answer is wrong); the present one is not trusted" in told(world)
+
+
+def test_a_name_is_tried_twice_a_day_as_long_as_it_has_a_certificate_to_lose() -> None:
+    world = World()
+    world.route("shop.example.org")
+    run(world, for_s=DAY_S)
+    world.authority.finds = lambda _name: False
+    world.observe = lambda: assert_served(world)
+    run(world, for_s=87 * DAY_S, idle_s=HOUR_S)
+
+    world.authority.finds = lambda _name: True
+    run(world, for_s=DAY_S)
+
+    assert len(world.authority.issued) == 2
+
+
+def test_an_authority_that_says_when_to_come_again_is_not_asked_sooner() -> None:
+    world = World()
+    world.route("shop.example.org")
+    world.authority.failures += [(NOW, "shop.example.org")] * FAILURES_AN_HOUR_MAX
+
+    run(world, for_s=HOUR_S + 300.0)
+
+    assert world.authority.limited == 1
+    assert world.is_served("shop.example.org")
 
 
 def test_an_account_that_the_authority_has_forgotten_is_registered_again() -> None:
