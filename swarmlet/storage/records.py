@@ -15,13 +15,13 @@ from typing import TypeVar
 from msgspec import MsgspecError
 from msgspec.msgpack import Decoder
 
+from swarmlet.model.releases.versions import LOG_FORMAT
 from swarmlet.raft.durable import Entry, HardState, Membership, encode
 from swarmlet.storage.errors import LogUnusable
 
 T = TypeVar("T")
 Decode = Callable[[bytes], T]
 
-FORMAT = 3
 _ONE = "(only INTEGER PRIMARY KEY CHECK (only = 1), record BLOB NOT NULL, checksum INTEGER)"
 _MANY = "(position INTEGER PRIMARY KEY, record BLOB NOT NULL, checksum INTEGER)"
 TABLES = {"hard_state": _ONE, "progress": _ONE, "snapshot": _ONE, "snapshot_piece": _MANY, "log": _MANY}
@@ -32,18 +32,18 @@ APPLICATION_ID = 0x5357_4C54
 def make_tables(connection: sqlite3.Connection, path: Path) -> None:
     """In a file that is new. Raises `LogUnusable` for one of another format, and SQLite's errors."""
     found: int = connection.execute("PRAGMA user_version").fetchone()[0]
-    if found == FORMAT:
+    if found == LOG_FORMAT:
         return
     if found != 0:
         raise LogUnusable(
-            f"{path} was written by another version (format {found}, this one knows {FORMAT}): run that version"
+            f"{path} was written by another version (format {found}, this one knows {LOG_FORMAT}): run that version"
         )
     with connection:
         connection.execute("BEGIN IMMEDIATE")
         for table, columns in TABLES.items():
             connection.execute(f"CREATE TABLE {table} {columns}")
         connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-        connection.execute(f"PRAGMA user_version = {FORMAT}")
+        connection.execute(f"PRAGMA user_version = {LOG_FORMAT}")
 
 
 def checksum(record: bytes) -> int:

@@ -21,6 +21,8 @@ from msgspec import Struct
 
 # Formats: the one that is written. What else is read, its codec says.
 
+LOG_FORMAT: Final = 3
+"""Of the tables that hold the log on disk (`storage.records`)."""
 TRANSACTION_FORMAT: Final = 1
 """Of entries of the log (`store.codec`)."""
 SNAPSHOT_FORMAT: Final = 2
@@ -36,7 +38,7 @@ PEER_STREAM_VERSIONS: Final = (2, 2)
 DATAGRAM_SEAL_VERSION: Final = 2
 """Of the envelope around gossip (`security.seal`)."""
 IDENTITY_FORMAT: Final = 1
-"""Of a data directory's identity (`storage.identity`). The log's tables have theirs in `storage.records`."""
+"""Of a data directory's identity (`storage.identity`)."""
 BACKUP_FORMAT: Final = 1
 """Of backup files (`recovery.backup_file`)."""
 API_VERSION: Final = "v1"
