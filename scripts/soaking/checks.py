@@ -4,26 +4,33 @@ Each check gives what is not right, in words; nothing is right until all of them
 """
 
 import json
+import re
 import time
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
-from msgspec import Struct
-
 from lab.cluster import Agent, Cluster, ask
 from lab.hosts import NamespaceHost
-from lab.workspace import run
+from lab.workspace import run, traffic_processes
 from soaking.workload import STACK
 
 TASK_LABEL = "io.swarmlet.task"
 PROBES_MAX = 20
 """Under way at one moment on one host: some for each of its tasks."""
 RUN_EVERY_S_MAX = 25.0
-DESCRIPTORS_GROWTH_MAX = 40
-THREADS_GROWTH_MAX = 12
-MEMORY_GROWTH_MIB_MAX = 40.0
-"""Over a process's first moment of peace. The store, the log and Python's allocator need some."""
+GROWTH_MAX = {
+    "descriptors": 40,
+    "descriptors with relays": 40 + 64,  # 16 wait for their next client, to and from each of two peers
+    "threads": 12,
+    "MiB": 40,
+    "asyncio tasks": 100,
+    "task records": 100,
+    "containers": 50,
+    "exec sessions": 20,
+}
+"""Over the first moment of peace. Room for a host that has all tasks, for what is kept of ended ones, and for Python's
+allocator; a leak of one a probe, a request or a task outgrows it within minutes."""
 
 
 def unrest(cluster: Cluster) -> list[str]:
@@ -99,32 +106,34 @@ def exclusive_overlaps(beats: Path) -> list[str]:
     ]
 
 
-class Weight(Struct, frozen=True):
-    """What an agent's process uses of the machine."""
-
-    pid: int
-    descriptors: int
-    threads: int
-    memory_mib: float
-
-    @classmethod
-    def of(cls, agent: Agent) -> "Weight":
+def amounts(cluster: Cluster) -> dict[tuple[str, str], int]:
+    """What must not grow, by whose it is and by its unit in `GROWTH_MAX`."""
+    found = {("the cluster", "task records"): len(cluster.tasks(everything=True))}
+    for agent in cluster.agents:
         assert agent.process is not None
-        pid = agent.process.pid
-        status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-        return cls(
-            pid,
-            len(list(Path(f"/proc/{pid}/fd").iterdir())),
-            int(status["Threads"]),
-            int(status["VmRSS"].split()[0]) / 1024,
-        )
+        (tasks,) = re.findall(r"^swarmlet_asyncio_tasks (\d+)", agent.get("/metrics"), re.MULTILINE)
+        owners = {"agent": _of_process(agent.process.pid) | {"asyncio tasks": int(tasks)}, "engine": _of_engine(agent)}
+        if len(pids := traffic_processes(agent.data_directory)) == 1:  # else one is about to end
+            owners["traffic process"] = has = _of_process(pids[0])
+            has["descriptors with relays"] = has.pop("descriptors")
+        found |= {(f"{agent.name}'s {who}", unit): n for who, has in owners.items() for unit, n in has.items()}
+    return found
 
-    def outgrown(self, first: "Weight") -> str:
-        """Empty while it is about what it was."""
-        if self.descriptors - first.descriptors > DESCRIPTORS_GROWTH_MAX:
-            return f"{self.descriptors} descriptors, {first.descriptors} at first"
-        if self.threads - first.threads > THREADS_GROWTH_MAX:
-            return f"{self.threads} threads, {first.threads} at first"
-        if self.memory_mib - first.memory_mib > MEMORY_GROWTH_MIB_MAX:
-            return f"{self.memory_mib:.0f} MiB, {first.memory_mib:.0f} at first"
-        return ""
+
+def _of_process(pid: int) -> dict[str, int]:
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return {
+        "descriptors": len(list(Path(f"/proc/{pid}/fd").iterdir())),
+        "threads": int(status["Threads"]),
+        "MiB": int(status["VmRSS"].split()[0]) // 1024,
+    }
+
+
+def _of_engine(agent: Agent) -> dict[str, int]:
+    """Stopped containers count, too."""
+    assert isinstance(agent.host, NamespaceHost)
+    podman = agent.host.podman()
+    containers = run(*podman, "ps", "--all", "--quiet").split()
+    # One that is removed meanwhile fails the command, which still tells of the others.
+    sessions = run(*podman, "container", "inspect", "--format", "{{len .ExecIDs}}", *containers, check=False)
+    return {"containers": len(containers), "exec sessions": sum(map(int, sessions.split()))}

@@ -3,7 +3,7 @@
 In a round one or two hosts at a time suffer a fault (`faults`), while somebody deploys, scales and rolls back and
 clients write and read. Then every cause is taken away, and within `PEACE_WITHIN_S` everything has to be as declared
 (`checks`). All along: no acknowledged write is lost, an exclusive service never runs twice, no event loop stalls. After
-each round: no agent has grown.
+each round: no agent, traffic process or engine has grown.
 
 The seed decides who suffers what and in which order; when exactly, the machine does.
 """
@@ -22,7 +22,7 @@ from lab.hosts import why_no_namespaces
 from soaking import checks, machines
 from soaking.faults import FAULTS, Fault
 from soaking.timeline import Timeline, Violation
-from soaking.workload import Clients, Operator
+from soaking.workload import REQUESTS_A_SECOND, Clients, Operator
 
 TROUBLE_S = 40.0
 PEACE_WITHIN_S = 30.0
@@ -49,7 +49,9 @@ class Soak:
         self._cluster, self._beats, self._seed, self._faults, self._timeline = made, beats, seed, faults, timeline
         self._rng = Random(seed)
         self._operator = Operator(made, beats, self._rng, timeline)
-        self._weights: dict[int, checks.Weight] = {}
+        self._at_first: dict[tuple[str, str], int] = {}
+        self._most: dict[str, int] = {}
+        """That anybody had at a moment of peace, by unit."""
         self._suffering: list[Suffering] = []
 
     def begin(self) -> None:
@@ -120,6 +122,7 @@ class Soak:
         self._timeline.tell(f"all is as declared after {time.monotonic() - began:.1f} s")
         self._check_records()
         self._weigh()
+        self._timeline.tell(f"most so far: {', '.join(f'{amount} {unit}' for unit, amount in self._most.items())}")
 
     def _check_agents_run(self) -> None:
         for agent in self._cluster.agents:
@@ -134,11 +137,11 @@ class Soak:
             raise Violation(f"an event loop stood still: {stalls[0]}")
 
     def _weigh(self) -> None:
-        for agent in self._cluster.agents:
-            weight = checks.Weight.of(agent)
-            first = self._weights.setdefault(weight.pid, weight)
-            if grown := weight.outgrown(first):
-                raise Violation(f"{agent.name}'s agent has grown: {grown}")
+        for (whose, unit), amount in checks.amounts(self._cluster).items():
+            first = self._at_first.setdefault((whose, unit), amount)
+            self._most[unit] = max(amount, self._most.get(unit, 0))
+            if amount - first > checks.GROWTH_MAX[unit]:
+                raise Violation(f"{whose} has grown: {amount} {unit}, {first} at first")
 
 
 def main() -> int:
@@ -168,18 +171,25 @@ def _soak(made: Cluster, faults: tuple[Fault, ...], given: argparse.Namespace) -
     rounds = 0
     try:
         soak.begin()
-        while time.monotonic() - timeline.began < given.minutes * 60:
-            rounds += 1
-            soak.round(rounds)
+        with made.under_load(REQUESTS_A_SECOND, "--seconds", "inf") as load:
+            while time.monotonic() - timeline.began < given.minutes * 60:
+                rounds += 1
+                soak.round(rounds)
+        answered = f"{load['answered']} of {load['sent']} requests were answered"
+        if load["answered"] <= load["failed"]:
+            raise Violation(f"only {answered}, though most hosts were well most of the time")
     except Violation as violation:
         print(f"\nWhat had happened:\n{timeline.end()}\n\nVIOLATION with --seed {given.seed}: {violation}", flush=True)
         return 1
+    except Exception:
+        print(f"\nWhat had happened with --seed {given.seed}:\n{timeline.end()}", flush=True)
+        raise
     finally:
         if given.keep_logs:
             given.keep_logs.mkdir(parents=True, exist_ok=True)
             for agent in made.agents:
                 (given.keep_logs / f"{agent.name}.log").write_bytes(agent.log_file.read_bytes())
-    print(f"{rounds} rounds with --seed {given.seed}: no violation")
+    print(f"{rounds} rounds with --seed {given.seed}: no violation; {answered}")
     return 0
 
 

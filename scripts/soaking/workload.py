@@ -13,6 +13,8 @@ from soaking.timeline import Timeline, Violation
 
 STACK = "soak"
 REPLICAS = (4, 6, 9)
+REQUESTS_A_SECOND = 15
+"""To the published port of all hosts in turn, whatever they suffer."""
 CLIENTS = 4
 KEYS_A_ROUND = 3
 PAUSE_MAX_S = 0.1
@@ -36,6 +38,7 @@ services:
     image: swarmlet-demo:latest
     command: [counter]
     deploy: {{mode: global}}
+    healthcheck: {{test: [CMD, "true"], interval: 4s, timeout: 4s}}
   only:
     image: swarmlet-demo:latest
     command: [sh, -c, '{BEAT}']

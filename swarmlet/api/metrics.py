@@ -1,5 +1,6 @@
 """Prometheus metrics of this peer, read from its state at the moment of the scrape: nothing is counted twice."""
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
@@ -47,6 +48,7 @@ class PeerCollector(Collector):
         yield _gauge("swarmlet_snapshot_longest_step_seconds", "Longest hold of the event loop by a snapshot", longest)
         distrusted = int(consensus.machine.distrusted)
         yield _gauge("swarmlet_store_diverged", "1 while this node's state differs from the majority's", distrusted)
+        yield _gauge("swarmlet_asyncio_tasks", "Tasks of the agent's event loop", len(asyncio.all_tasks()))
         yield from _observed(self._peer)
         yield _replicas(self._peer.consensus.replica.state)
         counted = CounterMetricFamily("swarmlet_events", "Internal events by part and name", labels=["part", "name"])
