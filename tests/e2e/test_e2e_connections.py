@@ -20,17 +20,18 @@ from lab.hosts import why_no_links
 from lab.workspace import traffic_processes
 
 FLOOD = """
-import socket, sys
+import resource, socket, sys
+resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
 held = []
 for _ in range(int(sys.argv[3])):
     try:
         held.append(socket.create_connection((sys.argv[1], int(sys.argv[2])), timeout=5))
-    except OSError:
-        pass
+    except ConnectionResetError:  # an answer, too: it is over the budget
+        held.append(None)
 print(len(held), flush=True)
 sys.stdin.read()
 """
-CONNECTIONS = 3_000
+CONNECTIONS, CONNECTIONS_A_PROCESS = 20_000, 4_000
 SPARE_DESCRIPTORS = 24
 """Relays that ended wait for the next one (16 a peer); connections to tasks that are probed come and go."""
 API_ANSWERS_WITHIN_S = 0.1
@@ -69,14 +70,14 @@ def api_answers_within_s(agent: Agent) -> float:
 @contextmanager
 def flood(agent: Agent, connections: int) -> Iterator[None]:
     """So many clients of a published port, who say nothing; they are gone when the block ends."""
-    command = [sys.executable, "-c", FLOOD, agent.host.address, "8080", str(connections)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as running:
-        assert running.stdin is not None and running.stdout is not None
-        assert int(running.stdout.readline()) > connections // 2
-        try:
-            yield
-        finally:
-            running.stdin.close()
+    with ExitStack() as flooders:
+        for done in range(0, connections, CONNECTIONS_A_PROCESS):
+            count = min(connections - done, CONNECTIONS_A_PROCESS)
+            command = [sys.executable, "-c", FLOOD, agent.host.address, "8080", str(count)]
+            running = flooders.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            assert running.stdout is not None
+            assert running.stdout.readline() == b"%d\n" % count
+        yield
 
 
 @contextmanager
