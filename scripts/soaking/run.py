@@ -171,7 +171,9 @@ def _soak(made: Cluster, faults: tuple[Fault, ...], given: argparse.Namespace) -
     rounds = 0
     try:
         soak.begin()
-        with made.under_load(REQUESTS_A_SECOND, "--seconds", "inf") as load:
+        with made.under_load(
+            REQUESTS_A_SECOND, "--seconds", str(given.minutes * 60 + TROUBLE_S + PEACE_WITHIN_S)
+        ) as load:
             while time.monotonic() - timeline.began < given.minutes * 60:
                 rounds += 1
                 soak.round(rounds)
