@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from lab.browsers import CLOSED, Browsers
+from lab.browsers import CLOSED, IN_FLIGHT_MAX, KEPT_MAX, Browsers
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.workspace import traffic_processes
 
@@ -172,6 +172,7 @@ def test_only_requests_in_flight_to_a_lost_host_fail(three_hosts: Cluster, setti
         three_hosts.wait_formed(30)
         wait_answering(three_hosts)
 
+    assert len(browsers.failures) <= IN_FLIGHT_MAX + KEPT_MAX, "those under way, and those sent on kept connections"
     # Nobody can complete a response that a task of the lost host had begun.
     elsewhere = [each.error for each in browsers.failures if each.address != lost.host.address]
     assert [error for error in elsewhere if not isinstance(error, http.client.IncompleteRead)] == []

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from h2.errors import ErrorCodes
+from hpack import Encoder
 from http2_client import (
     CONTINUATION,
     DATA,
@@ -35,6 +36,20 @@ def post(*fields: tuple[str, str], stream: int = 1) -> bytes:
     return headers(a_block(*fields, method="POST"), stream, END_HEADERS)
 
 
+def in_frames(block: bytes) -> bytes:
+    first, *others = (block[at : at + 16_000] for at in range(0, len(block), 16_000))
+    continued = b"".join(frame(CONTINUATION, 1, each) for each in others)
+    return frame(HEADERS, 1, first, END_STREAM) + continued + frame(CONTINUATION, 1, b"", END_HEADERS)
+
+
+LAST_INDEXED = bytes([0x80 | 62])
+TOO_LARGE = {
+    "a long field": in_frames(Encoder().encode(a_block(("x", "a" * limits.HEAD_BYTES_MAX)))),
+    "many fields": in_frames(Encoder().encode(a_block(*((f"x-{n}", "a") for n in range(limits.FIELDS_MAX + 1))))),
+    "a bomb in the table (CVE-2016-6581)": in_frames(
+        Encoder().encode(a_block(("x", "a" * 3_000))) + LAST_INDEXED * 10_000
+    ),
+}
 MALFORMED = {
     "a name in capitals": headers(a_block(("X-A", "b"))),
     "a line end in a value": headers(a_block(("x", "a\r\ntransfer-encoding: chunked"))),
@@ -89,6 +104,13 @@ ENDS_THE_CONNECTION = {
     "a flood of empty data": post() + frame(DATA, 1) * 50_000,
     "a flood of continuations": headers(a_block(), flags=0) + frame(CONTINUATION, 1) * 50_000,
 }
+MORE_EXACT_CODES = {
+    **{what: [ErrorCodes.ENHANCE_YOUR_CALM] for what in ENDS_THE_CONNECTION if what.startswith(("a flood", "rapid"))},
+    **{what: [ErrorCodes.FRAME_SIZE_ERROR] for what in ("a frame that is too large", "a short ping", "half a setting")},
+    **{what: [ErrorCodes.FLOW_CONTROL_ERROR] for what in ("a window beyond all numbers", "a window that overflows")},
+    "a frame without an end": [ErrorCodes.FRAME_SIZE_ERROR, ErrorCodes.ENHANCE_YOUR_CALM],
+    "a block that can't be decoded": [ErrorCodes.COMPRESSION_ERROR],
+}
 
 
 @both_engines
@@ -104,14 +126,29 @@ async def test_a_malformed_request_is_refused_and_reaches_no_task(what: str) -> 
         assert [each.split()[1] for each in web.asked] == [b"/next"]
 
 
-@both_engines
 @pytest.mark.parametrize("what", ENDS_THE_CONNECTION)
-async def test_a_broken_rule_of_framing_ends_the_connection(what: str) -> None:
+async def test_a_broken_rule_of_framing_ends_the_connection(what: str, engine: str) -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
         client.send(ENDS_THE_CONNECTION[what])
 
         await client.until(lambda: client.is_closed)
+
+        # RFC 9113, 5.4: the general code may stand for any other one, and Envoy often closes without a word.
+        codes = {ErrorCodes.PROTOCOL_ERROR, *MORE_EXACT_CODES.get(what, ()), *([None] if engine == "envoy" else [])}
+        assert (client.go_away and client.go_away.error_code) in codes
         await served.ask(a_request(), b"ok")
+
+
+@both_engines
+@pytest.mark.parametrize("what", TOO_LARGE)
+async def test_a_head_that_is_too_large_is_refused_and_reaches_no_task(what: str) -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(TOO_LARGE[what])
+        answer = await client.answer()
+
+        assert answer.fields.get(":status") == "431" or answer.reset or client.go_away.error_code, answer
+        await served.ask(a_request("/next"), b"ok")
+        assert [each.split()[1] for each in web.asked] == [b"/next"]
 
 
 @both_engines
@@ -216,6 +253,7 @@ async def test_one_clients_streams_leave_room_for_other_clients() -> None:
         assert b" 404 " in await served.ask(a_request(), b"\r\n")
 
 
+@both_engines
 async def test_a_stream_too_many_or_a_short_body_costs_no_other_stream_anything() -> None:
     last = 2 * limits.STREAMS_MAX + 1
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
@@ -226,6 +264,7 @@ async def test_a_stream_too_many_or_a_short_body_costs_no_other_stream_anything(
         assert [client.answers[n].reset for n in (1, last)] == [ErrorCodes.PROTOCOL_ERROR, ErrorCodes.REFUSED_STREAM]
 
 
+@both_engines
 async def test_a_huge_table_is_not_used_and_tiny_frames_arrive_in_order() -> None:
     body = bytes(range(256)) * 40
     async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
