@@ -281,7 +281,7 @@ class Swarm:
 
 
 def at_rest(agent: Agent) -> tuple[float, float]:
-    """(share of a core in %, resident MB) of one agent over a while of doing nothing."""
+    """(share of a core in %, resident MiB) of one agent over a while of doing nothing."""
     assert agent.process is not None
     pid = agent.process.pid
 
@@ -331,9 +331,9 @@ class Measurements:
             self.cluster.deploy("bench", compose(count))
             self.cluster.wait_converged("bench", 300)
             for name, agent in (("agent", self.ours.follower()), ("leader", self.cluster.leader())):
-                share, resident_mb = at_rest(agent)
+                share, resident_mib = at_rest(agent)
                 self.take(f"{name}, {count} tasks: CPU", share)
-                self.take(f"{name}, {count} tasks: memory", resident_mb)
+                self.take(f"{name}, {count} tasks: memory", resident_mib)
         self.ours.remove()
         self.ours.deploy()
 
@@ -386,13 +386,13 @@ class Measurements:
                 row(f"at rest: {name}", samples[name], unit, at_most=bar)
                 for name, unit, bar in (
                     ("agent, 10 tasks: CPU", "%", 1.5),
-                    ("agent, 10 tasks: memory", "MB", 85.0),
+                    ("agent, 10 tasks: memory", "MiB", 85.0),
                     ("leader, 10 tasks: CPU", "%", 2.0),
-                    ("leader, 10 tasks: memory", "MB", None),
+                    ("leader, 10 tasks: memory", "MiB", None),
                     ("agent, 100 tasks: CPU", "%", None),
-                    ("agent, 100 tasks: memory", "MB", None),
+                    ("agent, 100 tasks: memory", "MiB", None),
                     ("leader, 100 tasks: CPU", "%", None),
-                    ("leader, 100 tasks: memory", "MB", None),
+                    ("leader, 100 tasks: memory", "MiB", None),
                 )
             ),
         ]
@@ -436,7 +436,7 @@ def main() -> int:
         if swarm is not None:
             swarm.close()
         workspace.close()
-    return finish("deploy", measurements.rows())
+    return finish("deploy", measurements.rows(), f"the bars against {PEER}" if options.no_peer else "")
 
 
 if __name__ == "__main__":

@@ -168,7 +168,8 @@ def measure(here: Traffic, tunnel: Tunnel, rounds: int, seconds: int) -> list[Ro
         rows = [row(title, ours, unit, peer=PEER, peer_samples=theirs)]
         rows.append(row(f"{title}, without a proxy", samples[name, "direct"], unit))
         value = sorted(ratios)[len(ratios) // 2]
-        return [*rows, Row(f"{title}, ratio", round(value, 3), "×", PEER, 1.0, f"≥ {at_least:g} ×", value >= at_least)]
+        bar, rounded = f"≥ {at_least:g} ×", [round(each, 3) for each in ratios]
+        return [*rows, Row(f"{title}, ratio", round(value, 3), "×", PEER, 1.0, bar, value >= at_least, rounded)]
 
     relayed, tunnelled = samples["relayed", "swarmlet"], samples["relayed", "wireguard-go"]
     unencrypted = samples["relayed", "unencrypted"]

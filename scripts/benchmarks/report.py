@@ -80,8 +80,11 @@ def compared_row(
     )
 
 
-def finish(name: str, rows: list[Row]) -> int:
-    """Print the table, write the JSON; the exit status: 1 if a bar is missed. The last line names those."""
+def finish(name: str, rows: list[Row], unmeasured: str = "") -> int:
+    """Print the table, write the JSON; the exit status: 1 if a bar is missed. The last line names those.
+
+    `unmeasured`: the bars that this run has left out, if any.
+    """
     width = max(len(one.name) for one in rows)
     print(f"\n{'':{width}}  {'swarmlet':>10}  {'peer':>10}  {'ratio':>6}  {'samples':>7}  bar")
     for one in rows:
@@ -97,7 +100,8 @@ def finish(name: str, rows: list[Row]) -> int:
     path.write_text(json.dumps([asdict(one) for one in rows], indent=2, ensure_ascii=False) + "\n")
     print(f"\nwritten: {path.relative_to(RESULTS.parents[1])}")
     missed = [f"{one.name} ({one.value:g} {one.unit}, bar {one.bar})" for one in rows if one.met is False]
-    print(f"MISSED: {'; '.join(missed)}" if missed else "all bars are met")
+    verdict = f"MISSED: {'; '.join(missed)}" if missed else f"all {'measured ' if unmeasured else ''}bars are met"
+    print(f"{verdict}; NOT MEASURED: {unmeasured}" if unmeasured else verdict)
     return 1 if missed else 0
 
 
