@@ -1,12 +1,10 @@
 """Three hosts with the release before this one are upgraded one after the other, under load, and one goes back between.
 
-What is measured: containers (none may end, and none may be made); requests to the published port at a steady rate, from
-a client that knows all three hosts (a host's port is closed while its agent is restarted: the request then goes to the
-next host, and has failed when none of them answers); and writes to the key-value API (what was acknowledged has to be
-there in the end).
+What is measured: containers (none may end, and none may be made); requests to the published port at a steady rate, to
+all three hosts in turn and never repeated; and writes to the key-value API (what was acknowledged has to be there in
+the end).
 """
 
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -14,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.cluster import Agent, ApiFailure, Cluster, cluster, eventually
+from lab.cluster import Agent, ApiFailure, Cluster, ask, cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.release import PRESENT, Release, earlier, why_not_in_history
 from lab.workspace import run
@@ -26,8 +24,8 @@ BEFORE, LEVEL_BEFORE = "0ec7848", 3
 """The release that has to be upgraded without a stop, and its feature level."""
 RATE = 200
 WRITE_PAUSE_S = 0.02
-LEADERS_TURNS = [int(turn) for turn in os.environ.get("SWARMLET_TEST_LEADERS_TURNS", "02")]
-"""When the leader is upgraded: first and last; all orders there are with 012. The other two hosts are alike."""
+LEADERS_TURNS = (0, 1, 2)
+"""When the leader is upgraded. These are all orders: the other two hosts are alike."""
 REPLICAS = 6
 WEB = ("--filter", "label=io.swarmlet.service=web.web")
 STACK = f"""
@@ -54,6 +52,10 @@ services:
     deploy: {{mode: global}}
 """
 """On old nodes, too."""
+NEW_FIELD = """
+services:
+  new: {image: "swarmlet-demo:latest", pull_policy: never, command: [web], x-swarmlet: {ingress: {port: 8080}}}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -129,6 +131,8 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
 ) -> None:
     file, everywhere = tmp_path / "compose.yaml", tmp_path / "everywhere.yaml"
     file.write_text(STACK)
+    new = tmp_path / "new.yaml"
+    new.write_text(NEW_FIELD)
     with cluster(3, "podman", before) as three:
         three.start()
         leader = three.leader()
@@ -139,13 +143,15 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
         running, writer = containers(three), Writer(three.agents)
         assert len(running) == REPLICAS
 
-        with three.under_load(RATE, "--elsewhere") as load, writer.writing():
+        with three.under_load(RATE) as load, writer.writing():
             run_release(three, first, PRESENT)
             assert "nothing changed" in first.cli("deploy", "web", str(file)).stdout
             everywhere.write_text(EVERYWHERE.format(version=1))
             first.cli("deploy", "everywhere", str(everywhere))
             run_release(three, second, PRESENT)
             assert second.get("/v1/status")["feature_level"] == LEVEL_BEFORE
+            refused = second.cli("deploy", "new", str(new), check=False)
+            assert refused.returncode == 1 and last.name in refused.stderr, refused.stderr
 
             run_release(three, first, before)
             run_release(three, first, PRESENT)
@@ -153,6 +159,8 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
 
             run_release(three, last, PRESENT)
             eventually("new fields may be used", lambda: last.get("/v1/status")["feature_level"] == LEVEL)
+            last.cli("deploy", "new", str(new))
+            eventually("every host has the ingress", lambda: all(ask(address, 80) for address in three.addresses), 30)
             everywhere.write_text(EVERYWHERE.format(version=2))
             last.cli("deploy", "everywhere", str(everywhere))
             assert containers(three) == running
@@ -161,8 +169,9 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
             eventually("one more", lambda: len(containers(three)) == REPLICAS + 1)
 
         assert running.items() <= containers(three).items(), "what is stored in another way from now on runs on"
+        print(load, len(writer.acknowledged), "writes")  # noqa: T201 - the figures, for `pytest -rP`
         assert (load["failed"], load["failures"]) == (0, [])
-        assert load["rate"] >= 0.5 * RATE, "there was load all along"
+        assert load["rate"] >= 0.99 * RATE, "there was load all along"
         assert len(writer.acknowledged) > 100
         assert writer.lost() == []
         assert [problem for agent in three.agents for problem in agent.get("/v1/status")["problems"]] == []
