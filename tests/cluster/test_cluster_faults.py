@@ -1,59 +1,25 @@
 """A host's own loop as things go wrong beside it: its engine, its rules, its disk, its power, and tasks' own checks."""
 
-import json
+import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
+from one_service import APP, PORT, container_of, deploy, host_of, in_container, inspected, pinned, restore, the_task
 
 from lab.cluster import Agent, Cluster, ask, eventually
-from lab.hosts import NamespaceHost
 from lab.workspace import run
+from swarmlet.runtime.podman.engine import CALL_TIMEOUT_S
 
 pytestmark = pytest.mark.cluster
 
-APP = "shop.app"
-PORT = 8091
+ENGINE_STOPPED_S = 90
 
 
 @pytest.fixture(autouse=True)
 def restored(three_hosts: Cluster) -> Iterator[None]:
     yield
-    for agent in three_hosts.agents:
-        if agent not in three_hosts.alive():
-            agent.start(three_hosts.addresses)
-    three_hosts.wait_formed(30)
-    for stack in three_hosts.agents[0].get("/v1/stacks")["items"]:
-        three_hosts.agents[0].cli("remove", stack["name"])
-
-
-def deploy(agent: Agent, folder: Path, check: bool = True, detach: bool = False, **service: Any) -> Any:
-    """A stack `shop` with one service `app`."""
-    compose = folder / "compose.yaml"
-    common = {"image": "swarmlet-demo:latest", "pull_policy": "never", "stop_grace_period": "1s", "init": False}
-    compose.write_text(json.dumps({"services": {"app": {**common, **service}}}))
-    return agent.cli("deploy", *(["--detach"] if detach else []), "shop", str(compose), check=check)
-
-
-def pinned(agent: Agent) -> dict[str, Any]:
-    return {"placement": {"constraints": [f"node.hostname=={agent.name}"]}}
-
-
-def host_of(agent: Agent) -> NamespaceHost:
-    assert isinstance(agent.host, NamespaceHost)
-    return agent.host
-
-
-def the_task(cluster: Cluster, asked: Agent | None = None) -> dict[str, Any]:
-    (task,) = cluster.tasks(APP, asked=asked)
-    return task
-
-
-def in_container(agent: Agent, task: str, *argv: str) -> str:
-    podman = host_of(agent).podman()
-    (container,) = run(*podman, "ps", "-q", "--filter", f"label=io.swarmlet.task={task}").split()
-    return run(*podman, "exec", container, *argv, check=False)
+    restore(three_hosts)
 
 
 def test_a_check_that_hangs_leaves_no_process_behind_and_one_without_its_program_says_so(
@@ -69,6 +35,7 @@ def test_a_check_that_hangs_leaves_no_process_behind_and_one_without_its_program
 
     processes = in_container(agent, task, "sh", "-c", "for each in /proc/[0-9]*; do cat $each/cmdline; echo; done")
     assert processes.count("771") <= 5, "one check's at most"
+    assert len(sessions_after_some_checks(agent, container_of(agent, task))) <= 3, "the last one's, and the next one's"
 
     check |= {"test": ["CMD", "curl", "localhost"]}
     deploy(agent, tmp_path, detach=True, command=["sleep", "600"], healthcheck=check, deploy=pinned(agent))
@@ -76,11 +43,25 @@ def test_a_check_that_hangs_leaves_no_process_behind_and_one_without_its_program
     eventually("it says so", lambda: any(missing in each["message"] for each in three_hosts.tasks(APP)), 20)
 
 
+def sessions_after_some_checks(agent: Agent, container: str) -> set[str]:
+    """But for those that were there before: the engine keeps this test's own for minutes."""
+    before, seen = set(inspected(agent, container)["ExecIDs"]), set[str]()
+
+    def sessions() -> set[str]:
+        found = set(inspected(agent, container)["ExecIDs"]) - before
+        seen.update(found)
+        return found
+
+    eventually("six more were made", lambda: sessions() and len(seen) >= 6, 60, pause_s=0.3)
+    return sessions()
+
+
 def test_an_engine_that_hangs_is_told_at_once_and_what_waits_for_it_follows(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:
     asked, other = three_hosts.agents[0], three_hosts.agents[1]
     deploy(asked, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(other))
+    before, until = the_task(three_hosts)["id"], time.monotonic() + ENGINE_STOPPED_S
 
     with host_of(other).engine_stopped():
         eventually("every peer tells it", lambda: _problem_of(other, asked).startswith("podman does not answer"), 15)
@@ -89,9 +70,17 @@ def test_an_engine_that_hangs_is_told_at_once_and_what_waits_for_it_follows(
         assert other.name in ask(asked.host.address, PORT)
         eventually("the second one is assigned", lambda: len(three_hosts.tasks(APP)) == 2)
 
+        def has_served_all_along() -> bool:
+            if before not in ask(asked.host.address, PORT):
+                pytest.fail("another task has answered")
+            return time.monotonic() > until
+
+        eventually("every call to the engine has timed out", has_served_all_along, ENGINE_STOPPED_S + 10, pause_s=1.0)
+
     eventually("both serve", lambda: [task["ready"] for task in three_hosts.tasks(APP)] == [True, True], 20)
     eventually("nothing is said any more", lambda: _problem_of(other, asked) == "", 10)
     assert [task["message"] for task in three_hosts.tasks(APP)] == ["", ""]
+    assert (before, 0) in [(task["id"], task["restarts"]) for task in three_hosts.tasks(APP)]
 
 
 def _problem_of(agent: Agent, asked: Agent) -> str:
@@ -133,7 +122,8 @@ def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
     eventually("it is counted", lambda: counted in agent.get("/metrics"))
 
 
-def test_a_parked_task_runs_as_soon_as_its_stack_is_deployed_again(three_hosts: Cluster, tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", ["deploy", "retry"])
+def test_a_parked_task_runs_as_soon_as_somebody_says_so(three_hosts: Cluster, tmp_path: Path, command: str) -> None:
     agent, missing = three_hosts.agents[0], tmp_path / "missing.conf"
     service = {"command": ["sleep", "600"], "volumes": [f"{missing}:/etc/app.conf"], "deploy": pinned(agent)}
     deploy(agent, tmp_path, detach=True, **service)
@@ -143,7 +133,11 @@ def test_a_parked_task_runs_as_soon_as_its_stack_is_deployed_again(three_hosts: 
     assert told["restarts"] == 0
 
     missing.touch()
-    deploy(agent, tmp_path, **service)
+    if command == "deploy":
+        deploy(agent, tmp_path, **service)
+    else:
+        three_hosts.agents[1].cli("retry", told["id"])
+        eventually("it runs", lambda: the_task(three_hosts)["ready"], 20)
 
     assert the_task(three_hosts)["id"] == told["id"]
 
@@ -154,7 +148,8 @@ def test_a_container_that_was_restarted_by_hand_is_found_at_its_new_address(
     agent, asked = three_hosts.agents[1], three_hosts.agents[0]
     deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
     task, podman = the_task(three_hosts), host_of(agent).podman()
-    (container,) = run(*podman, "ps", "-q", "--filter", f"label=io.swarmlet.task={task['id']}").split()
+    container = container_of(agent, task["id"])
+    before = address_of(agent, container)
 
     # Podman reports a failure where the agent starts the container anew before the command has cleaned up.
     run(*podman, "stop", "-t", "1", container, check=False)
@@ -162,15 +157,21 @@ def test_a_container_that_was_restarted_by_hand_is_found_at_its_new_address(
 
     eventually("it answers again", lambda: task["id"] in ask(asked.host.address, PORT), 20)
     run(*podman, "rm", "-f", "-t", "0", "squatter")
+    assert address_of(agent, container_of(agent, task["id"])) != before
 
 
-def test_a_task_has_all_of_the_grace_that_it_declares(three_hosts: Cluster, tmp_path: Path) -> None:
+def address_of(agent: Agent, container: str) -> str:
+    (network,) = inspected(agent, container)["NetworkSettings"]["Networks"].values()
+    return str(network["IPAddress"])
+
+
+def test_a_task_has_all_of_its_grace_though_calls_to_the_engine_have_less(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, notes = three_hosts.agents[2], tmp_path / "notes"
     notes.mkdir(mode=0o777)
     notes.chmod(0o777)
-    slow = "trap 'sleep 12; echo done >/notes/end; exit 0' TERM; while :; do sleep 0.1; done"
+    slow = f"trap 'sleep {CALL_TIMEOUT_S + 5:.0f}; echo done >/notes/end; exit 0' TERM; while :; do sleep 0.1; done"
     command = ["sh", "-c", slow.replace("$", "$$")]
-    service = {"command": command, "volumes": [f"{notes}:/notes"], "stop_grace_period": "30s"}
+    service = {"command": command, "volumes": [f"{notes}:/notes"], "stop_grace_period": "2m"}
     deploy(agent, tmp_path, **service, deploy=pinned(agent))
 
     agent.cli("remove", "shop")

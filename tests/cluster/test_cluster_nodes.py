@@ -9,6 +9,7 @@ import pytest
 
 from lab.cluster import EXAMPLE, Agent, Cluster, ask, eventually
 from lab.hosts import NamespaceHost
+from lab.workspace import run
 from swarmlet.model.exclusive import KILL_S, LEASE_S, MARGIN_S
 
 pytestmark = pytest.mark.cluster
@@ -239,11 +240,13 @@ def test_a_no_execute_taint_sends_tasks_away_and_they_may_come_back(hello: Clust
     asked.cli("scale", WEB, "6")
 
 
-def test_a_node_that_never_returns_is_forgotten(hello: Cluster) -> None:
+def test_a_lost_node_is_forgotten_and_may_come_back(hello: Cluster) -> None:
     asked, lost = hello.agents[0], hello.agents[2]
     refused = asked.cli("node", "forget", lost.name, check=False)
     assert refused.returncode == 1 and "is up" in refused.stderr
 
+    had = {task["id"] for task in on(hello, lost)}
+    assert had
     lost.lose_host()
     eventually("it is down", lambda: asked.get(f"/v1/nodes/{lost.name}")["status"] == "down", 20)
     eventually("its tasks are replaced", lambda: not on(hello, lost), 20)
@@ -253,6 +256,13 @@ def test_a_node_that_never_returns_is_forgotten(hello: Cluster) -> None:
     lost.host.power_on()
     lost.start(hello.addresses)
     hello.wait_formed(30)
+
+    assert isinstance(lost.host, NamespaceHost)
+    listing = (*lost.host.podman(), "ps", "--format", '{{index .Labels "io.swarmlet.task"}}')
+    asked.cli("scale", WEB, "9")
+    assert on(hello, lost), "it gets tasks again"
+    assert not {*run(*listing).split()} & had, "and has started none of its old ones"
+    asked.cli("scale", WEB, "6")
 
 
 # Exclusive services

@@ -1,5 +1,6 @@
 """Ports on three hosts: a free one answers everywhere, and those of agents, hosts and others are left alone."""
 
+import json
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -9,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from lab.cluster import Agent, Cluster, ask, eventually, kill_container
+from lab.cluster import Agent, Cluster, ask, cluster, eventually, kill_container
 
 pytestmark = pytest.mark.cluster
 
@@ -87,6 +88,17 @@ def test_a_port_without_a_number_gets_one_that_answers_on_every_host(three_hosts
     assert port["published"] in range(30_000, 32_768)
     for agent in three_hosts.agents:
         assert ask(agent.host.address, port["published"]).strip() == "here"
+
+
+def test_free_ports_are_those_of_the_configured_range() -> None:
+    with cluster(1, "process") as made:
+        made.start("--set", "bootstrap=true", "--set", "bootstrap_expect=0", "--set", "proxy.free_ports=[18500, 18501]")
+        web = {"image": "swarmlet-demo:latest", "command": ["web"], "ports": ["8080"]}
+        made.deploy("shop", json.dumps({"services": {"web": web}}))
+        made.wait_converged("shop")
+
+        (port,) = made.agents[0].get("/v1/services/shop.web")["ports"]
+        assert port["published"] in (18_500, 18_501) and ask(made.addresses[0], port["published"])
 
 
 def test_ports_that_agents_and_hosts_use_themselves_are_told_with_the_nodes(

@@ -34,6 +34,8 @@ sys.stdin.read()
 CONNECTIONS, CONNECTIONS_A_PROCESS = 20_000, 4_000
 SPARE_DESCRIPTORS = 24
 """Relays that ended wait for the next one (16 a peer); connections to tasks that are probed come and go."""
+LINKS = 4
+"""Descriptors that are made at their first use and kept, as the link to a peer."""
 API_ANSWERS_WITHIN_S = 0.1
 
 
@@ -143,7 +145,12 @@ def unharmed_by(agent: Agent, *troubles: AbstractContextManager[None]) -> None:
 
 
 def test_an_agent_outlives_floods_and_silent_strangers(made: Cluster) -> None:
-    unharmed_by(made.agents[0], flood(made.agents[0], CONNECTIONS), silent_strangers(made.agents[0]))
+    agent = made.agents[0]
+    before = descriptors(agent)
+
+    unharmed_by(agent, flood(agent, CONNECTIONS), silent_strangers(agent))
+
+    eventually("the relays that waited are closed, too", lambda: descriptors(agent) <= before + LINKS, 90, 0.3)
 
 
 def test_clients_without_manners_leave_nothing_behind(made: Cluster) -> None:

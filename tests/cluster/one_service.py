@@ -1,0 +1,61 @@
+"""A stack of one service on real hosts, and ways to get at its container behind the agent's back."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from lab.cluster import Agent, Cluster
+from lab.hosts import NamespaceHost
+from lab.workspace import run
+
+APP = "shop.app"
+PORT = 8091
+
+
+def deploy(
+    agent: Agent, folder: Path, check: bool = True, detach: bool = False, beside: Any = None, **service: Any
+) -> Any:
+    """A stack `shop` with the service `app`, and another one `beside` it if any."""
+    compose = folder / "compose.yaml"
+    common = {"image": "swarmlet-demo:latest", "pull_policy": "never", "stop_grace_period": "1s", "init": False}
+    services = {"app": common | service, **({"side": common | beside} if beside else {})}
+    compose.write_text(json.dumps({"services": services}))
+    return agent.cli("deploy", *(["--detach"] if detach else []), "shop", str(compose), check=check)
+
+
+def pinned(agent: Agent) -> dict[str, Any]:
+    return {"placement": {"constraints": [f"node.hostname=={agent.name}"]}}
+
+
+def host_of(agent: Agent) -> NamespaceHost:
+    assert isinstance(agent.host, NamespaceHost)
+    return agent.host
+
+
+def the_task(cluster: Cluster, asked: Agent | None = None) -> dict[str, Any]:
+    (task,) = cluster.tasks(APP, asked=asked)
+    return task
+
+
+def container_of(agent: Agent, task: str) -> str:
+    (container,) = run(*host_of(agent).podman(), "ps", "-q", "--filter", f"label=io.swarmlet.task={task}").split()
+    return container
+
+
+def inspected(agent: Agent, container: str) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(run(*host_of(agent).podman(), "container", "inspect", container))[0]
+    return found
+
+
+def in_container(agent: Agent, task: str, *argv: str) -> str:
+    return run(*host_of(agent).podman(), "exec", container_of(agent, task), *argv, check=False)
+
+
+def restore(cluster: Cluster) -> None:
+    """All agents run, and no stack is left."""
+    for agent in cluster.agents:
+        if agent not in cluster.alive():
+            agent.start(cluster.addresses)
+    cluster.wait_formed(30)
+    for stack in cluster.agents[0].get("/v1/stacks")["items"]:
+        cluster.agents[0].cli("remove", stack["name"])
