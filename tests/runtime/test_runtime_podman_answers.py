@@ -1,6 +1,7 @@
 """The engine's answers: those of a version that no test host has, and those that nobody has foreseen.
 
-Podman 4.3 and 5.4 answer for themselves, in the tests beside this one.
+Podman 4.3 and 5.4 answer for themselves, in the tests beside this one. The answers of 4.9 were recorded from 4.9.3, the
+release in Ubuntu 24.04, built from its source. With that program first in `PATH` those tests run against it, too.
 """
 
 import json
@@ -26,14 +27,14 @@ def test_podman_4_9_is_understood() -> None:
     pod = read(Pod, written("pod"))
     event = read(Event, written("event"))
 
-    assert (look.task, look.state, look.pid, look.address) == ("5f0c", ContainerState.RUNNING, 48213, "10.88.0.7")
-    assert (look.stop_signal, look.started_at, look.finished_at) == (3, 1772442902.354491, None)
+    assert (look.task, look.state, look.pid, look.address) == ("task0001", ContainerState.RUNNING, 20568, "10.88.0.2")
+    assert (look.stop_signal, look.started_at, look.finished_at) == (15, 1798267505.622342, None)
     assert [(row.state, row.labels.get("io.swarmlet.task"), row.started_at) for row in rows] == [
-        ("running", "5f0c", int(look.started_at or 0)),
-        ("created", None, -62135596800),
+        ("running", "task0001", int(look.started_at or 0)),
+        ("created", "task0003", -62135596800),
     ]
-    assert (pod.infra, [member.id for member in pod.containers]) == ("11bb", ["11bb", "22cc"])
-    assert (event.action, event.container, event.at_ns) == ("died", "9f2c", 1772442950123456789)
+    assert (pod.infra[:4], [member.id[:4] for member in pod.containers]) == ("426e", ["426e", "5a47"])
+    assert (event.action, event.container[:4], event.at_ns) == ("died", "7ab5", 1798267508351533408)
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"[]", b"null", b'{"Id": "c1", "State": "running"}', b"<html>"])
