@@ -38,11 +38,14 @@ def unrest(cluster: Cluster) -> list[str]:
     found = [f"{agent.name}'s agent does not run" for agent in cluster.agents if agent not in cluster.alive()]
     if found:
         return found
-    first = cluster.agents[0]
+    # Each is asked: of one that was away for a moment only, the others don't know that it is still starting.
     found += [
-        f"{node['name']} is {node['status']}" for node in first.get("/v1/nodes")["items"] if node["status"] != "up"
+        f"{node['name']} is {node['status']} to {agent.name}"
+        for agent in cluster.agents
+        for node in agent.get("/v1/nodes")["items"]
+        if node["status"] != "up"
     ]
-    stack = first.get(f"/v1/stacks/{STACK}")
+    stack = cluster.agents[0].get(f"/v1/stacks/{STACK}")
     found += [
         f"{service['name']} is {service['state']}: {service.get('problem')}"
         for service in stack["services"]
