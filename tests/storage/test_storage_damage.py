@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from storage_builders import a_persist, a_snapshot, as_after_a_crash, damage, entries, loaded, write_and_wait, written
 
+from swarmlet.model.releases.versions import LOG_FORMAT
 from swarmlet.raft.durable import HardState, LostTail, RestoredState
 from swarmlet.storage import DamagedLog, RaftStorage
 from swarmlet.storage.errors import LogUnusable
 from swarmlet.storage.progress import mark_path
-from swarmlet.storage.records import FORMAT
 
 FLIPPED = "UPDATE log SET record = zeroblob(length(record)) WHERE position = ?"
 
@@ -146,11 +146,11 @@ def test_a_database_that_is_none_is_an_error(tmp_path: Path) -> None:
         loaded(path)
 
 
-@pytest.mark.parametrize("other", [FORMAT - 1, FORMAT + 1])
+@pytest.mark.parametrize("other", [LOG_FORMAT - 1, LOG_FORMAT + 1])
 def test_a_database_of_another_version_is_refused(path: Path, other: int) -> None:
     damage(path, f"PRAGMA user_version = {other}")
 
-    with pytest.raises(LogUnusable, match=f"format {other}, this one knows {FORMAT}"):
+    with pytest.raises(LogUnusable, match=f"format {other}, this one knows {LOG_FORMAT}"):
         loaded(path)
 
 
