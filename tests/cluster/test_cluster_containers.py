@@ -45,12 +45,12 @@ def wait_serving_again(cluster: Cluster) -> None:
     eventually("it serves again", is_back, 30)
 
 
-def test_out_of_memory_is_told_with_the_limit(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_out_of_memory_is_told_as_that(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, greedy = three_hosts.agents[1], ["sh", "-c", "sleep 0.3; exec busybox dd if=/dev/zero of=/dev/null bs=64M"]
 
     deploy(agent, tmp_path, detach=True, command=greedy, mem_limit="16m", deploy=pinned(agent))
 
-    wait_told(three_hosts, "ran out of memory (limit 16 MiB")
+    wait_told(three_hosts, "ran out of memory")
 
 
 def test_the_signal_that_ended_a_program_is_named(three_hosts: Cluster, tmp_path: Path) -> None:

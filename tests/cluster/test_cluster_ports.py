@@ -98,7 +98,8 @@ def test_free_ports_are_those_of_the_configured_range() -> None:
         made.wait_converged("shop")
 
         (port,) = made.agents[0].get("/v1/services/shop.web")["ports"]
-        assert port["published"] in (18_500, 18_501) and ask(made.addresses[0], port["published"])
+        assert port["published"] in (18_500, 18_501)
+        eventually("it answers", lambda: ask(made.addresses[0], port["published"]))
 
 
 def test_ports_that_agents_and_hosts_use_themselves_are_told_with_the_nodes(
