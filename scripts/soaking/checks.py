@@ -57,11 +57,13 @@ def unrest(cluster: Cluster) -> list[str]:
 def _containers(cluster: Cluster) -> Iterator[str]:
     """On each host exactly the containers run that somebody wants there."""
     tasks = [task for task in cluster.tasks() if task["desired"] == "run" and task["phase"] == "running"]
+    # A run of the job ends by itself within a second, often between the two listings; `_schedule` judges it.
+    brief = {task["id"] for task in tasks if task["service"] == f"{STACK}.tidy"}
     for agent in cluster.agents:
         wanted = {task["id"] for task in tasks if task["node"] == agent.name}
         running = running_tasks(agent)
         yield from (f"task {task} runs on {agent.name} and nobody wants it" for task in running - wanted)
-        yield from (f"task {task} should run on {agent.name} and does not" for task in wanted - running)
+        yield from (f"task {task} should run on {agent.name} and does not" for task in wanted - running - brief)
 
 
 def running_tasks(agent: Agent) -> set[str]:
