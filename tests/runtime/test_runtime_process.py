@@ -199,7 +199,11 @@ async def test_a_start_that_can_not_be_recorded_leaves_no_process(processes: Wor
     with pytest.raises(ContainerFailed, match=r"run can't be written: Is a directory"):
         await processes.runtime.start(container_id)
 
-    assert not [line for line in commands() if "sleep 612" in line]
+    async def all_are_gone() -> bool:
+        """The supervisor tells of the failure before it ends itself."""
+        return not [line for line in commands() if "sleep 612" in line]
+
+    await eventually(all_are_gone)
 
 
 async def test_a_container_that_can_not_be_made_leaves_no_folder(
