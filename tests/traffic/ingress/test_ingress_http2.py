@@ -18,6 +18,8 @@ from http2_client import (
     RST_STREAM,
     SETTINGS,
     WINDOW_UPDATE,
+    Answer,
+    Http2Client,
     a_block,
     a_client,
     frame,
@@ -113,17 +115,24 @@ MORE_EXACT_CODES = {
 }
 
 
+async def reaching_no_task(frames: bytes) -> tuple[Http2Client, Answer]:
+    """Sends them, and asserts that the next request is the first one that a task hears of."""
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(frames)
+        answer = await client.answer()
+
+        await served.ask(a_request("/next"), b"ok")
+        assert [each.split()[1] for each in web.asked] == [b"/next"]
+    return client, answer
+
+
 @both_engines
 @pytest.mark.parametrize("what", MALFORMED)
 async def test_a_malformed_request_is_refused_and_reaches_no_task(what: str) -> None:
-    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
-        client.send(MALFORMED[what])
-        answer = await client.answer()
+    client, answer = await reaching_no_task(MALFORMED[what])
 
-        code = client.go_away.error_code if client.go_away else answer.reset
-        assert code == ErrorCodes.PROTOCOL_ERROR or answer.fields.get(":status") == "400", answer
-        await served.ask(a_request("/next"), b"ok")
-        assert [each.split()[1] for each in web.asked] == [b"/next"]
+    code = client.go_away.error_code if client.go_away else answer.reset
+    assert code == ErrorCodes.PROTOCOL_ERROR or answer.fields.get(":status") == "400", answer
 
 
 @pytest.mark.parametrize("what", ENDS_THE_CONNECTION)
@@ -142,13 +151,9 @@ async def test_a_broken_rule_of_framing_ends_the_connection(what: str, engine: s
 @both_engines
 @pytest.mark.parametrize("what", TOO_LARGE)
 async def test_a_head_that_is_too_large_is_refused_and_reaches_no_task(what: str) -> None:
-    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
-        client.send(TOO_LARGE[what])
-        answer = await client.answer()
+    client, answer = await reaching_no_task(TOO_LARGE[what])
 
-        assert answer.fields.get(":status") == "431" or answer.reset or client.go_away.error_code, answer
-        await served.ask(a_request("/next"), b"ok")
-        assert [each.split()[1] for each in web.asked] == [b"/next"]
+    assert answer.fields.get(":status") == "431" or answer.reset or client.go_away.error_code, answer
 
 
 @both_engines
