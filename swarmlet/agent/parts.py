@@ -153,6 +153,7 @@ class Agent:
             config.raft.snapshot_every,
             config.store.size_max,
         )
+        self.consensus.on_silent = self.membership.miss
         self.network.permit(partial(may_ask, self.consensus, self.membership))
         self.log_positions = LogPositionCalls(self.consensus, self.network)
         self.rotation = KeyRotation(self.keyring, self.network, self.membership, lambda: self.consensus.replica)

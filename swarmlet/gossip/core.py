@@ -114,10 +114,8 @@ class Gossip(Part):
                 self._exchanger.on_answered(payload, now)
             case events.ExchangeFailed():
                 self.counters.exchanges_failed += 1
-            case events.PortUnreachable(address):
-                self._detector.refused(address, now)
-            case events.StreamProbed(probe, outcome):
-                self._detector.stream_probed(probe, outcome, now)
+            case events.PortUnreachable() | events.Missed() | events.StreamProbed():
+                self._tell_detector(event, now)
             case events.SetRecord(key, value):
                 if not self._record_news.set_own(key, value, now):
                     self._exchanger.want_some()
@@ -127,6 +125,15 @@ class Gossip(Part):
                 self._joining.join(addresses)
             case events.Moved() | events.Leave():
                 self._tell_of_itself(event, now)
+
+    def _tell_detector(self, event: events.PortUnreachable | events.Missed | events.StreamProbed, now: float) -> None:
+        match event:
+            case events.PortUnreachable(address):
+                self._detector.refused(address, now)
+            case events.Missed(node_id):
+                self._detector.probe(node_id, now)
+            case events.StreamProbed(probe, outcome):
+                self._detector.stream_probed(probe, outcome, now)
 
     def _tell_of_itself(self, event: events.Moved | events.Leave, now: float) -> None:
         if isinstance(event, events.Leave):

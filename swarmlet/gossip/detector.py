@@ -110,9 +110,13 @@ class Detector(Part):
 
     def prompt(self, node_id: NodeId, now: float) -> None:
         """A suspicion of this node was heard."""
+        if self._rng.random() < self._settings.prompted_probes / max(1, len(self._members.live) - 1):
+            self.probe(node_id, now)
+
+    def probe(self, node_id: NodeId, now: float) -> None:
+        """Now, unless it is known to be gone or is being probed."""
         entry = self._members.get(node_id)
-        chance = self._settings.prompted_probes / max(1, len(self._members.live) - 1)
-        if entry is not None and entry.liveness in LIVE and self._rng.random() < chance:
+        if entry is not None and entry.liveness in LIVE:
             self._start(entry, now)
 
     def refused(self, address: Address, now: float) -> None:
@@ -161,9 +165,8 @@ class Detector(Part):
 
     def _probe_next(self, now: float) -> None:
         node_id = self._members.probe_order.next([entry.node_id for entry in self._members.live], self._probeable)
-        entry = self._members.get(node_id) if node_id is not None else None
-        if entry is not None:
-            self._start(entry, now)
+        if node_id is not None:
+            self.probe(node_id, now)
 
     def _probeable(self, node_id: NodeId) -> bool:
         entry = self._members.get(node_id)

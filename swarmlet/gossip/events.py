@@ -70,6 +70,12 @@ class PortUnreachable(Struct, frozen=True):
     address: Address
 
 
+class Missed(Struct, frozen=True):
+    """Another part of this agent has waited for that node in vain: it is probed out of turn, and judged as ever."""
+
+    node_id: NodeId
+
+
 class StreamOutcome(StrEnum):
     ANSWERED = "answered"
     REFUSED = "refused"
@@ -98,6 +104,7 @@ Event = (
     | Moved
     | Leave
     | PortUnreachable
+    | Missed
     | StreamProbed
 )
 

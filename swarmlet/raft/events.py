@@ -157,10 +157,26 @@ class RequestRefused(Struct, frozen=True):
     leader_id: NodeId | None
 
 
+class FollowerSilent(Struct, frozen=True):
+    """It alone has just stopped answering heartbeats. That decides nothing here: it is a hint for failure detectors."""
+
+    node_id: NodeId
+
+
 class RoleChanged(Struct, frozen=True):
     role: Role
     term: int
     leader_id: NodeId | None
 
 
-Effect = Send | Persist | ApplyEntries | ApplySnapshot | ProposalAccepted | ReadReady | RequestRefused | RoleChanged
+Effect = (
+    Send
+    | Persist
+    | ApplyEntries
+    | ApplySnapshot
+    | ProposalAccepted
+    | ReadReady
+    | RequestRefused
+    | FollowerSilent
+    | RoleChanged
+)

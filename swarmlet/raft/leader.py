@@ -18,7 +18,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.voting import MembershipChange
 from swarmlet.raft import messages
 from swarmlet.raft.durable import Entry, EntryKind, Membership, encode_membership
-from swarmlet.raft.events import ProposalAccepted, ReadReady, Refusal, RequestRefused, Role
+from swarmlet.raft.events import FollowerSilent, ProposalAccepted, ReadReady, Refusal, RequestRefused, Role
 from swarmlet.raft.log import size_bytes
 from swarmlet.raft.membership import changed, committed_index
 from swarmlet.raft.replication import PeerProgress, Replication
@@ -55,6 +55,7 @@ class Leader:
         self._reads = PendingReads()
         self._handover: Handover | None = None
         self._heartbeat_at = server.now
+        self._silent: set[NodeId] = set()
         self._uncommitted_bytes = 0
         self._term_start_index = self._append(EntryKind.NOOP, b"")
 
@@ -73,6 +74,7 @@ class Leader:
         if self._handover is not None and server.now >= self._handover.deadline:
             self._handover = None
         if server.now >= self._heartbeat_at:
+            self._tell_silence()
             self._begin_round()
         return None
 
@@ -245,6 +247,14 @@ class Leader:
             if not self._reads.wants_round:
                 return
             self._begin_round()
+
+    def _tell_silence(self) -> None:
+        """Of who has said nothing since the last round began. Where several fall silent, the fault may be ours."""
+        begun_at = self._heartbeat_at - self._server.settings.heartbeat_interval_s
+        silent = {node for node, progress in self._replication if progress.active_at < begun_at}
+        if len(newly := silent - self._silent) == 1:
+            self._server.outbox.answer(FollowerSilent(*newly))
+        self._silent = silent
 
     def _begin_round(self) -> None:
         server = self._server

@@ -19,7 +19,7 @@ from swarmlet.raft import events
 from swarmlet.raft.durable import Entry, HardState, Snapshot
 from swarmlet.raft.messages import Message
 
-Answer = events.ProposalAccepted | events.ReadReady | events.RequestRefused
+Answer = events.ProposalAccepted | events.ReadReady | events.RequestRefused | events.FollowerSilent
 
 
 NOTHING = events.Persist(0)

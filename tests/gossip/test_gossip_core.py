@@ -13,6 +13,7 @@ from swarmlet.gossip.events import (
     ExchangeFailed,
     Join,
     Leave,
+    Missed,
     PortUnreachable,
     ProbeStream,
     RecordChanged,
@@ -173,6 +174,17 @@ def test_who_left_is_not_called_dead() -> None:
 
     assert livenesses(effects, "b") == []
     assert core.members()[node("b")].liveness is Liveness.LEFT
+
+
+def test_a_node_that_is_missed_is_probed_out_of_turn_and_not_accused_for_that() -> None:
+    core = a_core_with("b", "c")
+
+    (ping,) = sent(core.step(Missed(node("b")), START), Ping, to="b")
+    assert not sent(core.step(Missed(node("b")), START), Ping), "one probe at a time"
+    assert not sent(core.step(Missed(node("z")), START), Ping)
+    hear(core, "b", [Ack(ping.sequence)], START + 0.01)
+
+    assert livenesses(wait(core, START + 0.01, 0.3), "b") == []
 
 
 def test_a_refused_port_goes_to_the_others_without_waiting() -> None:

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from raft_builders import A, B, C, D, Driven, a_follower, a_leader, a_log, of_kind, sent
 
-from swarmlet.raft.events import ProposalAccepted, Propose, Role
+from swarmlet.raft.events import FollowerSilent, ProposalAccepted, Propose, Role, Tick
 from swarmlet.raft.messages import (
     AppendAccepted,
     AppendEntries,
@@ -33,6 +33,28 @@ def test_the_window_is_bounded_in_bytes_too():
     assert [len(each) for each in appends] == [1, 1, 1, 0, 0]
     after = sent(leader.receive(B, AppendAccepted(2, 6)), AppendEntries, B)
     assert [entry.index for append in after for entry in append.entries] == [7, 8]
+
+
+def told_silent(*rounds: str) -> list[str]:
+    """`rounds`: who answers in each. Gives of whom the leader tells after each."""
+    leader, told = a_replicating_leader(RaftSettings()), list[str]()
+    leader.step(Tick())
+    for number, answering in enumerate(rounds, start=1):
+        leader.now += 0.01
+        for node in (B, C, D):
+            if node in answering:
+                leader.receive(node, HeartbeatAnswer(2, number))
+        leader.now += leader.settings.heartbeat_interval_s
+        told.append("".join(each.node_id for each in of_kind(leader.step(Tick()), FollowerSilent)))
+    return told
+
+
+def test_a_follower_that_falls_silent_is_told_once_for_each_silence():
+    assert told_silent("bcd", "bd", "bd", "b", "bcd", "bd") == ["", "c", "", "d", "", "c"]
+
+
+def test_several_that_fall_silent_at_once_are_not_told():
+    assert told_silent("bcd", "b", "b") == ["", "", ""]
 
 
 def test_a_follower_that_does_not_answer_holds_up_nobody_else():

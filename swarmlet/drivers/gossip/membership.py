@@ -91,6 +91,10 @@ class Membership:
         """Tell the others that this agent is reached there from now on."""
         self._step(events.Moved(address))
 
+    def miss(self, node: NodeId) -> None:
+        """Have it probed now: its turn may be a second away."""
+        self._step(events.Missed(node))
+
     def leave(self) -> None:
         """Tell the others that this agent stops on purpose. Its datagrams are out when this returns."""
         self._step(events.Leave())

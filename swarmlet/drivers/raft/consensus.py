@@ -12,7 +12,7 @@ The rules of this shell:
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -64,6 +64,8 @@ class Consensus:
     ) -> None:
         self.node_id = node_id
         self.role_changed = Signal()
+        self.on_silent: Callable[[NodeId], object] = lambda _: None
+        """Is called with a follower that has just stopped answering this leader."""
         self.room = Room(store_size_bytes_max)
         self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
         self._failure: BaseException | None = None
@@ -393,6 +395,8 @@ class Consensus:
                 self._requests.refused(effect)
             case events.ReadReady(request, index):
                 self._requests.read_ready(request, index)
+            case events.FollowerSilent(node_id):
+                self.on_silent(node_id)
             case events.RoleChanged(role, term, leader_id):
                 log.info("raft_role_changed", role=role, term=term, leader=leader_id)
                 self._tell_role()
