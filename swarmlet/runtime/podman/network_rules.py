@@ -4,8 +4,8 @@ Podman programs a network's rules when a container joins it, and never looks aga
 that is loaded anew, cuts all running containers off from other hosts, and nothing says so. Its API can't renew them,
 but whenever another container joins, all of the network's rules are programmed: an empty pod does so for a moment.
 
-Whether they are there is read from the kernel by `nft`. Where that is missing, or shows no such rules though a pod has
-just joined (another firewall holds them), nothing is known and nothing is done.
+Whether they are there is read from the kernel by `nft`. Where that is missing, or time after time shows no such rules
+though a pod has just joined (another firewall holds them), nothing is known and nothing is done.
 """
 
 import asyncio
@@ -22,6 +22,8 @@ from swarmlet.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused
 from swarmlet.runtime.podman.pods import Pods
 
 READ_WITHIN_S = 10.0
+IN_VAIN_MAX = 3
+"""Attempts in a row. One says little: a firewall that is being loaded may flush the rules again at that moment."""
 OWN = " swarmlet_"
 """In the names of tables by which agents lead their tasks' connections."""
 Subnets = tuple[str, ...]
@@ -35,22 +37,23 @@ class NetworkRules:
         self._engine, self._pods, self._addresses = engine, pods, addresses
         self._known: dict[str, Subnets] = {}
         """The engine's networks."""
-        self._can_be_read = True
+        self._in_vain = 0
 
     async def mend(self) -> bool:
         """Whether they had been removed. Raises `NetworkCut`, and the engine's errors."""
-        if not self._can_be_read:
+        if self._in_vain >= IN_VAIN_MAX:
             return False
-        cut = await _cut_off(await self._in_use())
+        cut, unseen = await _cut_off(await self._in_use()), list[str]()
         try:
             for network in cut:
                 async with self._pods.passer_by(network):
-                    self._can_be_read = not await _cut_off({network: cut[network]})
+                    unseen += await _cut_off({network: cut[network]})
         except EngineRefused as refused:
             raise NetworkCut(RUNTIME_NAME, str(refused)) from None
-        if not self._can_be_read:
-            log.info("network_rules_not_seen", networks=", ".join(cut))
-        return bool(cut) and self._can_be_read
+        self._in_vain = self._in_vain + 1 if unseen else 0
+        if unseen:
+            log.info("network_rules_not_seen", networks=", ".join(unseen), attempt=self._in_vain)
+        return bool(cut) and not unseen
 
     async def _in_use(self) -> dict[str, Subnets]:
         addresses = self._addresses()
