@@ -15,7 +15,7 @@ from swarmlet.node.loop import NoContainerYet, UnknownTask
 from swarmlet.security.host_certificates import CertificateRefused
 from swarmlet.security.keyring import UnknownKey
 from swarmlet.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
-from swarmlet.transport import BUSY, PeerTimeout, PeerUnavailable, RemoteError
+from swarmlet.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 
 log = structlog.get_logger()
 
@@ -27,8 +27,8 @@ class CompareFailed(SwarmletError):
     """The object is not at the revision that the write was meant for. Nothing was changed."""
 
     def __init__(self, key: str, wanted: int, present: int) -> None:
-        meant = f"revision {wanted}" if wanted else "no such object"
-        found = f"it is at revision {present}" if present else "it does not exist"
+        meant = f"store revision {wanted}" if wanted else "no such object"
+        found = f"it is at store revision {present}" if present else "it does not exist"
         super().__init__(f"{key}: the write is meant for {meant}, but {found}: read it and try again")
         self.present = present
 
@@ -51,6 +51,7 @@ STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (NoLeader, 503, "No leader"),
     (NotTaken, 503, "No leader"),
     (TooManyWrites, 503, "Too busy"),
+    (PeerBusy, 503, "Too busy"),
     (PeerUnavailable, 502, "Peer not reachable"),
     (PeerTimeout, 504, "Peer did not answer"),
     (RemoteError, 502, "Peer refused"),

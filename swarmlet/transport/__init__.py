@@ -5,6 +5,7 @@ from swarmlet.transport.errors import (
     NOT_PERMITTED,
     CallFailed,
     CannotListen,
+    PeerBusy,
     PeerTimeout,
     PeerUnavailable,
     RemoteError,

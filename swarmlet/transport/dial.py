@@ -5,7 +5,6 @@ off reaches it, so that another can be made for the same protocol.
 """
 
 import asyncio
-import os
 import ssl
 from typing import cast
 
@@ -13,7 +12,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
 from swarmlet.security.peer_tls import Proof, UnknownPeer, proof_of
 from swarmlet.transport import unencrypted
-from swarmlet.transport.errors import ForeignPeer, PeerRefused, PeerUnavailable, Target
+from swarmlet.transport.errors import ForeignPeer, PeerRefused, PeerUnavailable, Target, in_words
 from swarmlet.transport.protocol import PeerProtocol
 
 CONNECT_TIMEOUT_S = 2.0
@@ -44,9 +43,9 @@ async def dial(
     except ssl.SSLCertVerificationError as error:
         raise ForeignPeer(target, address) from error
     except ConnectionRefusedError as error:
-        raise PeerRefused(target, f"{address}: {_words(error)}") from error
+        raise PeerRefused(target, f"{address}: {in_words(error)}") from error
     except (OSError, SwarmletError) as error:
-        raise PeerUnavailable(target, f"{address}: {_words(error)}") from error
+        raise PeerUnavailable(target, f"{address}: {in_words(error)}") from error
     if not isinstance(target, Address) and proof.node != target:
         transport.abort()
         raise PeerUnavailable(target, f"{address} belongs to node {proof.node} now")
@@ -76,10 +75,3 @@ async def _connect(address: Address, context: ssl.SSLContext) -> tuple[asyncio.T
     except UnknownPeer:
         transport.abort()
         raise
-
-
-def _words(error: Exception) -> str:
-    """The system's own words where it has some; TLS errors use `errno` for something else."""
-    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
-        return os.strerror(error.errno)
-    return str(error) or type(error).__name__

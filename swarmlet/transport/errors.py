@@ -1,5 +1,8 @@
 """What may go wrong between agents."""
 
+import os
+import ssl
+
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId
 
@@ -35,6 +38,10 @@ class PeerRefused(PeerUnavailable):
     """Its host answers, but nobody listens on its port: the peer's process is gone, or not up yet."""
 
 
+class PeerBusy(PeerUnavailable):
+    """So much waits for that peer already that this was not sent."""
+
+
 class ForeignPeer(PeerUnavailable):
     """Somebody answers there, but with a certificate that none of this node's cluster keys vouches for."""
 
@@ -66,3 +73,10 @@ class FrameTooLarge(SwarmletError):
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(f"a message of {size_bytes} bytes is over the limit of {limit_bytes}")
+
+
+def in_words(error: Exception) -> str:
+    """The system's own words where it has some; TLS errors use `errno` for something else."""
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
+        return os.strerror(error.errno)
+    return str(error) or type(error).__name__

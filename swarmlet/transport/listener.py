@@ -24,6 +24,7 @@ from swarmlet.security.peer_tls import CALLS, PeerContexts, UnknownPeer, proof_o
 from swarmlet.transport import unencrypted
 from swarmlet.transport.accepting import COSTLY_BATCH_MAX, Acceptor, NothingSaid, first_bytes
 from swarmlet.transport.dial import SHUTDOWN_TIMEOUT_S
+from swarmlet.transport.errors import in_words
 from swarmlet.transport.handshakes import Handshake, Handshakes
 from swarmlet.transport.protocol import PeerProtocol
 from swarmlet.transport.relays.server import RelayAnswerer
@@ -233,7 +234,9 @@ class PeerListener:
             # Covers TLS errors, time-outs and plain disconnects: whoever it was did not become a peer.
             self.counters.strangers += 1
             self._drop(connection)
-            self._log("stranger_refused", source=handshake.host, problem=str(error), strangers=self.counters.strangers)
+            self._log(
+                "stranger_refused", source=handshake.host, problem=in_words(error), strangers=self.counters.strangers
+            )
         else:
             self.counters.accepted += 1
             if not handshake.is_member:

@@ -7,7 +7,8 @@ from structlog.testing import capture_logs
 
 from swarmlet.api.problems import problem_middleware
 from swarmlet.drivers.raft.leader_calls import NoLeader, TooManyWrites
-from swarmlet.transport import RemoteError
+from swarmlet.model.ids import NodeId
+from swarmlet.transport import PeerBusy, RemoteError
 
 
 async def answer_to(failure: Exception) -> tuple[int, str, dict[str, object], str | None]:
@@ -68,3 +69,9 @@ async def test_a_leader_that_is_too_busy_is_told_as_that_by_the_peer_that_asked_
 
     assert (status, problem["title"], retry_after) == (503, "Too busy", "1")
     assert problem["nothing_done"] is True
+
+
+async def test_a_peer_for_which_too_much_waits_is_busy_and_not_away() -> None:
+    status, _, problem, retry_after = await answer_to(PeerBusy(NodeId("node2"), "its backlog is full"))
+
+    assert (status, problem["title"], retry_after) == (503, "Too busy", "1")

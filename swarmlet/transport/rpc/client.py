@@ -12,7 +12,7 @@ from msgspec import Struct, field
 
 from swarmlet.mux import Agreed, Ended, Event, Reason, Received, Reset, Stream, Urgency
 from swarmlet.mux.stream import Messages, MessageTooLarge
-from swarmlet.transport.errors import BUSY, PeerUnavailable, RemoteError, Target
+from swarmlet.transport.errors import BUSY, PeerBusy, PeerUnavailable, RemoteError, Target
 from swarmlet.transport.rpc.requests import MESSAGE_BYTES_MAX, Form, decode_refusal, encode_request
 from swarmlet.transport.rpc.session import Session
 
@@ -121,9 +121,9 @@ class RpcClient(Session):
         if self._ended is not None:
             raise self._ended
         if len(self._calls) + len(self._items) >= OPEN_REQUESTS_MAX:
-            raise PeerUnavailable(self._target, f"{OPEN_REQUESTS_MAX} requests are open already")
+            raise PeerBusy(self._target, f"{OPEN_REQUESTS_MAX} requests are open already")
         if not self.has_room:
-            raise PeerUnavailable(self._target, "its backlog is full")
+            raise PeerBusy(self._target, "its backlog is full")
         request = encode_request(form, method, body)
         stream = self.mux.open(Urgency.NORMAL if form is Form.CALL else Urgency.BULK)
         self.mux.send(stream, request, ends_message=True, ends=True)
