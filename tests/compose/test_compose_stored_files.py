@@ -51,6 +51,10 @@ def test_files_have_their_targets_owners_and_permissions() -> None:
     }
 
 
+def test_permissions_may_be_decimal_as_generators_of_files_write_them() -> None:
+    assert the_files(STACK.replace("mode: 0440", "mode: 493"))["/etc/app/text"].mode == 0o755
+
+
 def test_contents_come_from_files_from_variables_and_from_the_file_itself() -> None:
     files = the_files()
 

@@ -8,6 +8,7 @@ from aiohttp import web
 from swarmlet.admission.refusals import known_job, known_run
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, Routes, answer, body, commit, stack_asked_for, write
+from swarmlet.api.resources.services import mode_text
 from swarmlet.api.resources.tasks import task_views
 from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, RunReply, RunRequest, RunView
 from swarmlet.controllers.jobs import begin as jobs
@@ -83,7 +84,7 @@ def job_view(moment: Moment, service: Service) -> JobView:
         job,
         name=service.spec.name,
         image=service.spec.template.image,
-        mode=f"{service.spec.mode}-job",
+        mode=mode_text(service.spec),
         completions=None if service.spec.mode is Mode.GLOBAL else policy.completions,
         deadline_s=policy.deadline_s or None,
         next_at=_next_at(policy, moment.now),

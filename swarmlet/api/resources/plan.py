@@ -8,7 +8,7 @@ from aiohttp import web
 
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import aside
-from swarmlet.api.resources.services import job_progress, port_views
+from swarmlet.api.resources.services import job_progress, mode_text, port_views
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, ServicePlanView, TaskPlanView
 from swarmlet.controllers.stacks.commands import services_of
 from swarmlet.controllers.stacks.differences import ServiceChange, service_changes
@@ -87,6 +87,7 @@ def _service(seen: Foresight, change: ServiceChange) -> ServicePlanView:
         problem,
         id=change.service,
         image=shown.spec.template.image,
+        mode=mode_text(shown.spec),
         tasks_before=before,
         tasks_after=after,
         wanted=wanted,

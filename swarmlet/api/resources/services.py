@@ -29,7 +29,7 @@ from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
-from swarmlet.model.spec import Mode, TaskTemplate
+from swarmlet.model.spec import Mode, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 
 SALT_BYTES = 8
@@ -151,7 +151,7 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         service,
         name=service.spec.name,
         image=template.image,
-        mode=f"{service.spec.mode}-job" if job else service.spec.mode,
+        mode=mode_text(service.spec),
         wanted=wanted,
         ready=ready,
         updated=updated,
@@ -172,6 +172,11 @@ def unplaceable_views(problem: ServiceProblem) -> list[UnplaceableView]:
         UnplaceableView.of(each, each.reservations, constraints=list(map(str, each.constraints)))
         for each in problem.unplaceable
     ]
+
+
+def mode_text(spec: ServiceSpec) -> str:
+    """As a Compose file's `deploy.mode` says it."""
+    return f"{spec.mode}-job" if spec.job else spec.mode
 
 
 def port_views(template: TaskTemplate) -> list[PortView]:

@@ -50,7 +50,7 @@ def delete(key: KeyArgument, revision: RevisionOption = None) -> None:
 
 @kv_app.command("list")
 def list_keys(prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only keys that begin so.")] = "") -> None:
-    """The keys, with the size and the revision of their values."""
+    """The keys, with the size and the store revision of their values."""
     client = Client.from_environment()
     found: list[KeyView] = []
     more = True
@@ -66,4 +66,4 @@ def _write(method: str, key: str, content: bytes | None, revision: int | None) -
     headers = {"Swarmlet-Request": f"cli-{secrets.token_hex(8)}:1"}
     client, query = Client.from_environment(), {"revision": revision}
     reply = client.request(method, path_to("kv", key), WriteReply, query=query, content=content, headers=headers)
-    report(reply, f"{key}: revision {reply.revision}")
+    report(reply, f"{key}: store revision {reply.revision}")

@@ -133,6 +133,8 @@ def _show(view: PlanView) -> None:
 
 
 def _tasks_text(service: ServicePlanView) -> str:
+    if service.mode == "replicated-job" and not (service.wanted or service.tasks_before):
+        return "scheduled"
     if service.action == "add":
         return f"{service.tasks_after}/{service.wanted}"
     replaced = ", replaced" if service.replaces_tasks else ""

@@ -14,7 +14,7 @@ from api_builders import NODE, a_peer, an_api, cli_environment
 from typer.testing import CliRunner
 
 from swarmlet.api.requests import PEER
-from swarmlet.api.resources import plan
+from swarmlet.api.resources import nodes, plan
 from swarmlet.cli.main import app
 from swarmlet.compose import Given, Source, Unbuilt, parse_stack
 from swarmlet.controllers.stacks import dry_run
@@ -86,7 +86,7 @@ async def test_a_job_is_told_with_its_completions(api: TestClient[Any, Any], tmp
 
     (nightly,) = (line for line in table if "shop.nightly" in line)
     (once,) = (line for line in table if "shop.once" in line)
-    assert " 0/0 " in nightly and " 3/3 " in once
+    assert " scheduled " in nightly and " 3/3 " in once
     assert table[-1] == "shop: services: 2 to add; tasks: 3 created"
 
 
@@ -251,16 +251,18 @@ def test_all_real_stacks_are_here() -> None:
     assert len(REAL) == 19
 
 
+@pytest.mark.parametrize(("resource", "name"), [(plan, "_plan"), (nodes, "rebalance")], ids=["plan", "rebalance"])
 async def test_a_look_at_the_whole_cluster_is_taken_off_the_event_loop(
-    api: TestClient[Any, Any], monkeypatch: pytest.MonkeyPatch
+    api: TestClient[Any, Any], monkeypatch: pytest.MonkeyPatch, resource: object, name: str
 ) -> None:
-    look, threads = plan._plan, []
+    look, threads = getattr(resource, name), []
 
     def noted(*given: Any) -> Any:
         threads.append(threading.current_thread())
         return look(*given)
 
-    monkeypatch.setattr(plan, "_plan", noted)
+    monkeypatch.setattr(resource, name, noted)
     await planned(api, WEB)
+    await api.post("/v1/rebalance", json={"dry_run": True})
 
     assert threads and threading.current_thread() not in threads

@@ -100,7 +100,10 @@ def test_a_name_without_a_value_takes_a_variable_out() -> None:
 
 @pytest.mark.parametrize(
     "key",
-    ["user", "hostname", "working_dir", "platform", "dns", "restart", "stop_signal", "network_mode", "tmpfs", "cpuset"],
+    [
+        *("user", "hostname", "working_dir", "platform", "dns", "restart", "stop_signal", "network_mode", "tmpfs"),
+        *("cpuset", "container_name"),
+    ],
 )
 def test_an_empty_text_is_as_if_its_key_were_not_there(key: str) -> None:
     assert a_service(f"{key}: ${{UNSAID:-}}") == a_service()
