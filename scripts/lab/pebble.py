@@ -15,6 +15,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from lab.ports import a_free_port
+
 START_DEADLINE_S = 15.0
 REFUSED_NONCES = "20"
 """Of a hundred."""
@@ -60,7 +62,7 @@ def certificate_authority(
     directory: Path, pem: bytes, ca_pem: str, http_port: int, https_port: int, life_s: int = 90 * 86_400
 ) -> Iterator[CertificateAuthority]:
     """`pem`: with which it answers for `localhost`; `ca_pem`: who signed that. It asks hosts at these two ports."""
-    port, own_port, names_port, dns_port = (free_port() for _ in range(4))
+    port, own_port, names_port, dns_port = (a_free_port() for _ in range(4))
     made = CertificateAuthority(directory, port, own_port, names_port)
     own, config = directory / "pebble.pem", directory / "pebble.json"
     own.write_bytes(pem)
@@ -84,15 +86,9 @@ def certificate_authority(
             process = subprocess.Popen(argv, stdout=log, stderr=log, env={**os.environ, **environment})
             stack.callback(process.wait)
             stack.callback(process.kill)
-        for each in (port, names_port):
+        for each in (port, own_port, names_port):
             _wait_for(each)
         yield made
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def _wait_for(port: int) -> None:

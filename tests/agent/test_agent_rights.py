@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from transport_builders import a_free_address
 
+from lab.ports import a_free_address
 from swarmlet.agent.parts import Agent
 from swarmlet.agent.peer_calls import ANYBODY_MAY, MEMBERS_MAY
 from swarmlet.config import Config

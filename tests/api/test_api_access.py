@@ -10,12 +10,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from aiohttp.test_utils import TestServer, unused_port
+from aiohttp.test_utils import TestServer
 from api_builders import TOKEN, a_peer
 
+from lab.ports import a_free_address
 from swarmlet.api.server import make_app, serve
 from swarmlet.connection_budget import Account
-from swarmlet.model.observed import Address
 
 NOBODY = 65534
 BEARER = b"Authorization: Bearer " + TOKEN.encode()
@@ -42,7 +42,7 @@ async def over_tcp(directory: Path, token: str | None, *headers: bytes, path: st
 async def a_socket(directory: Path) -> AsyncIterator[Path]:
     """The Unix socket of an agent without a token."""
     path = directory / "api.sock"
-    listen = Address("127.0.0.1", unused_port())
+    listen = a_free_address()
     async with (
         a_peer(directory) as peer,
         serve(make_app(peer, None, dict), listen, path, Account("API", 8)) as open_api,

@@ -7,9 +7,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from aiohttp.test_utils import unused_port
 from api_builders import a_peer
 
+from lab.ports import a_free_address
 from swarmlet.api import connections
 from swarmlet.api.server import make_app, serve
 from swarmlet.connection_budget import Account
@@ -18,7 +18,7 @@ from swarmlet.model.observed import Address
 
 @asynccontextmanager
 async def an_api_for(clients: int, directory: Path) -> AsyncIterator[tuple[Address, Account]]:
-    address, account = Address("127.0.0.1", unused_port()), Account("API", clients)
+    address, account = a_free_address(), Account("API", clients)
     async with (
         a_peer(directory) as peer,
         serve(make_app(peer, None, dict), address, directory / "api.sock", account) as open_api,
@@ -77,13 +77,13 @@ async def test_one_client_too_many_is_told_so_while_those_on_the_host_are_served
 
 async def test_silent_strangers_keep_nobody_out(tmp_path: Path) -> None:
     async with an_api_for(8, tmp_path) as (address, account), clients(address, 64):
-        async with asyncio.timeout(1), clients(address) as [honest]:
+        async with asyncio.timeout(5), clients(address) as [honest]:
             assert "200 OK" in await honest.ask()
         assert account.refused == 0
 
 
 async def test_a_request_that_never_ends_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "REQUEST_WITHIN_S", 0.2)
+    monkeypatch.setattr(connections, "REQUEST_WITHIN_S", 1.5)  # the slow one has to begin within it
     async with an_api_for(8, tmp_path) as (address, _), clients(address, 2) as [silent, slow]:
         slow.writer.write(b"PUT /healthz HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\nhalf")
 

@@ -48,7 +48,7 @@ def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Tasks]:
     server = Tasks()
     monkeypatch.setattr(waiting, "POLL_S", 0.01)
     monkeypatch.setattr(waiting, "STOP_PATIENCE_S", 0.0)
-    monkeypatch.setattr(waiting, "LOST_PATIENCE_S", 0.1)
+    monkeypatch.setattr(waiting, "LOST_PATIENCE_S", 1.5)  # the first look has to be answered within it
     with asked_by_the_command(server, monkeypatch):
         yield server
 

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from lab.cluster import Agent, Cluster
+from lab.cluster import Agent, Cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.workspace import run
 
@@ -33,7 +33,8 @@ def host_of(agent: Agent) -> NamespaceHost:
 
 
 def the_task(cluster: Cluster, asked: Agent | None = None) -> dict[str, Any]:
-    (task,) = cluster.tasks(APP, asked=asked)
+    tasks: list[dict[str, Any]] = eventually("its task is known", lambda: cluster.tasks(APP, asked=asked))
+    (task,) = tasks
     return task
 
 

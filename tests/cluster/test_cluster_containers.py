@@ -138,4 +138,4 @@ def test_different_images_by_one_tag_are_told_with_their_nodes(three_hosts: Clus
         return str(three_hosts.agents[1].get(f"/v1/services/{APP}"))
 
     eventually("it is told", lambda: f"its tasks run different images called '{tag}'" in told())
-    assert all(f"on {agent.name}" in told() for agent in three_hosts.agents)
+    eventually("all nodes are named", lambda: all(f"on {agent.name}" in told() for agent in three_hosts.agents))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.cluster import Agent, Cluster, NotYet, cluster, eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -62,6 +62,8 @@ def given(cluster: Cluster) -> list[str]:
             continue
         lines = cluster.agents[2].cli("logs", task["id"]).stdout.splitlines()
         told = [name for line in lines if line.startswith("told ") for name in line.removeprefix("told ").split(",")]
+        if not told:
+            raise NotYet(f"task {task['id']} has said {lines}")
         assert [line.removeprefix("sees ") for line in lines if line.startswith("sees ")] == told
         assert task["devices"] == {"stick": told}
         found += told
@@ -81,9 +83,8 @@ def test_each_task_gets_its_own_device_and_the_next_one_waits(hosts: Cluster, tm
     agent.start(hosts.addresses, "--set", f"resources.devices={{ stick = {json.dumps(names(agent))} }}")
     hosts.wait_formed(30)
     agent.cli("scale", "--detach", "sticks.app", "4")
-    eventually("the fourth waits", lambda: agent.get("/v1/services/sticks.app")["problem"])
-    problem = agent.get("/v1/services/sticks.app")
-    assert problem["problem"].startswith("no node can take 1 of 4 tasks")
+    no_place = "no node can take 1 of 4 tasks"
+    eventually("the fourth waits", lambda: agent.get("/v1/services/sticks.app")["problem"].startswith(no_place))
     assert "needs 1 × stick, 0 of 2 free" in agent.cli("explain", "sticks.app").stdout
     eventually("all have what they had", lambda: given(hosts) == everyone)
     agent.cli("remove", "sticks")

@@ -40,6 +40,7 @@ def test_an_agent_that_starts_on_a_full_disk_goes_on_with_its_tasks_and_with_wha
         made.deploy("shop", WEB.replace("NODE", full.name))
         made.wait_converged("shop")
         (before,) = made.tasks("shop.web")
+        eventually("every host answers", lambda: all(ask(address, PORT) for address in made.addresses))
 
         full.stop()
         disk.fill(full)
@@ -67,6 +68,7 @@ def test_the_only_node_goes_on_with_its_tasks_when_its_agent_starts_on_a_full_di
         made.deploy("shop", WEB.replace("NODE", agent.name))
         made.wait_converged("shop")
         (before,) = made.tasks("shop.web")
+        eventually("it answers", lambda: ask(agent.host.address, PORT))
 
         agent.stop()
         disk.fill(agent)

@@ -34,7 +34,7 @@ def test_a_check_that_hangs_leaves_no_process_behind_and_one_without_its_program
     eventually("it was made often", lambda: len(in_container(agent, task, "cat", "/tmp/checks")) > 4, 20)
 
     processes = in_container(agent, task, "sh", "-c", "for each in /proc/[0-9]*; do cat $each/cmdline; echo; done")
-    assert processes.count("771") <= 5, "one check's at most"
+    assert sum("771" in line for line in processes.splitlines()) <= 5, "one check's at most"
     assert len(sessions_after_some_checks(agent, container_of(agent, task))) <= 3, "the last one's, and the next one's"
 
     check |= {"test": ["CMD", "curl", "localhost"]}
@@ -100,7 +100,7 @@ def test_an_engine_that_is_killed_and_has_another_socket_afterwards_costs_no_tas
     host_of(agent).start_engine()
 
     agent.cli("scale", APP, "2")
-    tasks = {task["id"]: task for task in three_hosts.tasks(APP)}
+    tasks = {task["id"]: task for task in three_hosts.tasks(APP, asked=agent)}
     assert len(tasks) == 2 and tasks[before["id"]]["restarts"] == 0
 
 
@@ -115,7 +115,9 @@ def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
     eventually("it reaches another host", lambda: task in in_container(agent, task, *fetch), 20)
 
     run(*agent.host.enter(), "nft", "flush", "ruleset")
-    assert in_container(agent, task, *fetch) == ""
+    answer = in_container(agent, task, *fetch)
+    # The agent's regular look at the rules may fall into this very moment.
+    assert answer == "" or "netavark" in run(*agent.host.enter(), "nft", "list", "ruleset").lower()
 
     eventually("it reaches other hosts again", lambda: task in in_container(agent, task, *fetch), 40)
     counted = 'swarmlet_events_total{name="networks_mended",part="node"} 1.0'

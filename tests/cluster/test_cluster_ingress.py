@@ -114,9 +114,8 @@ def test_every_host_answers_by_name_whoever_has_the_tasks(three_hosts: Cluster) 
             assert ask(address, f"www.{NAME}", "/a?b=c", tls=tls)[:2] == (308, f"https://{NAME}/a?b=c")
             assert ask(address, "other.example.org", tls=tls).status == 404
     agent = three_hosts.agents[0]
-    assert f"Nodes that answer: {', '.join(f'{each.name} ({each.host.address})' for each in three_hosts.agents)}" in (
-        agent.cli("ingress").stdout
-    )
+    nodes = ", ".join(f"{each.name} ({each.host.address})" for each in three_hosts.agents)
+    eventually("all are listed", lambda: f"Nodes that answer: {nodes}" in agent.cli("ingress").stdout, 30)
     assert "shop.web is asked at port 8080" in agent.cli("ingress", "trace", f"http://{NAME}/a").stdout
 
 

@@ -50,7 +50,7 @@ def deploy(
 
 
 def the_job(agent: Agent) -> dict[str, Any]:
-    view: dict[str, Any] = agent.get("/v1/jobs/batch.work")
+    view: dict[str, Any] = agent.get("/v1/jobs/batch.work?consistency=linearizable")
     return view
 
 
@@ -162,8 +162,11 @@ def test_a_moment_that_comes_while_a_run_is_not_over(
         return two and found["skipped"] >= (policy == "forbid") and {run["state"] for run in runs} == states
 
     eventually(f"what {policy} says", shown, 40)
-    running = len(containers(three_hosts))
-    assert running >= 2 if policy == "allow" else running <= 1
+    if policy == "allow":
+        # A run is running as soon as its task is placed.
+        eventually("two run beside each other", lambda: len(containers(three_hosts)) >= 2)
+    else:
+        assert len(containers(three_hosts)) <= 1
 
 
 def test_a_run_ends_although_its_leaders_host_is_lost(three_hosts: Cluster, tmp_path: Path) -> None:

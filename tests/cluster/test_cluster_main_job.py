@@ -193,7 +193,8 @@ def test_a_host_that_is_dead_for_the_leader_alone_keeps_its_tasks_until_a_majori
     eventually("it has looked at everything again", lambda: leader_rounds(leader) > rounds + 1, 15)
     assert {task["id"] for task in hello.tasks(asked=leader)} == before, "nothing is moved"
     assert leader.get(f"/v1/nodes/{accused.name}")["status"] == "up"
-    assert other.get(f"/v1/nodes/{accused.name}")["liveness"] == "alive"
+    # It may hear of the leader's suspicion, and shares it until the accused has answered.
+    eventually("it is alive for the other one", lambda: other.get(f"/v1/nodes/{accused.name}")["liveness"] == "alive")
 
     accused.host.cut()
     leader.host.undrop()
@@ -341,15 +342,17 @@ def test_configs_secrets_and_options_reach_every_host_and_change_with_a_redeploy
     agent, *others = hello.agents
     files = [word for name in ("base.yaml", "files.yaml") for word in ("-f", str(tmp_path / name))]
 
+    def printed(asked: Agent) -> list[str]:
+        return [line.partition("  ")[2] for line in asked.cli("logs", "optional.seen").stdout.splitlines()]
+
     agent.cli("deploy", *files, "optional")
-    first = {line.partition("  ")[2] for line in others[0].cli("logs", "optional.seen").stdout.splitlines()}
+    first = set(printed(others[0]))
     (tmp_path / "key").write_text("second")
     again = agent.cli("deploy", *files, "optional")
-    last = [line.partition("  ")[2] for line in others[1].cli("logs", "optional.seen").stdout.splitlines()]
 
     assert first == {"given", "firstbox"}
     assert "changed: optional.seen" in again.stdout
-    assert last.count("secondbox") == len(hello.agents)
+    eventually("every host has the new secret", lambda: printed(others[1]).count("secondbox") == len(hello.agents))
     assert task_files(hello)
     agent.cli("remove", "optional")
     eventually("files go with their containers", lambda: not task_files(hello))

@@ -9,14 +9,13 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from lab.cluster import Agent, Cluster, eventually, kill_container
 from lab.hosts import NamespaceHost
-from lab.workspace import run
+from lab.workspace import run, traffic_processes
 
 ETH_P_ALL, SO_RCVBUFFORCE = 3, 33
 """linux/if_ether.h and asm-generic/socket.h"""
@@ -141,12 +140,13 @@ def test_names_outlive_whoever_serves_them(three_hosts: Cluster) -> None:
     def answers() -> bool:
         return asked(three_hosts, "shop.web", "http://db:5432/") == db["id"]
 
-    for process in traffic_processes(agent):
+    for process in traffic_processes(agent.data_directory):
         os.kill(process, signal.SIGKILL)
-    eventually("another process answers", answers)
+    # A single attempt that loses its question may take 20 s.
+    eventually("another process answers", answers, 30)
 
     run(*agent.host.enter(), "nft", "flush", "ruleset")
-    eventually("the rules are back", answers)
+    eventually("the rules are back", answers, 30)
 
     agent.kill()
     assert answers()
@@ -164,11 +164,6 @@ def test_a_port_at_which_nobody_listens_is_refused_soon(three_hosts: Cluster) ->
         return time.monotonic() - began < 4
 
     eventually("it is refused", is_refused_soon, 60)
-
-
-def traffic_processes(agent: Agent) -> list[int]:
-    words = f"swarmlet.traffic\0{agent.data_directory}".encode()
-    return [int(found.parent.name) for found in Path("/proc").glob("[0-9]*/cmdline") if words in found.read_bytes()]
 
 
 WITH_PYTHON = {"volumes": [f"{path}:{path}:ro" for path in ("/usr", "/lib", "/lib64")]}
@@ -236,7 +231,7 @@ def test_tasks_on_one_host_meet_by_address_only_where_they_share_a_network(three
         host, port = at.split(":")
         return "200 OK" in on(three_hosts, "fences.asks", "sh", "-c", f"printf '{REQUEST}' | nc -w 2 {host} {port}")
 
-    assert answers(address("friend"))
+    eventually("the friend answers", lambda: answers(address("friend")))
     assert not answers(address("stranger"))
     assert answers(f"{three_hosts.addresses[0]}:8181"), "what is published is everybody's"
 
@@ -316,7 +311,7 @@ def test_a_service_that_sleeps_wakes_for_its_first_client(three_hosts: Cluster) 
     def is_asleep() -> bool:
         return bool(three_hosts.agents[0].get("/v1/services/night.db")["asleep"])
 
-    eventually("it sleeps", lambda: is_asleep() and three_hosts.tasks("night.db") == [])
+    eventually("it sleeps", lambda: is_asleep() and three_hosts.tasks("night.db") == [], 30)
 
     assert asked(three_hosts, "night.web", "http://db/") != "", "the very first client is served"
     assert not is_asleep()
@@ -346,7 +341,7 @@ def test_the_kernel_alone_takes_tasks_of_one_node_to_each_other(three_hosts: Clu
 
     shown = [*agent.host.enter(), "nft", "list", "table", "ip", "swarmlet_8423_direct"]
     eventually("the kernel knows the way", lambda: f"{at} : goto" in run(*shown, check=False), 60)
-    stopped = traffic_processes(agent)
+    stopped = traffic_processes(agent.data_directory)
     for process in stopped:
         os.kill(process, signal.SIGSTOP)
     try:

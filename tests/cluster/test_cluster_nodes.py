@@ -167,8 +167,8 @@ def test_what_cant_leave_is_stopped_at_the_drains_deadline(hello: Cluster, tmp_p
     assert "pinned.app 1 (the relocation waits: no room for new tasks beside the old ones)" in shown.stdout
     assert f"{drained.name}: drained after" in shown.stdout
     assert hello.tasks("pinned.app") == []
-    problem = asked.get("/v1/services/pinned.app")["problem"]
-    assert problem.startswith("no node can take 1 of 1 tasks")
+    no_place = "no node can take 1 of 1 tasks"
+    eventually("it says why", lambda: asked.get("/v1/services/pinned.app")["problem"].startswith(no_place))
 
     asked.cli("node", "uncordon", drained.name)
     hello.wait_converged("pinned")

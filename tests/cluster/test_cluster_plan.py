@@ -86,7 +86,7 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
         "db": "change", "each": "unchanged", "web": "change"
     }  # fmt: skip
     third.cli("deploy", "shop", str(compose))
-    after = {task["id"]: task for task in three_hosts.tasks()}
+    after = {task["id"]: task for task in three_hosts.tasks(asked=third)}
     new = Counter((task["service"], task["node"]) for id_, task in after.items() if id_ not in before)
     assert spread(planned(plan, "create") + planned(plan, "replace")) == spread(new)
     assert {task["replaces"] for task in plan["tasks"] if task["replaces"]} == before.keys() - after.keys()

@@ -5,6 +5,7 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +61,8 @@ def listening(agents: list[Agent], port: int) -> Iterator[None]:
     command = ["busybox", "httpd", "-f", "-p", str(port), "-h", "/tmp"]
     programs = [subprocess.Popen([*agent.host.enter(), *command], start_new_session=True) for agent in agents]
     try:
+        for agent in agents:
+            eventually("it listens", partial(socket.create_connection, (agent.host.address, port), 2)).close()
         yield
     finally:
         for program in programs:
@@ -87,7 +90,7 @@ def test_a_port_without_a_number_gets_one_that_answers_on_every_host(three_hosts
     (port,) = service(three_hosts, "one")["ports"]
     assert port["published"] in range(30_000, 32_768)
     for agent in three_hosts.agents:
-        assert ask(agent.host.address, port["published"]).strip() == "here"
+        assert eventually("it answers", partial(ask, agent.host.address, port["published"])).strip() == "here"
 
 
 def test_free_ports_are_those_of_the_configured_range() -> None:

@@ -58,13 +58,17 @@ class Roll:
         return found
 
     def outcomes(self) -> list[str]:
-        items = self.cluster.agents[0].get(f"/v1/services/{WEB}/history")["items"]
+        items = self.cluster.agents[0].get(f"/v1/services/{WEB}/history?consistency=linearizable")["items"]
         return [item["outcome"] for item in reversed(items)]
 
     def versions(self, requests: int = 30) -> set[str]:
         """Which versions answer, on any host."""
         addresses = [host.address for host in self.cluster.hosts]
         return {ask(addresses[number % 3]).split()[1] for number in range(requests)}
+
+    def wait_only(self, version: str) -> None:
+        """A command ends when the peer that it asks knows; the proxies of the others follow a moment later."""
+        eventually(f"version {version} alone answers", lambda: self.versions() == {version}, 5)
 
 
 def test_thirty_replicas_are_updated_under_load_without_a_failed_request(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -80,7 +84,7 @@ def test_thirty_replicas_are_updated_under_load_without_a_failed_request(three_h
     assert load["failed"] == 0, load["failures"]
     assert load["answered"] == load["sent"]
     assert load["rate"] >= 0.5 * RATE, "there was load while it rolled"
-    assert roll.versions() == {"2"}
+    roll.wait_only("2")
     assert roll.outcomes() == ["healthy", "healthy"]
 
 
@@ -111,15 +115,15 @@ def test_a_canary_holds_at_its_step_until_it_is_resumed_and_is_gone_back_from(
     done = roll.deploy("2")
     assert done.returncode == 1
     assert "30 % of its tasks are new and ready, and it waits for you" in done.stderr
-    assert (roll.service()["updated"], roll.service()["outdated"]) == (2, 4)
+    eventually("two are replaced", lambda: (roll.service()["updated"], roll.service()["outdated"]) == (2, 4))
     assert roll.versions(60) == {"1", "2"}
 
     assert "6 of 6 ready" in agent.cli("rollout", "resume", WEB).stdout
-    assert roll.versions() == {"2"}
+    roll.wait_only("2")
 
     said = agent.cli("rollback", WEB, "--to", "1").stdout
     assert "back to revision 1" in said
-    assert roll.versions() == {"1"}
+    roll.wait_only("1")
     assert "healthy" in agent.cli("history", "roll").stdout
 
 
@@ -132,7 +136,8 @@ def test_a_rollout_is_paused_goes_on_and_is_taken_back(three_hosts: Cluster, tmp
     eventually("it has begun", lambda: 0 < roll.service()["outdated"] < 6, 30)
 
     agent.cli("rollout", "pause", WEB)
-    eventually("who was on the way is there", lambda: all(task["ready"] for task in three_hosts.tasks(WEB)), 30)
+    # Six: an old task is stopped only a moment after its successor is ready.
+    eventually("who was on the way is there", lambda: [t["ready"] for t in three_hosts.tasks(WEB)] == [True] * 6, 30)
     held = {task["id"] for task in three_hosts.tasks(WEB)}
     shown = other.cli("rollout", "status", WEB).stdout
     assert "paused" in shown, shown
@@ -145,7 +150,7 @@ def test_a_rollout_is_paused_goes_on_and_is_taken_back(three_hosts: Cluster, tmp
     eventually("it goes on", lambda: {task["id"] for task in three_hosts.tasks(WEB)} != held, 30)
     assert "6 of 6 ready" in agent.cli("rollout", "abort", WEB).stdout
 
-    assert roll.versions() == {"1"}
+    roll.wait_only("1")
     assert roll.outcomes() == ["healthy", "aborted", "healthy"]
 
 
@@ -160,8 +165,10 @@ def test_blue_green_switches_all_traffic_at_once(three_hosts: Cluster, tmp_path:
 
     assert load["failed"] == 0, load["failures"]
     overlap = load["words"]["1"]["last"] - load["words"]["2"]["first"]
-    assert overlap < rate * 0.5, "hosts switch within half a second of each other"
-    assert roll.versions() == {"2"}
+    # Requests are numbered as they are due: one that was held up meets the tasks of a later moment.
+    held_up_s = (load["late_ms_max"] + load["max_ms"]) / 1000
+    assert overlap < rate * (0.5 + held_up_s), "hosts switch within half a second of each other"
+    roll.wait_only("2")
 
 
 def test_stop_first_starts_no_new_task_before_its_old_one_is_gone(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -182,7 +189,7 @@ def test_stop_first_starts_no_new_task_before_its_old_one_is_gone(three_hosts: C
 
     assert most == 3
     assert load["failed"] == 0, load["failures"]
-    assert roll.versions() == {"2"}
+    roll.wait_only("2")
 
 
 def test_what_is_hopeless_is_parked_with_its_reason_and_what_serves_goes_on(

@@ -234,7 +234,7 @@ def test_a_job_gives_way_and_is_done_later(three_hosts: Cluster, tmp_path: Path)
         found: dict[str, Any] = agent.get("/v1/jobs/batch.work")["runs"][0]
         return found
 
-    eventually("each node works", lambda: its_run()["running"] == 3, 30)
+    eventually("each node works", lambda: [t["phase"] for t in three_hosts.tasks("batch.work")] == ["running"] * 3, 30)
 
     agent.cli("deploy", "vip", a_file(tmp_path, a_service("big", reserved=reserved, extension="{priority: 5}")))
 
@@ -243,7 +243,8 @@ def test_a_job_gives_way_and_is_done_later(three_hosts: Cluster, tmp_path: Path)
         assert isinstance(each.host, NamespaceHost)
         podman = each.host.podman()
         for container in run(*podman, "ps", "-q", "--filter", "label=io.swarmlet.service=batch.work").split():
-            run(*podman, "exec", container, "sh", "-c", ": > /go/on")
+            # Not checked: the container may end before the engine has told how the command did.
+            run(*podman, "exec", container, "sh", "-c", ": > /go/on", check=False)
     eventually("the others are done, and it is tried again", lambda: its_run()["state"] == "succeeded", 60)
     assert (its_run()["succeeded"], its_run()["failed"]) == (3, 0)
 

@@ -174,4 +174,5 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
         assert load["rate"] >= 0.99 * RATE, "there was load all along"
         assert len(writer.acknowledged) > 100
         assert writer.lost() == []
-        assert [problem for agent in three.agents for problem in agent.get("/v1/status")["problems"]] == []
+        for agent in three.agents:
+            eventually(f"{agent.name} tells no problem", lambda agent=agent: not agent.get("/v1/status")["problems"])

@@ -10,6 +10,7 @@ import pytest
 from config_builders import a_config
 from typer.testing import CliRunner
 
+from lab.ports import a_free_address, a_free_port
 from swarmlet.cli.main import app
 from swarmlet.config import Config, ConfigError, address_now, advertised_address, check_host, load_secrets
 from swarmlet.config.checks import check_addresses, check_data_dir, check_engine
@@ -20,13 +21,7 @@ from swarmlet.storage import DataDirectory
 
 
 def free_ports(count: int) -> list[int]:
-    probes = [socket.socket() for _ in range(count)]
-    for probe in probes:
-        probe.bind(("127.0.0.1", 0))
-    ports = [int(probe.getsockname()[1]) for probe in probes]
-    for probe in probes:
-        probe.close()
-    return ports
+    return [a_free_port() for _ in range(count)]
 
 
 def a_local_text(tmp_path: Path, peer_port: int, api_port: int) -> str:
@@ -52,7 +47,7 @@ def test_free_addresses_pass_and_nothing_is_written(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("kind", "protocol"), [(socket.SOCK_STREAM, "TCP"), (socket.SOCK_DGRAM, "UDP")])
 def test_a_peer_port_in_use_is_refused(tmp_path: Path, kind: socket.SocketKind, protocol: str) -> None:
     with socket.socket(socket.AF_INET, kind) as other:
-        other.bind(("127.0.0.1", 0))
+        other.bind(a_free_address())
         if kind == socket.SOCK_STREAM:
             other.listen()
         config = a_local_config(tmp_path, other.getsockname()[1], free_ports(1)[0])

@@ -2,13 +2,13 @@
 
 import asyncio
 import random
-import socket
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from lab.ports import a_free_address
 from swarmlet.controllers.voters import DEFAULT_SETTINGS, VoterSettings
 from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostKnocks
 from swarmlet.drivers.gossip.membership import Membership
@@ -38,17 +38,6 @@ Disk = tuple[Path, int]
 RING = KeyRing((ClusterKey(b"k" * 32),))
 DEADLINE_S = 20.0
 RAFT = RaftSettings(heartbeat_interval_s=0.05, election_timeout_min_s=0.3, election_timeout_max_s=0.6)
-
-
-def a_free_address() -> Address:
-    """Nobody listens there now, and the system gives it to nobody: it is below the range of ephemeral ports."""
-    for _ in range(100):
-        address = Address("127.0.0.1", random.randrange(12_000, 30_000))
-        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp, suppress(OSError):
-            tcp.bind(address)
-            udp.bind(address)
-            return address
-    raise AssertionError("no free port found")
 
 
 async def until(condition: Callable[[], object], deadline_s: float = DEADLINE_S) -> None:
@@ -184,9 +173,8 @@ class Nodes:
         return leader
 
     async def all_applied(self) -> None:
-        """Everybody has what the one that is furthest has."""
-        furthest = max(node.consensus.applied_index for node in self)
-        await until(lambda: all(node.consensus.applied_index >= furthest for node in self))
+        """Everybody has what the one that is furthest has, and nobody more: the leader writes by itself, too."""
+        await until(lambda: len({node.consensus.applied_index for node in self}) == 1)
 
     def settled(self, voters: int, members: int) -> bool:
         """All know of the same members, and no change is under way, which the former voters too must agree to."""

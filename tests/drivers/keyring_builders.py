@@ -7,8 +7,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from random import Random
 
-from drivers_builders import a_free_address, until
+from drivers_builders import until
 
+from lab.ports import a_free_address
 from swarmlet.drivers.gossip.membership import Membership
 from swarmlet.drivers.keyring import Keyring, KeyRotation
 from swarmlet.drivers.raft.state_machine import Replica

@@ -56,7 +56,7 @@ async def test_a_node_whose_key_was_removed_stays_out_and_says_what_to_do(tmp_pa
             assert a.sees_alive() == b.sees_alive() == {"a", "b"}
             with pytest.raises(PeerUnavailable):
                 await away.network.call(a.address, FETCH, b"", 3.0)
-            assert a.network.counters.inbound.strangers > 0
+            await until(lambda: a.network.counters.inbound.strangers > 0)
 
 
 async def test_connections_that_a_removed_key_vouched_for_are_ended(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from swarmlet.controllers import voters as voter_commands
 from swarmlet.controllers.voters import VoterSettings
 from swarmlet.drivers.raft.log_positions import LogPositionCalls
 from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Liveness
 
 SOON = VoterSettings(dead_after_s=0.3)
 
@@ -21,8 +22,10 @@ def voters(made: Nodes) -> frozenset[NodeId]:
 
 
 async def choose(made: Nodes, *names: str) -> None:
+    membership = made.by_name[names[0]].membership
+    await until(lambda: all(membership.observed().liveness(node.id) is Liveness.ALIVE for node in made))
     consensus = (await made.led()).consensus
-    observed = made.by_name[names[0]].membership.observed()
+    observed = membership.observed()
     change = voter_commands.choose(consensus.replica.state, observed, consensus.raft.membership.voters, names)
     assert (await consensus.submit(change)).succeeded
 

@@ -44,6 +44,8 @@ def made() -> Iterator[Cluster]:
     with cluster(2, "process") as made:
         made.start("--set", "bootstrap_expect=2")
         made.agents[0].cli("deploy", "hello", str(EXAMPLE))
+        # Not by a request: the relay that it leaves would count as a descriptor that was there before.
+        eventually("the published port is open", lambda: made.agents[0].get("/v1/traffic")["items"])
         yield made
 
 
@@ -159,20 +161,23 @@ def test_clients_without_manners_leave_nothing_behind(made: Cluster) -> None:
     assert "Traceback" not in made.agents[0].log_file.read_text()
 
 
-def has_other_traffic(agent: Agent, before: list[int]) -> bool:
+def has_other_traffic(agent: Agent, before: list[int], limit: int) -> bool:
     found = traffic_processes(agent.data_directory)
-    return len(found) == 1 and found != before and resource.prlimit(found[0], resource.RLIMIT_NOFILE)[0] == 256
+    return len(found) == 1 and found != before and resource.prlimit(found[0], resource.RLIMIT_NOFILE)[0] == limit
 
 
-def test_an_agent_that_may_open_few_files_tells_so_and_answers(made: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("limit", [256, 64])
+def test_an_agent_that_may_open_few_files_tells_so_and_answers(
+    made: Cluster, monkeypatch: pytest.MonkeyPatch, limit: int
+) -> None:
     agent = made.agents[1]
     before = traffic_processes(agent.data_directory)
     agent.stop()
     with monkeypatch.context() as patch:
-        patch.setattr(agent.host, "enter", lambda: ["prlimit", "--nofile=256:256"])
+        patch.setattr(agent.host, "enter", lambda: ["prlimit", f"--nofile={limit}:{limit}"])
         agent.start(made.addresses)
     made.wait_formed(30)
-    eventually("the published ports have a process under the same limit", lambda: has_other_traffic(agent, before), 30)
+    eventually("the ports have a process under the same limit", lambda: has_other_traffic(agent, before, limit), 30)
     eventually("its port answers again", lambda: ask(agent.host.address), 30)
 
     unharmed_by(agent, flood(agent, 600), silent_strangers(agent))

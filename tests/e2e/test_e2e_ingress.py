@@ -99,4 +99,4 @@ def test_requests_promote_a_good_canary_and_roll_back_one_that_answers_with_erro
     assert outcome == "failed"
     assert "requests to the canary failed (100 %, the limit is 20 %)" in reason
     made.wait_converged("blog")
-    assert status(agent.host.address, name) == 200
+    eventually("no request fails any more", lambda: all(status(agent.host.address, name) == 200 for _ in range(4)))

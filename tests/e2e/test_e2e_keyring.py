@@ -36,7 +36,7 @@ def test_a_key_is_changed_with_one_agent_away_and_all_are_back_without_a_restart
     one, two, away = three.agents
     (old,) = rings(one)[one.name]
     away.kill()
-    eventually("it is seen as dead", lambda: liveness(one, away) == "dead")
+    eventually("it is seen as dead", lambda: liveness(one, away) == liveness(two, away) == "dead")
 
     new = json.loads(one.cli("keyring", "install", "--output", "json").stdout)["key"]
     assert f"key {new} is in use on 2 nodes" in two.cli("keyring", "use", new).stdout
@@ -61,7 +61,7 @@ def test_an_agent_whose_key_is_gone_says_what_to_do_and_is_back_when_it_is_done(
 
     away.start(three.addresses)
     eventually("it says so", lambda: any("copy the key file" in each for each in away.get("/v1/status")["problems"]))
-    assert counted(one, 'name="inbound_strangers"') > 0
+    eventually("it is counted as a stranger", lambda: counted(one, 'name="inbound_strangers"') > 0)
     away.stop()
     away.give_key(current)
     away.start(three.addresses)

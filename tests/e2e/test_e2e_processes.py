@@ -72,8 +72,7 @@ def test_every_nodes_port_answers_from_all_tasks(hello: Cluster) -> None:
     assert len(wanted) == REPLICAS
 
     for address in hello.addresses:
-        answered = {ask(address).split()[0] for _ in range(40)}
-        assert answered == wanted
+        eventually(f"{address} answers from all", lambda at=address: {ask(at).split()[0] for _ in range(40)} == wanted)
 
 
 def test_a_killed_process_comes_back_as_the_same_task(hello: Cluster) -> None:
@@ -113,7 +112,7 @@ def test_the_event_stream_resumes_without_a_gap(hello: Cluster) -> None:
     start = hello.agents[0].get("/v1/status")["revision"]
     for replicas in (7, 6):
         hello.agents[0].request("PATCH", f"/v1/services/{WEB}", {"replicas": replicas})
-    hello.wait_converged("hello")
+        hello.wait_converged("hello")  # else the leader may see both at once, and makes no task
 
     once = events_from(hello, start, 4)
     middle = once[1]["revision"]
@@ -245,6 +244,18 @@ def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
     for text in told:
         assert not any(secret in text for secret in shown)
     agent.cli("remove", "hidden")
+
+
+def test_a_task_is_inspected_by_its_id(hello: Cluster) -> None:
+    task = hello.tasks(WEB)[0]
+
+    shown = json.loads(hello.agents[1].cli("inspect", task["id"]).stdout)
+
+    assert (list(shown), shown["task"]["id"], shown["task"]["node"]) == (["task"], task["id"], task["node"])
+
+
+def test_an_agent_warns_where_tasks_are_processes_of_root(hello: Cluster) -> None:
+    assert ("processes_may_run_as_root" in hello.agents[0].log_file.read_text()) == (os.geteuid() == 0)
 
 
 def test_every_listing_prints_json(hello: Cluster) -> None:

@@ -166,7 +166,7 @@ def _make_leader(made: Cluster, agent: Agent) -> None:
     (third,) = (each for each in made.agents if each not in (leader, agent))
     third.signal(signal.SIGSTOP)
     try:
-        eventually("the leader misses the third", lambda: _status_of(third, leader) != "up")
+        eventually("the leader misses the third", lambda: _status_of(third, leader) != "up", 30)
         leader.stop()
     finally:
         third.signal(signal.SIGCONT)
@@ -234,7 +234,7 @@ def test_a_cluster_whose_hosts_all_have_new_addresses_comes_back_by_itself(made:
     made.wait_formed(30)
     assert {agent.name: agent.get("/v1/status")["node_id"] for agent in made.agents} == before
     assert all(get(agent, "moved") == "yes" for agent in made.agents)
-    assert ask(moved["node1"])
+    eventually("its port answers at the new address", lambda: ask(moved["node1"]), 20)
     for agent in made.agents:
         agent.stop()
 

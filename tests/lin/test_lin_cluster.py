@@ -59,7 +59,7 @@ def be_hostile(made: Cluster, rng: Random) -> list[str]:
         happenings.append(cut_off)
     done: list[str] = []
     until = time.monotonic() + HOSTILE_S
-    while time.monotonic() < until:
+    while time.monotonic() < until or len(done) < 3:
         happening = happenings[len(done) % len(happenings)]
         victim = made.leader() if rng.random() < 0.6 else rng.choice(made.agents)
         done.append(f"{happening.__name__} {victim.name}")

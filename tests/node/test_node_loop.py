@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -55,15 +56,14 @@ class Node:
             while not condition():
                 self.changed.clear()
                 published = asyncio.ensure_future(self.changed.wait())
-                called = asyncio.ensure_future(self._next_call())
+                called = asyncio.ensure_future(self._next_call(len(self.runtime.calls)))
                 await asyncio.wait([published, called], return_when=asyncio.FIRST_COMPLETED)
                 for waiting in (published, called):
                     waiting.cancel()
                     with suppress(asyncio.CancelledError):
                         await waiting
 
-    async def _next_call(self) -> None:
-        seen = len(self.runtime.calls)
+    async def _next_call(self, seen: int) -> None:
         await self.runtime.until(lambda: len(self.runtime.calls) > seen, DEADLINE_S)
 
     async def until_phase(self, phase: Phase, task: TaskId = T1) -> TaskStatus:
@@ -165,11 +165,20 @@ async def test_endpoints_are_published_once_the_port_answers_and_withdrawn_befor
         await node.until(lambda: T1 in node.loop.statuses() and node.status().ready)
         assert node.status().endpoints == (endpoint,)
 
+        plain_stop, at_stop = node.runtime.stop, list[tuple[float, TaskStatus]]()
+
+        async def stop(container_id: ContainerId, grace_s: float) -> None:
+            """Notes how things stand: the drain may be over before the test looks."""
+            at_stop.append((time.monotonic(), node.status()))
+            await plain_stop(container_id, grace_s)
+
+        node.runtime.stop = stop  # type: ignore[method-assign]
+        asked_at = time.monotonic()
         node.loop.desired([stopped(a_task(port=80))])
-        status = await node.until_phase(Phase.STOPPING)
-        assert status.endpoints == () and "stop" not in node.calls("stop")
         status = await node.until_phase(Phase.STOPPED)
 
+        stopped_at, told = at_stop[0]
+        assert (told.phase, told.endpoints) == (Phase.STOPPING, ()) and stopped_at >= asked_at + 0.05
         assert (status.exit_code, status.message) == (143, "scaled down")
         assert len(node.runtime.containers) == 1, "kept for its logs"
 
@@ -459,7 +468,7 @@ async def test_a_task_that_is_deleted_during_the_pause_after_a_fault_is_no_longe
     monkeypatch.setattr(TaskMachine, "step", step)
     async with a_node(settings=replace(QUICK, engine=Backoff(0.2, 0.2))) as node:
         node.loop.desired([a_task()])
-        await node.until(lambda: T1 in node.loop.statuses() and "a fault of this node" in node.status().message)
+        await node.until(lambda: any(told and "a fault of this node" in told.message for _, told in node.published))
 
         node.loop.desired([])
         await node.until(lambda: T1 not in node.loop.statuses() and node.runtime.containers == {})

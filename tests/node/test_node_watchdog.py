@@ -8,7 +8,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 import pytest
 import uvloop
@@ -35,18 +36,33 @@ async def beats(count: int, beat_s: float) -> None:
         await asyncio.sleep(beat_s)
 
 
+def naming(culprit: str, told: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """A busy machine makes other stalls, too, and may keep the watchdog from sampling one."""
+    return [each for each in told if culprit in each.get("stack", "")]
+
+
+@pytest.fixture
+def on_one_cpu() -> Iterator[None]:
+    """A virtual machine's host may take away the loop's CPU and leave the watchdog's: that looks like a stuck loop."""
+    allowed = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(allowed)})
+    yield
+    os.sched_setaffinity(0, allowed)
+
+
 @pytest.mark.parametrize("block", [block_the_loop_by_sleeping, block_the_loop_by_computing])
 async def test_a_stuck_loop_is_found_with_the_stack_that_names_the_culprit(block: Callable[[float], None]) -> None:
+    culprit = block.__name__  # type: ignore[attr-defined]
     with capture_logs() as told, Watchdog(beat_s=0.02) as watchdog:
         async with asyncio.timeout(DEADLINE_S):
-            while not told:  # where other processes take all CPUs, a stall may pass before a beat was sent
+            while not naming(culprit, told):  # where others take all CPUs, a stall may pass before a beat was sent
                 block(0.3)
                 await asyncio.sleep(0.05)
 
-        assert told[0]["event"] == "event_loop_stalled" and told[0]["duration_s"] > 0.1
-        assert block.__name__ in told[0]["stack"]  # type: ignore[attr-defined]
-        assert not linecache.cache, "the sources that a stack is told with are not kept"
-        assert watchdog.stalls >= 1
+    stall = naming(culprit, told)[0]
+    assert stall["event"] == "event_loop_stalled" and stall["duration_s"] >= 0.1  # it is rounded
+    assert not linecache.cache, "the sources that a stack is told with are not kept"
+    assert watchdog.stalls >= 1
 
 
 def test_an_idle_loop_is_not_woken_and_a_stuck_one_is_found_where_the_agent_runs(
@@ -61,7 +77,7 @@ def test_an_idle_loop_is_not_woken_and_a_stuck_one_is_found_where_the_agent_runs
             await asyncio.sleep(0.5)
             asked_at_rest = len(asked)
             async with asyncio.timeout(DEADLINE_S):
-                while not told:
+                while not naming(block_the_loop_by_sleeping.__name__, told):
                     block_the_loop_by_sleeping(0.3)
                     await asyncio.sleep(0.05)
         return asked_at_rest
@@ -70,9 +86,10 @@ def test_an_idle_loop_is_not_woken_and_a_stuck_one_is_found_where_the_agent_runs
         asked_at_rest = runner.run(watched())
 
     assert asked_at_rest <= 2  # it began at work, of about 50
-    assert block_the_loop_by_sleeping.__name__ in told[0]["stack"]
+    assert naming(block_the_loop_by_sleeping.__name__, told)[0]["event"] == "event_loop_stalled"
 
 
+@pytest.mark.usefixtures("on_one_cpu")
 async def test_a_quiet_loop_is_not_accused() -> None:
     with Watchdog(beat_s=0.01) as watchdog:
         await beats(20, 0.01)
@@ -128,6 +145,7 @@ raise SystemExit(asyncio.run(main()))
 """
 
 
+@pytest.mark.usefixtures("on_one_cpu")
 def test_a_process_that_is_frozen_while_a_beat_waits_is_not_accused() -> None:
     with subprocess.Popen([sys.executable, "-c", FROZEN_WHILE_ASKED]) as process:
         os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)

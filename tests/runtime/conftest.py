@@ -3,6 +3,7 @@
 import os
 import signal
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import podman_service
@@ -88,8 +89,9 @@ def _process_world(folder: Path) -> World:
     def lose_power(container_id: ContainerId) -> None:
         run = ContainerFolder(folder / "state/containers" / container_id).read_run()
         assert run is not None
-        for process in (run.supervisor, run.process):
-            os.kill(process.pid, signal.SIGKILL)
+        os.kill(run.supervisor.pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):  # a runtime that sees the supervisor end kills it, too
+            os.kill(run.process.pid, signal.SIGKILL)
 
     itself = (_by_itself, _by_itself, _by_itself)
     return World("process", runtime(), "scratch", runtime, lambda: runtime("other"), *itself, lose_power)

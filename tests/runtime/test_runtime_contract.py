@@ -239,14 +239,17 @@ async def test_nobody_knows_how_a_run_ended_that_ended_with_its_host(world: Worl
 
 
 async def test_logs_keep_both_streams_and_their_last_lines(world: World) -> None:
-    spec = a_spec(world, script="echo one; sleep 0.1; echo two >&2; sleep 0.1; echo three")
+    waits = "after() { until [ -e $1 ]; do sleep 0.02; done; }"
+    spec = a_spec(world, script=f"{waits}; echo one; after one; echo two >&2; after two; echo three; exec sleep 600")
     container_id = await started(world, spec)
     if world.kind == "fake":
         world.says(spec.task, "one")
         world.runtime.log(spec.task, "two", "stderr")  # type: ignore[attr-defined]
         world.says(spec.task, "three")
-        world.ends(spec.task, 0)
-    await _ended(world, container_id)
+    for text in ("one", "two", "three"):  # two pipes have no order: each line waits until the one before is logged
+        await _said(world, container_id, text)
+        await world.runtime.execute(container_id, ("touch", text), DEADLINE_S)
+    await world.runtime.stop(container_id, 0)
 
     lines = await all_lines(world.runtime, container_id)
 

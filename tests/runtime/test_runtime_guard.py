@@ -1,6 +1,6 @@
 """Exclusive tasks run while they have a lease and not a moment longer, whoever else lives or does not."""
 
-import time
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,13 @@ async def leased(world: World, tmp_path: Path, seconds: float, script: str, **te
     spec = a_spec(world, script, exclusive=True, **template)
     leases_of(world, tmp_path).write(spec.task, boot_clock_s() + seconds)
     return await started(world, spec)
+
+
+async def lease_ends_in(world: World, tmp_path: Path, container_id: ContainerId, seconds: float) -> float:
+    """Gives its end as a guard reads it. A short lease is given after the start, which may take longer than that."""
+    leases, task = leases_of(world, tmp_path), (await seen(world.runtime, container_id)).task
+    leases.write(task, boot_clock_s() + seconds)
+    return leases.read(task)
 
 
 async def ended(world: World, container_id: ContainerId) -> int | None:
@@ -69,8 +76,8 @@ async def test_its_stop_signal_reaches_it(guarded: World, tmp_path: Path) -> Non
 async def test_a_task_that_ignores_everything_is_killed_in_time_when_its_lease_runs_out(
     guarded: World, tmp_path: Path
 ) -> None:
-    until = boot_clock_s() + 2
-    container_id = await leased(guarded, tmp_path, 2, STUBBORN)
+    container_id = await leased(guarded, tmp_path, 60, STUBBORN)
+    until = await lease_ends_in(guarded, tmp_path, container_id, 2)
 
     assert await ended(guarded, container_id) == LAPSED
 
@@ -78,20 +85,21 @@ async def test_a_task_that_ignores_everything_is_killed_in_time_when_its_lease_r
 
 
 async def test_a_renewed_lease_lets_it_go_on(guarded: World, tmp_path: Path) -> None:
-    container_id = await leased(guarded, tmp_path, 1.5, "sleep 600")
-    task = (await seen(guarded.runtime, container_id)).task
-    leases_of(guarded, tmp_path).write(task, boot_clock_s() + 4)
-    begun = time.monotonic()
+    container_id = await leased(guarded, tmp_path, 60, "sleep 600")
+    await lease_ends_in(guarded, tmp_path, container_id, 2.5)
+    await asyncio.sleep(0.5)  # two looks of its guard at the lease that is to be renewed
+    until = await lease_ends_in(guarded, tmp_path, container_id, 4)
 
     assert await ended(guarded, container_id) == LAPSED
 
-    assert time.monotonic() - begun > 3
+    assert boot_clock_s() >= until
 
 
 async def test_without_the_runtime_it_ends_too(guarded: World, tmp_path: Path) -> None:
     """As when the agent was killed: nobody is there who could stop it."""
     world = replace(guarded, runtime=guarded.another())
-    container_id = await leased(world, tmp_path, 2, "sleep 600")
+    container_id = await leased(world, tmp_path, 60, "sleep 600")
+    await lease_ends_in(world, tmp_path, container_id, 2)
     await world.runtime.close()
 
     assert await ended(guarded, container_id) == LAPSED
@@ -110,7 +118,13 @@ async def test_a_process_without_a_lease_is_not_started(processes: World, tmp_pa
 
 
 async def test_a_guard_needs_no_root_and_no_process_of_its_own(podman: World, tmp_path: Path) -> None:
-    container_id = await leased(podman, tmp_path, 2, "id -u; exec sleep 600", user="1000", read_only=True)
+    container_id = await leased(podman, tmp_path, 60, "id -u; exec sleep 600", user="1000", read_only=True)
+
+    async def has_printed() -> bool:
+        return bool(await all_lines(podman.runtime, container_id))
+
+    await eventually(has_printed)
+    await lease_ends_in(podman, tmp_path, container_id, 1)
 
     assert await ended(podman, container_id) == LAPSED
     assert texts(await all_lines(podman.runtime, container_id)) == ["1000"]

@@ -308,8 +308,11 @@ async def test_an_engine_that_comes_back_is_resynced_with(podman_engine: PodmanS
 
 
 async def test_closing_does_not_wait_for_a_follower(podman: World) -> None:
-    container_id = await started(podman, a_spec(podman))
-    reading = asyncio.ensure_future(anext(podman.runtime.logs(container_id, 0, follow=True)))
+    container_id = await started(podman, a_spec(podman, "echo one; exec sleep 600"))
+    lines = podman.runtime.logs(container_id, None, follow=True)
+    async with asyncio.timeout(DEADLINE_S):
+        await anext(lines)  # only now it is known to follow
+    reading = asyncio.ensure_future(anext(lines))
     await asyncio.wait([reading], timeout=0.2)
 
     async with asyncio.timeout(DEADLINE_S):

@@ -3,7 +3,7 @@
 import asyncio
 import os
 import signal
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -134,12 +134,14 @@ async def test_the_end_of_a_pods_network_is_the_end_of_its_members(podman: World
     assert {container.state for container in await podman.runtime.list()} == {ContainerState.RUNNING}
 
 
-async def test_out_of_memory_is_told_as_that(podman: World) -> None:
-    greedy = a_spec(
-        podman, "sleep 0.3; exec dd if=/dev/zero of=/dev/null bs=64M", limits=Resources(memory_bytes=16 << 20)
-    )
+async def test_out_of_memory_is_told_as_that(podman: World, tmp_path: Path) -> None:
+    greedy = "until [ -e /gate/open ]; do sleep 0.05; done; exec dd if=/dev/zero of=/dev/null bs=64M"
+    gate = Mount(kind=MountKind.BIND, source=str(tmp_path), target="/gate", read_only=True)
+    spec = a_spec(podman, greedy, mounts=(gate,), limits=Resources(memory_bytes=16 << 20))
+    container_id = await started(podman, spec)
 
-    container = await ended(podman, await started(podman, greedy))
+    (tmp_path / "open").touch()  # no sooner: the runtime finds its control group while it runs
+    container = await ended(podman, container_id)
 
     assert container.exit_code == 137
     assert container.exit_reason.startswith("ran out of memory (limit 16 MiB")
@@ -181,7 +183,8 @@ async def test_a_command_whose_monitor_is_gone_says_nothing_of_its_container(pod
             return False
         found = [pid for pid, line in processes() if container_id in line and "--exec-attach" in line]
         for pid in found:
-            os.kill(pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):  # those of `ps` are among them, and end by themselves
+                os.kill(pid, signal.SIGKILL)
         return bool(found)
 
     await eventually(monitor_is_killed)
@@ -193,7 +196,7 @@ async def test_a_grace_period_may_be_longer_than_the_engines_calls(
     podman: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert isinstance(podman.runtime, PodmanRuntime)
-    slow = "trap 'sleep 2; exit 5' TERM; echo yes >/tmp/listens; while :; do sleep 0.1; done"
+    slow = "trap 'sleep 4; exit 5' TERM; echo yes >/tmp/listens; while :; do sleep 0.1; done"
     container_id = await started(podman, a_spec(podman, slow))
 
     async def listens() -> bool:
@@ -201,7 +204,8 @@ async def test_a_grace_period_may_be_longer_than_the_engines_calls(
 
     await eventually(listens)
     engine = podman.runtime._engine
-    monkeypatch.setattr(engine, "call", partial(engine.call, timeout_s=1.0))
-    await podman.runtime.stop(container_id, 10.0)
+    monkeypatch.setattr(engine, "call", partial(engine.call, timeout_s=3.0))
+    await podman.runtime.stop(container_id, DEADLINE_S)
+    monkeypatch.undo()
 
     assert (await ended(podman, container_id)).exit_code == 5

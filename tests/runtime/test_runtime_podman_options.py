@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from podman_service import PodmanService
 from runtime_builders import World, a_spec, all_lines, eventually, seen, shell, started, texts
 
+from lab.ports import a_free_port
 from swarmlet.model.service.container import (
     ContainerOptions,
     Device,
@@ -28,7 +29,6 @@ from swarmlet.model.service.container import (
 from swarmlet.model.signals import signal_number
 from swarmlet.model.spec import Mount, MountKind
 from swarmlet.runtime.interface import ContainerFailed, ContainerId, ContainerState, ImageUnavailable
-from swarmlet.runtime.process.runtime import free_ports
 
 # A root without CAP_SYS_RESOURCE may lower limits but not raise them: both are set, lest the engine raised one.
 LIMITS = (Ulimit(name="nofile", soft=100, hard=200), Ulimit(name="nproc", soft=300, hard=400))
@@ -118,7 +118,7 @@ async def test_options_reach_the_container(podman: World, podman_engine: PodmanS
 
 
 async def test_a_container_may_share_everything_with_its_node(podman: World) -> None:
-    (port,) = free_ports((1,)).values()
+    port = a_free_port()
     spec = a_spec(
         podman,
         f"echo $$; hostname; ls /dev | wc -l; grep CapEff /proc/self/status; exec httpd -f -p 127.0.0.1:{port} -h /www",

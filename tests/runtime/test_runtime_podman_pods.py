@@ -118,6 +118,9 @@ async def test_after_a_reboot_a_started_member_has_its_pods_network_again(
             client.api.post(f"/containers/{row['Id']}/kill", params={"signal": "KILL"})
 
     async def all_ended() -> bool:
+        with podman_engine.client() as client:  # the runtime does not list the engine's own container
+            if client.api.get("/containers/json").json():
+                return False
         return {container.state for container in await podman.runtime.list()} == {ContainerState.EXITED}
 
     await eventually(all_ended)

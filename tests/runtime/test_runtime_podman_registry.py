@@ -13,6 +13,7 @@ import podman_service
 import pytest
 from podman_service import PodmanService
 
+from lab.ports import a_free_port
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.stock import pinned
@@ -40,8 +41,7 @@ def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     if program is None:
         pytest.skip("needs a registry: apt-get install docker-registry")
     folder = tmp_path_factory.mktemp("registry")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = a_free_port()
     address = f"127.0.0.1:{port}"
     (folder / "config.yml").write_text(REGISTRY.format(folder=folder, address=address))
     with (folder / "log").open("wb") as log:

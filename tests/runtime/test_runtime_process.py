@@ -180,7 +180,13 @@ async def test_a_start_goes_on_when_its_caller_is_cancelled_and_is_not_done_twic
 
     await processes.runtime.start(container_id)
 
-    assert [line.strip() for line in commands() if line.startswith("sleep 611")] == ["sleep 611"]
+    async def sleeps() -> bool:
+        """A start is over when the shell runs, which has yet to become `sleep`."""
+        return any(line.startswith("sleep 611") for line in commands())
+
+    await eventually(sleeps)
+    its = [line.strip() for line in commands() if line.startswith(("sleep 611", "sh -c exec sleep 611"))]
+    assert its == ["sleep 611"]
 
 
 async def test_a_removal_waits_for_a_start_that_is_under_way(processes: World) -> None:

@@ -7,9 +7,10 @@ import signal
 from contextlib import suppress
 
 import pytest
-from traffic_builders import ALICE, a_free_port, a_service, a_state, a_template, until
+from traffic_builders import ALICE, a_service, a_state, a_template, until
 from traffic_host import Host
 
+from lab.ports import a_free_port
 from swarmlet.drivers.waiting import Signal
 from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState

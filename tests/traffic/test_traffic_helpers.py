@@ -5,12 +5,13 @@ import os
 import signal
 from pathlib import Path
 
-from traffic_builders import DEADLINE_S, a_backend, a_free_port, a_table, an_endpoint, until
+from traffic_builders import DEADLINE_S, a_backend, a_table, an_endpoint, until
 from traffic_host import Host, Said, heard
 
+from lab.ports import a_free_port
 from swarmlet.model.ids import Address
 from swarmlet.traffic.messages import Kind, write
-from swarmlet.traffic.shown import shown_ports
+from swarmlet.traffic.shown import ShownPort, shown_ports
 from swarmlet.traffic.table import Stamp, Update
 
 CLIENTS = 8
@@ -44,7 +45,7 @@ def is_running(process: int) -> bool:
     """Not so once only its parent has not heard of its end yet."""
     try:
         return bool(Path(f"/proc/{process}/cmdline").read_bytes())
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return False
 
 
@@ -59,6 +60,16 @@ async def helped(said: Said) -> int:
     return int(fields["pid"])
 
 
+async def shown_with(agent: asyncio.StreamWriter, said: Said, clients: int) -> ShownPort:
+    """The only port, once it has so many: of a helper that answers late, what it said before is shown."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            write(agent, Kind.SHOW)
+            (shown,) = shown_ports((await heard(said, Kind.SHOWN))[0])
+            if shown.active >= clients:
+                return shown
+
+
 async def test_clients_are_served_in_turn_and_a_lost_helper_costs_its_own_alone(host: Host) -> None:
     host.setup = host.setup._replace(cores=2)
     host.start()
@@ -70,8 +81,7 @@ async def test_clients_are_served_in_turn_and_a_lost_helper_costs_its_own_alone(
         await heard(said, Kind.REPORT, "'ports': 1")
         clients = [await Client.of(port) for _ in range(CLIENTS)]
         assert all([await client.is_served() for client in clients])
-        write(agent, Kind.SHOW)
-        (shown,) = shown_ports((await heard(said, Kind.SHOWN))[0])
+        shown = await shown_with(agent, said, CLIENTS)
         assert (shown.active, shown.endpoints[0].connected) == (CLIENTS, CLIENTS), "of both processes"
 
         os.kill(helper, signal.SIGKILL)

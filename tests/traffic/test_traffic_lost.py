@@ -4,8 +4,9 @@ import asyncio
 import socket
 
 import pytest
-from traffic_builders import a_backend, a_free_port, a_proxy, a_table, an_endpoint, until
+from traffic_builders import a_backend, a_proxy, a_table, an_endpoint, until
 
+from lab.ports import a_free_port
 from swarmlet.model.observed import Address
 from swarmlet.traffic.pipe import Pipe
 from swarmlet.transport.sockets import end_lost, refuse

@@ -4,9 +4,10 @@ import asyncio
 import socket
 
 import pytest
-from traffic_builders import DEADLINE_S, WEB, a_backend, a_free_port, a_table, an_endpoint, ask, until
+from traffic_builders import DEADLINE_S, WEB, a_backend, a_table, an_endpoint, ask, until
 from traffic_host import Host, heard
 
+from lab.ports import a_free_port
 from swarmlet.model.ids import Address
 from swarmlet.traffic.messages import SOCKET_NAME, Kind, write
 from swarmlet.traffic.shown import shown_ports
@@ -44,7 +45,7 @@ async def test_it_shows_what_it_carries(host: Host) -> None:
         routes = a_table(port, an_endpoint("a", one.address), an_endpoint("b", Address("127.0.0.1", a_free_port())))
         routes[nobody] = Route(WEB, ())
         write(agent, Kind.UPDATE, Update(Stamp(("log", 1, ""), 1), True, True, routes).pack())
-        await heard(said, Kind.REPORT)
+        await heard(said, Kind.REPORT, "'ports': 2")
         for _ in range(3):
             assert await ask(port, b"x") == b"1x"
 
@@ -64,7 +65,7 @@ async def test_a_client_of_a_service_that_sleeps_waits_for_its_first_task(host: 
     published, stamp = PublishedAddress("", a_free_port()), Stamp(("log", 1, ""), 1)
     async with a_backend("1") as one, host.agent() as (agent, said):
         write(agent, Kind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
-        await heard(said, Kind.REPORT)
+        await heard(said, Kind.REPORT, "'ports': 1")
         asking = asyncio.create_task(ask(published.port, b"x"))
         assert await heard(said, Kind.USED) == (WEB,)
 
@@ -82,7 +83,7 @@ async def test_a_datagram_that_finds_nobody_awake_is_kept(host: Host) -> None:
         task.setblocking(False)
         async with host.agent() as (agent, said):
             write(agent, Kind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
-            await heard(said, Kind.REPORT)
+            await heard(said, Kind.REPORT, "'ports': 1")
             for _ in range(3):
                 client.sendto(b"wake up", ("127.0.0.1", published.port))
             assert await heard(said, Kind.USED) == (WEB,)

@@ -12,18 +12,9 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
-from traffic_builders import (
-    DEADLINE_S,
-    WEB,
-    a_backend,
-    a_free_port,
-    a_proxy,
-    a_table,
-    an_endpoint,
-    ask,
-    until,
-)
+from traffic_builders import DEADLINE_S, WEB, a_backend, a_proxy, a_table, an_endpoint, ask, until
 
+from lab.ports import a_free_port
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address
 from swarmlet.traffic import balancer, endpoints
@@ -112,10 +103,12 @@ async def test_a_port_at_which_no_task_listens_is_refused_long_before_the_time_i
     port, dead = a_free_port(), Address("127.0.0.1", a_free_port())
     ready = an_endpoint("a", dead)._replace(ready_at=int(time.time() - balancer.OPEN_AFTER_S))
     async with a_proxy(a_table(port, ready)) as proxy:
-        for patience_s in (endpoints.CONNECT_TIMEOUT_S / 2, balancer.REFUSED_S / 2):
-            async with asyncio.timeout(patience_s):
+        for _ in range(2):
+            tried = proxy.counters.attempts_failed
+            async with asyncio.timeout(endpoints.CONNECT_TIMEOUT_S / 2):
                 with pytest.raises(ConnectionResetError):
                     await ask(port, b"anybody?")
+        assert proxy.counters.attempts_failed == tried + 1, "the second client waits for no further attempt"
 
         async with a_backend("one:") as one:
             proxy.update(a_table(port, ready, an_endpoint("b", one.address)))
@@ -160,6 +153,7 @@ async def test_a_reader_that_does_not_read_stops_the_sender_and_grows_nothing() 
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.transport.set_write_buffer_limits(high=1)
         reader._transport.pause_reading()  # type: ignore[attr-defined]
+        await until(lambda: proxy.counters.connected == 1)
 
         sent = 0
         with pytest.raises(TimeoutError):

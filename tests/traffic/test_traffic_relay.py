@@ -3,9 +3,10 @@
 import asyncio
 
 import pytest
-from traffic_builders import BOB, a_backend, a_free_port, a_table, an_endpoint, ask, until
+from traffic_builders import BOB, a_backend, a_table, an_endpoint, ask, until
 from traffic_nodes import two_nodes
 
+from lab.ports import a_free_port
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Address
 from swarmlet.traffic.relay import Asked, RelayRefused, decode_header, encode_header

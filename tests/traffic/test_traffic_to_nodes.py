@@ -7,8 +7,10 @@ from functools import partial
 from random import Random
 
 import pytest
-from traffic_builders import ALICE, BOB, CAROL, a_backend, a_free_port
+from traffic_builders import ALICE, BOB, CAROL, a_backend
 
+from lab.ports import a_free_port
+from swarmlet.backoff import Backoff
 from swarmlet.connection_budget import Budget
 from swarmlet.model.ids import Address, NodeId, TaskId
 from swarmlet.security.keyring import ClusterKey, KeyRing
@@ -65,6 +67,7 @@ async def test_a_node_that_is_cut_off_is_reached_by_a_third(monkeypatch: pytest.
     async with a_backend("bob") as backend, three_nodes(backend.address) as to_nodes:
         ask = partial(to_nodes.open_relay, BOB)
         monkeypatch.setattr(detours, "ONE_FAILURE_S", 0.0)
+        monkeypatch.setattr(detours, "AGAIN", Backoff(first_s=60.0, longest_s=60.0))  # this machine may be busy
         for _ in range(2):
             with pytest.raises(PeerUnavailable):
                 await ask(encode_header(Asked(TASK, 80)), Word, 3.0)

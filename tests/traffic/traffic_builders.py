@@ -1,9 +1,6 @@
 """Services, tasks, and small servers that tests route to."""
 
 import asyncio
-import contextlib
-import random
-import socket
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -28,16 +25,6 @@ async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -
     async with asyncio.timeout(deadline_s):
         while not condition():  # noqa: ASYNC110 - what is waited for has no event
             await asyncio.sleep(0.002)
-
-
-def a_free_port() -> int:
-    """Nobody listens there now, and the system gives it to nobody: it is below the range of ephemeral ports."""
-    for _ in range(100):
-        port = random.randrange(12_000, 30_000)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise AssertionError("no free port found")
 
 
 def a_template(*ports: tuple[int, int]) -> TaskTemplate:

@@ -7,8 +7,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from traffic_builders import ALICE, DEADLINE_S, a_free_port, until
+from traffic_builders import ALICE, DEADLINE_S, until
 
+from lab.ports import a_free_port
 from swarmlet.model.ids import Address
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials

@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from transport_builders import ANY_PORT, FOREIGN_KEY, KEY, a_free_address, until
+from transport_builders import ANY_PORT, FOREIGN_KEY, KEY, until
 
+from lab.ports import a_free_port
 from swarmlet.model.observed import Address
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.seal import DatagramSealer
@@ -76,7 +77,7 @@ async def test_what_no_member_made_is_counted_and_dropped() -> None:
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 async def test_a_closed_port_is_reported_each_time_and_the_socket_goes_on(host: str) -> None:
     async with a_witness(listen=Address(host, 0)) as alice, a_witness(listen=Address(host, 0)) as bob:
-        gone = Address(host, a_free_address().port)
+        gone = Address(host, a_free_port())
 
         for attempt in range(1, 4):
             assert alice.endpoint.send(gone, b"anybody?")

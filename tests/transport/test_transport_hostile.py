@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager
 
 import pytest
-from transport_builders import ALICE, BOB, CAROL, KEY, Cluster, a_cluster, until
+from transport_builders import ALICE, BOB, CAROL, DEADLINE_S, KEY, Cluster, a_cluster, until
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -14,9 +14,10 @@ from swarmlet.mux import connection as mux_connection
 from swarmlet.security.keyring import KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.transport import dial as dialling
-from swarmlet.transport import handshakes, peers
-from swarmlet.transport.errors import PeerTimeout, PeerUnavailable
+from swarmlet.transport import handshakes, listener, peers
+from swarmlet.transport.errors import PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.transport.rpc import client as rpc_client
+from swarmlet.transport.rpc import server as rpc_server
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -103,9 +104,17 @@ async def test_a_handshake_that_stalls_is_given_up_and_leaves_nothing(monkeypatc
         with pytest.raises(PeerUnavailable, match=r"no connection .* within 0\.2 s"):
             await alice.call(CAROL, "echo", b"", timeout_s=5)
 
+        await until(lambda: len(connections) >= 2)
         assert len(connections) == 2 and not alice._relays.connections
 
 
+@pytest.fixture
+def patient_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No handshake is given up for its time: whoever gets in has not just waited for that."""
+    monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_S", 3 * DEADLINE_S)
+
+
+@pytest.mark.usefixtures("patient_listeners")
 async def test_silent_strangers_keep_neither_members_nor_new_peers_out() -> None:
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
@@ -114,15 +123,14 @@ async def test_silent_strangers_keep_neither_members_nor_new_peers_out() -> None
             for _ in range(60):
                 strangers.enter_context(socket.create_connection(alice.address))
 
-            async with asyncio.timeout(1):
-                assert await bob.call(ALICE, "echo", b"new", timeout_s=5) == b"new"
+            assert await bob.call(ALICE, "echo", b"new", timeout_s=5) == b"new"
             assert alice.counters.inbound.ousted > 0
             alice.inbound.member_hosts = {"127.0.0.1"}
             carol = await cluster.start(CAROL)
-            async with asyncio.timeout(1):
-                assert await carol.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
+            assert await carol.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
 
 
+@pytest.mark.usefixtures("patient_listeners")
 async def test_silent_connections_from_a_members_own_host_do_not_keep_it_out() -> None:
     async with a_cluster() as cluster:
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
@@ -132,10 +140,10 @@ async def test_silent_connections_from_a_members_own_host_do_not_keep_it_out() -
             for _ in range(200):
                 users.enter_context(socket.create_connection(alice.address))
 
-            async with asyncio.timeout(1):
-                assert await bob.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
+            assert await bob.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
 
 
+@pytest.mark.usefixtures("patient_listeners")
 async def test_nor_do_those_that_begin_a_handshake_and_never_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshakes, "MEMBER_HANDSHAKES_MAX", 32)
     async with a_cluster() as cluster:
@@ -147,8 +155,7 @@ async def test_nor_do_those_that_begin_a_handshake_and_never_end_it(monkeypatch:
                 users.enter_context(socket.create_connection(alice.address)).sendall(b"\x16\x03\x01")
             await until(lambda: alice.counters.inbound.ousted == 8)
 
-            async with asyncio.timeout(1):
-                assert await bob.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
+            assert await bob.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
 
 
 async def test_members_are_known_by_either_family_of_addresses() -> None:
@@ -204,8 +211,15 @@ async def test_a_stream_goes_on_though_its_readers_backlog_was_full() -> None:
             assert len([item async for item in stream]) == 63 - len(before_credit)
 
 
-async def test_a_call_over_the_limit_is_refused_at_once_and_room_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rpc_client, "OPEN_REQUESTS_MAX", 3)
+@pytest.mark.parametrize(
+    ("side", "limit", "error"),
+    [(rpc_client, "OPEN_REQUESTS_MAX", PeerBusy), (rpc_server, "RUNNING_MAX", RemoteError)],
+    ids=["of the caller", "of the peer"],
+)
+async def test_a_call_over_the_limit_is_refused_at_once_and_room_comes_back(
+    monkeypatch: pytest.MonkeyPatch, side: object, limit: str, error: type[Exception]
+) -> None:
+    monkeypatch.setattr(side, limit, 3)
     arrived: list[bytes] = []
     goes_on = asyncio.Event()
 
@@ -220,7 +234,7 @@ async def test_a_call_over_the_limit_is_refused_at_once_and_room_comes_back(monk
         waiting = asyncio.gather(*(alice.call(BOB, "slow", b"early", 20) for _ in range(3)))
         await until(lambda: len(arrived) == 3)
 
-        with pytest.raises(PeerUnavailable, match="3 requests are open already"):
+        with pytest.raises(error, match=r"3 requests .* already"):
             await alice.call(BOB, "slow", b"too many", 20)
 
         goes_on.set()

@@ -7,8 +7,10 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 
 import pytest
-from transport_builders import ALICE, ANY_PORT, BOB, CAROL, FOREIGN_KEY, KEY, a_cluster, a_free_address, until
+from structlog.testing import capture_logs
+from transport_builders import ALICE, ANY_PORT, BOB, CAROL, FOREIGN_KEY, KEY, a_cluster, until
 
+from lab.ports import a_free_address
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -371,6 +373,18 @@ async def test_strangers_without_tls_are_counted_and_dropped() -> None:
 
         await until(lambda: alice.counters.inbound.strangers == 1)
         assert await bob.call(ALICE, "echo", b"", timeout_s=5)
+
+
+async def test_why_a_stranger_was_refused_is_told_also_where_the_error_has_no_words() -> None:
+    async with a_cluster() as cluster:
+        alice = await cluster.start(ALICE)
+        with capture_logs() as logged:
+            with socket.create_connection(alice.address) as stranger:
+                stranger.sendall(b"\x16\x03\x01")  # TLS begins so
+            await until(lambda: alice.counters.inbound.strangers == 1)
+
+    (refused,) = (line for line in logged if line["event"] == "stranger_refused")
+    assert refused["problem"]
 
 
 async def said_to(network: PeerNetwork, protocol: str | None, bytes_sent: bytes) -> None:

@@ -5,8 +5,9 @@ import socket
 from typing import Any, cast
 
 import pytest
-from transport_builders import ALICE, BOB, DEADLINE_S, LOOPBACK, Cluster, a_cluster, a_free_address, until
+from transport_builders import ALICE, BOB, DEADLINE_S, LOOPBACK, Cluster, a_cluster, until
 
+from lab.ports import a_free_address
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.transport import dial, listener

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from transport_builders import ALICE, BOB, DEADLINE_S, FOREIGN_KEY, KEY, LOOPBACK, Cluster, a_cluster, until
+from transport_builders import ALICE, BOB, FOREIGN_KEY, KEY, LOOPBACK, Cluster, a_cluster, until
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -130,8 +130,7 @@ async def test_where_one_end_does_not_it_stays_encrypted(of_alice: tuple[str, ..
             alice.drop(BOB)
 
 
-async def test_a_peer_that_was_told_so_meanwhile_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relays, "ENCRYPTED_FOR_S", 0.5)
+async def test_a_peer_that_was_told_so_meanwhile_is_asked_again() -> None:
     async with a_cluster() as cluster:
         alice, bob = await start(cluster, ALICE, LOOPBACK), await start(cluster, BOB)
         await say(alice)
@@ -139,11 +138,14 @@ async def test_a_peer_that_was_told_so_meanwhile_is_asked_again(monkeypatch: pyt
         cluster.unencrypted_networks = (LOOPBACK,)
         async with cluster.make(BOB, listen=cluster.addresses[BOB]) as bob:
             bob.on_relay(echo)
-            async with asyncio.timeout(DEADLINE_S):
-                while not alice.counters.relays.unencrypted:
-                    await say(alice)
+            for _ in range(2):
+                await say(alice)
+            assert alice.counters.relays.reused > 0 and not alice.counters.relays.unencrypted
 
-            assert alice.counters.relays.reused > 0, "though there was an encrypted connection for it"
+            alice._relays._encrypted_until[bob.address] -= relays.ENCRYPTED_FOR_S  # as if that time had passed
+            await say(alice)
+
+            assert alice.counters.relays.unencrypted == 1, "though there was an encrypted connection for it"
 
 
 async def test_a_network_that_carries_encrypted_connections_alone_gets_them() -> None:

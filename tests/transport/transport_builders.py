@@ -1,10 +1,8 @@
 """Agents' networks on loopback, and waiting for what must come true."""
 
 import asyncio
-import random
-import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -17,16 +15,6 @@ ALICE, BOB, CAROL = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
 ANY_PORT = Address("127.0.0.1", 0)
 LOOPBACK = "127.0.0.0/8"
 DEADLINE_S = 10.0
-
-
-def a_free_address() -> Address:
-    """Nobody listens there now, and the system gives it to nobody: it is below the range of ephemeral ports."""
-    for _ in range(100):
-        address = Address("127.0.0.1", random.randrange(12_000, 30_000))
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind(address)
-            return address
-    raise AssertionError("no free port found")
 
 
 async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -> None:

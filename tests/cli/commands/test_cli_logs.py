@@ -1,5 +1,6 @@
 """`swarmlet logs` of services: whose logs, in which order, and what becomes of one that can't be had."""
 
+import threading
 from collections.abc import Iterator
 from datetime import datetime
 from http.server import ThreadingHTTPServer
@@ -70,7 +71,12 @@ def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Logs]:
     monkeypatch.setattr(logs, "NEW_TASKS_EVERY_S", 0.01)
     monkeypatch.setattr(logs, "RECONNECT_S", 0.01)
     with asked_by_the_command(server, monkeypatch):
+        before = set(threading.enumerate())
         yield server
+        # A reader that outlived its peer would go on asking for ever, in the midst of later tests.
+        for thread in set(threading.enumerate()) - before:
+            if thread.is_alive():
+                thread.join(10)
 
 
 def test_lines_of_all_tasks_that_are_to_run_come_in_the_order_of_their_time(peer: Logs) -> None:
@@ -130,8 +136,11 @@ def test_tasks_that_begin_later_are_followed_too(peer: Logs) -> None:
         if len(seen) == 2:
             raise Enough
 
+    def later() -> list[TaskView]:
+        return [a_task("t2")] if seen else []
+
     with pytest.raises(Enough):
-        follow_tasks(Client.from_environment(), [a_task("t1")], Wanted(follow=True), say, lambda: [a_task("t2")])
+        follow_tasks(Client.from_environment(), [a_task("t1")], Wanted(follow=True), say, later)
 
     assert seen == ["t1", "t2"]
 

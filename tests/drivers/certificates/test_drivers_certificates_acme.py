@@ -13,7 +13,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from certificates_world import World
 
-from lab.pebble import CertificateAuthority, certificate_authority, free_port, why_no_authority
+from lab.pebble import CertificateAuthority, certificate_authority, why_no_authority
+from lab.ports import a_free_port
 from swarmlet.controllers.certificates.problems import problems_of_certificates
 from swarmlet.controllers.certificates.wishes import Acme
 from swarmlet.drivers.certificates.acme import AcmeClient, AuthorityRefuses, AuthorityUnreachable, Renewal
@@ -25,7 +26,7 @@ from swarmlet.security.host_certificates import new_key
 from swarmlet.traffic.ingress.certificates import Certificates
 from swarmlet.traffic.messages import Kind
 
-HTTP_PORT, HTTPS_PORT = free_port(), free_port()
+HTTP_PORT, HTTPS_PORT = a_free_port(), a_free_port()
 AUTHORITY, KEY = new_authority("test")
 SHOP, WILDCARD = "shop.example.org", "*.example.org"
 DNS_PROGRAM = """#!{python}
@@ -144,7 +145,7 @@ async def test_what_an_authority_refuses_and_that_it_is_away_are_two_things(auth
     assert refused.value.kind == "invalidContact"
     await client.close()
 
-    for url, ca_file in ((authority.url, None), (f"https://localhost:{free_port()}/dir", authority.ca_file)):
+    for url, ca_file in ((authority.url, None), (f"https://localhost:{a_free_port()}/dir", authority.ca_file)):
         away = AcmeClient(url, new_key(), "", ca_file)
         with pytest.raises(AuthorityUnreachable):
             await away.register("")

@@ -2,8 +2,9 @@
 
 from pathlib import Path
 
-from drivers_builders import RING, Node, a_free_address
+from drivers_builders import RING, Node
 
+from lab.ports import a_free_address
 from swarmlet.drivers.gossip.formation import GRANT, Formation, all_lead_to
 from swarmlet.model.ids import NodeId
 from swarmlet.security.peer_certificates import PeerCredentials

@@ -3,8 +3,9 @@
 import asyncio
 
 import pytest
-from drivers_builders import RING, a_free_address
+from drivers_builders import RING
 
+from lab.ports import a_free_address
 from swarmlet.drivers.gossip import twins
 from swarmlet.drivers.gossip.twins import TOGETHER_S, TwinFound, Twins, gives_way
 from swarmlet.drivers.waiting import Signal

@@ -71,7 +71,7 @@ async def fill_until_it_fails(small: FullFileSystem | FullLog, node: Node, made:
         if not node.consensus.takes_part:
             break
         await made.by_name["b"].consensus.submit(puts(f"kv/last{number}/", 1, 60_000))
-    assert not node.consensus.takes_part
+    await until(lambda: not node.consensus.takes_part)
 
 
 async def test_a_leader_whose_disk_is_full_hands_over_and_comes_back_when_there_is_room(
@@ -172,8 +172,10 @@ async def test_a_cluster_whose_disks_were_all_full_comes_back(tmp_path: Path) ->
     async with nodes(tmp_path, count=1, disks={"a": (tmp_path, DISK_BYTES)}) as made:
         small, full = FullLog(tmp_path), made.by_name["a"]
         await small.fill(full, made)
-        with contextlib.suppress(Exception):
-            for number in range(40):
+        for number in range(40):
+            if not full.consensus.takes_part:
+                break
+            with contextlib.suppress(Exception):  # also of a disk that is only slow, and has room still
                 await full.consensus.submit(puts(f"kv/last{number}/", 1, 60_000), timeout_s=0.5)
         await until(lambda: not full.consensus.takes_part)
 

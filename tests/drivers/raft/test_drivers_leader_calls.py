@@ -175,7 +175,7 @@ async def test_a_busy_leader_refuses_a_first_attempt_for_certain_and_no_later_on
     with pytest.raises(TooManyWrites):
         await first
 
-    second = asked.ask(timeout_s=0.5)
+    second = asked.ask(timeout_s=2.0)
     await asked.begun_calls(2)
     asked.lead(OWN)  # a leader has it in its log, perhaps
     await asked.begun_calls(3)

@@ -7,6 +7,7 @@ import pytest
 from drivers_builders import nodes, puts, until
 from newer_builders import newer
 
+from swarmlet.drivers.raft.consensus import SUBMIT
 from swarmlet.drivers.raft.leader_calls import NoLeader
 from swarmlet.drivers.raft.log_filter import newer_format
 from swarmlet.model.ids import NodeId
@@ -17,6 +18,7 @@ from swarmlet.model.transaction import Put, Transaction, put
 from swarmlet.raft.durable import Entry, EntryKind, Membership
 from swarmlet.raft.messages import AppendEntries, InstallSnapshot
 from swarmlet.store import Store, encode_transaction
+from swarmlet.transport import RemoteError
 
 NODE = Node(id=NodeId("x"), name="x", status=NodeStatus.UP, status_since=1.0)
 
@@ -47,7 +49,9 @@ async def test_nobody_but_the_leader_raises_the_level(tmp_path: Path) -> None:
         leader = await made.led()
         other = next(node for node in made if node is not leader)
 
-        with pytest.raises(NoLeader, match="not taken"):
+        with pytest.raises(RemoteError, match="not taken"):
+            await other.network.call(leader.id, SUBMIT, encode_transaction(raising), 5.0)
+        with pytest.raises(NoLeader):  # its words are those of the last attempt, which the deadline may cut off
             await other.consensus.submit(raising, timeout_s=0.5)
 
         assert leader.consensus.replica.state.level <= LEVEL

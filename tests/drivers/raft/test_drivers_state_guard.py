@@ -3,8 +3,10 @@
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from drivers_builders import Nodes, nodes, puts, until
 
+from swarmlet.model.ids import NodeId
 from swarmlet.raft.events import Persist
 from swarmlet.storage import RaftStorage
 from swarmlet.store import Store
@@ -18,9 +20,19 @@ async def write_past_an_agreed_index(made: Nodes) -> None:
     await made.all_applied()
 
 
-async def test_a_follower_that_went_wrong_is_found_reported_and_healed_on_its_disk_too(tmp_path: Path) -> None:
+async def test_a_follower_that_went_wrong_is_found_reported_and_healed_on_its_disk_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with nodes(tmp_path) as made:
         wrong = made.follower()
+        fetch = wrong.guard._transfer.fetch
+
+        async def once_all_have_found_it(peer: NodeId, from_index: int) -> tuple[Store, int]:
+            """The others look once a second, and a healed node takes its wrong hashes back at once."""
+            await until(lambda: all(node.guard.counters["divergences"] for node in made))
+            return await fetch(peer, from_index)
+
+        monkeypatch.setattr(wrong.guard._transfer, "fetch", once_all_have_found_it)
         wrong.corrupt("kv/ghost", b"never written")
 
         await write_past_an_agreed_index(made)
@@ -29,7 +41,7 @@ async def test_a_follower_that_went_wrong_is_found_reported_and_healed_on_its_di
         assert wrong.consensus.store.get("kv/ghost") is None
         assert not wrong.guard.problems()
         assert len(made.hashes()) == 1
-        await until(lambda: all(node.guard.counters["divergences"] for node in made))
+        assert all(node.guard.counters["divergences"] for node in made)
         await made.stop(made.name_of(wrong))
         with closing(RaftStorage.open(wrong.path)) as storage:
             snapshot = storage.load().snapshot

@@ -1,7 +1,9 @@
 """Probes against real sockets, and commands through the fake runtime."""
 
 import asyncio
+import re
 import resource
+import socket
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -84,7 +86,8 @@ async def test_http_is_healthy_from_200_to_399(answer: bytes, verdict: Verdict, 
         assert await _probe(HttpProbe(port=80), endpoint) == (verdict, message)
 
 
-async def test_a_server_that_hangs_is_given_up_in_time() -> None:
+async def test_a_server_that_hangs_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmlet.node.tasks.probes.LATE_S", 60.0)  # a pause of this process would be no verdict
     async with a_server(None) as (endpoint, _):
         verdict, message = await _probe(HttpProbe(port=80), endpoint, timeout_s=0.05)
 
@@ -147,14 +150,18 @@ async def test_what_this_node_lacks_is_no_verdict_on_the_task() -> None:
 
 
 async def test_a_time_out_that_passed_while_the_agent_stood_still_is_no_verdict() -> None:
-    async with a_server(None) as (endpoint, _):
+    began = time.monotonic()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        endpoint = Endpoint(target_port=80, host="127.0.0.1", port=silent.getsockname()[1])
         probing = asyncio.create_task(_probe(HttpProbe(port=80), endpoint, timeout_s=0.1))
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0)  # it has begun, and none of its timers can fire before the stall
         time.sleep(0.8)  # noqa: ASYNC251  (this is the stall)
 
         verdict, message = await probing
 
-    assert verdict is Verdict.INCONCLUSIVE and message.startswith("this node's agent stood still for 0.")
+    stood = re.fullmatch(r"this node's agent stood still for (\d+\.\d) s", message)
+    assert verdict is Verdict.INCONCLUSIVE and stood is not None
+    assert 0.7 <= float(stood[1]) < time.monotonic() - began
 
 
 async def test_a_probe_whose_program_is_missing_says_so() -> None:

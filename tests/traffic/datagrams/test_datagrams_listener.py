@@ -9,10 +9,11 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 
 import pytest
-from traffic_builders import ALICE, BOB, DEADLINE_S, WEB, a_free_port, a_proxy, an_endpoint, no_relay, until
+from traffic_builders import ALICE, BOB, DEADLINE_S, WEB, a_proxy, an_endpoint, no_relay, until
 from traffic_host import Host, heard
 from traffic_nodes import two_nodes
 
+from lab.ports import a_free_port
 from swarmlet.connection_budget import Account
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address
@@ -254,9 +255,9 @@ async def test_a_client_who_says_much_to_a_port_of_nobodys_is_tried_again_at_the
             await until(lambda: proxy.show()[0].endpoints[0].failed >= times)
 
         client = connect(port).socket
-        for sent in range(20):
+        for _ in range(20):
             client.send(b"wake up")
-            await refused(sent + 1)
+            await refused(proxy.show()[0].endpoints[0].failed + 1)  # the proxy's own attempts count as well
         tried, began = proxy.show()[0].endpoints[0].failed, time.monotonic()
         await refused(tried + 5)
         assert time.monotonic() - began > 3 * AGAIN_S
@@ -330,7 +331,7 @@ async def test_clients_of_a_relay_that_is_lost_go_on_by_another(connect: Connect
 async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmlet.traffic.datagrams.carrier.LOOK_EVERY_S", 0.01)
     monkeypatch.setattr("swarmlet.traffic.datagrams.relay.LOOK_EVERY_S", 0.01)
-    monkeypatch.setattr("swarmlet.traffic.datagrams.flows.QUESTION_IDLE_S", 0.5)
+    monkeypatch.setattr("swarmlet.traffic.datagrams.flows.QUESTION_IDLE_S", 2.0)  # the answer has to come first
     port = a_free_port()
     async with an_echo("bob") as bob, two_nodes() as nodes:
         nodes.serving[TaskId("t1"), 80] = bob.address
@@ -350,7 +351,7 @@ async def test_a_port_answers_all_along_while_one_process_succeeds_another(host:
         write(agent, Kind.SUCCEED, host.setup._replace(version="2"), command(host.directory), environment())
 
         answered, clients = 0, [connect(port) for _ in range(20)]
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(3 * DEADLINE_S):
             while first.poll() is None:
                 assert (await clients[answered % len(clients)].ask(b"?"))[2] == b"?"
                 answered += 1

@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 
 import pytest
-from traffic_builders import ALICE, ANY_PORT, DEADLINE_S, WEB, a_free_port, an_endpoint, no_relay
+from traffic_builders import ALICE, ANY_PORT, DEADLINE_S, WEB, an_endpoint, no_relay
 
+from lab.ports import a_free_port
 from swarmlet.connection_budget import Account
 from swarmlet.model.ids import Address
 from swarmlet.security.host_authority import HostAuthority, new_authority

@@ -61,7 +61,6 @@ async def test_nothing_is_left_of_them(seed: int) -> None:
 
         await until(lambda: served.proxy.counters.active == 0)
         served.route()  # no task any more, and so no kept connection
-        await until(lambda: not served.ingress.upstreams)
-        assert served.ingress.account.used == 1, "the port itself"
+        await until(lambda: not served.ingress.upstreams and served.ingress.account.used == 1)  # the port itself
         served.route(good.address)
         assert (await served.ask(a_request("/", "GET", HOST, "Connection: close"))).endswith(b"ok")

@@ -35,10 +35,11 @@ from ingress_builders import (
 )
 from structlog.testing import capture_logs
 from test_ingress_process import ask, tell
-from traffic_builders import BOB, DEADLINE_S, WEB, a_free_port, an_endpoint, until
+from traffic_builders import BOB, DEADLINE_S, WEB, an_endpoint, until
 from traffic_host import Host, heard
 from traffic_nodes import two_nodes
 
+from lab.ports import a_free_port
 from swarmlet.security.host_authority import HostAuthority, challenge_certificate
 from swarmlet.traffic.ingress.matching import Index
 from swarmlet.traffic.ingress.targets import host_of, judged

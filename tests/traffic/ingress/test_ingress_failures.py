@@ -6,8 +6,9 @@ import socket
 
 import pytest
 from ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, an_ingress, both_engines, embedded_alone
-from traffic_builders import DEADLINE_S, a_free_port, until
+from traffic_builders import DEADLINE_S, until
 
+from lab.ports import a_free_port
 from swarmlet.model.ids import Address
 from swarmlet.traffic import endpoints
 from swarmlet.traffic.ingress import limits

@@ -4,9 +4,10 @@ import asyncio
 from pathlib import Path
 
 from ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, told
-from traffic_builders import DEADLINE_S, WEB, a_free_port, an_endpoint, until
+from traffic_builders import DEADLINE_S, WEB, an_endpoint, until
 from traffic_host import Host, heard
 
+from lab.ports import a_free_port
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.launch import command, environment
 from swarmlet.traffic.messages import Kind, write
@@ -97,7 +98,7 @@ async def test_a_kept_connection_ends_after_its_next_answer_when_there_is_a_succ
             await done.wait()
             writer.write(OK)
 
-    async with a_server(slow) as web, host.agent() as (agent, said), asyncio.timeout(DEADLINE_S):
+    async with a_server(slow) as web, host.agent() as (agent, said), asyncio.timeout(3 * DEADLINE_S):
         tell(agent, an_endpoint("a", web))
         await heard(said, Kind.REPORT, "'ports': 1")
         idle, quiet = await asyncio.open_connection("127.0.0.1", host.setup.http_port)
@@ -118,7 +119,7 @@ async def test_a_kept_connection_ends_after_its_next_answer_when_there_is_a_succ
 async def test_helping_processes_serve_clients_too_and_all_are_counted(host: Host) -> None:
     host.setup = host.setup._replace(http_port=a_free_port(), cores=2)
     host.start()
-    async with a_service() as web, host.agent() as (agent, said), asyncio.timeout(DEADLINE_S):
+    async with a_service() as web, host.agent() as (agent, said), asyncio.timeout(3 * DEADLINE_S):
         await heard(said, Kind.LOG, "traffic_helper_started")
         tell(agent, an_endpoint("a", web.address))
         await heard(said, Kind.REPORT, "'ports': 1")

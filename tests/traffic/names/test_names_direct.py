@@ -63,6 +63,7 @@ from swarmlet.traffic.names.host_rules import HostRules, Wanted
 SERVER = '''
 import socket, sys
 with socket.create_server(("", int(sys.argv[2]))) as server:
+    print("listens", flush=True)
     while True:
         client, (host, _) = server.accept()
         client.sendall(f"{sys.argv[1]} called by {host}".encode())
@@ -96,9 +97,10 @@ hidden_way = Way(HIDDEN, ("10.210.7.5",), (BACK,))
 straight = Straight(2, frozenset({Way(DB, ("10.210.7.3", "10.210.7.4"), (FRONT,)), hidden_way, *clients}))
 rules, wanted = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423), Wanted(True, 0, "10.210.7.0/24", tasks, {}, straight)
 named = [(inside(number), f"c{number}") for number in (3, 4, 5)]
-servers = [subprocess.Popen([*words, sys.executable, "-c", SERVER, name, "80"]) for words, name in named]
-servers.append(subprocess.Popen([sys.executable, "-c", SERVER, "the process", "8423"]))
+servers = [subprocess.Popen([*words, sys.executable, "-c", SERVER, name, "80"], stdout=-1) for words, name in named]
+servers.append(subprocess.Popen([sys.executable, "-c", SERVER, "the process", "8423"], stdout=-1))
 try:
+    assert all(server.stdout.readline() for server in servers)
     until = time.monotonic() + 20
     while any(call(number, "127.0.0.1") == {"refused"} for number in (3, 4, 5)) or call(6, "10.210.7.1") != {"refused"}:
         assert time.monotonic() < until

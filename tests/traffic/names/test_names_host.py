@@ -36,6 +36,7 @@ print(address, time.monotonic() - began)
 HOST = """
 import asyncio, subprocess, sys
 from lab.bridge import inside, join
+from lab.cluster import eventually
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.traffic.names.host import HostNames
 from swarmlet.traffic.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint, Stamp, Table, Update
@@ -61,6 +62,8 @@ async def main(client):
 join("10.210.7", 24, (2, 3))
 server = subprocess.Popen([*inside(3), "busybox", "httpd", "-f", "-p", "80"])
 try:
+    call = [*inside(3), "busybox", "nc", "-w", "1", "127.0.0.1", "80"]
+    eventually("it listens", lambda: not subprocess.run(call, input=b"", capture_output=True).returncode)
     asyncio.run(main(CLIENT))
 finally:
     server.kill()

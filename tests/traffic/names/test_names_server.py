@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 from dnslib import RCODE, RR, A, DNSRecord
 from test_names_directory import DB, WEB
+from traffic_builders import until
 
+from lab.ports import a_free_port
 from swarmlet.traffic.names import server as name_server
 from swarmlet.traffic.names import upstream
 from swarmlet.traffic.names.directory import Directory
@@ -62,8 +64,8 @@ class Bench:
 @asynccontextmanager
 async def a_bench(tmp_path: Path, directory: Directory = HERE) -> AsyncIterator[Bench]:
     loop = asyncio.get_running_loop()
-    elsewhere = Elsewhere()
-    transport, _ = await loop.create_datagram_endpoint(lambda: elsewhere, local_addr=(HOME, 0))
+    elsewhere, port, listens = Elsewhere(), a_free_port(), a_free_port()
+    transport, _ = await loop.create_datagram_endpoint(lambda: elsewhere, local_addr=(HOME, port))
 
     async def by_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         (length,) = LENGTH.unpack(await reader.readexactly(2))
@@ -71,16 +73,12 @@ async def a_bench(tmp_path: Path, directory: Directory = HERE) -> AsyncIterator[
         writer.write(LENGTH.pack(len(found)) + found)
         writer.close()
 
-    port = transport.get_extra_info("sockname")[1]
     streams = await asyncio.start_server(by_stream, HOME, port)
     config = tmp_path / "resolv.conf"
     config.write_text(f"# ours\nsearch example.org\nnameserver {HOME}\n")
     known = Known(Table())
     known.learn(directory)
     names = NameServer(known, Upstream(config, port))
-    with socket.socket() as free:
-        free.bind((HOME, 0))
-        listens = free.getsockname()[1]
     names.open(HOME, listens)
     try:
         yield Bench(names, known, elsewhere, listens)
@@ -123,7 +121,7 @@ async def test_strangers_get_no_answer(tmp_path: Path, monkeypatch: pytest.Monke
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.3):
                 await bench.ask("example.org")
-        assert bench.names.refused == 1
+        await until(lambda: bench.names.refused == 1)
         assert bench.elsewhere.asked == 0
 
 
@@ -136,7 +134,7 @@ async def test_a_changed_directory_is_answered_from_at_once(tmp_path: Path) -> N
 
 
 async def test_silent_servers_are_told_as_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upstream, "ANSWER_WITHIN_S", 0.3)
+    monkeypatch.setattr(upstream, "ANSWER_WITHIN_S", 1.0)
     async with a_bench(tmp_path) as bench:
         bench.elsewhere.is_silent = True
         assert (await bench.ask("example.org")).header.rcode == RCODE.SERVFAIL

@@ -7,8 +7,9 @@ import asyncio, os, sys, tempfile
 from contextlib import suppress
 from pathlib import Path
 sys.path.append("tests/traffic")
+from lab.ports import a_free_port
 from lab.bridge import join
-from traffic_builders import a_backend, a_free_port, a_table, an_endpoint, ask, until
+from traffic_builders import a_backend, a_table, an_endpoint, ask, until
 from traffic_host import Host, heard
 from swarmlet.model.ids import Address
 from swarmlet.traffic.launch import command, environment

@@ -1,0 +1,25 @@
+"""Ports of this machine for whatever a test starts."""
+
+import random
+import socket
+from contextlib import suppress
+from itertools import cycle, islice
+
+from swarmlet.model.ids import Address
+
+_PORTS = cycle(random.sample(range(12_000, 30_000, 3), 6_000))
+"""In turn, since one that was given out may not be bound yet; three apart, since a peer takes the next two, too."""
+
+
+def a_free_port() -> int:
+    """Nobody listens there now, and the system gives it to nobody: it is below the range of ephemeral ports."""
+    for port in islice(_PORTS, 100):
+        with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp, suppress(OSError):
+            tcp.bind(("127.0.0.1", port))
+            udp.bind(("127.0.0.1", port))
+            return port
+    raise AssertionError("no free port found")
+
+
+def a_free_address() -> Address:
+    return Address("127.0.0.1", a_free_port())
