@@ -51,10 +51,6 @@ def test_files_have_their_targets_owners_and_permissions() -> None:
     }
 
 
-def test_permissions_may_be_decimal_as_generators_of_files_write_them() -> None:
-    assert the_files(STACK.replace("mode: 0440", "mode: 493"))["/etc/app/text"].mode == 0o755
-
-
 def test_contents_come_from_files_from_variables_and_from_the_file_itself() -> None:
     files = the_files()
 
@@ -106,6 +102,7 @@ def test_sizes_are_limited() -> None:
     ("old", "new", "part"),
     [
         ("mode: 0440", "mode: 440", "440 is decimal for 0670, write 0440"),
+        ("mode: 0440", "mode: 493", "493 is decimal for 0755, write 0755"),
         ("mode: 0440", "mode: '0888'", "'0888' are no permissions, write octal digits like 0440"),
         ('uid: "1000"', "uid: root", "must be a whole number, not 'root'"),
         ("target: /etc/app/text", "target: /conf", "line 5 mounts something at '/conf' too"),
