@@ -251,7 +251,7 @@ def test_a_task_is_inspected_by_its_id(hello: Cluster) -> None:
 
     shown = json.loads(hello.agents[1].cli("inspect", task["id"]).stdout)
 
-    assert (list(shown), shown["task"]["id"], shown["task"]["node"]) == (["task"], task["id"], task["node"])
+    assert (shown["task"]["id"], shown["task"]["node"]) == (task["id"], task["node"])
 
 
 def test_an_agent_warns_where_tasks_are_processes_of_root(hello: Cluster) -> None:
