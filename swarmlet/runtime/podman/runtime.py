@@ -248,7 +248,12 @@ class PodmanRuntime:
     async def remove(self, container_id: ContainerId) -> None:
         known = self._observer.ledger.last(container_id)
         with suppress(NoSuchContainer):
-            await self.stop(container_id, grace_s=0)
+            try:
+                await self.stop(container_id, grace_s=0)
+            except ContainerFailed:
+                # The engine can't describe what a removal that was cut short has left, but it can delete it.
+                if (last := self._observer.ledger.last(container_id)) is not None and last.running:
+                    raise
             known = self._observer.ledger.last(container_id) or known
             await self._delete(container_id)
             await self._observer.look(container_id)
