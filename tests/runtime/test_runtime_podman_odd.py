@@ -135,17 +135,21 @@ async def test_the_end_of_a_pods_network_is_the_end_of_its_members(podman: World
     assert {container.state for container in await podman.runtime.list()} == {ContainerState.RUNNING}
 
 
+def lose_storage(podman_engine: PodmanService, container_id: str) -> None:
+    with podman_engine.client() as client:
+        storage = Path(client.api.get("/info").json()["store"]["graphRoot"])
+    for index in storage.glob("*-containers/*containers.json"):
+        index.write_text(json.dumps([each for each in json.loads(index.read_text()) if each["id"] != container_id]))
+        index.with_name("containers.lock").write_bytes(os.urandom(64))  # so the engine reads it anew
+
+
 async def test_what_a_removal_that_was_cut_short_has_left_is_removed(
     podman: World, podman_engine: PodmanService
 ) -> None:
     """As by a power cut: its storage is gone, and the engine still lists it."""
     container_id = await started(podman, a_spec(podman, "true"))
     await ended(podman, container_id)
-    with podman_engine.client() as client:
-        storage = Path(client.api.get("/info").json()["store"]["graphRoot"])
-    for index in storage.glob("*-containers/*containers.json"):
-        index.write_text(json.dumps([each for each in json.loads(index.read_text()) if each["id"] != container_id]))
-        index.with_name("containers.lock").write_bytes(os.urandom(64))  # so the engine reads it anew
+    lose_storage(podman_engine, container_id)
 
     await podman.runtime.remove(container_id)
 
