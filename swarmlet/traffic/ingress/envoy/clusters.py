@@ -13,6 +13,8 @@ EMBEDDED, EMBEDDED_HTTP2, EMBEDDED_SOCKET = "embedded", "embedded/h2c", "embedde
 PASSTHROUGH, PASSTHROUGH_SOCKET = "passthrough", "passthrough.sock"
 UNLIMITED = 1_000_000
 """Envoy's own limits are 1,024 requests and 3 retries at a time. The number of its clients is the limit here."""
+BUFFER_BYTES = 256 << 10
+"""Envoy reads so much from a task before it passes it on. With its own 1 MiB large bodies are a tenth slower."""
 HTTP_OPTIONS = "extensions.upstreams.http.v3.HttpProtocolOptions"
 
 
@@ -49,6 +51,7 @@ def cluster(name: str, tasks: Mapping[str, Address | str], *, is_http2: bool) ->
         "config.cluster.v3.Cluster",
         name=name,
         connect_timeout=duration(ATTEMPT_TIMEOUT_S),
+        per_connection_buffer_limit_bytes=BUFFER_BYTES,
         lb_policy="LEAST_REQUEST",
         load_assignment={"cluster_name": name, "endpoints": [{"lb_endpoints": endpoints}]},
         typed_extension_protocol_options={f"envoy.{HTTP_OPTIONS}": options},
