@@ -51,7 +51,7 @@ def unrest(cluster: Cluster) -> list[str]:
         for service in stack["services"]
         if service["state"] not in ("converged", "running")
     ]
-    return found or [*_containers(cluster), *_probes(cluster), *_schedule(cluster), *_ports(cluster)]
+    return found or [*_containers(cluster), *_remains(cluster), *_probes(cluster), *_schedule(cluster), *_ports(cluster)]
 
 
 def _containers(cluster: Cluster) -> Iterator[str]:
@@ -61,14 +61,24 @@ def _containers(cluster: Cluster) -> Iterator[str]:
     brief = {task["id"] for task in tasks if task["service"] == f"{STACK}.tidy"}
     for agent in cluster.agents:
         wanted = {task["id"] for task in tasks if task["node"] == agent.name}
-        running = running_tasks(agent)
+        running = _tasks_of_containers(agent)
         yield from (f"task {task} runs on {agent.name} and nobody wants it" for task in running - wanted)
         yield from (f"task {task} should run on {agent.name} and does not" for task in wanted - running - brief)
 
 
-def running_tasks(agent: Agent) -> set[str]:
+def _remains(cluster: Cluster) -> Iterator[str]:
+    """An ended container is kept for its log as long as its task is, and no longer."""
+    for agent in cluster.agents:
+        # The containers first: the task of one that is made in between is known by then.
+        there = _tasks_of_containers(agent, "--all")
+        known = {task["id"] for task in cluster.tasks(asked=agent, everything=True)}
+        yield from (f"task {task} is gone and its container is still on {agent.name}" for task in there - known)
+
+
+def _tasks_of_containers(agent: Agent, *options: str) -> set[str]:
+    """`options`: of `podman ps`; without any, of those that run."""
     assert isinstance(agent.host, NamespaceHost)
-    listed = json.loads(run(*agent.host.podman(), "ps", "--format", "json") or "[]")
+    listed = json.loads(run(*agent.host.podman(), "ps", *options, "--format", "json") or "[]")
     return {each["Labels"][TASK_LABEL] for each in listed if TASK_LABEL in (each.get("Labels") or {})}
 
 
