@@ -330,10 +330,12 @@ class Measurements:
         for count in TASKS_AT_REST:
             self.cluster.deploy("bench", compose(count))
             self.cluster.wait_converged("bench", 300)
-            for name, agent in (("agent", self.ours.follower()), ("leader", self.cluster.leader())):
-                share, resident_mib = at_rest(agent)
-                self.take(f"{name}, {count} tasks: CPU", share)
-                self.take(f"{name}, {count} tasks: memory", resident_mib)
+            watched = {"agent": self.ours.follower(), "leader": self.cluster.leader()}
+            with ThreadPoolExecutor(len(watched)) as pool:
+                for _ in range(self.rounds):
+                    for name, (share, resident_mib) in zip(watched, pool.map(at_rest, watched.values()), strict=True):
+                        self.take(f"{name}, {count} tasks: CPU", share)
+                        self.take(f"{name}, {count} tasks: memory", resident_mib)
         self.ours.remove()
         self.ours.deploy()
 
