@@ -51,7 +51,8 @@ def unrest(cluster: Cluster) -> list[str]:
         for service in stack["services"]
         if service["state"] not in ("converged", "running")
     ]
-    return found or [*_containers(cluster), *_remains(cluster), *_probes(cluster), *_schedule(cluster), *_ports(cluster)]
+    closer_looks = (_containers, _remains, _probes, _schedule, _ports)
+    return found or [each for look in closer_looks for each in look(cluster)]
 
 
 def _containers(cluster: Cluster) -> Iterator[str]:
