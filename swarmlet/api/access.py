@@ -12,6 +12,7 @@ import ipaddress
 import os
 import socket
 import struct
+from collections.abc import Mapping
 from functools import lru_cache
 
 from aiohttp import web
@@ -32,15 +33,20 @@ def access_middleware(token: str | None) -> Middleware:
             connected = request.transport.get_extra_info("socket") if request.transport is not None else None
             if connected is None:
                 raise web.HTTPForbidden(text="the connection has ended")
-            if connected.family == socket.AF_UNIX:
-                _check_user(connected)
-                _check_local(request)
-            else:
-                _check_token(request, token)
-            _check_origin(request)
+            check_access(connected, request.headers, token)
         return await handler(request)
 
     return check
+
+
+def check_access(connected: socket.socket, headers: Mapping[str, str], token: str | None) -> None:
+    """Raises `HTTPForbidden` or `HTTPUnauthorized`."""
+    if connected.family == socket.AF_UNIX:
+        _check_user(connected)
+        _check_local(headers.get("Host", ""))
+    else:
+        _check_token(headers, token)
+    _check_origin(headers)
 
 
 def _check_user(connected: socket.socket) -> None:
@@ -52,14 +58,14 @@ def _check_user(connected: socket.socket) -> None:
         raise web.HTTPForbidden(text=f"this socket is for root and for the agent's own user, not for user {user}")
 
 
-def _check_token(request: web.Request, token: str | None) -> None:
+def _check_token(headers: Mapping[str, str], token: str | None) -> None:
     if token is None:
         raise web.HTTPUnauthorized(
             text="over TCP this agent takes no requests, since it has no api.token_file: use the command on its own "
             "host as root or as the agent's user, who reach it by its Unix socket",
             headers={"WWW-Authenticate": "Bearer"},
         )
-    given = request.headers.get("Authorization", "").removeprefix("Bearer ")
+    given = headers.get("Authorization", "").removeprefix("Bearer ")
     # Headers that are no UTF-8 hold surrogates.
     if not hmac.compare_digest(given.encode(errors="surrogateescape"), token.encode()):
         raise web.HTTPUnauthorized(
@@ -68,15 +74,15 @@ def _check_token(request: web.Request, token: str | None) -> None:
         )
 
 
-def _check_local(request: web.Request) -> None:
-    if not _is_local(request.host):
-        raise web.HTTPForbidden(text=f"the Host header says {request.host!r}; on this socket only 'localhost' answers")
+def _check_local(host: str) -> None:
+    if not _is_local(host):
+        raise web.HTTPForbidden(text=f"the Host header says {host!r}; on this socket only 'localhost' answers")
 
 
-def _check_origin(request: web.Request) -> None:
+def _check_origin(headers: Mapping[str, str]) -> None:
     """Browsers name the page's origin wherever it matters; nobody else does."""
-    origin = request.headers.get("Origin")
-    if origin is not None and origin.partition("://")[2] != request.host:
+    origin = headers.get("Origin")
+    if origin is not None and origin.partition("://")[2] != headers.get("Host"):
         raise web.HTTPForbidden(text=f"the API takes no requests from web pages of {origin!r}")
 
 

@@ -9,6 +9,7 @@ Rules:
 
 import asyncio
 import socket
+from collections.abc import Callable
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -31,7 +32,7 @@ FAREWELL_S = 1.0
 class ApiConnections:
     """Those of one listening socket. Answers from `open` on."""
 
-    def __init__(self, listener: socket.socket, server: web.Server, account: Account) -> None:
+    def __init__(self, listener: socket.socket, server: Callable[[], asyncio.Protocol], account: Account) -> None:
         self._listener = listener
         self._server = server
         self._account = account

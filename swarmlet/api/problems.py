@@ -98,30 +98,37 @@ def problem_response(problem: Problem, told: Mapping[str, str] | None = None) ->
 async def problem_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
         return await handler(request)
-    except web.HTTPException as error:
-        if error.status < 400:
-            raise
-        detail = error.text or error.reason
-        problem = Problem(title=error.reason, status=error.status, detail=detail)
-        return problem_response(problem, error.headers)
-    except ValidationError as error:
-        return problem_response(Problem(title="Bad request", status=422, detail=_first_fault(error)))
-    except Refused as refused:
-        return problem_response(_of_refusals(refused))
-    except SwarmletError as error:
-        status, title = next((code, title) for kind, code, title in STATUS_OF if _is_a(error, kind))
-        present = error.present if isinstance(error, CompareFailed) else None
-        problem = Problem(
-            title=title, status=status, detail=str(error), revision=present, nothing_done=_nothing_done(error) or None
-        )
-        return problem_response(problem)
     except ConnectionError:
         raise  # the client is gone: nobody is left to be told
     except Exception as error:
-        # A fault of ours. The client gets no more than its kind: the rest is for the log.
-        log.exception("request_failed", method=request.method, path=request.path)
-        detail = f"{type(error).__name__}: the agent's log has the details"
-        return problem_response(Problem(title="Internal fault", status=500, detail=detail))
+        if isinstance(error, web.HTTPException) and error.status < 400:
+            raise
+        return answer_to(error, request.method, request.path)
+
+
+def answer_to(error: Exception, method: str, path: str) -> web.Response:
+    """For the client whose request it has ended."""
+    match error:
+        case web.HTTPException():
+            problem = Problem(title=error.reason, status=error.status, detail=error.text or error.reason)
+            return problem_response(problem, error.headers)
+        case ValidationError():
+            problem = Problem(title="Bad request", status=422, detail=_first_fault(error))
+        case Refused():
+            problem = _of_refusals(error)
+        case SwarmletError():
+            status, title = next((code, title) for kind, code, title in STATUS_OF if _is_a(error, kind))
+            present = error.present if isinstance(error, CompareFailed) else None
+            nothing_done = _nothing_done(error) or None
+            problem = Problem(
+                title=title, status=status, detail=str(error), revision=present, nothing_done=nothing_done
+            )
+        case _:
+            # A fault of ours. The client gets no more than its kind: the rest is for the log.
+            log.error("request_failed", method=method, path=path, exc_info=error)
+            detail = f"{type(error).__name__}: the agent's log has the details"
+            problem = Problem(title="Internal fault", status=500, detail=detail)
+    return problem_response(problem)
 
 
 def _of_refusals(refused: Refused) -> Problem:

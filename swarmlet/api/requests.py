@@ -87,13 +87,13 @@ def answer(said: BaseModel | Sequence[BaseModel], revision: int) -> web.Response
 async def read(request: web.Request) -> Moment:
     """The moment to answer from: this peer's own, or one that is linearizable with the request where asked for."""
     peer = request.app[PEER]
-    await ensure_consistency(request, peer)
+    await ensure_consistency(request.query, peer)
     return peer.moment()
 
 
-async def ensure_consistency(request: web.Request, peer: Peer, default: str = "local") -> None:
+async def ensure_consistency(query: Mapping[str, str], peer: Peer, default: str = "local") -> None:
     """After it, this peer's replica is as fresh as the request demands."""
-    consistency = request.query.get("consistency", default)
+    consistency = query.get("consistency", default)
     if consistency == "linearizable":
         await peer.consensus.barrier()
     elif consistency == "local":

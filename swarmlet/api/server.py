@@ -1,6 +1,7 @@
 """Serves the API on its TCP address and on a Unix socket that only this agent's user can open.
 
-`access` says who may ask for what, `connections` how many may ask at once.
+`access` says who may ask for what, `connections` how many may ask at once, `shortcut` what is answered
+without aiohttp.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ from swarmlet.api.resources import (
     tasks,
     voters,
 )
-from swarmlet.api.shortcut import with_shortcut
+from swarmlet.api.shortcut import Shortcut
 from swarmlet.connection_budget import Account
 from swarmlet.counting import Counters
 from swarmlet.model.observed import Address
@@ -44,6 +45,7 @@ from swarmlet.transport.sockets import open_listener
 RESOURCES = (
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
 )  # fmt: skip
+TOKEN = web.AppKey[str | None]("token")
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BODY_BYTES_MAX = 4 * 1024 * 1024
 LOCAL_CONNECTIONS_MAX = 256
@@ -56,7 +58,7 @@ def make_app(peer: Peer, token: str | None, counters: Counters) -> web.Applicati
     app = web.Application(
         middlewares=[problem_middleware, access_middleware(token), body_middleware], client_max_size=BODY_BYTES_MAX
     )
-    app[PEER], app[ONE_AT_A_TIME] = peer, asyncio.Lock()
+    app[PEER], app[TOKEN], app[ONE_AT_A_TIME] = peer, token, asyncio.Lock()
     for resource in RESOURCES:
         app.add_routes(with_dry_runs(resource.routes))
     app.add_routes([_metrics_route(peer, counters)])
@@ -88,7 +90,7 @@ async def serve(
     )
     await runner.setup()
     assert runner.server is not None, "it is set up"
-    runner.server.request_handler = with_shortcut(app, runner.server.request_handler)
+    shortcut = Shortcut(app[PEER], app[TOKEN], runner.server)
     doors: list[ApiConnections] = []
 
     def open_doors() -> None:
@@ -96,15 +98,15 @@ async def serve(
             door.open()
 
     try:
-        doors.append(ApiConnections(open_listener(listen), runner.server, account))
+        doors.append(ApiConnections(open_listener(listen), shortcut, account))
         if unix is not None:
             local = Account("local API clients", LOCAL_CONNECTIONS_MAX)
-            doors.append(ApiConnections(_private_socket(unix), runner.server, local))
+            doors.append(ApiConnections(_private_socket(unix), shortcut, local))
         yield open_doors
     finally:
         for door in doors:
             await door.close()
-        await runner.cleanup()
+        await asyncio.gather(shortcut.close(SHUTDOWN_S), runner.cleanup())
         if unix is not None:
             await asyncio.to_thread(unix.unlink, missing_ok=True)
 

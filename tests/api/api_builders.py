@@ -11,7 +11,6 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app
-from swarmlet.api.shortcut import with_shortcut
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.certificates.records import AgreedRecords
 from swarmlet.drivers.gossip.membership import Membership
@@ -101,12 +100,9 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
 
 @asynccontextmanager
 async def an_api(peer: Peer) -> AsyncIterator[TestClient]:  # type: ignore[type-arg]
-    app = make_app(peer, TOKEN, dict)
-    async with TestServer(app) as server:
-        assert server.runner.server is not None
-        server.runner.server.request_handler = with_shortcut(app, server.runner.server.request_handler)
-        async with TestClient(server, headers={"Authorization": f"Bearer {TOKEN}"}) as client:
-            yield client
+    server = TestServer(make_app(peer, TOKEN, dict))
+    async with TestClient(server, headers={"Authorization": f"Bearer {TOKEN}"}) as client:
+        yield client
 
 
 def cli_environment(api: TestClient) -> dict[str, str]:  # type: ignore[type-arg]

@@ -12,12 +12,10 @@ made: any peer gives one, and none has to hold it at once.
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from email.utils import formatdate
-from functools import lru_cache
+from collections.abc import Mapping
 
-from aiohttp import HttpVersion11, web
-from aiohttp.typedefs import Handler
+from aiohttp import web
+from msgspec import Struct
 
 import swarmlet
 from swarmlet.api.peer import Peer
@@ -26,7 +24,7 @@ from swarmlet.api.requests import PEER, Routes, answer, ensure_consistency, stre
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView
 from swarmlet.errors import SwarmletError
 from swarmlet.model.kinds import KINDS
-from swarmlet.model.transaction import Compare, Delete, Operation, Put, RequestId, Transaction
+from swarmlet.model.transaction import Compare, Delete, Put, RequestId, Transaction
 from swarmlet.recovery.backup_file import MEDIA_TYPE, BackupHead, backup_parts
 
 ROOT = "/v1/kv/"
@@ -38,9 +36,23 @@ REQUEST_HEADER = "Swarmlet-Request"
 CLIENT_LENGTH_MAX = 100
 CLIENT_PREFIX = "kv/"
 """Keeps the clients of this API apart from the agents' own, which the store remembers in the same table."""
-ObjectHandler = Callable[[web.Request, Peer, str], Awaitable[web.StreamResponse]]
-"""Of a request for one object, whose key it gets."""
 routes = Routes()
+
+
+class ObjectRequest(Struct):
+    """About one object, by whichever way it came."""
+
+    method: str
+    key: str
+    query: Mapping[str, str]
+    headers: Mapping[str, str]
+    """Found by their names in any case."""
+    body: bytes
+
+
+class ObjectReply(Struct):
+    headers: Mapping[str, str]
+    body: bytes
 
 
 @routes.get("/v1/kv")
@@ -60,7 +72,7 @@ async def list_objects(request: web.Request) -> web.Response:
 async def _listing(request: web.Request, all_below: str) -> web.Response:
     """Keys, not values: a page of values could be a gigabyte."""
     peer = request.app[PEER]
-    await ensure_consistency(request, peer)
+    await ensure_consistency(request.query, peer)
     query = request.query
     limit = page_size(query, PAGE_MAX)
     after = query.get("after")
@@ -84,7 +96,7 @@ class StateInDoubt(SwarmletError):
 async def backup(request: web.Request) -> web.StreamResponse:
     """With all that was acknowledged before the request; with `consistency=local` what this peer has."""
     peer = request.app[PEER]
-    await ensure_consistency(request, peer, default="linearizable")
+    await ensure_consistency(request.query, peer, default="linearizable")
     consensus = peer.consensus
     if consensus.machine.distrusted:
         raise StateInDoubt
@@ -105,85 +117,48 @@ async def backup(request: web.Request) -> web.StreamResponse:
     return response
 
 
-async def get_value(request: web.Request, peer: Peer, key: str) -> web.StreamResponse:
-    await ensure_consistency(request, peer)
+async def get_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
+    await ensure_consistency(request.query, peer)
     store = peer.consensus.store
-    found = store.get(PREFIX + key)
+    found = store.get(PREFIX + request.key)
     if found is None:
-        raise NotFound(f"no object has the key '{key}'", headers={REVISION_HEADER: str(store.revision)})
-    return web.Response(body=found.value, headers=_headers(store.revision, found.modified_revision, BYTES))
+        raise NotFound(f"no object has the key '{request.key}'", headers={REVISION_HEADER: str(store.revision)})
+    return ObjectReply(_headers(store.revision, found.modified_revision, BYTES), found.value)
 
 
-async def put_value(request: web.Request, peer: Peer, key: str) -> web.StreamResponse:
-    # All of it is here. A small one is taken as it came: `read` would look for more, a twentieth of a write.
-    value = request.content.read_nowait() or await request.read()
-    return await _write(request, peer, Put(PREFIX + key, value))
-
-
-async def delete_value(request: web.Request, peer: Peer, key: str) -> web.StreamResponse:
+async def write_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
     """Deleting what is not there is no error: a repeated deletion finds what the first one has done."""
-    return await _write(request, peer, Delete(PREFIX + key))
-
-
-def _of_object(handler: ObjectHandler) -> Handler:
-    async def found(request: web.Request) -> web.StreamResponse:
-        return await handler(request, request.app[PEER], request.match_info["key"])
-
-    return found
-
-
-OBJECT_HANDLERS = {"GET": get_value, "PUT": put_value, "DELETE": delete_value}
-for _method, _handler in OBJECT_HANDLERS.items():
-    routes.route(_method, ROOT + "{key:.+}")(_of_object(_handler))
-
-
-async def _write(request: web.Request, peer: Peer, operation: Operation) -> web.StreamResponse:
-    wanted = wanted_revision(request.headers, request.query if request.query_string else {})
+    key, is_put = PREFIX + request.key, request.method == "PUT"
+    wanted = wanted_revision(request.headers, request.query)
     transaction = Transaction(
-        compares=() if wanted is None else (Compare(operation.key, wanted),),
-        operations=(operation,),
+        compares=() if wanted is None else (Compare(key, wanted),),
+        operations=(Put(key, request.body) if is_put else Delete(key),),
         request=request_id(request.headers),
     )
     result = await peer.consensus.submit(transaction)
-    if result.superseded:
-        raise Superseded(request.headers[REQUEST_HEADER])
     if not result.succeeded:
-        found = peer.consensus.store.get(operation.key)
-        present = found.modified_revision if found else 0
-        raise CompareFailed(operation.key.removeprefix(PREFIX), wanted or 0, present)
-    made = result.revision if isinstance(operation, Put) else None
-    return WrittenReply(f'{{"revision":{result.revision}}}', _headers(result.revision, made))
+        if result.superseded:
+            raise Superseded(request.headers[REQUEST_HEADER])
+        found = peer.consensus.store.get(key)
+        raise CompareFailed(request.key, wanted or 0, found.modified_revision if found else 0)
+    revision = result.revision
+    # A `WriteReply`; to make the model would take a tenth of a write.
+    return ObjectReply(_headers(revision, revision if is_put else None), b'{"revision":%d}' % revision)
 
 
-class WrittenReply(web.StreamResponse):
-    """A `WriteReply`, given thousands of times a second. What aiohttp does for any answer takes as long as to read the
-    request, to find out who answers it, and to send the answer."""
-
-    def __init__(self, text: str, headers: dict[str, str]) -> None:
-        # Not the inherited one, which prepares for any answer.
-        self._text, self._told, self._is_last = text, headers, False
-
-    @property
-    def keep_alive(self) -> bool:
-        return not self._is_last
-
-    async def prepare(self, request: web.BaseRequest) -> None:
-        self._is_last = not request.keep_alive or request.version != HttpVersion11
-        if self._is_last:
-            self._told["Connection"] = "close"
-        if request.transport is None:
-            raise ConnectionResetError("the client has gone")
-        head = f"HTTP/1.1 200 OK\r\nDate: {_date(int(time.time()))}\r\nContent-Length: {len(self._text)}\r\n"
-        told = "".join([f"{name}: {value}\r\n" for name, value in self._told.items()])
-        request.transport.write(f"{head}{told}\r\n{self._text}".encode())
-
-    async def write_eof(self, data: bytes = b"") -> None:
-        """All is written."""
+OBJECT_HANDLERS = {"GET": get_value, "PUT": write_value, "DELETE": write_value}
 
 
-@lru_cache(1)
-def _date(second: int) -> str:
-    return formatdate(second, usegmt=True)
+async def _of_object(request: web.Request) -> web.Response:
+    """What is not plain enough for `api.shortcut`."""
+    key, body = request.match_info["key"], await request.read()
+    asked = ObjectRequest(request.method, key, request.query, request.headers, body)
+    reply = await OBJECT_HANDLERS["GET" if asked.method == "HEAD" else asked.method](request.app[PEER], asked)
+    return web.Response(body=reply.body, headers=reply.headers)
+
+
+for _method in OBJECT_HANDLERS:
+    routes.route(_method, ROOT + "{key:.+}")(_of_object)
 
 
 def _headers(revision: int, object_revision: int | None = None, content_type: str = JSON) -> dict[str, str]:
