@@ -74,7 +74,9 @@ class Raft(Server):
         return self.outbox.flush(self._role_change(), self.now)
 
     def _handle(self, event: Event) -> None:
-        match event, self._role:
+        match event, self._role:  # what is frequent comes first
+            case events.Propose(request, data), Leader() as leader:
+                leader.propose(request, data)
             case events.MessageReceived(sender, message), _:
                 self._receive(sender, message)
             case events.PersistDone(sequence), _:
@@ -85,8 +87,6 @@ class Raft(Server):
                 self.compact(index, data)
             case events.LeaderUnreachable(leader_id), _:
                 self.doubt_leader(leader_id)
-            case events.Propose(request, data), Leader() as leader:
-                leader.propose(request, data)
             case events.ProposeMembership(request, change), Leader() as leader:
                 leader.propose_membership(request, change)
             case events.ReadRequest(request), Leader() as leader:
@@ -113,7 +113,9 @@ class Raft(Server):
     def _receive(self, sender: NodeId, message: messages.Message) -> None:
         match message:
             case messages.PreVoteRequest():
-                answer_pre_vote(self, self._sticks_to_leader, sender, message)
+                granted = answer_pre_vote(self, self._sticks_to_leader, sender, message)
+                if granted and isinstance(self._role, Candidate):
+                    self._become(self._role.meet(sender, message))
                 return
             case messages.PreVoteResponse(granted=True):
                 # Its term is the one asked for, which nobody is in yet.

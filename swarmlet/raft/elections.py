@@ -4,6 +4,8 @@ Rules of candidates (§5.2; thesis §9.6):
 - It first asks whether it would be elected, then stands.
 - A pre-candidate has forgotten its leader. If it went on to count itself as hearing one, two servers that have both
   lost it would refuse each other for ever.
+- Of two whose pre-votes cross, the one with the higher id gives way if it would vote for the other. Both would be
+  granted, and their split vote would cost an election timeout (decision 149).
 Rules of voters, the same in every role:
 - A vote goes to a log that is at least as up to date as the voter's own (§5.4.1), once a term, on disk first.
 - A server that hears a leader helps nobody to depose it, whatever term they are in (thesis §4.2.3); a leader hears
@@ -58,6 +60,12 @@ class Candidate:
                 return self._count(sender, granted)
         return None
 
+    def meet(self, rival: NodeId, asked: PreVoteRequest) -> Transition | None:
+        """This server has granted that pre-vote."""
+        server = self._server
+        gives_way = self._pre_vote and asked.term == server.term + 1 and rival < server.node_id
+        return StepDown(server.term, None) if gives_way else None
+
     def finish(self) -> Transition | None:
         """A lone voter has won its pre-vote without asking anybody."""
         return self._verdict() if self._pre_vote else None
@@ -96,8 +104,8 @@ class Candidate:
                 return None
 
 
-def answer_pre_vote(server: Server, sticks_to_leader: bool, sender: NodeId, asked: PreVoteRequest) -> None:
-    """Changes nothing here: only says how a vote would go."""
+def answer_pre_vote(server: Server, sticks_to_leader: bool, sender: NodeId, asked: PreVoteRequest) -> bool:
+    """Changes nothing here: only says how a vote would go. Returns whether it is granted."""
     granted = (
         asked.term > server.term
         and server.lost_tail is None
@@ -106,6 +114,7 @@ def answer_pre_vote(server: Server, sticks_to_leader: bool, sender: NodeId, aske
     )
     term = asked.term if granted else server.term
     server.outbox.send(sender, PreVoteResponse(term, granted))
+    return granted
 
 
 def answer_vote(server: Server, sender: NodeId, asked: VoteRequest) -> None:

@@ -1,8 +1,8 @@
 """Evidence that the leader's process is gone: its followers campaign soon, and a wrong guess does no harm."""
 
-from raft_builders import A, B, C, Driven, a_follower, sent
+from raft_builders import A, B, C, Driven, a_follower, a_log, of_kind, sent
 
-from swarmlet.raft.events import LeaderUnreachable, Role
+from swarmlet.raft.events import LeaderUnreachable, Role, Send
 from swarmlet.raft.messages import Heartbeat, PreVoteRequest, PreVoteResponse, VoteRequest, VoteResponse
 from swarmlet.raft.settings import RaftSettings
 
@@ -81,3 +81,27 @@ def test_the_end_of_one_that_does_not_lead_means_nothing():
     follower.tick(0.3)
 
     assert (follower.raft.role, follower.raft.leader_id) == (Role.FOLLOWER, B)
+
+
+def test_two_whose_pre_votes_cross_elect_one_of_them_without_another_wait() -> None:
+    """As when both have seen the leader's process go, and have to connect to each other first."""
+    servers = {node: Driven(node, a_log(1)) for node in (B, C)}
+    under_way = [
+        (node, send)
+        for node, server in servers.items()
+        for send in of_kind(server.tick_until_role(Role.PRE_CANDIDATE), Send)
+    ]
+    while under_way:
+        sender, send = under_way.pop(0)
+        if send.to in servers:
+            under_way += [(send.to, each) for each in of_kind(servers[send.to].receive(sender, send.message), Send)]
+
+    assert (servers[B].raft.role, servers[C].raft.leader_id) == (Role.LEADER, B)
+
+
+def test_nobody_gives_way_to_a_rival_that_it_would_not_vote_for() -> None:
+    server = Driven(C, a_log(1, 1))
+    server.tick_until_role(Role.PRE_CANDIDATE)
+    server.receive(B, PreVoteRequest(2, 2, 1))
+
+    assert server.raft.role is Role.PRE_CANDIDATE
