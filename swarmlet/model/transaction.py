@@ -43,6 +43,13 @@ class Transaction(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
     reason: str = ""
     """For people who read the event stream: what this change is for."""
 
+    def written(self) -> dict[str, bytes | None]:
+        """What each key holds afterwards; None where it is deleted. Of several operations on one the last counts."""
+        written = {}
+        for operation in self.operations:
+            written[operation.key] = operation.value if isinstance(operation, Put) else None
+        return written
+
     def plus(self, other: "Transaction") -> "Transaction":
         """Both or neither."""
         return replace(self, compares=self.compares + other.compares, operations=self.operations + other.operations)

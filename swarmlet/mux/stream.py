@@ -11,8 +11,8 @@ Rules:
 """
 
 from collections import deque
-from dataclasses import dataclass, field
-from typing import NamedTuple
+
+from msgspec import Struct, field
 
 from swarmlet.errors import SwarmletError
 from swarmlet.mux.frames import Buffer, Reason, Urgency
@@ -48,12 +48,12 @@ class ReadWindow:
         return credit_bytes
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class Stream:
+class Stream(Struct, eq=False):
     """Its connection changes it; others only hold it, and read it."""
 
     urgency: Urgency
     send_window_bytes: int
+    arrived: ReadWindow
     is_ours: bool
     """Opened by this side."""
     number: int = 0
@@ -69,16 +69,12 @@ class Stream:
     queued_bytes: int = 0
     has_turn: bool = False
     """It stands in the line of those that can send."""
-    arrived: ReadWindow = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.arrived = ReadWindow(self.send_window_bytes)
 
 
-# What `Connection.receive` tells. Tuples, since there is one or more for every frame.
+# What `Connection.receive` tells.
 
 
-class Agreed(NamedTuple):
+class Agreed(Struct, frozen=True):
     """The peer's hello has come."""
 
     version: int
@@ -86,7 +82,7 @@ class Agreed(NamedTuple):
     """That the peer has."""
 
 
-class Received(NamedTuple):
+class Received(Struct, frozen=True):
     stream: Stream
     data: Buffer
     ends_message: bool
@@ -94,7 +90,7 @@ class Received(NamedTuple):
     """To be given back by `Connection.consumed` once the data is no longer held here."""
 
 
-class Ended(NamedTuple):
+class Ended(Struct, frozen=True):
     """The peer sends no more on this stream."""
 
     stream: Stream
@@ -102,7 +98,7 @@ class Ended(NamedTuple):
     """Why, if that was no regular end: the peer's words."""
 
 
-class Reset(NamedTuple):
+class Reset(Struct, frozen=True):
     """The stream is over in both directions. Nothing more is told of it, and what is sent on it goes nowhere."""
 
     stream: Stream
@@ -144,12 +140,12 @@ class Messages:
 
     def add(self, received: Received) -> int:
         """What to tell `Connection.consumed` now. Raises `MessageTooLarge`."""
-        _, data, ends_message, cost_bytes = received
+        data = received.data
         self.arriving_bytes += len(data)
-        self._parts_cost_bytes += cost_bytes
+        self._parts_cost_bytes += received.cost_bytes
         if self.arriving_bytes > self._limit_bytes:
             raise MessageTooLarge(self._limit_bytes)
-        if not ends_message:
+        if not received.ends_message:
             self._parts.append(data)
             return 0 if self._whole else self._room_for_more()
         if self._parts:

@@ -26,7 +26,7 @@ class EntryKind(IntEnum):
     """Carries the membership that holds from this entry on."""
 
 
-class Entry(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Entry(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     index: int
     term: int
     kind: EntryKind

@@ -133,8 +133,7 @@ class Room:
 
 def growth_of(store: Store, transaction: Transaction) -> int:
     """How many bytes larger the store will be, negative if smaller; as if the comparisons held."""
-    after = {
-        operation.key: object_size_bytes(operation.key, operation.value) if isinstance(operation, Put) else 0
-        for operation in transaction.operations
-    }
-    return sum(size_bytes - store.size_bytes_of(key) for key, size_bytes in after.items())
+    growth_bytes = 0
+    for key, value in transaction.written().items():
+        growth_bytes += (0 if value is None else object_size_bytes(key, value)) - store.size_bytes_of(key)
+    return growth_bytes

@@ -14,8 +14,8 @@ trust each other, and what this has to find are faults, which hit an equal sum o
 import struct
 from hashlib import blake2b
 
-import msgpack
 from msgspec import Struct
+from msgspec.msgpack import encode
 
 from swarmlet.model.transaction import Compare
 
@@ -68,21 +68,24 @@ FAILED_MAX = 16
 
 MODULUS = 1 << 128
 SIZE_BYTES = 16
+_EMPTY = blake2b(digest_size=SIZE_BYTES)
+"""To copy it is quicker than to make another."""
 _OBJECT_HEAD = struct.Struct("<IQQ")
 _STATE = struct.Struct("<Q16s16s")
 
 
 def object_digest(key: str, value: bytes, created_revision: int, modified_revision: int) -> int:
     name = key.encode()
-    digest = blake2b(_OBJECT_HEAD.pack(len(name), created_revision, modified_revision) + name, digest_size=SIZE_BYTES)
+    digest = _EMPTY.copy()
+    digest.update(_OBJECT_HEAD.pack(len(name), created_revision, modified_revision) + name)
     digest.update(value)
     return int.from_bytes(digest.digest(), "little")
 
 
 def request_digest(client: str, sequence: int, result: TransactionResult) -> int:
-    failed = [(compare.key, compare.revision) for compare in result.failed]
-    plain: bytes = msgpack.packb((client, sequence, result.succeeded, result.revision, failed))
-    return int.from_bytes(blake2b(plain, digest_size=SIZE_BYTES).digest(), "little")
+    digest = _EMPTY.copy()
+    digest.update(encode((client, sequence, result.succeeded, result.revision, result.failed)))
+    return int.from_bytes(digest.digest(), "little")
 
 
 def state_digest(revision: int, objects: int, requests: int) -> str:

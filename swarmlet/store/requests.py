@@ -7,8 +7,8 @@ like a new request: that takes `CLIENTS_MAX` other clients who write between a r
 """
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.transaction import RequestId
@@ -17,7 +17,7 @@ from swarmlet.store.objects import TransactionResult, request_digest
 CLIENTS_MAX = 10_000
 
 
-class _Last(NamedTuple):
+class _Last(Struct, frozen=True):
     sequence: int
     result: TransactionResult
     digest: int

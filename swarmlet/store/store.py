@@ -17,7 +17,7 @@ from msgspec import MsgspecError, Struct, convert
 
 from swarmlet.model.pieces import SnapshotData, pieces_of
 from swarmlet.model.releases.versions import SNAPSHOT_FORMAT
-from swarmlet.model.transaction import Put, Transaction
+from swarmlet.model.transaction import Transaction
 from swarmlet.store.codec import ClientRow, SnapshotHead, UnreadableSnapshot, encoded
 from swarmlet.store.history import History
 from swarmlet.store.objects import (
@@ -57,6 +57,8 @@ class Store:
         self.revision = 0
         self.applied_index = 0
         """Log index of the last transaction applied."""
+        self.last_changes: list[Change] = []
+        """What that transaction did."""
         self.size_bytes = 0
         """Of all objects, as `object_size_bytes` counts."""
         self._rows: dict[str, _Row] = {}
@@ -74,7 +76,7 @@ class Store:
     def apply(self, index: int, transaction: Transaction) -> TransactionResult:
         """Apply one committed transaction; `index` is its place in the log, which only grows."""
         assert index > self.applied_index, f"entry {index} comes after {self.applied_index} was applied"
-        self.applied_index = index
+        self.applied_index, self.last_changes = index, []
         request = transaction.request
         if request is not None and (earlier := self._requests.earlier_result(request, self.revision)) is not None:
             return earlier
@@ -84,22 +86,17 @@ class Store:
         return result
 
     def _execute(self, transaction: Transaction) -> TransactionResult:
-        failed = [compare for compare in transaction.compares if self._modified(compare.key) != compare.revision]
-        if failed:
-            return TransactionResult(succeeded=False, revision=self.revision, failed=tuple(failed[:FAILED_MAX]))
-        written: dict[str, bytes | None] = {}
-        for operation in transaction.operations:
-            written[operation.key] = operation.value if isinstance(operation, Put) else None
-        revision = self.revision + 1
-        changes = [
-            Change(revision, key, value, transaction.reason)
-            for key, value in written.items()
-            if value is not None or key in self._rows
-        ]
+        if transaction.compares:
+            failed = [compare for compare in transaction.compares if self._modified(compare.key) != compare.revision]
+            if failed:
+                return TransactionResult(succeeded=False, revision=self.revision, failed=tuple(failed[:FAILED_MAX]))
+        revision, changes = self.revision + 1, self.last_changes
+        for key, value in transaction.written().items():
+            if value is not None or key in self._rows:
+                changes.append(Change(revision, key, value, transaction.reason))
+                self._take(key, value, revision)
         if changes:
             self.revision = revision
-            for change in changes:
-                self._take(change)
             self._history.record(changes)
         return TransactionResult(succeeded=True, revision=self.revision)
 
@@ -107,19 +104,18 @@ class Store:
         found = self._rows.get(key)
         return found[2] if found else 0
 
-    def _take(self, change: Change) -> None:
-        key = change.key
+    def _take(self, key: str, value: bytes | None, revision: int) -> None:
         known = self._rows.get(key)
         if known is not None:
             self.size_bytes -= object_size_bytes(key, known[0])
             self._hash -= known[3]
-        if change.value is None:
+        if value is None:
             del self._rows[key]
             del self._sorted_keys[bisect_left(self._sorted_keys, key)]
         else:
             if known is None:
                 insort(self._sorted_keys, key)
-            self._keep(key, change.value, known[1] if known else change.revision, change.revision)
+            self._keep(key, value, known[1] if known else revision, revision)
 
     def _keep(self, key: str, value: bytes, created: int, modified: int) -> None:
         digest = object_digest(key, value, created, modified)

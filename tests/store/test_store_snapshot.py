@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from store_builders import TRANSACTIONS, a_put, a_transaction
 
 from swarmlet.model.pieces import PIECE_SIZE_BYTES, Pieces, pieces_of
-from swarmlet.model.transaction import Delete, RequestId, Transaction
+from swarmlet.model.transaction import Compare, Delete, Put, RequestId, Transaction
 from swarmlet.store import Compacted, Restoring, Store, UnreadableSnapshot
 from swarmlet.store.objects import object_size_bytes
 from swarmlet.store.requests import RequestTable
@@ -148,3 +148,14 @@ def packed(*values: object) -> bytes:
 def test_foreign_bytes_are_refused_with_a_typed_error(data: bytes) -> None:
     with pytest.raises(UnreadableSnapshot):
         Store.restore(data)
+
+
+def test_the_hash_of_a_state_is_what_earlier_releases_make_of_it() -> None:
+    """During an upgrade replicas of two releases compare theirs, and one that differs is taken for damaged."""
+    transactions = []
+    for index, number in enumerate((0, 127, 128, 2**16, 2**32, 2**63 - 1), start=1):
+        client, key = "é" * 12 * index, f"kv/ü{index}"
+        transactions.append(Transaction((), (Put(key, b"x" * index),), RequestId(client, number)))
+        transactions.append(Transaction((Compare(key, number),) * 3 * index, (), RequestId("-" + client, number)))
+
+    assert a_store(transactions).state_hash() == "b557058b5208cdc2b63928198d41befb"

@@ -376,7 +376,10 @@ class Consensus:
         self._alarm.ring()
 
     def _carry_out(self, effect: events.Effect) -> None:
-        match effect:
+        match effect:  # what is frequent comes first
+            case events.ProposalAccepted(_, index, term):
+                if (transaction := self._requests.accepted(effect)) is not None:
+                    self.machine.expect(index, term, transaction)
             case events.Send(to, message):
                 # They take part in no order, so they may overtake entries and snapshots that are being sent.
                 urgency = Urgency.URGENT if isinstance(message, Heartbeat | HeartbeatAnswer) else Urgency.NORMAL
@@ -388,9 +391,6 @@ class Consensus:
             case events.ApplySnapshot(snapshot):
                 self.machine.receive(snapshot)
                 self._requests.skipped(snapshot.last_index)
-            case events.ProposalAccepted(_, index, term):
-                if (transaction := self._requests.accepted(effect)) is not None:
-                    self.machine.expect(index, term, transaction)
             case events.RequestRefused():
                 self._requests.refused(effect)
             case events.ReadReady(request, index):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 import structlog
 
 from swarmlet.drivers.waiting import Signal, Watermark
-from swarmlet.model.kinds import KINDS
+from swarmlet.model.kinds import KINDS, kind_of
 from swarmlet.model.observed import StateHash
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -59,9 +59,8 @@ class StateMachine:
                 continue
             result = None
             if entry.kind is EntryKind.NORMAL:
-                before = self.store.revision
                 result = self.store.apply(entry.index, self._transaction(entry))
-                changes += self.store.changes_since(before)  # one by one: the history may be shorter than a batch
+                changes += self.store.last_changes
                 self.bytes_since_snapshot += len(entry.data)
             self.applied_index = entry.index
             if entry.index % HASH_EVERY == 0:
@@ -170,7 +169,9 @@ class Replica:
         """Only what the cluster keeps of itself wakes those who look at it; users' own objects do not."""
         is_ours = False
         for change in changes:
-            if change.value is None:
+            if kind_of(change.key) is None:
+                self.state.revision = change.revision
+            elif change.value is None:
                 is_ours |= self.state.delete(change.key, change.revision)
             else:
                 is_ours |= self._put(change.key, change.value, change.revision)

@@ -10,7 +10,7 @@ Rules:
 from msgspec.structs import replace
 
 from swarmlet.model.frozen import encode
-from swarmlet.model.kinds import Writer, kind_of
+from swarmlet.model.kinds import Kind, Writer, kind_of
 from swarmlet.model.references import referring
 from swarmlet.model.releases.features import NeedsUpgrade, at_level
 from swarmlet.model.releases.reading import carried_over, read
@@ -22,7 +22,7 @@ from swarmlet.store import Store
 
 def passed(transaction: Transaction, state: ClusterState, store: Store) -> Transaction:
     """The transaction as it may be written; the very same mostly. Raises `NeedsUpgrade`."""
-    if all(kind_of(operation.key) is None for operation in transaction.operations):
+    if not _kinds_written(transaction):
         return transaction  # people's own objects, thousands of times a second
     if state.level < LEVEL or state.unreadable:
         operations = tuple(_passed(operation, state, store) for operation in transaction.operations)
@@ -48,5 +48,9 @@ def _passed(operation: Operation, state: ClusterState, store: Store) -> Operatio
 
 def only_the_leader_writes(transaction: Transaction) -> bool:
     """Whether it writes what no other peer may write, not even for people who ask it."""
-    kinds = (kind_of(operation.key) for operation in transaction.operations)
-    return any(kind is not None and kind.writer is Writer.LEADER for kind in kinds)
+    kinds = _kinds_written(transaction)
+    return bool(kinds) and any(kind.writer is Writer.LEADER for kind in kinds)
+
+
+def _kinds_written(transaction: Transaction) -> list[Kind]:
+    return [kind for operation in transaction.operations if (kind := kind_of(operation.key)) is not None]

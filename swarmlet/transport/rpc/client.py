@@ -152,11 +152,13 @@ class RpcClient(Session):
             return  # whoever says hello has answered nothing yet
         self.has_answered = True
         match event:
-            case Received(stream):
+            case Received():
                 try:
-                    self._on_received(stream, event)
+                    self._on_received(event.stream, event)
                 except MessageTooLarge as error:
-                    self._fail(stream, RemoteError(type(error).__name__, str(error)))
+                    self._fail(event.stream, RemoteError(type(error).__name__, str(error)))
+            case Ended() if event.stream not in self._calls and event.stream not in self._items:
+                pass  # as every call does after its answer
             case Ended(stream, failure):
                 self._fail(stream, StopAsyncIteration() if failure is None else decode_refusal(failure))
             case Reset(stream, reason):

@@ -32,6 +32,10 @@ class Form(IntEnum):
     RELAY = 3
 
 
+_FORMS = tuple(Form)
+"""By their numbers: quicker than to ask the class."""
+
+
 def encode_request(form: Form, method: str, body: bytes = b"") -> bytes:
     """Raises `FrameTooLarge`."""
     name = method.encode()
@@ -42,7 +46,7 @@ def decode_request(message: bytes) -> tuple[Form, str, bytes]:
     """Raises `ProtocolViolation`."""
     try:
         end = 2 + message[1]
-        return Form(message[0]), message[2:end].decode(), message[end:]
+        return _FORMS[message[0]], message[2:end].decode(), message[end:]
     except (IndexError, ValueError) as error:
         raise ProtocolViolation("a stream that begins with no request") from error
 

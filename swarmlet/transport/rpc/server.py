@@ -53,10 +53,10 @@ class RpcServer(Session):
 
     def on_event(self, event: Event) -> None:
         match event:
-            case Received(stream):
-                self._on_received(stream, event)
-            case Ended(stream):
-                self._notified.pop(stream, None)
+            case Received():
+                self._on_received(event.stream, event)
+            case Ended():
+                self._notified.pop(event.stream, None)
             case Reset(stream):
                 self._notified.pop(stream, None)
                 if stream in self._running:
