@@ -51,14 +51,14 @@ def unrest(cluster: Cluster) -> list[str]:
         for service in stack["services"]
         if service["state"] not in ("converged", "running")
     ]
-    closer_looks = (_containers, _remains, _probes, _schedule, _ports)
+    closer_looks = (_containers, _remains, _probes, _ports)
     return found or [each for look in closer_looks for each in look(cluster)]
 
 
 def _containers(cluster: Cluster) -> Iterator[str]:
     """On each host exactly the containers run that somebody wants there."""
     tasks = [task for task in cluster.tasks() if task["desired"] == "run" and task["phase"] == "running"]
-    # A run of the job ends by itself within a second, often between the two listings; `_schedule` judges it.
+    # A run of the job ends by itself within a second, often between the two listings; `missed_runs` judges it.
     brief = {task["id"] for task in tasks if task["service"] == f"{STACK}.tidy"}
     for agent in cluster.agents:
         wanted = {task["id"] for task in tasks if task["node"] == agent.name}
@@ -92,19 +92,19 @@ def _probes(cluster: Cluster) -> Iterator[str]:
             yield f"{len(mine)} probes are under way on {agent.name}"
 
 
-def _schedule(cluster: Cluster) -> Iterator[str]:
-    """A clock that was wrong for a while must neither hold up a schedule nor use up its moments."""
-    job, now = cluster.agents[0].get(f"/v1/jobs/{STACK}.tidy"), time.time()
-    if job["last"] is None or not now - RUN_EVERY_S_MAX < job["last"]["created_at"] <= now:
-        yield f"the last run of a job that is due every 20 s: {job['last']}"
-
-
 def _ports(cluster: Cluster) -> Iterator[str]:
     for agent in cluster.agents:
         try:
             ask(agent.host.address)
         except Exception as error:  # noqa: BLE001 - whatever keeps it from answering is what is told
             yield f"port 8080 of {agent.name} does not answer: {error!r}"
+
+
+def missed_runs(cluster: Cluster) -> list[str]:
+    """A clock that was wrong for a while must neither hold up a schedule nor use up its moments."""
+    last, now = cluster.agents[0].get(f"/v1/jobs/{STACK}.tidy")["last"], time.time()
+    is_recent = last is not None and now - RUN_EVERY_S_MAX < last["created_at"] <= now
+    return [] if is_recent else [f"the last run of a job that is due every 20 s: {last}"]
 
 
 def exclusive_overlaps(beats: Path) -> list[str]:

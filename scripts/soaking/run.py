@@ -11,6 +11,7 @@ The seed decides who suffers what and in which order; when exactly, the machine 
 import argparse
 import sys
 import time
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random
@@ -107,22 +108,27 @@ class Soak:
 
     def _come_to_rest(self, within_s: float) -> None:
         began = time.monotonic()
-        last = ["nobody looked yet"]
-
-        def at_rest() -> bool:
-            self._check_agents_run()
-            last[:] = checks.unrest(self._cluster)
-            return not last
-
-        try:
-            eventually("everything is as declared", at_rest, within_s, LOOK_EVERY_S)
-        except AssertionError as error:
-            found = f"{'; '.join(last)} ({error}){machines.overload()}"
-            raise Violation(f"{within_s:.0f} s after the last fault: {found}") from error
+        self._wait_until_right(checks.unrest, within_s, "the last fault")
         self._timeline.tell(f"all is as declared after {time.monotonic() - began:.1f} s")
+        # Apart from the rest: a run is not missing before its moment has come.
+        self._wait_until_right(checks.missed_runs, checks.RUN_EVERY_S_MAX, "all was as declared")
         self._check_records()
         self._weigh()
         self._timeline.tell(f"most so far: {', '.join(f'{amount} {unit}' for unit, amount in self._most.items())}")
+
+    def _wait_until_right(self, check: Callable[[Cluster], list[str]], within_s: float, since: str) -> None:
+        last = ["nobody looked yet"]
+
+        def is_right() -> bool:
+            self._check_agents_run()
+            last[:] = check(self._cluster)
+            return not last
+
+        try:
+            eventually("everything is as declared", is_right, within_s, LOOK_EVERY_S)
+        except AssertionError as error:
+            found = f"{'; '.join(last)} ({error}){machines.overload()}"
+            raise Violation(f"{within_s:.0f} s after {since}: {found}") from error
 
     def _check_agents_run(self) -> None:
         for agent in self._cluster.agents:
