@@ -60,7 +60,7 @@ class Api:
 
     async def client(self) -> Client:
         reader, writer = await asyncio.open_connection(*self.address)
-        self._clients.callback(writer.transport.abort)
+        self._clients.callback(lambda: writer.transport.abort())  # keeps the writer: one that is dropped warns
         return Client(reader, writer)
 
 
