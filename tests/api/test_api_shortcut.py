@@ -44,6 +44,9 @@ class Client:
             headers = dict(line.split(": ", 1) for line in lines)
             return status, headers, await self.reader.readexactly(int(headers["Content-Length"]))
 
+    def close(self) -> None:
+        self.writer.transport.abort()
+
     async def is_ended(self) -> bool:
         async with asyncio.timeout(10):
             return await self.reader.read() == b""
@@ -59,9 +62,9 @@ class Api:
         self.serving = AsyncExitStack()
 
     async def client(self) -> Client:
-        reader, writer = await asyncio.open_connection(*self.address)
-        self._clients.callback(lambda: writer.transport.abort())  # keeps the writer: one that is dropped warns
-        return Client(reader, writer)
+        client = Client(*await asyncio.open_connection(*self.address))
+        self._clients.callback(client.close)
+        return client
 
 
 @pytest.fixture
