@@ -16,27 +16,25 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
+from aiohttp.typedefs import Handler
 
 from swarmlet.transport.sockets import borrowed
 
+TOKEN = web.AppKey[str | None]("token")
 OPEN_PATHS = frozenset({"/healthz"})
 ROOT_USER = 0
 PEER_CREDENTIALS = struct.Struct("iII")
 """`struct ucred` of Linux: process, user, group."""
 
 
-def access_middleware(token: str | None) -> Middleware:
-    @web.middleware
-    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if request.path not in OPEN_PATHS:
-            connected = request.transport.get_extra_info("socket") if request.transport is not None else None
-            if connected is None:
-                raise web.HTTPForbidden(text="the connection has ended")
-            check_access(connected, request.headers, token)
-        return await handler(request)
-
-    return check
+@web.middleware
+async def access_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    if request.path not in OPEN_PATHS:
+        connected = request.transport.get_extra_info("socket") if request.transport is not None else None
+        if connected is None:
+            raise web.HTTPForbidden(text="the connection has ended")
+        check_access(connected, request.headers, request.app[TOKEN])
+    return await handler(request)
 
 
 def check_access(connected: socket.socket, headers: Mapping[str, str], token: str | None) -> None:

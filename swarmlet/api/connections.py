@@ -95,7 +95,7 @@ class ApiConnections:
 @web.middleware
 async def body_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Handlers don't wait for the body: it is all here."""
-    if not request.content.is_eof():  # a small one comes with its head, and a timer would cost a tenth of a write
+    if not request.content.is_eof():  # a small one comes with its head and needs no timer
         try:
             async with asyncio.timeout(REQUEST_WITHIN_S):
                 await request.read()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from swarmlet.api.access import access_middleware
+from swarmlet.api.access import TOKEN, access_middleware
 from swarmlet.api.connections import IDLE_S, ApiConnections, body_middleware
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import problem_middleware
@@ -45,7 +45,6 @@ from swarmlet.transport.sockets import open_listener
 RESOURCES = (
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
 )  # fmt: skip
-TOKEN = web.AppKey[str | None]("token")
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BODY_BYTES_MAX = 4 * 1024 * 1024
 LOCAL_CONNECTIONS_MAX = 256
@@ -56,7 +55,7 @@ SHUTDOWN_S = 1.0
 
 def make_app(peer: Peer, token: str | None, counters: Counters) -> web.Application:
     app = web.Application(
-        middlewares=[problem_middleware, access_middleware(token), body_middleware], client_max_size=BODY_BYTES_MAX
+        middlewares=[problem_middleware, access_middleware, body_middleware], client_max_size=BODY_BYTES_MAX
     )
     app[PEER], app[TOKEN], app[ONE_AT_A_TIME] = peer, token, asyncio.Lock()
     for resource in RESOURCES:

@@ -70,7 +70,7 @@ class Connection:
 
     def open(self, urgency: Urgency = Urgency.NORMAL) -> Stream:
         """The peer learns of it with the first that is sent."""
-        return Stream(urgency, self._stream_window_bytes, ReadWindow(self._stream_window_bytes), is_ours=True)
+        return self._new_stream(urgency, is_ours=True)
 
     def send(self, stream: Stream, data: Buffer, *, ends_message: bool = False, ends: bool = False) -> None:
         """`data` must not change any more. On a stream that was reset it goes nowhere."""
@@ -177,8 +177,8 @@ class Connection:
         if self._theirs >= self._streams_max:
             self._answer(encode(Kind.RESET, number, bytes((Reason.REFUSED,))))
             return None
-        stream = self._streams[number] = self.open(URGENCIES[flags >> frames.URGENCY_SHIFT & 3])
-        stream.is_ours, stream.number = False, number
+        stream = self._streams[number] = self._new_stream(URGENCIES[flags >> frames.URGENCY_SHIFT & 3], is_ours=False)
+        stream.number = number
         self._theirs += 1
         return stream
 
@@ -211,6 +211,9 @@ class Connection:
             self._sender.grow_stream(stream, credit_bytes)
 
     # Inside.
+
+    def _new_stream(self, urgency: Urgency, *, is_ours: bool) -> Stream:
+        return Stream(urgency, self._stream_window_bytes, ReadWindow(self._stream_window_bytes), is_ours)
 
     def _known(self, number: int) -> Stream | None:
         """None: it is over. Raises `ProtocolViolation` for one that never was."""

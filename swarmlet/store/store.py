@@ -90,13 +90,13 @@ class Store:
             failed = [compare for compare in transaction.compares if self._modified(compare.key) != compare.revision]
             if failed:
                 return TransactionResult(succeeded=False, revision=self.revision, failed=tuple(failed[:FAILED_MAX]))
-        revision, changes = self.revision + 1, self.last_changes
+        revision, changes = self.revision + 1, []
         for key, value in transaction.written().items():
             if value is not None or key in self._rows:
                 changes.append(Change(revision, key, value, transaction.reason))
                 self._take(key, value, revision)
         if changes:
-            self.revision = revision
+            self.revision, self.last_changes = revision, changes
             self._history.record(changes)
         return TransactionResult(succeeded=True, revision=self.revision)
 

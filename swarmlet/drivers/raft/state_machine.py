@@ -170,7 +170,7 @@ class Replica:
         is_ours = False
         for change in changes:
             if kind_of(change.key) is None:
-                self.state.revision = change.revision
+                self.state.revision = change.revision  # all that `put` would do, at a third of its cost
             elif change.value is None:
                 is_ours |= self.state.delete(change.key, change.revision)
             else:
