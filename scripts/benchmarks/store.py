@@ -2,7 +2,7 @@
 
 Three agents and three etcd members on loopback addresses of one host, their logs on the same disk, synced. Each
 measurement of swarmlet stands beside one of etcd in the same round. Writers are 64 clients with objects of 256 bytes,
-in one process that talks to each store by raw sockets (`store_targets`), so that it costs about the same for both. All
+in one process that talks to each store by raw sockets (`store_targets`), and says what a request cost itself. All
 talk to the leader: either store is fastest so.
 """
 
@@ -39,6 +39,8 @@ class Measured(Struct, frozen=True):
     p50_ms: float
     p99_ms: float
     max_ms: float
+    own_us: float
+    """Processor time that a request cost the generator itself."""
     failures: int
     first_failure: str
 
@@ -59,7 +61,7 @@ def load(kind: str, action: str, host: str, seconds: float, rate: float = 0.0, *
     offered = f" of {rate:.0f} offered" if rate else ""
     say(
         f"  {kind:5} {action:17} {measured.per_s:8.0f}/s{offered}, p50 {measured.p50_ms:.1f} ms, "
-        f"p99 {measured.p99_ms:.1f} ms, longest {measured.max_ms:.1f} ms"
+        f"p99 {measured.p99_ms:.1f} ms, longest {measured.max_ms:.1f} ms, generator {measured.own_us:.0f} µs each"
     )
     if measured.failures:
         say(f"        {measured.failures} failed: {measured.first_failure}")

@@ -30,6 +30,8 @@ class Load:
         self.seconds = seconds
         self.latencies_s: list[float] = []
         self.failures: list[str] = []
+        self.answered = 0
+        """Also those while it warms up."""
 
     async def closed(self) -> None:
         await asyncio.gather(*(self._closed_client(client) for client in range(self._clients)))
@@ -63,6 +65,7 @@ class Load:
             await asyncio.sleep(0.01)
             return
         now = time.perf_counter()
+        self.answered += 1
         if since >= self._starts_at and now <= self._ends_at:
             self.latencies_s.append(now - since)
 
@@ -80,8 +83,10 @@ async def run(options: argparse.Namespace) -> dict[str, object]:
     target = make_target(options.kind, options.hosts, options.key_file, options.member)
     await target.open(options.clients)
     load = Load(target, options.action, options.clients, options.seconds)
+    used_s = time.process_time()
     async with asyncio.timeout(options.seconds + WARM_UP_S + CALL_TIMEOUT_S):
         await (load.open(options.rate) if options.rate else load.closed())
+    used_s = time.process_time() - used_s
     await target.close()
     latencies = sorted(load.latencies_s) or [float("nan")]
     return {
@@ -89,6 +94,7 @@ async def run(options: argparse.Namespace) -> dict[str, object]:
         "p50_ms": 1000 * latencies[len(latencies) // 2],
         "p99_ms": 1000 * latencies[int(len(latencies) * 0.99)],
         "max_ms": 1000 * latencies[-1],
+        "own_us": 1e6 * used_s / max(load.answered, 1),
         "failures": len(load.failures),
         "first_failure": load.failures[0] if load.failures else "",
     }

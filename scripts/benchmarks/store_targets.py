@@ -1,6 +1,6 @@
 """What the load generator talks to: swarmlet by HTTP, swarmlet by its peers' protocol, and etcd by gRPC.
 
-All are raw protocols on one uvloop event loop, so that a request costs the generator about the same for each.
+All are protocols on one uvloop event loop, so that a request costs the generator little; the peers' is an agent's own.
 """
 
 import asyncio
