@@ -187,17 +187,21 @@ class PeerNetwork:
         try:
             async with asyncio.timeout(timeout_s):
                 if target != self.node_id:
-                    return await self.begin_call(target, method, body)
+                    return await self._link(target).client().call(method, body)
                 try:
-                    return await self._handlers.begin_call(self.node_id, method, body)
+                    return await self._handlers.of_call(self.node_id, method)(self.node_id, body)
                 except Exception as error:
                     raise as_remote_error(error, method, self.node_id) from error
         except TimeoutError as error:
             raise PeerTimeout(target, method, timeout_s) from error
 
     def begin_call(self, target: Target, method: str, body: bytes) -> asyncio.Future[bytes]:
-        """As `call`, without a deadline of its own. Cancelling the future ends it there."""
-        return self._link(target).client().call(method, body)
+        """As `call` of another peer, for what is asked thousands of times a second and answered in a few bytes.
+
+        It has no deadline of its own: whoever loses interest cancels the future. Calls of one method that are begun in
+        one turn of the event loop may be answered together (`rpc.bundles`).
+        """
+        return self._link(target).client().call_bundled(method, body)
 
     async def stream(self, target: Target, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
         """Items as the peer sends them, however long it takes; `aclose()` ends its handler too.

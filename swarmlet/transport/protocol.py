@@ -66,9 +66,11 @@ class MuxProtocol(PeerProtocol):
 
     is_for_calls = True
     """Else it is for relays, one at a time."""
+    features: frozenset[str] = frozenset()
+    """What its hello says that it takes."""
 
     def __init__(self, *, has_dialled: bool) -> None:
-        self.mux = Connection(has_dialled=has_dialled, is_shared=self.is_for_calls)
+        self.mux = Connection(has_dialled=has_dialled, is_shared=self.is_for_calls, features=self.features)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)

@@ -35,6 +35,8 @@ GOSSIP_VERSIONS: Final = (1, 1)
 """The lowest and the highest; all members are spoken to in one that all read (`gossip.messages`)."""
 PEER_STREAM_VERSIONS: Final = (2, 2)
 """The lowest and the highest that peers speak over connections (`mux.frames`)."""
+BUNDLED_CALLS: Final = "bundles"
+"""In the hello of a peer that takes several calls as one (`transport.rpc.bundles`); others are asked one by one."""
 DATAGRAM_SEAL_VERSION: Final = 2
 """Of the envelope around gossip (`security.seal`)."""
 IDENTITY_FORMAT: Final = 1

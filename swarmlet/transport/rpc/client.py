@@ -1,7 +1,7 @@
 """The asking side of a connection: notifications, calls and streams of items.
 
-Rules: each call is a stream of its own; notifications of one kind and urgency share one, and so keep their order. When
-the connection is lost everything open on it fails with `PeerUnavailable`, at once.
+Rules: each call, or bundle of calls, is a stream of its own; notifications of one kind and urgency share one, and so
+keep their order. When the connection is lost everything open on it fails with `PeerUnavailable`, at once.
 """
 
 import asyncio
@@ -10,9 +10,11 @@ from functools import partial
 
 from msgspec import Struct, field
 
+from swarmlet.model.releases.versions import BUNDLED_CALLS
 from swarmlet.mux import Agreed, Ended, Event, Reason, Received, Reset, Stream, Urgency
 from swarmlet.mux.stream import Messages, MessageTooLarge
 from swarmlet.transport.errors import BUSY, PeerBusy, PeerUnavailable, RemoteError, Target
+from swarmlet.transport.rpc.bundles import BODY_BYTES_MAX, Bundler
 from swarmlet.transport.rpc.requests import MESSAGE_BYTES_MAX, Form, decode_refusal, encode_request
 from swarmlet.transport.rpc.session import Session
 
@@ -43,6 +45,8 @@ class RpcClient(Session):
         self._calls: dict[Stream, asyncio.Future[bytes]] = {}
         self._items: dict[Stream, Answers] = {}
         self._notifications: dict[tuple[str, Urgency], Stream] = {}
+        self._bundler: Bundler | None = None
+        """From when the peer has said that it takes bundles."""
         self.has_answered = False
         self._ended: PeerUnavailable | None = None
         """Why it can't be asked any more."""
@@ -90,13 +94,19 @@ class RpcClient(Session):
         self.write_out()
         return True
 
-    def call(self, method: str, body: bytes) -> asyncio.Future[bytes]:
+    def call(self, method: str, body: bytes, form: Form = Form.CALL) -> asyncio.Future[bytes]:
         """Sent when it returns. Has no deadline of its own: whoever loses interest cancels the future."""
-        stream = self._ask(Form.CALL, method, body)
+        stream = self._ask(form, method, body)
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._calls[stream] = answer
         answer.add_done_callback(partial(self._call_ended, stream))
         return answer
+
+    def call_bundled(self, method: str, body: bytes) -> asyncio.Future[bytes]:
+        """As `call`, but with this turn's others of the method where that can be."""
+        if self._bundler is None or len(body) > BODY_BYTES_MAX:
+            return self.call(method, body)
+        return self._bundler.call(method, body)
 
     async def stream(self, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
         stream = self._ask(Form.ITEMS, method, body)
@@ -125,7 +135,7 @@ class RpcClient(Session):
         if not self.has_room:
             raise PeerBusy(self._target, "its backlog is full")
         request = encode_request(form, method, body)
-        stream = self.mux.open(Urgency.NORMAL if form is Form.CALL else Urgency.BULK)
+        stream = self.mux.open(Urgency.BULK if form is Form.ITEMS else Urgency.NORMAL)
         self.mux.send(stream, request, ends_message=True, ends=True)
         self.write_out()
         return stream
@@ -149,6 +159,8 @@ class RpcClient(Session):
 
     def on_event(self, event: Event) -> None:
         if isinstance(event, Agreed):
+            if BUNDLED_CALLS in event.features:
+                self._bundler = Bundler(partial(self.call, form=Form.BUNDLE))
             return  # whoever says hello has answered nothing yet
         self.has_answered = True
         match event:

@@ -59,9 +59,9 @@ class Handlers(Struct):
             self.notifies_failed += 1
             log.exception("notify_handler_failed", method=method, peer=sender)
 
-    def begin_call(self, sender: NodeId, method: str, body: bytes) -> Answer:
-        """What this raises, and waiting for the answer, has to go through `as_remote_error`."""
-        return self._found(self.call, sender, method)(sender, body)
+    def of_call(self, sender: NodeId, method: str) -> CallHandler:
+        """Raises `RemoteError`. What the handler raises, and its answer, has to go through `as_remote_error`."""
+        return self._found(self.call, sender, method)
 
     def _found(self, handlers: Mapping[str, T], sender: NodeId, method: str) -> T:
         handler = handlers.get(method)

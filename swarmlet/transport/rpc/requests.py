@@ -3,6 +3,7 @@
 | form | what follows |
 |---|---|
 | `CALL` | one message as the answer |
+| `BUNDLE` | as `CALL`, for several calls at once (`bundles`); only of a peer whose hello says that it takes them |
 | `ITEMS` | any number of messages, until the asker has enough or there are no more |
 | `RELAY` | an empty message once it is accepted, then bytes both ways; the body is the relay's header |
 | `NOTIFY` | each further message of the asker is a notification; nothing is answered |
@@ -23,6 +24,7 @@ MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX - 512
 """Of a body: the rest is for the name of its method."""
 REFUSAL_CHARACTERS_MAX = REASON_BYTES_MAX // 4 - 64
 """Of its text: a character has four bytes at most."""
+UNREADABLE = "Unreadable"
 
 
 class Form(IntEnum):
@@ -30,6 +32,7 @@ class Form(IntEnum):
     ITEMS = 1
     NOTIFY = 2
     RELAY = 3
+    BUNDLE = 4
 
 
 _FORMS = tuple(Form)
@@ -63,7 +66,7 @@ def decode_refusal(refusal: bytes) -> RemoteError:
         code, text = msgpack.unpackb(refusal)
         return RemoteError(str(code), str(text))
     except (ValueError, TypeError, msgpack.UnpackException):
-        return RemoteError("Unreadable", "the peer failed, and said why in a way that this release can't read")
+        return RemoteError(UNREADABLE, "the peer failed, and said why in a way that this release can't read")
 
 
 def checked(body: bytes) -> bytes:

@@ -12,19 +12,23 @@ from functools import partial
 from typing import Any
 
 from swarmlet.model.ids import NodeId
+from swarmlet.model.releases.versions import BUNDLED_CALLS
 from swarmlet.mux import Agreed, Ended, Event, MessageTooLarge, ProtocolViolation, Reason, Received, Reset, Stream
 from swarmlet.transport.errors import BUSY, FrameTooLarge, RemoteError
-from swarmlet.transport.rpc.handlers import Handlers, as_remote_error
+from swarmlet.transport.rpc.bundles import answer_bundle, decode_bundle
+from swarmlet.transport.rpc.handlers import CallHandler, Handlers, as_remote_error
 from swarmlet.transport.rpc.requests import Form, checked, decode_request, encode_refusal
 from swarmlet.transport.rpc.session import Session
 from swarmlet.transport.task_scope import TaskScope
 
 RUNNING_MAX = 1024
-"""Calls and streams that one peer may have running here at once."""
+"""Calls and streams that one peer may have running here at once; the last bundle may go beyond."""
 
 
 class RpcServer(Session):
     """Takes over an accepted connection."""
+
+    features = frozenset({BUNDLED_CALLS})
 
     def __init__(
         self,
@@ -38,6 +42,8 @@ class RpcServer(Session):
         self.peer, self._handlers, self._scope = peer, handlers, scope
         self._on_hello, self._on_lost = on_hello, on_lost
         self._running: dict[Stream, asyncio.Future[Any]] = {}
+        self._bundled = 0
+        """Calls that run beside the first of their stream."""
         self._notified: dict[Stream, str] = {}
         """The method of what else comes on a stream."""
 
@@ -87,26 +93,40 @@ class RpcServer(Session):
         if form is Form.NOTIFY:
             self._notified[stream] = method
             self.mux.end(stream)
-        elif len(self._running) >= RUNNING_MAX:
+        elif len(self._running) + self._bundled >= RUNNING_MAX:
             self._fail(stream, method, RemoteError(BUSY, f"{RUNNING_MAX} requests of this peer are running already"))
-        elif form is Form.CALL:
-            self._begin_call(stream, method, body)
+        elif form in (Form.CALL, Form.BUNDLE):
+            self._begin_call(stream, form, method, body)
         elif form is Form.ITEMS:
             task = self._running[stream] = self._scope.spawn(self._answer_items(stream, method, body))
             task.add_done_callback(lambda _: self._running.pop(stream, None))
         else:
             raise ProtocolViolation("a relay on a connection for calls")
 
-    def _begin_call(self, stream: Stream, method: str, body: bytes) -> None:
+    def _begin_call(self, stream: Stream, form: Form, method: str, body: bytes) -> None:
         try:
-            answer = self._handlers.begin_call(self.peer, method, body)
+            begin = partial(self._begin, self._handlers.of_call(self.peer, method))
+            answer = self._begin_bundle(method, decode_bundle(body), begin) if form is Form.BUNDLE else begin(body)
         except Exception as error:  # noqa: BLE001 - whoever asked is told
             self._fail(stream, method, error)
             return
-        if not isinstance(answer, asyncio.Future):
-            answer = self._scope.spawn(answer, is_heard=True)
         self._running[stream] = answer
         answer.add_done_callback(partial(self._answered, stream, method))
+
+    def _begin(self, handler: CallHandler, body: bytes) -> asyncio.Future[bytes]:
+        answer = handler(self.peer, body)
+        return answer if isinstance(answer, asyncio.Future) else self._scope.spawn(answer, is_heard=True)
+
+    def _begin_bundle(
+        self, method: str, bodies: list[bytes], begin: Callable[[bytes], asyncio.Future[bytes]]
+    ) -> asyncio.Future[bytes]:
+        def ended(_answer: asyncio.Future[bytes]) -> None:
+            self._bundled -= len(bodies) - 1
+
+        self._bundled += len(bodies) - 1
+        answer = answer_bundle(bodies, begin, lambda error: as_remote_error(error, method, self.peer))
+        answer.add_done_callback(ended)
+        return answer
 
     def _answered(self, stream: Stream, method: str, answer: asyncio.Future[bytes]) -> None:
         self._running.pop(stream, None)
