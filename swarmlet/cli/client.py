@@ -52,7 +52,10 @@ Query = Mapping[str, str | int | None]
 class NoPeer(SwarmletError):
     def __init__(self, failures: list[str]) -> None:
         tried = "; ".join(failures)
-        super().__init__(f"no peer answered ({tried}): is an agent running? set {ADDRESS_VARIABLE} to a peer's address")
+        super().__init__(
+            f"no peer answered ({tried}): is an agent running? one that was just started takes a few seconds; "
+            f"for one on another host, set {ADDRESS_VARIABLE} to its address"
+        )
 
 
 class ApiError(SwarmletError):
