@@ -39,7 +39,7 @@ LINES_MAX, NODES_SHOWN_MAX = 8, 50
 
 
 class Situation(Struct, frozen=True):
-    """All that a pass decides from. `now` and `listening_since` are wall time."""
+    """All that a pass decides from. `now`, `listening_since` and `leapt_at` are wall time."""
 
     state: ClusterState
     observed: ObservedState
@@ -59,6 +59,8 @@ class Situation(Struct, frozen=True):
     """For how long nobody has used each service that may sleep (`scaling.sleep.Uses`)."""
     aside: Mapping[ServiceId, str] = field(default_factory=dict)
     """Services that are left as they are, and what went wrong with them."""
+    leapt_at: float = 0.0
+    """Where the time last leapt to (`cluster_time`): deadlines that were running count from here."""
 
 
 def legible(situation: Situation) -> Situation:

@@ -155,6 +155,8 @@ def _is_alike(kept: _Kept, now: Situation, dirty: Dirty) -> bool:
         return False
     if (now.gone, now.hosts_there, now.voters) != (before.gone, before.hosts_there, before.voters):
         return False
+    if now.leapt_at != before.leapt_at:
+        return False
     if now.settings != before.settings or (now.listening_since is None) != (before.listening_since is None):
         return False
     return before.now <= now.now < min(kept.whole_at, kept.view.alarms.get(None, kept.whole_at))

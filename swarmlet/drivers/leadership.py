@@ -183,6 +183,7 @@ class Leadership:
                 leases=self._leases(wall_now),
                 unused_s=self._uses.look(state, observed, now),
                 aside=aside,
+                leapt_at=self._clocks.leapt_at,
             )
             outcome = await decide(self._passes, situation)
             self._pass_took_s = time.monotonic() - now

@@ -30,6 +30,10 @@ class VoterClocks:
         """Wall time, as most voters have it: the right one to decide by."""
         return self._time.at(self._wall())
 
+    @property
+    def leapt_at(self) -> float:
+        return self._time.leapt_at
+
     def begin_term(self) -> None:
         self._time.begin_term()
 

@@ -41,7 +41,7 @@ class Rollout(Stored, key=ROLLOUTS + "{service}"):
     reason: str = ""
     """Why it was begun (a rollback), or why it is paused."""
     judged_from: float = 0.0
-    """It was resumed then: what failed before gets another chance."""
+    """It was resumed then, or the time has leapt: what failed before gets another chance."""
     step: int = 0
     """Canary: how many of the steps are behind it."""
     step_reached_at: float = 0.0

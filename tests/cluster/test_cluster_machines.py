@@ -18,6 +18,16 @@ pytestmark = [
         shutil.which("cc") is None, reason="a host's own clock is built by: scripts/setup gcc libc6-dev"
     ),
 ]
+CHECKED = """
+services:
+  web:
+    image: swarmlet-demo:latest
+    pull_policy: never
+    command: {command}
+    stop_grace_period: 1s
+    healthcheck: {{test: [CMD, wget, -qO-, "http://127.0.0.1:8080/"], interval: 1s, start_period: 60s}}
+    deploy: {{update_config: {{order: start-first}}}}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -66,6 +76,26 @@ def test_a_clock_that_steps_by_an_hour_and_by_two_years_costs_no_task(
         machines.set_clock(wrong, 0)
 
     scale_and_check(hosts, wrong, running)
+
+
+@pytest.mark.usefixtures("running")
+def test_most_clocks_leap_ahead_during_a_rollout_and_it_goes_on(hosts: Cluster, tmp_path: Path) -> None:
+    leader, follower = in_role(hosts, "leader")
+    file = tmp_path / "slow.yaml"
+    file.write_text(CHECKED.format(command="[web]"))
+    leader.cli("deploy", "slow", str(file))
+    file.write_text(CHECKED.format(command="[sh, -c, 'sleep 8; exec web']"))
+    leader.cli("deploy", "--detach", "slow", str(file))
+    eventually("a new task is made", lambda: len(hosts.tasks("slow.web")) == 2)
+    try:
+        for agent in (follower, leader):
+            machines.set_clock(agent, max(CLOCK_STEPS_S))
+
+        assert "healthy" in leader.cli("deploy", "slow", str(file)).stdout
+    finally:
+        for agent in (follower, leader):
+            machines.set_clock(agent, 0)
+        leader.cli("remove", "slow")
 
 
 def test_a_disk_is_full_on_a_follower_then_on_the_leader_and_freed(hosts: Cluster, running: set[str]) -> None:

@@ -133,6 +133,7 @@ class FakeCluster:
     """Nodes that a majority does, besides those that this leader sees dead."""
     hosts_there: set[NodeId] = field(default_factory=set)
     """Of those that are gone: nodes that have lost their agent alone."""
+    leapt_at: float = 0.0
     unused_s: dict[ServiceId, float] = field(default_factory=dict)
     """For how long nobody has used services that may sleep."""
     level: int = LEVEL
@@ -193,6 +194,10 @@ class FakeCluster:
 
     # The leader's part
 
+    def leap(self, by_s: float) -> None:
+        """All clocks are set anew, and the leader has noticed."""
+        self.now = self.leapt_at = self.now + by_s
+
     def look(self, listening_since: float | None = None, leases: Leases = NO_LEASES) -> Outcome:
         dead = {id_ for id_, node in self.nodes.items() if node.liveness is Liveness.DEAD}
         situation = Situation(
@@ -204,6 +209,7 @@ class FakeCluster:
             listening_since=listening_since,
             leases=leases,
             unused_s=self.unused_s,
+            leapt_at=self.leapt_at,
         )
         looks: list[Situation] = []
 

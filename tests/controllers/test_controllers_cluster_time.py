@@ -52,6 +52,19 @@ def test_of_two_clocks_the_one_that_has_leapt_is_wrong(leap_s: float) -> None:
     assert found.correction_s == 0.0
 
 
+@pytest.mark.parametrize("leap_s", [2 * YEAR, -HOUR])
+def test_it_is_told_when_the_time_that_counts_has_leapt_and_only_then(leap_s: float) -> None:
+    with_another, alone, outvoted = a_time(0.0, 0.0), a_time(0.0, 0.0), a_time(0.0, 0.0)
+
+    with_another.compare([0.0, -leap_s], 3, NOON + 5 + leap_s, 105.0)
+    alone.compare([-leap_s, -leap_s], 3, NOON + 5 + leap_s, 105.0)
+    outvoted.compare([leap_s, leap_s], 3, NOON + 5, 105.0)
+    with_another.compare([0.0, -leap_s], 3, NOON + 65 + leap_s, 165.0)
+
+    assert with_another.leapt_at == outvoted.leapt_at == NOON + 5 + leap_s
+    assert alone.leapt_at == 0.0
+
+
 def test_a_clock_that_is_set_right_is_followed() -> None:
     alone, behind = a_time(), a_time(HOUR)
 

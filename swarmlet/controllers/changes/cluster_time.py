@@ -9,6 +9,8 @@ Rules:
   before, since it shows whose clock has leapt; then the leader's own.
 - Until most voters have said theirs nothing is decided: without them nothing could be committed either. If they still
   haven't after `HEARD_WITHIN_S`, the time goes on from what counted before.
+- The time that counts may leap as well: most clocks are set right, or wrong alike. Controllers are told (`leapt_at`),
+  since what they wait for has not had the time that was skipped.
 
 Decision record 0124.
 """
@@ -30,6 +32,8 @@ class ClusterTime:
     def __init__(self, wall: float, monotonic: float) -> None:
         self.correction_s = 0.0
         """What its own clock lacks."""
+        self.leapt_at = 0.0
+        """What the time was just after this peer last found that it had leapt; 0 for never."""
         self._epoch = wall - monotonic
         """What counted as the time when the monotonic clock showed 0."""
         self._compare_at = -inf
@@ -65,6 +69,8 @@ class ClusterTime:
                 return False
             chosen_s = goes_on_s
         self.correction_s = 0.0 if _agree(chosen_s, 0.0) else chosen_s
+        if not _agree(self.correction_s, goes_on_s):
+            self.leapt_at = self.at(wall)
         self._epoch = self.at(wall) - monotonic
         self._compare_at = monotonic + COMPARED_EVERY_S
         return True

@@ -203,7 +203,7 @@ def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Slot], is_latest:
     run, policy, now = plan.run, plan.run.policy, view.now
     open_ = [number for number, slot in slots.items() if not slot.done and not _is_given_up(view, plan, number, slot)]
     hopeless = [number for number, slot in sorted(slots.items()) if not slot.done and slot.failures > policy.retries]
-    deadline_at = run.created_at + policy.deadline_s
+    deadline_at = max(run.created_at, view.leapt_at) + policy.deadline_s
     if policy.deadline_s:
         view.wake_after(deadline_at)
     if not open_ and run.succeeded:

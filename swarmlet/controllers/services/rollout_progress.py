@@ -56,7 +56,7 @@ class Progress(Struct):
         stored = view.state.rollouts.get(service.value.id)
         if stored is None or stored.value.revision != service.value.revision:
             return cls(view, service, wanted, revision_history.new_rollout(view.state, service.value, view.now))
-        return cls(view, service, wanted, _as_declared(stored.value, service.value))
+        return cls(view, service, wanted, _after_leap(_as_declared(stored.value, service.value), view.leapt_at))
 
     @property
     def _goes_back(self) -> bool:
@@ -271,3 +271,10 @@ def _as_declared(rollout: Rollout, service: Service) -> Rollout:
     if service.spec.rollout.blue_green or rollout.serving in (NOBODY, rollout.revision):
         return rollout
     return rollout.model_copy(update={"serving": NOBODY})
+
+
+def _after_leap(rollout: Rollout, leapt_at: float) -> Rollout:
+    """Its deadlines and its canary's hold begin anew. That is written down, since the next leader may not know."""
+    if rollout.state is not RolloutState.RUNNING or leapt_at <= max(rollout.begun_at, rollout.judged_from):
+        return rollout
+    return rollout.model_copy(update={"judged_from": leapt_at, "step_reached_at": rollout.step_reached_at and leapt_at})

@@ -37,6 +37,8 @@ class ClusterView(Struct):
     belonging: Belonging
     aside: frozenset[ServiceId] = frozenset()
     """Services about which nothing is decided in this pass (see `isolation`)."""
+    leapt_at: float = 0.0
+    """As in the `Situation`."""
     tasks: dict[ServiceId, list[TaskView]] = field(default_factory=dict)
     """Of services; sorted by age, the oldest first."""
     run_tasks: dict[RunId, list[TaskView]] = field(default_factory=dict)
@@ -63,7 +65,7 @@ class ClusterView(Struct):
         voters, level = situation.voters, state.level
         scheduled = {id_: node_view(each.node, each.observed, voters, now, level) for id_, each in nodes.items()}
         view = cls(now, situation.settings, state, nodes, voters, Belonging(scheduled, held_by_data(state)), aside)
-        view.node_names = _names(nodes)
+        view.node_names, view.leapt_at = _names(nodes), situation.leapt_at
         view.look_at({task.value.service for task in state.tasks.values()}, observed, situation.leases)
         view.pods = stand_together(state, view.tasks, aside)
         view.unfinished_drains = frozenset(view.drained_from())

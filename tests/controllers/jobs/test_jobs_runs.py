@@ -91,6 +91,18 @@ def test_the_deadline_ends_a_run_and_its_tasks() -> None:
     assert cluster.alive_tasks() == []
 
 
+def test_after_a_leap_of_the_time_a_run_has_its_deadline_anew() -> None:
+    cluster = a_cluster()
+    cluster.endless = True
+    cluster.deploy(a_job(deadline_s=30))
+    for _ in range(5):
+        cluster.tick()
+
+    cluster.leap(3600)
+
+    assert cluster.until_over().ended_at == cluster.leapt_at + 30
+
+
 def test_the_leader_asks_to_be_woken_for_the_deadline_and_for_the_end_of_a_back_off() -> None:
     cluster = a_cluster()
     cluster.failures = {1: 1}
