@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from swarmlet.controllers.changes.cluster_time import (
     COMPARED_EVERY_S,
     HEARD_WITHIN_S,
+    OUTVOTED_EVERY_S,
     TOLERANCE_S,
     ClusterTime,
     is_confirmed,
@@ -63,6 +64,17 @@ def test_it_is_told_when_the_time_that_counts_has_leapt_and_only_then(leap_s: fl
 
     assert with_another.leapt_at == outvoted.leapt_at == NOON + 5 + leap_s
     assert alone.leapt_at == 0.0
+
+
+def test_one_that_goes_by_other_clocks_soon_learns_that_they_were_set_right() -> None:
+    outvoted = a_time(HOUR, HOUR)
+    later = NOON + OUTVOTED_EVERY_S, 100.0 + OUTVOTED_EVERY_S
+
+    assert outvoted.is_to_compare(*later)
+    outvoted.compare([0.0, 0.0], 3, *later)
+
+    assert outvoted.correction_s == 0.0
+    assert not outvoted.is_to_compare(NOON + 30, 130.0)
 
 
 def test_a_clock_that_is_set_right_is_followed() -> None:

@@ -4,7 +4,8 @@ Rules:
 - Deadlines, trials and schedules are judged by wall time. To a clock that leaps ahead every task is overdue, and what
   is given up for that stays given up when the clock is right again.
 - So a leader compares its clock with the other voters' when it begins to lead, every `COMPARED_EVERY_S`, and at once
-  when its own has leapt. Differences of up to `TOLERANCE_S` are none.
+  when its own has leapt. Differences of up to `TOLERANCE_S` are none. While it goes by other clocks than
+  its own it asks every `OUTVOTED_EVERY_S`, since nothing tells it when those are set right.
 - Where clocks differ, the time that most of them show counts. Of equally many, that which goes on from what counted
   before, since it shows whose clock has leapt; then the leader's own.
 - Until most voters have said theirs nothing is decided: without them nothing could be committed either. If they still
@@ -21,6 +22,7 @@ from math import inf
 from swarmlet.model.voting import majority
 
 COMPARED_EVERY_S = 60.0
+OUTVOTED_EVERY_S = 4.0
 TOLERANCE_S = 60.0
 HEARD_WITHIN_S = 10.0
 """Whoever answers Raft's calls for so long, and not this one, won't."""
@@ -72,7 +74,7 @@ class ClusterTime:
         if not _agree(self.correction_s, goes_on_s):
             self.leapt_at = self.at(wall)
         self._epoch = self.at(wall) - monotonic
-        self._compare_at = monotonic + COMPARED_EVERY_S
+        self._compare_at = monotonic + (OUTVOTED_EVERY_S if self.correction_s else COMPARED_EVERY_S)
         return True
 
 
