@@ -18,7 +18,7 @@ class Row(Struct, frozen=True):
     peer_value: float | None = None
     bar: str = ""
     met: bool | None = None
-    """None where no bar is set."""
+    """None where no bar is set, and where the peer that it is held against was not measured."""
     samples: list[float] = field(default_factory=list)
     peer_samples: list[float] = field(default_factory=list)
 
@@ -61,12 +61,10 @@ def compared_row(
     bar, met = "", None
     if at_least is not None:
         bar, met = f"≥ {at_least:g} {unit}", value >= at_least
-    elif peer_value:
-        ratio = value / peer_value
-        if at_least_ratio is not None:
-            bar, met = f"≥ {at_least_ratio:g} ×", ratio >= at_least_ratio
-        elif at_most_ratio is not None:
-            bar, met = f"≤ {at_most_ratio:g} ×", ratio <= at_most_ratio
+    elif at_least_ratio is not None:
+        bar, met = f"≥ {at_least_ratio:g} ×", value / peer_value >= at_least_ratio if peer_value else None
+    elif at_most_ratio is not None:
+        bar, met = f"≤ {at_most_ratio:g} ×", value / peer_value <= at_most_ratio if peer_value else None
     return Row(
         name,
         round(value, 3),
@@ -83,7 +81,7 @@ def compared_row(
 def finish(name: str, rows: list[Row], unmeasured: str = "") -> int:
     """Print the table, write the JSON; the exit status: 1 if a bar is missed. The last line names those.
 
-    `unmeasured`: the bars that this run has left out, if any.
+    `unmeasured`: the bars that this run has no rows for, if any. Rows that lack their peer are named beside them.
     """
     width = max(len(one.name) for one in rows)
     print(f"\n{'':{width}}  {'swarmlet':>10}  {'peer':>10}  {'ratio':>6}  {'samples':>7}  bar")
@@ -100,6 +98,7 @@ def finish(name: str, rows: list[Row], unmeasured: str = "") -> int:
     path.write_text(json.dumps([asdict(one) for one in rows], indent=2, ensure_ascii=False) + "\n")
     print(f"\nwritten: {path.relative_to(RESULTS.parents[1])}")
     missed = [f"{one.name} ({one.value:g} {one.unit}, bar {one.bar})" for one in rows if one.met is False]
+    unmeasured = "; ".join(filter(None, [unmeasured, *(one.name for one in rows if one.bar and one.met is None)]))
     verdict = f"MISSED: {'; '.join(missed)}" if missed else f"all {'measured ' if unmeasured else ''}bars are met"
     print(f"{verdict}; NOT MEASURED: {unmeasured}" if unmeasured else verdict)
     return 1 if missed else 0

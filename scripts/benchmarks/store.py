@@ -7,8 +7,6 @@ talk to the leader: either store is fastest so.
 """
 
 import argparse
-import importlib
-import importlib.util
 import json
 import os
 import signal
@@ -16,13 +14,13 @@ import subprocess
 import sys
 import tempfile
 import time
-from typing import Any
 
 from msgspec import Struct
 
 from benchmarks.etcd import Etcd
 from benchmarks.report import Row, compared_row, finish
 from benchmarks.store_failover import next_accepted_s
+from benchmarks.store_size import store_size_rows
 from lab.cluster import Cluster
 from lab.workspace import Workspace
 
@@ -148,15 +146,6 @@ class Measurements:
         ]
 
 
-def size_rows(rounds: int) -> list[Row]:
-    """What a large store costs, where that benchmark is there: start, memory, and how long a snapshot blocks."""
-    if importlib.util.find_spec("benchmarks.store_size") is None:
-        return []
-    module: Any = importlib.import_module("benchmarks.store_size")
-    rows: list[Row] = module.store_size_rows(rounds)
-    return rows
-
-
 def disk_directory() -> str:
     """Where the logs go: a file system on a disk, since a sync in memory costs nothing."""
     for candidate in (tempfile.gettempdir(), "/var/tmp"):
@@ -194,7 +183,9 @@ def main() -> int:
         if etcd is not None:
             etcd.close()
         workspace.close()
-    return finish("store", [*measurements.rows(), *([] if options.no_size else size_rows(options.rounds))])
+    if options.no_size:
+        return finish("store", measurements.rows(), "the bars of a large store")
+    return finish("store", [*measurements.rows(), *store_size_rows(options.rounds)])
 
 
 if __name__ == "__main__":
