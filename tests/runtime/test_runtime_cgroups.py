@@ -1,13 +1,21 @@
-"""What a container has used, read from control groups as each kind of host has them."""
+"""What a container has used, read from control groups as each kind of host has them.
 
+`data/cgroups-v2.json` was recorded in a virtual machine with Debian 13 and nothing but version 2: the files of a
+container of 16 MiB, one of whose processes the kernel had ended, and the engine's word on one that ended as a whole.
+"""
+
+import json
 from pathlib import Path
 
 import pytest
 
 from swarmlet.runtime.cgroups import Cgroups
 from swarmlet.runtime.interface import Used
+from swarmlet.runtime.podman.answers import Inspection, read
+from swarmlet.runtime.podman.ledger import look_of
 
 ID = "7d1f" * 16
+RECORDED = json.loads((Path(__file__).parent / "data/cgroups-v2.json").read_text())
 MEMORY_STAT = "cache 1000\nrss 5000\ninactive_file 200\ntotal_inactive_file 300\n"
 
 
@@ -43,6 +51,23 @@ class Machine:
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
     return Machine(tmp_path)
+
+
+def test_a_real_hosts_unified_hierarchy_is_understood(machine: Machine) -> None:
+    for path, text in RECORDED["files"].items():
+        machine.write(path, text.replace(" /sys/fs/cgroup ", f" {machine.folder}/sys/fs/cgroup "))
+    cgroups, container = Cgroups(machine.folder / "proc"), (RECORDED["pid"], RECORDED["id"])
+
+    used, memory = cgroups.used(*container), cgroups.memory_of(*container)
+
+    assert used == Used(1.082111, 2_375_680), "the time as `podman stats` said it; no page was inactive"
+    assert memory is not None and memory.shortage() == "ran out of memory (limit 16 MiB, peak 16 MiB)"
+
+
+def test_the_engine_of_such_a_host_tells_of_the_lack_of_memory_by_itself() -> None:
+    look = look_of(read(Inspection, json.dumps(RECORDED["out_of_memory"]).encode()))
+
+    assert (look.exit_code, look.exit_reason) == (137, "ran out of memory")
 
 
 def test_the_unified_hierarchy(machine: Machine) -> None:

@@ -6,8 +6,8 @@ Rules:
   message.
 - Versions differ in form, not in sense: a stop signal is a number (4.x) or a name (5.x).
 
-Sources: Podman's API reference (docs.podman.io, libpod) for 4.3, 4.9 and 5.4; answers of these are under
-`tests/runtime/data`.
+Sources: Podman's API reference (docs.podman.io, libpod) for 4.3, 4.9 and 5.4. Tests run the first and the last;
+answers of 4.9 are under `tests/runtime/data`.
 """
 
 import signal
