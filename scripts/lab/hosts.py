@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab import image
-from lab.workspace import Workspace, end_process, end_supervised, end_traffic, kill_monitored, run, start_time
+from lab.workspace import Workspace, end_supervised, end_traffic, kill_monitored, run
 
 PODMAN_PACKAGES = (
     "podman",
@@ -154,10 +154,10 @@ class NamespaceHost(Host):
         self.heal()
         self._boot()
 
-    def end_engine(self) -> None:
-        """Podman's service alone: containers outlive it."""
+    def kill_engine(self) -> None:
+        """Podman's service alone, which finishes nothing that it has begun: containers outlive it."""
         if self._service is not None:
-            end_process(self._service.pid, start_time(self._service.pid))
+            self._service.kill()
             self._service.wait()
             self._service = None
 
@@ -170,6 +170,18 @@ class NamespaceHost(Host):
             yield
         finally:
             os.kill(self._service.pid, signal.SIGCONT)
+
+    @contextmanager
+    def engine_replaced(self) -> Iterator[None]:
+        """Another service has its socket's place; the former keeps its connections for the length of the block."""
+        former = self._service
+        assert former is not None
+        self.start_engine()
+        try:
+            yield
+        finally:
+            former.kill()
+            former.wait()
 
     def cut(self) -> None:
         run("ip", "link", "set", self.link, "down")

@@ -104,7 +104,7 @@ def engine_hangs(agent: Agent, _cluster: Cluster, _rng: Random) -> Iterator[None
 @contextmanager
 def engine_gone(agent: Agent, _cluster: Cluster, _rng: Random) -> Iterator[None]:
     """its container engine is killed"""
-    _host(agent).end_engine()
+    _host(agent).kill_engine()
     yield
     _host(agent).start_engine()
 

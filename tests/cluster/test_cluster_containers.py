@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from one_service import APP, PORT, container_of, deploy, host_of, inspected, pinned, restore, the_task
+from one_service import APP, PORT, container_of, deploy, host_of, in_container, inspected, pinned, restore, the_task
 
 from lab import image
 from lab.cluster import Cluster, NotYet, ask, eventually
+from lab.registry import registry
 from lab.workspace import run
 
 pytestmark = pytest.mark.cluster
@@ -81,6 +82,17 @@ def test_an_argument_that_no_kernel_takes_is_refused_before_anything_runs(three_
     assert three_hosts.tasks() == []
 
 
+def test_an_environment_that_no_kernel_takes_is_told_as_that(three_hosts: Cluster, tmp_path: Path) -> None:
+    """It is the image's own, which no check of the file can see."""
+    agent, tag = three_hosts.agents[1], "localhost/stuffed:1"
+    (tmp_path / "Dockerfile").write_text(f"FROM {image.NAME}\nENV PART={'x' * 50_000}\nENV ALL=$PART$PART$PART$PART\n")
+    run(*host_of(agent).podman(), "build", "--tag", tag, str(tmp_path))
+
+    deploy(agent, tmp_path, detach=True, image=tag, command=["sleep", "600"], deploy=pinned(agent))
+
+    wait_told(three_hosts, "more arguments and environment than the kernel takes")
+
+
 def test_a_container_that_is_stuck_in_stopping_is_removed_with_its_stack(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[1]
     deploy(agent, tmp_path, command=["sh", "-c", "trap '' TERM; while :; do sleep 0.1; done"], deploy=pinned(agent))
@@ -88,7 +100,7 @@ def test_a_container_that_is_stuck_in_stopping_is_removed_with_its_stack(three_h
     with subprocess.Popen([*podman, "stop", "-t", "600", container], stderr=subprocess.DEVNULL) as stopping:
         try:
             eventually("it is stopping", lambda: inspected(agent, container)["State"]["Status"] == "stopping", 20)
-            host_of(agent).end_engine()
+            host_of(agent).kill_engine()
         finally:
             stopping.kill()
     host_of(agent).start_engine()
@@ -125,6 +137,12 @@ def test_a_pod_whose_infra_container_is_killed_serves_again(three_hosts: Cluster
 
     wait_serving_again(three_hosts)
 
+    def networks() -> list[str]:
+        containers = [container_of(agent, task["id"]) for task in three_hosts.tasks()]
+        return [str(Path(f"/proc/{inspected(agent, each)['State']['Pid']}/ns/net").readlink()) for each in containers]
+
+    eventually("both are in one network again", lambda: len(found := networks()) == 2 and len(set(found)) == 1, 30)
+
 
 def test_different_images_by_one_tag_are_told_with_their_nodes(three_hosts: Cluster, tmp_path: Path) -> None:
     archive, tag = tmp_path / "image.tar", "localhost/own:1"
@@ -139,3 +157,38 @@ def test_different_images_by_one_tag_are_told_with_their_nodes(three_hosts: Clus
 
     eventually("it is told", lambda: f"its tasks run different images called '{tag}'" in told())
     eventually("all nodes are named", lambda: all(f"on {agent.name}" in told() for agent in three_hosts.agents))
+
+
+def test_a_revision_keeps_the_image_that_it_began_with_when_its_tag_moves_on(
+    three_hosts: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, publisher = three_hosts.agents
+    archive, podman = tmp_path / "image.tar", host_of(publisher).podman()
+    image.build_archive(archive)
+
+    def publish(version: str) -> None:
+        run(*podman, "import", "--change", f"ENV VERSION={version}", str(archive), tag)
+        run(*podman, "push", tag)
+        run(*podman, "rmi", tag)
+
+    def versions() -> list[str]:
+        agents = {agent.name: agent for agent in three_hosts.agents}
+        tasks = [task for task in three_hosts.tasks(APP) if task["desired"] == "run"]
+        return [in_container(agents[task["node"]], task["id"], "sh", "-c", "echo $VERSION").strip() for task in tasks]
+
+    with registry(tmp_path, publisher.host.address, publisher.host.enter()) as (address, settings):
+        monkeypatch.setenv("CONTAINERS_REGISTRIES_CONF", str(settings))
+        for agent in three_hosts.agents:
+            host_of(agent).kill_engine()
+            host_of(agent).start_engine()
+        tag = f"{address}/app:1"
+        publish("old")
+        deploy(first, tmp_path, image=tag, pull_policy="always", command=["sleep", "600"])
+        publish("new")
+
+        second.cli("scale", APP, "3")
+        assert len({task["node"] for task in three_hosts.tasks(APP, asked=second)}) > 1
+        eventually("all run the old one", lambda: versions() == ["old"] * 3)
+
+        second.cli("restart", APP)
+        eventually("all run the new one", lambda: versions() == ["new"] * 3)

@@ -94,7 +94,7 @@ def test_an_engine_that_is_killed_and_has_another_socket_afterwards_costs_no_tas
     deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
     before = the_task(three_hosts)
 
-    host_of(agent).end_engine()
+    host_of(agent).kill_engine()
     eventually("it is told", lambda: _problem_of(agent, agent).startswith("podman can't be reached"), 10)
     assert before["id"] in ask(agent.host.address, PORT)
     host_of(agent).start_engine()
@@ -102,6 +102,25 @@ def test_an_engine_that_is_killed_and_has_another_socket_afterwards_costs_no_tas
     agent.cli("scale", APP, "2")
     tasks = {task["id"]: task for task in three_hosts.tasks(APP, asked=agent)}
     assert len(tasks) == 2 and tasks[before["id"]]["restarts"] == 0
+
+
+def test_an_engine_whose_socket_is_replaced_under_open_connections_is_found_again(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent = three_hosts.agents[1]
+    deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
+    before = the_task(three_hosts)["id"]
+
+    with host_of(agent).engine_replaced():
+        agent.cli("scale", APP, "2")
+        run(*host_of(agent).podman(), "kill", container_of(agent, before))
+
+        def states() -> list[tuple[int, bool]]:
+            return sorted((task["restarts"], task["ready"]) for task in three_hosts.tasks(APP))
+
+        eventually("the end is seen and mended", lambda: states() == [(0, True), (1, True)], 30)
+
+    agent.cli("scale", APP, "3")
 
 
 def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
@@ -200,4 +219,4 @@ def test_a_host_that_is_back_within_two_seconds_does_its_half_done_job_again(
     agent.start(three_hosts.addresses)
 
     eventually("it has succeeded", lambda: asked.get(f"/v1/jobs/{APP}")["runs"][0]["state"] == "succeeded", 60)
-    assert any("done" in each.read_text() for each in notes.iterdir())
+    assert sorted(line for each in notes.iterdir() for line in each.read_text().split()) == ["begun", "begun", "done"]

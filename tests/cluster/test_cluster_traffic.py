@@ -29,6 +29,10 @@ def web(version: int) -> str:
     return json.dumps({"services": {"web": service}})
 
 
+def serving(cluster: Cluster) -> set[str]:
+    return {task["id"] for task in cluster.tasks("busy.web") if task["desired"] == "run" and task["ready"]}
+
+
 def test_no_request_fails_while_all_tasks_are_replaced_neither_by_name_nor_by_port(three_hosts: Cluster) -> None:
     agent = three_hosts.agents[0]
     three_hosts.deploy("busy", web(1))
@@ -39,10 +43,12 @@ def test_no_request_fails_while_all_tasks_are_replaced_neither_by_name_nor_by_po
         by_port = loads.enter_context(three_hosts.under_load(RATE))
         by_name = loads.enter_context(three_hosts.under_load(RATE, own=(agent, address)))
         agent.cli("restart", "busy.web")
+        restarted = serving(three_hosts)
         three_hosts.deploy("busy", web(2))
         three_hosts.wait_converged("busy", 60)
 
-    assert not before & {task["id"] for task in three_hosts.tasks("busy.web")}
+    assert len(restarted) == REPLICAS and not restarted & before
+    assert not (before | restarted) & {task["id"] for task in three_hosts.tasks("busy.web")}
     for found in (by_port, by_name):
         assert found["failures"] == []
         assert found["answered"] == found["sent"] > RATE

@@ -2,10 +2,7 @@
 
 import io
 import shutil
-import socket
-import subprocess
 import tarfile
-import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -13,7 +10,7 @@ import podman_service
 import pytest
 from podman_service import PodmanService
 
-from lab.ports import a_free_port
+import lab.registry
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.stock import pinned
@@ -21,56 +18,26 @@ from swarmlet.runtime.interface import ImageUnavailable, ImageUnknown
 from swarmlet.runtime.podman.images import is_unknown
 from swarmlet.runtime.podman.runtime import PodmanRuntime
 
-START_DEADLINE_S = 20.0
-REGISTRY = """\
-version: 0.1
-storage: {{filesystem: {{rootdirectory: {folder}/images}}}}
-http: {{addr: "{address}"}}
-"""
-INSECURE = """\
-[[registry]]
-location = "{address}"
-insecure = true
-"""
-
 
 @pytest.fixture(scope="module")
-def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Its address."""
-    program = shutil.which("docker-registry")
-    if program is None:
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]]:
+    if shutil.which("docker-registry") is None:
         pytest.skip("needs a registry: apt-get install docker-registry")
-    folder = tmp_path_factory.mktemp("registry")
-    port = a_free_port()
-    address = f"127.0.0.1:{port}"
-    (folder / "config.yml").write_text(REGISTRY.format(folder=folder, address=address))
-    with (folder / "log").open("wb") as log:
-        process = subprocess.Popen([program, "serve", folder / "config.yml"], stdout=log, stderr=log)
-    try:
-        _wait_for(port)
-        yield address
-    finally:
-        process.terminate()
-        process.wait(START_DEADLINE_S)
+    with lab.registry.registry(tmp_path_factory.mktemp("registry")) as address_and_settings:
+        yield address_and_settings
 
 
-def _wait_for(port: int) -> None:
-    deadline = time.monotonic() + START_DEADLINE_S
-    while True:
-        try:
-            socket.create_connection(("127.0.0.1", port), 1).close()
-            return
-        except ConnectionError:
-            assert time.monotonic() < deadline, "the registry does not start"
-            time.sleep(0.05)
+@pytest.fixture
+def registry(started: tuple[str, Path]) -> str:
+    """Its address."""
+    return started[0]
 
 
 @pytest.fixture(scope="module")
-def engine(registry: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PodmanService]:
+def engine(started: tuple[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[PodmanService]:
     if reason := podman_service.missing():
         pytest.skip(reason)
-    settings = tmp_path_factory.mktemp("settings") / "registries.conf"
-    settings.write_text(INSECURE.format(address=registry))
+    _, settings = started
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CONTAINERS_REGISTRIES_CONF", str(settings))
         with podman_service.podman_service(tmp_path_factory.mktemp("puller")) as service:

@@ -1,0 +1,47 @@
+"""A registry of images for the length of a test: Debian's `docker-registry`, without TLS."""
+
+import socket
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from lab.cluster import eventually
+from lab.ports import a_free_port
+
+DEADLINE_S = 20.0
+REGISTRY = """\
+version: 0.1
+storage: {{filesystem: {{rootdirectory: {folder}/images}}}}
+http: {{addr: "{address}"}}
+"""
+INSECURE = """\
+[[registry]]
+location = "{address}"
+insecure = true
+"""
+
+
+@contextmanager
+def registry(folder: Path, host: str = "127.0.0.1", enter: Sequence[str] = ()) -> Iterator[tuple[str, Path]]:
+    """Its address, and the file by which an engine trusts it (`CONTAINERS_REGISTRIES_CONF`).
+
+    `enter`: the words before a command so that it runs on `host`.
+    """
+    port = a_free_port()
+    address, own, settings = f"{host}:{port}", folder / "registry.yml", folder / "registries.conf"
+    own.write_text(REGISTRY.format(folder=folder, address=address))
+    settings.write_text(INSECURE.format(address=address))
+    with (folder / "registry.log").open("wb") as log:
+        process = subprocess.Popen([*enter, "docker-registry", "serve", own], stdout=log, stderr=log)
+
+    def listens() -> bool:
+        with socket.create_connection((host, port), 1):
+            return True
+
+    try:
+        eventually("the registry listens", listens, DEADLINE_S)
+        yield address, settings
+    finally:
+        process.terminate()
+        process.wait(DEADLINE_S)
