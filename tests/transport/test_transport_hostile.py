@@ -172,6 +172,7 @@ async def test_members_are_known_by_either_family_of_addresses() -> None:
 
 async def test_a_member_may_open_hundreds_of_relays_at_once() -> None:
     async with a_cluster() as cluster:
+        cluster.descriptors = 4_096  # the usual ones have room for 192 relays; an agent raises its limit
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
         bob.inbound.member_hosts = {"127.0.0.1"}
 
@@ -179,13 +180,13 @@ async def test_a_member_may_open_hundreds_of_relays_at_once() -> None:
             return asyncio.Protocol()
 
         bob.on_relay(accept)
-        opening = [alice.open_relay(BOB, b"task", asyncio.Protocol, timeout_s=10) for _ in range(180)]
+        opening = [alice.open_relay(BOB, b"task", asyncio.Protocol, timeout_s=60) for _ in range(300)]
         opened = await asyncio.gather(*opening, return_exceptions=True)
 
         assert [each for each in opened if isinstance(each, BaseException)] == []
         assert bob.counters.inbound.over_limit == 0
         alice.drop(BOB)
-        await until(lambda: not alice._relays.connections and bob.counters.inbound.accepted == 180)
+        await until(lambda: not alice._relays.connections and bob.counters.inbound.accepted == 300)
 
 
 async def test_a_stream_goes_on_though_its_readers_backlog_was_full() -> None:

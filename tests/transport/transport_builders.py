@@ -4,11 +4,12 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
+from swarmlet.connection_budget import Budget
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
-from swarmlet.transport.peers import PeerNetwork
+from swarmlet.transport.peers import DESCRIPTORS_USUAL, PeerNetwork
 
 KEY, FOREIGN_KEY = ClusterKey(b"k" * 32), ClusterKey(b"f" * 32)
 ALICE, BOB, CAROL = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
@@ -27,7 +28,8 @@ class Cluster:
     """Some agents that know each other's addresses."""
 
     unencrypted_networks: tuple[str, ...] = ()
-    """Of those that are started from now on."""
+    descriptors = DESCRIPTORS_USUAL
+    """Both of those that are started from now on."""
 
     def __init__(self) -> None:
         self.addresses: dict[NodeId, Address] = {}
@@ -35,8 +37,9 @@ class Cluster:
 
     def make(self, node_id: NodeId, key: ClusterKey = KEY, listen: Address = ANY_PORT) -> PeerNetwork:
         credentials = PeerCredentials(KeyRing((key,)), node_id)
+        budget, networks = Budget.of(self.descriptors), self.unencrypted_networks
         return PeerNetwork(
-            node_id, credentials, listen, self.addresses.get, unencrypted_networks=self.unencrypted_networks
+            node_id, credentials, listen, self.addresses.get, budget=budget, unencrypted_networks=networks
         )
 
     async def start_old(self, node_id: NodeId) -> PeerNetwork:
