@@ -6,6 +6,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks import report
+from lab.cluster import cluster
+from soaking import checks
+from soaking.timeline import Violation
+from soaking.workload import Clients
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 MODULES = sorted(".".join(path.relative_to(SCRIPTS).with_suffix("").parts) for path in SCRIPTS.rglob("*.py"))
@@ -38,3 +42,26 @@ def test_a_benchmarks_last_line_names_the_bars_that_it_has_not_met(
     assert report.finish("some", [report.row("lost host", [took_s] * 3, "s", at_most=3.0)], unmeasured) == status
 
     assert capsys.readouterr().out.splitlines()[-1] == last
+
+
+def test_a_bar_whose_peer_was_not_measured_is_not_called_met(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(report, "RESULTS", tmp_path / "bench/results")
+
+    report.finish("some", [report.compared_row("writes", [9000.0], "/s", "etcd", [], at_least_ratio=1.0)])
+
+    assert capsys.readouterr().out.splitlines()[-1] == "all measured bars are met; NOT MEASURED: writes"
+
+
+@pytest.mark.parametrize(("second_began", "overlaps"), [("10.3", 0), ("10.1", 1)])
+def test_the_soak_sees_an_exclusive_service_that_ran_twice(second_began: str, overlaps: int, tmp_path: Path) -> None:
+    (tmp_path / "first").write_text("9.9\n10.0\n10.2\n")
+    (tmp_path / "second").write_text(f"{second_began}\n10.4\n")
+
+    assert len(checks.exclusive_overlaps(tmp_path)) == overlaps
+
+
+def test_the_soak_takes_no_store_for_correct_that_answers_nobody() -> None:
+    with cluster(1, "process") as never_started, pytest.raises(Violation, match="only 0 of the clients'"):
+        Clients(never_started, round_number=1, seed=1).finish()

@@ -5,7 +5,8 @@ clients write and read. Then every cause is taken away, and within `PEACE_WITHIN
 (`checks`). All along: no acknowledged write is lost, an exclusive service never runs twice, no event loop stalls. After
 each round: no agent, traffic process or engine has grown.
 
-The seed decides who suffers what and in which order; when exactly, the machine does.
+The seed decides who suffers what, until the machine's timing leads two runs apart: a run can't be replayed, so it tells
+its story.
 """
 
 import argparse
@@ -23,7 +24,7 @@ from lab.hosts import why_no_namespaces
 from soaking import checks, machines
 from soaking.faults import FAULTS, Fault
 from soaking.timeline import Timeline, Violation
-from soaking.workload import REQUESTS_A_SECOND, Clients, Operator
+from soaking.workload import REQUESTS_A_SECOND, Clients, Marks, Operator
 
 TROUBLE_S = 40.0
 PEACE_WITHIN_S = 30.0
@@ -50,6 +51,7 @@ class Soak:
         self._cluster, self._beats, self._seed, self._faults, self._timeline = made, beats, seed, faults, timeline
         self._rng = Random(seed)
         self._operator = Operator(made, beats, self._rng, timeline)
+        self._marks = Marks(made)
         self._at_first: dict[tuple[str, str], int] = {}
         self._most: dict[str, int] = {}
         """That anybody had at a moment of peace, by unit."""
@@ -70,6 +72,7 @@ class Soak:
             self._come_to_rest(PEACE_WITHIN_S)
         finally:
             operations = clients.finish()
+        self._marks.add(number)
         self._timeline.tell(f"round {number} is over: all is as declared, {operations} operations can be explained")
 
     def _trouble(self) -> None:

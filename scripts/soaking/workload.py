@@ -5,10 +5,11 @@ from itertools import chain
 from pathlib import Path
 from random import Random
 
+from lin_checker import UNKNOWN
 from lin_clients import HttpClient
 from lin_register import check_register
 
-from lab.cluster import Agent, ApiFailure, Cluster
+from lab.cluster import Agent, ApiFailure, Cluster, eventually
 from soaking.timeline import Timeline, Violation
 
 STACK = "soak"
@@ -19,6 +20,10 @@ CLIENTS = 4
 KEYS_A_ROUND = 3
 PAUSE_MAX_S = 0.1
 """Thirty operations a second: they are to find lost writes, and leave the processors to those who heal."""
+ANSWERED_MIN = 50
+"""In a round, which has room for a thousand: a history without answers is always linearizable."""
+MARKS_MAX = 500
+"""One page of the API."""
 BEAT = 'trap "" TERM; while :; do read up rest </proc/uptime; echo $$up >>/beats/$$SWARMLET_TASK; sleep 0.1; done'
 
 
@@ -100,12 +105,35 @@ class Clients:
             client.start()
 
     def finish(self) -> int:
-        """How many operations they made. Raises `Violation` when what they were told can't be true."""
+        """How many operations they made. Raises `Violation` when what they were told is untrue or too little."""
         self._end.set()
         for client in self._clients:
             client.join(timeout=30)
+            if not client.has_finished:
+                raise Violation(f"client {client.name} hangs, or has ended with the error above")
         history = list(chain.from_iterable(client.history for client in self._clients))
         found = check_register(history)
         if found is not None:
             raise Violation(f"clients were told what one correct store can't say: {found}")
+        answered = sum(operation.outcome is not UNKNOWN for operation in history)
+        if answered < ANSWERED_MIN:
+            raise Violation(f"only {answered} of the clients' {len(history)} operations were answered")
         return len(history)
+
+
+class Marks:
+    """One write after each round, which has to outlast all later ones: the clients' keys are not read again."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._written: set[str] = set()
+
+    def add(self, round_number: int) -> None:
+        """At a moment of peace. Raises `Violation` when a node lacks an earlier one."""
+        key = f"marks/{round_number % MARKS_MAX}"
+        eventually("a write is taken", lambda: self._cluster.agents[0].request("PUT", f"/v1/kv/{key}", round_number))
+        for agent in self._cluster.agents:
+            kept = {item["key"] for item in agent.get(f"/v1/kv?prefix=marks/&limit={MARKS_MAX}")["items"]}
+            if lost := sorted(self._written - kept):
+                raise Violation(f"{agent.name} has lost writes of earlier rounds: {', '.join(lost)}")
+        self._written.add(key)

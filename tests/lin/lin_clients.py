@@ -19,7 +19,7 @@ PAUSE_S = 0.05
 
 
 class HttpClient(threading.Thread):
-    """Its history may be read once it has ended."""
+    """Its history may be read once it has ended. It ends early, with an error, at an answer that no store may give."""
 
     def __init__(
         self,
@@ -34,6 +34,8 @@ class HttpClient(threading.Thread):
         super().__init__(name=name, daemon=True)
         self.history: list[Operation] = []
         self.answered_at = 0.0
+        self.has_finished = False
+        """Whether it went on until it was told to stop."""
         self._agents, self._keys, self._end = agents, keys, stop
         self._pause_max_s = pause_max_s
         self._rng = Random(seed)
@@ -47,6 +49,7 @@ class HttpClient(threading.Thread):
             self._end.wait(self._rng.uniform(0, self._pause_max_s))
         for connection in self._connections.values():
             connection.close()
+        self.has_finished = True
 
     def _operate(self) -> None:
         self._sequence += 1
