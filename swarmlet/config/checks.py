@@ -185,7 +185,10 @@ def _try_to_bind(config: Config, key: str, address: Address, kind: socket.Socket
 def _why_not(error: OSError, address: Address, protocol: str) -> str:
     match error.errno:
         case errno.EADDRINUSE:
-            return f"is in use on {protocol} by another process: end that one or choose another port"
+            return (
+                f"is in use on {protocol} by another process: end that one or choose another port "
+                "(if it is this node's own agent, check as root)"
+            )
         case errno.EADDRNOTAVAIL:
             return f"is not an address of this host: give one that `ip address` shows, in place of {address.host}"
         case errno.EACCES | errno.EPERM:

@@ -60,7 +60,7 @@ def test_an_api_port_in_use_is_refused(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         config = a_local_config(tmp_path, free_ports(1)[0], other.getsockname()[1])
 
-        with pytest.raises(ConfigError, match=r"node.toml:5: api.listen = .* is in use on TCP"):
+        with pytest.raises(ConfigError, match=r"node.toml:5: api.listen = .* is in use on TCP.* as root"):
             check_addresses(config)
 
 

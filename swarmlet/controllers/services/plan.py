@@ -332,7 +332,7 @@ def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
     stuck = [(each, why) for each in waited_for if (why := rollout.trouble(each))]
     if stuck:
         # Without a number: the rollout's own message counts those that have failed, which may be fewer.
-        plan.report.say("the rollout waits for new tasks that do not become ready; the old ones go on serving")
+        plan.report.say("the rollout waits for new tasks that do not become ready; the old ones are kept")
         for each, why in stuck:
             plan.report.per_node.setdefault(view.name_of(each.task.node), f"task {each.id} {why}")
 

@@ -74,7 +74,7 @@ def test_a_revision_that_never_gets_ready_leaves_the_old_one_serving_and_says_wh
     assert [task.template.image for task in cluster.ready()] == ["web:1"] * 3
     assert len(cluster.running()) == 4
     problem = outcome.problems[APP]
-    assert problem.message == "the rollout waits for new tasks that do not become ready; the old ones go on serving"
+    assert problem.message == "the rollout waits for new tasks that do not become ready; the old ones are kept"
     assert [reason.endswith("exits at once") for reason in problem.per_node.values()] == [True]
 
 
