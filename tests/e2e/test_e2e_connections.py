@@ -135,15 +135,16 @@ def bad_manners(agent: Agent, for_s: float) -> Iterator[None]:
 
 
 def unharmed_by(agent: Agent, *troubles: AbstractContextManager[None]) -> None:
-    """It answers while each lasts and afterwards, and has every descriptor back."""
-    ask(agent.host.address)
-    before = descriptors(agent)
+    """It answers while each lasts and afterwards, keeps its traffic process, and has every descriptor back."""
+    eventually("the published port answers", lambda: ask(agent.host.address), 20)
+    before, traffic = descriptors(agent), traffic_processes(agent.data_directory)
     for trouble in troubles:
         with trouble:
             agent.get("/v1/status")
         assert api_answers_within_s(agent) < API_ANSWERS_WITHIN_S
         eventually("every descriptor is back", lambda: descriptors(agent) <= before + SPARE_DESCRIPTORS, 40)
         eventually("the published port answers", lambda: ask(agent.host.address), 20)
+        assert traffic_processes(agent.data_directory) == traffic
 
 
 def test_an_agent_outlives_floods_and_silent_strangers(made: Cluster) -> None:

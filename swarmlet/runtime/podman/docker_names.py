@@ -11,7 +11,7 @@ import ctypes
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import structlog
@@ -19,7 +19,7 @@ import structlog
 from swarmlet.model.ids import is_ip_address
 from swarmlet.runtime.podman.ledger import Look
 from swarmlet.runtime.processes import is_process_of
-from swarmlet.traffic.names.kernel import CannotProgram, Nftables
+from swarmlet.traffic.names.nftables import CannotProgram, Nftables
 
 CLONE_NEWNET = 0x40000000
 """linux/sched.h"""
@@ -64,8 +64,8 @@ class DockerNames:
 
     def _lead(self, look: Look) -> None:
         try:
-            with _network_of(look), closing(Nftables()) as nftables:
-                nftables.run(RULES.format(name_server=look.name_server))
+            with _network_of(look):
+                Nftables().run(RULES.format(name_server=look.name_server))
                 LOOPBACK_LEAVES.write_text("1")
         except FileNotFoundError:
             return  # it has ended

@@ -14,7 +14,8 @@ from swarmlet.traffic.names.datagrams import TakeDatagram, VirtualDatagrams
 from swarmlet.traffic.names.direct import NOTHING, straight
 from swarmlet.traffic.names.directory import Directory, NamedService
 from swarmlet.traffic.names.host_rules import NAMES, HostRules, Wanted
-from swarmlet.traffic.names.kernel import CannotProgram, name_server_of
+from swarmlet.traffic.names.kernel import name_server_of
+from swarmlet.traffic.names.nftables import CannotProgram
 from swarmlet.traffic.names.server import Known, NameServer
 from swarmlet.traffic.names.upstream import Upstream
 from swarmlet.traffic.names.virtual import VirtualAddresses

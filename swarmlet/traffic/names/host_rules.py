@@ -17,9 +17,7 @@ from swarmlet.traffic.names.fences import fences
 from swarmlet.traffic.names.host_networks import ROUTES, network_of
 from swarmlet.traffic.names.kernel import (
     NO_PARTS,
-    CannotProgram,
     KernelTable,
-    Nftables,
     Part,
     answers,
     firewall_problem,
@@ -27,6 +25,7 @@ from swarmlet.traffic.names.kernel import (
     is_forwarding_shut,
     rules,
 )
+from swarmlet.traffic.names.nftables import CannotProgram, Nftables, quickest_nftables
 from swarmlet.traffic.table import Caller
 
 NAMES = "services can't be reached by name on this node"
@@ -57,13 +56,13 @@ _Table = tuple[str, str, str, str, frozenset[Part]]
 
 
 class HostRules:
-    """Its methods block, and are for one thread at a time."""
+    """Make it before the process takes connections. Its methods block, and are for one thread at a time."""
 
     def __init__(self, virtual: str, containers: str, port: int) -> None:
         """`virtual`, `containers`: the ranges of services' and of all containers' addresses. `port`: where the traffic
         process takes connections to them."""
         self._virtual, self._containers, self._port = virtual, containers, port
-        self._nftables: Nftables | None = None
+        self._nftables = quickest_nftables()
         self._tables: dict[tuple[str, str], KernelTable] = {}
         self._wanted: Wanted | None = None
         self._generation = b""
@@ -118,15 +117,12 @@ class HostRules:
 
     def look_at_firewall(self) -> None:
         """Raises `CannotProgram`."""
-        ruleset = self._nftables.ruleset() if self._nftables is not None else ""
+        ruleset = self._nftables.ruleset()
         subnet = (self._wanted.subnet if self._wanted is not None else "") or "10.88.0.0/16"
         self.firewall_problem = firewall_problem(ruleset, self._port, subnet)
         self.is_forwarding_shut = is_forwarding_shut(ruleset, subnet)
 
     def _table(self, family: str, name: str) -> KernelTable:
-        """Raises `CannotProgram`."""
-        if self._nftables is None:
-            self._nftables = Nftables()
         found = self._tables.get((family, name))
         if found is None:
             found = self._tables[family, name] = KernelTable(self._nftables, family, _table(self._port, name))
@@ -164,11 +160,9 @@ class HostRules:
 
 def remove_rules(port: int) -> None:
     """What an agent left behind that had names for its tasks, where this one has none. Blocks."""
-    with suppress(CannotProgram):  # no library, no privilege: nobody wrote any
-        nftables = Nftables()
-        for family, name in TABLES:
-            with suppress(CannotProgram):  # mostly it is not there
-                nftables.run(f"delete table {family} {_table(port, name)}")
+    for family, name in TABLES:
+        with suppress(CannotProgram):  # mostly it is not there; without nftables or privilege nobody wrote any
+            Nftables().run(f"delete table {family} {_table(port, name)}")
 
 
 def _table(port: int, name: str) -> str:

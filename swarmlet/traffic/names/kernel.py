@@ -5,15 +5,12 @@ process finds out where it was meant to go. So is what a task sends to a contain
 by another protocol is refused at once.
 """
 
-import ctypes
 import re
 import socket
 from collections.abc import Hashable, Iterable, Iterator
 from ipaddress import IPv4Network
-from threading import RLock
 from typing import Protocol
 
-from swarmlet.errors import SwarmletError
 from swarmlet.traffic.names.answers_home import MARK
 from swarmlet.traffic.names.conntrack import (
     ANSWER_BYTES_MAX,
@@ -23,15 +20,10 @@ from swarmlet.traffic.names.conntrack import (
     REQUEST,
     attributes,
 )
+from swarmlet.traffic.names.nftables import CannotProgram, Nftables
 
-LIBRARY = "libnftables.so.1"
-NFT_CTX_OUTPUT_TERSE = 1 << 11
 GET_GENERATION, GENERATION_ID = 10 << 8 | 16, 1
 """NFT_MSG_GETGEN of NFNL_SUBSYS_NFTABLES, and NFTA_GEN_ID"""
-
-
-class CannotProgram(SwarmletError):
-    """In the words of nftables."""
 
 
 def name_server_of(virtual: str) -> str:
@@ -120,46 +112,6 @@ def is_forwarding_shut(ruleset: str, subnet: str) -> bool:
         return False
     accepted = re.findall(r"ip saddr (\d+\.\d+\.\d+\.\d+(?:/\d+)?) [^\n]*accept", ruleset)
     return not any(IPv4Network(source, strict=False).overlaps(IPv4Network(subnet)) for source in accepted)
-
-
-class Nftables:
-    """The library, for whichever thread. Raises `CannotProgram` where it is missing."""
-
-    def __init__(self) -> None:
-        try:
-            self._library = ctypes.CDLL(LIBRARY)
-        except OSError as error:
-            raise CannotProgram(f"{LIBRARY} is missing: install nftables") from error
-        self._library.nft_ctx_new.restype = ctypes.c_void_p
-        self._library.nft_ctx_get_output_buffer.restype = ctypes.c_char_p
-        self._library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
-        self._context = ctypes.c_void_p(self._library.nft_ctx_new(0))
-        self._library.nft_ctx_buffer_output(self._context)
-        self._library.nft_ctx_buffer_error(self._context)
-        self.one_at_a_time = RLock()
-
-    def close(self) -> None:
-        self._library.nft_ctx_free(self._context)
-
-    def run(self, commands: str) -> str:
-        """One transaction; what it says. Raises `CannotProgram`, also where this process may not change anything."""
-        with self.one_at_a_time:
-            status = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
-            output: str = self._library.nft_ctx_get_output_buffer(self._context).decode(errors="replace")
-            problem = self._library.nft_ctx_get_error_buffer(self._context).decode(errors="replace")
-        if status:
-            raise CannotProgram(" ".join(problem.split()) or "nftables gives no reason")
-        return output
-
-    def ruleset(self) -> str:
-        """Without the elements of named sets: a long block list takes seconds, and each change starts the reading anew.
-        Raises `CannotProgram`."""
-        with self.one_at_a_time:
-            self._library.nft_ctx_output_set_flags(self._context, NFT_CTX_OUTPUT_TERSE)
-            try:
-                return self.run("list ruleset")
-            finally:
-                self._library.nft_ctx_output_set_flags(self._context, 0)
 
 
 def generation() -> bytes:

@@ -13,7 +13,7 @@ from ipaddress import ip_address
 from typing import Protocol
 
 from swarmlet.errors import SwarmletError
-from swarmlet.traffic.names.kernel import Nftables
+from swarmlet.traffic.names.nftables import quickest_nftables
 from swarmlet.traffic.vip import interfaces
 from swarmlet.traffic.vip.fence import Fence
 
@@ -41,9 +41,12 @@ class Binding(Protocol):
 
 
 class KernelBinding:
+    """Make it before the process takes connections."""
+
     def __init__(self, address: str) -> None:
         self._address = ip_address(address)
         self._interface = 0
+        self._nftables = quickest_nftables()
 
     def check(self) -> None:
         own = [each for each in interfaces.addresses(self._address.version) if not each.is_floating]
@@ -77,4 +80,4 @@ class KernelBinding:
     def _fence(self) -> Fence:
         if os.geteuid() != 0:
             raise CannotHold("the agent does not run as root")
-        return Fence(self._address, Nftables())
+        return Fence(self._address, self._nftables)

@@ -9,7 +9,7 @@ Rules:
 
 from ipaddress import IPv4Address, IPv6Address
 
-from swarmlet.traffic.names.kernel import Nftables
+from swarmlet.traffic.names.nftables import Nftables
 
 MATCHES = {
     4: {"ip": {"input": "ip daddr", "output": "ip saddr"}, "arp": {"output": "arp saddr ip"}},

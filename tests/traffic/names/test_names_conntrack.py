@@ -6,7 +6,8 @@ IN_A_NETWORK_OF_ITS_OWN = """
 import socket, subprocess
 from swarmlet.model.ids import Address
 from swarmlet.traffic.names.conntrack import Conntrack
-from swarmlet.traffic.names.kernel import KernelTable, Nftables, rules
+from swarmlet.traffic.names.nftables import Nftables
+from swarmlet.traffic.names.kernel import KernelTable, rules
 
 for words in ("link set lo up", "route add default dev lo"):
     subprocess.run(["ip", *words.split()], check=True)

@@ -11,7 +11,8 @@ from lab.bridge import inside, join
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.fences import fences
-from swarmlet.traffic.names.kernel import KernelTable, Nftables
+from swarmlet.traffic.names.nftables import Nftables
+from swarmlet.traffic.names.kernel import KernelTable
 from swarmlet.traffic.table import Caller
 
 IN = {2: ("front",), 3: ("front", "back"), 4: ("back",), 5: ("other",), 6: None, 7: None, 8: ("front",)}
