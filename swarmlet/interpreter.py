@@ -5,6 +5,7 @@ The figures were found by measuring the store under load (`scripts/bench store`)
 
 import asyncio
 import ctypes
+import faulthandler
 import gc
 import mimetypes
 import os
@@ -23,6 +24,7 @@ COLLECT_AFTER = 10_000
 """Allocations between two collections of the youngest garbage, instead of 700: most of what a busy agent allocates
 either dies by its reference count or stays (log, store, history), and looking at it often finds nothing."""
 TRIM_EVERY_S = 10.0
+STANDARD_ERROR = 2
 
 
 UNNEEDED = ("rich", "bcrypt", "frozenlist._frozenlist")
@@ -67,6 +69,7 @@ def tune() -> None:
 
     What was loaded lives as long as the agent, and no later collection need look at it again: that would take 0.05 s.
     """
+    faulthandler.enable(STANDARD_ERROR)  # a library of C that ends the process does not say who called it
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(COLLECT_AFTER, *gc.get_threshold()[1:])
     gc.collect()

@@ -34,7 +34,7 @@ from swarmlet.model.subnets import own_subnet
 from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
-from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
+from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environment, launch
 from swarmlet.traffic.messages import (
     ALIVE_EVERY_S,
     SOCKET_NAME,
@@ -62,6 +62,7 @@ SILENT_LOOKS_MAX = 6
 CREDENTIALS = struct.Struct("3i")
 SHOWN_WITHIN_S = 2.0
 NO_ANSWER = "published ports: the traffic process does not answer, and is told no changes"
+GONE_HINT = f"another one is found or started at once; one that crashed says why in {OUTPUT_NAME}{KEPT_SUFFIX}"
 
 log = structlog.get_logger()
 
@@ -301,7 +302,7 @@ class Traffic:
                 self._is_expected = False
                 self._missed_since = time.monotonic()
                 writer.close()
-            log.warning("traffic_process_gone", hint="another one is found or started at once")
+            log.warning("traffic_process_gone", hint=GONE_HINT)
             if time.monotonic() < connected_at + START_RETRY_S:
                 await asyncio.sleep(AGAIN_EVERY_S)  # it takes connections, and ends them
 

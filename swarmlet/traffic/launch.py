@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -16,6 +17,8 @@ from swarmlet.traffic.messages import Start
 
 OUTPUT_NAME = "traffic.log"
 """What a process says that can't tell its agent: why it didn't start, or what the interpreter says last."""
+KEPT_SUFFIX = ".before"
+"""Of the latest output that was not empty: a process that crashes is followed by the next one at once."""
 
 
 def command(directory: Path) -> list[str]:
@@ -46,6 +49,9 @@ def launch(
 
 
 def _opened(output: Path) -> BinaryIO:
+    with suppress(OSError):  # there is none yet
+        if output.stat().st_size:
+            output.rename(f"{output}{KEPT_SUFFIX}")
     try:
         return output.open("wb")
     except OSError:

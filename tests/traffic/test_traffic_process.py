@@ -1,6 +1,7 @@
 """Real traffic processes, told by a test what an agent would tell them."""
 
 import asyncio
+import signal
 import socket
 
 import pytest
@@ -9,6 +10,7 @@ from traffic_host import Host, heard
 
 from lab.ports import a_free_port
 from swarmlet.model.ids import Address
+from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME
 from swarmlet.traffic.messages import SOCKET_NAME, Kind, write
 from swarmlet.traffic.shown import shown_ports
 from swarmlet.traffic.table import UDP, PublishedAddress, Route, Stamp, Update
@@ -23,6 +25,19 @@ async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None
         await until(lambda: second.poll() is not None)
 
         assert (first.poll(), second.returncode) == (None, 0)
+
+
+async def test_where_a_process_crashed_can_be_read_after_the_next_ones_have_started(host: Host) -> None:
+    first = host.start()
+    async with host.agent() as (_, said):
+        await heard(said, Kind.SETUP)
+    first.send_signal(signal.SIGABRT)
+    await until(lambda: first.poll() is not None)
+
+    host.start()
+    host.start()
+
+    assert "__main__.py" in (host.directory / f"{OUTPUT_NAME}{KEPT_SUFFIX}").read_text()
 
 
 async def test_a_successor_that_does_not_start_costs_nothing(host: Host) -> None:
