@@ -339,7 +339,7 @@ class Traffic:
         """`before`: one that has just been started, and has ended."""
         output = self._directory / OUTPUT_NAME
         if before is not None:
-            self._fail(f"ended as it started, with status {before.returncode}: see {output}")
+            self._fail(f"ended as it started, with status {before.returncode}: see {output}{KEPT_SUFFIX}")
             await asyncio.sleep(START_RETRY_S)
         start = Start(self._setup, self._contexts.pem)
         try:

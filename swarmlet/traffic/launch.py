@@ -18,7 +18,7 @@ from swarmlet.traffic.messages import Start
 OUTPUT_NAME = "traffic.log"
 """What a process says that can't tell its agent: why it didn't start, or what the interpreter says last."""
 KEPT_SUFFIX = ".before"
-"""Of the latest output that was not empty: a process that crashes is followed by the next one at once."""
+"""Of the output of the process before: one that crashes is followed by the next one at once."""
 
 
 def command(directory: Path) -> list[str]:
@@ -50,8 +50,7 @@ def launch(
 
 def _opened(output: Path) -> BinaryIO:
     with suppress(OSError):  # there is none yet
-        if output.stat().st_size:
-            output.rename(f"{output}{KEPT_SUFFIX}")
+        output.rename(f"{output}{KEPT_SUFFIX}")
     try:
         return output.open("wb")
     except OSError:

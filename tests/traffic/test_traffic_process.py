@@ -27,14 +27,13 @@ async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None
         assert (first.poll(), second.returncode) == (None, 0)
 
 
-async def test_where_a_process_crashed_can_be_read_after_the_next_ones_have_started(host: Host) -> None:
+async def test_where_a_process_crashed_can_be_read_after_the_next_one_has_started(host: Host) -> None:
     first = host.start()
     async with host.agent() as (_, said):
         await heard(said, Kind.SETUP)
     first.send_signal(signal.SIGABRT)
     await until(lambda: first.poll() is not None)
 
-    host.start()
     host.start()
 
     assert "__main__.py" in (host.directory / f"{OUTPUT_NAME}{KEPT_SUFFIX}").read_text()

@@ -15,7 +15,6 @@ from swarmlet.traffic.names.direct import NOTHING, straight
 from swarmlet.traffic.names.directory import Directory, NamedService
 from swarmlet.traffic.names.host_rules import NAMES, HostRules, Wanted
 from swarmlet.traffic.names.kernel import name_server_of
-from swarmlet.traffic.names.nftables import CannotProgram
 from swarmlet.traffic.names.server import Known, NameServer
 from swarmlet.traffic.names.upstream import Upstream
 from swarmlet.traffic.names.virtual import VirtualAddresses
@@ -134,8 +133,7 @@ class HostNames:
     async def _look_at_firewall(self) -> None:
         if NAMES not in self._lacking and time.monotonic() >= self._firewall_at:
             self._firewall_at = time.monotonic() + FIREWALL_EVERY_S
-            with suppress(CannotProgram):  # it is told by the next look
-                await asyncio.to_thread(self._rules.look_at_firewall)
+            await asyncio.to_thread(self._rules.look_at_firewall)
 
     def _wanted(self) -> Wanted:
         datagrams = self.at.port + 1 if self._datagrams.is_open else 0
@@ -155,7 +153,7 @@ class HostNames:
     def problems(self) -> list[str]:
         shut = DIRECT_SHUT if self._is_direct and self._rules.is_forwarding_shut and self._firewall_at else ""
         found = (f"{what}: {why}" for what, why in self._lacking.items())
-        return [*found, *filter(None, (self._rules.firewall_problem, shut))]
+        return [*found, *filter(None, [self._rules.firewall_problem or shut])]
 
     def _listen(self, listener: socket.socket) -> None:
         self._listener = listener

@@ -72,7 +72,7 @@ class HostRules:
         self.problems: dict[str, str] = {}
         """What of it this host can't have, and why."""
         self.firewall_problem = ""
-        """What a firewall of the host does to tasks that ask for names."""
+        """What a firewall of the host does to tasks that ask for names, or why that is not known."""
         self.is_forwarding_shut = True
         """Or that is not known yet: then tasks don't reach each other without this process."""
 
@@ -116,8 +116,11 @@ class HostRules:
         return was_changed
 
     def look_at_firewall(self) -> None:
-        """Raises `CannotProgram`."""
-        ruleset = self._nftables.ruleset()
+        try:
+            ruleset = self._nftables.ruleset()
+        except CannotProgram as error:
+            self.firewall_problem = f"what a firewall of this node does to tasks is not known: {error}"
+            return
         subnet = (self._wanted.subnet if self._wanted is not None else "") or "10.88.0.0/16"
         self.firewall_problem = firewall_problem(ruleset, self._port, subnet)
         self.is_forwarding_shut = is_forwarding_shut(ruleset, subnet)

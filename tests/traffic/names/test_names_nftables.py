@@ -68,3 +68,14 @@ print("8423" in nftables.ruleset(), "192.0.2.7" in nftables.ruleset(), "192.0.2.
 """
     )
     assert said_in_own_network(BEGINNING + program).split() == ["True", "False", "True"]
+
+
+def test_a_firewall_that_cannot_be_read_is_told_as_that() -> None:
+    program = """
+import swarmlet.traffic.names.nftables
+os.environ["PATH"] = swarmlet.traffic.names.nftables.SYSTEM_PROGRAMS = "/nowhere"
+rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
+rules.look_at_firewall()
+print(rules.firewall_problem)
+"""
+    assert said_in_own_network(BEGINNING + program).endswith("is not known: nft is missing: install nftables\n")
