@@ -6,16 +6,16 @@ https://github.com/letsencrypt/pebble; Debian has it as `pebble`.
 import json
 import os
 import shutil
-import socket
 import ssl
 import subprocess
-import time
 import urllib.request
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
-from lab.ports import a_free_port
+from lab.cluster import eventually
+from lab.ports import a_free_port, listens
 
 START_DEADLINE_S = 15.0
 REFUSED_NONCES = "20"
@@ -87,14 +87,5 @@ def certificate_authority(
             stack.callback(process.wait)
             stack.callback(process.kill)
         for each in (port, own_port, names_port):
-            _wait_for(each)
+            eventually("Pebble listens (see its log)", partial(listens, "127.0.0.1", each), START_DEADLINE_S)
         yield made
-
-
-def _wait_for(port: int) -> None:
-    deadline = time.monotonic() + START_DEADLINE_S
-    while time.monotonic() < deadline:
-        with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
-            return
-        time.sleep(0.02)
-    raise AssertionError("Pebble does not start: see its log")

@@ -1,13 +1,12 @@
 """A registry of images for the length of a test: Debian's `docker-registry`, without TLS."""
 
-import socket
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from lab.cluster import eventually
-from lab.ports import a_free_port
+from lab.ports import a_free_port, listens
 
 DEADLINE_S = 20.0
 REGISTRY = """\
@@ -35,12 +34,8 @@ def registry(folder: Path, host: str = "127.0.0.1", enter: Sequence[str] = ()) -
     with (folder / "registry.log").open("wb") as log:
         process = subprocess.Popen([*enter, "docker-registry", "serve", own], stdout=log, stderr=log)
 
-    def listens() -> bool:
-        with socket.create_connection((host, port), 1):
-            return True
-
     try:
-        eventually("the registry listens", listens, DEADLINE_S)
+        eventually("the registry listens", lambda: listens(host, port), DEADLINE_S)
         yield address, settings
     finally:
         process.terminate()
