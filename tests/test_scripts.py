@@ -1,12 +1,15 @@
 """What is run by hand, as benchmarks are, goes on finding what it uses."""
 
+import os
+import signal
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 from benchmarks import report
-from lab.cluster import cluster
+from lab.cluster import EXAMPLE, ask, cluster, eventually
+from lab.workspace import traffic_processes
 from soaking import checks
 from soaking.timeline import Violation
 from soaking.workload import Clients
@@ -60,6 +63,22 @@ def test_the_soak_sees_an_exclusive_service_that_ran_twice(second_began: str, ov
     (tmp_path / "second").write_text(f"{second_began}\n10.4\n")
 
     assert len(checks.exclusive_overlaps(tmp_path)) == overlaps
+
+
+def test_the_soak_sees_a_traffic_process_that_crashed_and_was_replaced() -> None:
+    with cluster(1, "process") as made:
+        made.start()
+        (agent,) = made.agents
+        agent.cli("deploy", "hello", str(EXAMPLE))
+        eventually("its port answers", lambda: ask(agent.host.address), 30)
+        assert not checks.traffic_crashes(made)
+
+        (first,) = traffic_processes(agent.data_directory)
+        os.kill(first, signal.SIGABRT)
+        eventually("another one is there", lambda: set(traffic_processes(agent.data_directory)) - {first}, 30)
+
+        (crash,) = checks.traffic_crashes(made)
+        assert "Aborted" in crash
 
 
 def test_the_soak_takes_no_store_for_correct_that_answers_nobody() -> None:

@@ -7,6 +7,7 @@ import json
 import re
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from lab.cluster import Agent, Cluster, ask
 from lab.hosts import NamespaceHost
 from lab.workspace import run, traffic_processes
 from soaking.workload import STACK
+from swarmlet.traffic.launch import OUTPUT_NAME
 
 TASK_LABEL = "io.swarmlet.task"
 PROBES_MAX = 20
@@ -120,6 +122,17 @@ def exclusive_overlaps(beats: Path) -> list[str]:
         for (_, ended, one), (began, _, other) in pairwise(lives)
         if began <= ended
     ]
+
+
+def traffic_crashes(cluster: Cluster) -> list[str]:
+    """Another process has the ports within a second, so nothing else shows them. One that is killed says nothing."""
+    found = []
+    for agent in cluster.agents:
+        for output in agent.data_directory.glob(f"{OUTPUT_NAME}*"):
+            with suppress(FileNotFoundError):  # the next process has just put it aside
+                if said := output.read_text(errors="replace"):
+                    found.append(f"{agent.name}: {said}")
+    return found
 
 
 def amounts(cluster: Cluster) -> dict[tuple[str, str], int]:

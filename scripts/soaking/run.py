@@ -2,8 +2,8 @@
 
 In a round one or two hosts at a time suffer a fault (`faults`), while somebody deploys, scales and rolls back and
 clients write and read. Then every cause is taken away, and within `PEACE_WITHIN_S` everything has to be as declared
-(`checks`). All along: no acknowledged write is lost, an exclusive service never runs twice, no event loop stalls. After
-each round: no agent, traffic process or engine has grown.
+(`checks`). All along: no acknowledged write is lost, an exclusive service never runs twice, no event loop stalls, no
+traffic process crashes. After each round: no agent, traffic process or engine has grown.
 
 The seed decides who suffers what, until the machine's timing leads two runs apart: a run can't be replayed, so it tells
 its story.
@@ -13,7 +13,7 @@ import argparse
 import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from random import Random
 
@@ -70,8 +70,11 @@ class Soak:
         try:
             self._trouble()
             self._come_to_rest(PEACE_WITHIN_S)
-        finally:
-            operations = clients.finish()
+        except BaseException:
+            with suppress(Violation):  # what the clients missed follows from the first one
+                clients.finish()
+            raise
+        operations = clients.finish()
         self._marks.add(number)
         self._timeline.tell(f"round {number} is over: all is as declared, {operations} operations can be explained")
 
@@ -144,6 +147,8 @@ class Soak:
             raise Violation(f"an exclusive service ran twice: {overlaps}")
         if stalls := self._cluster.stalls():
             raise Violation(f"an event loop stood still: {stalls[0]}")
+        if crashes := checks.traffic_crashes(self._cluster):
+            raise Violation(f"a traffic process has crashed: {crashes[0]}")
 
     def _weigh(self) -> None:
         for (whose, unit), amount in checks.amounts(self._cluster).items():
