@@ -123,11 +123,13 @@ class Soak:
         self._timeline.tell(f"most so far: {', '.join(f'{amount} {unit}' for unit, amount in self._most.items())}")
 
     def _wait_until_right(self, check: Callable[[Cluster], list[str]], within_s: float, since: str) -> None:
-        last = ["nobody looked yet"]
+        last, deadline = ["nobody looked yet"], time.monotonic() + within_s
 
         def is_right() -> bool:
             self._check_agents_run()
             last[:] = check(self._cluster)
+            if not last and time.monotonic() > deadline:
+                last.append("the first look that found all right ended later than that")
             return not last
 
         try:
