@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from one_service import in_container
 
 from lab.cluster import Cluster, ask, eventually
 
@@ -215,7 +216,7 @@ def test_what_is_hopeless_is_parked_with_its_reason_and_what_serves_goes_on(
 def test_a_task_that_is_not_ready_gets_no_traffic_and_is_not_restarted(three_hosts: Cluster, tmp_path: Path) -> None:
     probe = "readiness: {http: {port: 8080, path: /ready}, interval: 500ms}"
     roll = Roll(three_hosts, tmp_path, replicas=3, extension=probe)
-    late = "(if [ $$SWARMLET_SLOT = 3 ]; then sleep 5; fi; echo >/tmp/w/ready) & exec httpd"
+    late = "[ $$SWARMLET_SLOT = 3 ] || echo >/tmp/w/ready; exec httpd"
     roll.deploy("1", SERVE.replace("exec httpd", late), "--detach")
 
     def two_serve() -> bool:
@@ -225,9 +226,11 @@ def test_a_task_that_is_not_ready_gets_no_traffic_and_is_not_restarted(three_hos
         )
 
     eventually("two are ready, and the third is healthy", two_serve)
-    (unready,) = (task["id"] for task in three_hosts.tasks(WEB) if task["slot"] == 3)
+    ((unready, node),) = ((task["id"], task["node"]) for task in three_hosts.tasks(WEB) if task["slot"] == 3)
     answering = {ask(three_hosts.hosts[0].address).split()[0] for _ in range(12)}
     assert unready not in answering
+    (its_agent,) = (agent for agent in three_hosts.agents if agent.name == node)
+    in_container(its_agent, unready, "sh", "-c", "echo >/tmp/w/ready")
     three_hosts.wait_converged("roll")
     assert {task["restarts"] for task in three_hosts.tasks(WEB)} == {0}
     eventually("it gets traffic", lambda: unready == ask(three_hosts.hosts[0].address).split()[0])
