@@ -159,10 +159,18 @@ def test_a_leader_whose_disk_fails_hands_over_serves_and_comes_back_by_itself(
 
 
 def _make_leader(made: Cluster, agent: Agent) -> None:
+    """On a busy machine another one may win an election in between."""
+
+    def leads() -> bool:
+        if (leader := made.leader()) is not agent:
+            _hand_over(made, leader, agent)
+        return made.leader() is agent
+
+    eventually("it leads", leads, 90)
+
+
+def _hand_over(made: Cluster, leader: Agent, agent: Agent) -> None:
     """The leader is stopped while the third agent stands still: there is nobody but this one to hand over to."""
-    leader = made.leader()
-    if leader is agent:
-        return
     (third,) = (each for each in made.agents if each not in (leader, agent))
     third.signal(signal.SIGSTOP)
     try:
@@ -170,10 +178,9 @@ def _make_leader(made: Cluster, agent: Agent) -> None:
         leader.stop()
     finally:
         third.signal(signal.SIGCONT)
-    eventually("it leads", lambda: made.leader() is agent)
+    made.leader()  # before the former one can stand again
     leader.start(made.addresses)
     made.wait_formed(30)
-    assert made.leader() is agent
 
 
 def _status_of(agent: Agent, asked: Agent) -> str:
