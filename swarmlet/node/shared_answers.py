@@ -6,7 +6,7 @@ asker did; so at most one runs and one waits. Each has a deadline; its error goe
 Whether an image is fetched at all is the runtime's matter. A fetch goes on when those who waited are cancelled: it is
 bounded, and the image is likely wanted again. An image that was had a moment ago is not asked for again, so that many
 tasks of one service cost one question; should it vanish in between, creating the container says so and the next attempt
-fetches it.
+fetches it. Where the registry is always to be asked, each revision asks for itself: it keeps what it gets.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import structlog
 from msgspec import Struct
 
-from swarmlet.model.ids import TaskId
+from swarmlet.model.ids import RevisionHash, TaskId
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.stock import pinned
 from swarmlet.runtime.interface import Container, ContainerState, ImageUnknown, Runtime
@@ -29,7 +29,8 @@ REMEMBERED_MAX = 1_000
 
 log = structlog.get_logger()
 
-_Wanted = tuple[str, PullPolicy]
+_Wanted = tuple[str, PullPolicy, RevisionHash | None]
+"""And by which revision, where no other one's answer will do."""
 
 
 class Listing(Struct, frozen=True):
@@ -86,7 +87,13 @@ class Images:
         self._had_at: dict[_Wanted, tuple[float, str]] = {}
         """And the digest, if it was fetched then."""
 
-    async def ensure(self, image: str, policy: PullPolicy = PullPolicy.MISSING, digest: str = "") -> Had:
+    async def ensure(
+        self,
+        image: str,
+        policy: PullPolicy = PullPolicy.MISSING,
+        digest: str = "",
+        revision: RevisionHash | None = None,
+    ) -> Had:
         """Return when the image is here, as the policy wants it. Raises the runtime's errors and `TimeoutError`.
 
         `digest`: of the one that it has to be. Registries clean up: where that is gone, what the name says now will do.
@@ -95,13 +102,12 @@ class Images:
         exactly = pinned(image, digest)
         if exactly != image:
             try:
-                return Had(exactly, await self._ensure(exactly, policy))
+                return Had(exactly, await self._ensure((exactly, policy, None)))
             except ImageUnknown as gone:
                 log.warning("pinned_image_gone", image=exactly, reason=gone.message)
-        return Had(image, await self._ensure(image, policy))
+        return Had(image, await self._ensure((image, policy, revision if policy is PullPolicy.ALWAYS else None)))
 
-    async def _ensure(self, image: str, policy: PullPolicy) -> str:
-        wanted = (image, policy)
+    async def _ensure(self, wanted: _Wanted) -> str:
         had_at, digest = self._had_at.get(wanted, (-math.inf, ""))
         if self._clock() - had_at < FRESH_S:
             return digest
@@ -114,8 +120,7 @@ class Images:
 
     def doubt(self, image: str) -> None:
         """A container could not be made from it: ask again next time."""
-        for policy in PullPolicy:
-            self._had_at.pop((image, policy), None)
+        self._had_at = {wanted: had for wanted, had in self._had_at.items() if wanted[0] != image}
 
     async def close(self) -> None:
         fetches = list(self._fetches.values())
@@ -124,8 +129,9 @@ class Images:
         await asyncio.gather(*fetches, return_exceptions=True)
 
     async def _fetch(self, wanted: _Wanted) -> str:
+        image, policy, _ = wanted
         async with asyncio.timeout(self._timeout_s):
-            digest = await self._runtime.ensure_image(*wanted)
+            digest = await self._runtime.ensure_image(image, policy)
         self._had_at.pop(wanted, None)
         self._had_at[wanted] = self._clock(), digest
         while len(self._had_at) > REMEMBERED_MAX:

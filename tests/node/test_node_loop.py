@@ -12,7 +12,7 @@ from fake_runtime import FakeRuntime
 from msgspec.structs import replace
 from node_builders import NODE, a_task, stopped
 
-from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.ids import NodeId, RevisionHash, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Endpoint, Health, Phase, TaskStatus
 from swarmlet.model.service.container import ContainerOptions, NetworkMode, PullPolicy
@@ -220,6 +220,19 @@ async def test_those_who_come_one_after_the_other_ask_a_registry_once_in_a_while
     now[0] = FRESH_S
     await images.ensure("web:1", PullPolicy.ALWAYS)
     assert len(runtime.calls) == 2
+
+
+@pytest.mark.parametrize(("policy", "questions"), [(PullPolicy.ALWAYS, 2), (PullPolicy.MISSING, 1)])
+async def test_a_revision_that_always_pulls_takes_no_answer_of_the_one_before(
+    policy: PullPolicy, questions: int
+) -> None:
+    runtime = FakeRuntime()
+    images = Images(runtime, lambda: 0.0, timeout_s=5.0)
+
+    for revision in ("before", "before", "restarted", "restarted"):
+        await images.ensure("web:1", policy, revision=RevisionHash(revision))
+
+    assert runtime.calls == [("ensure_image", "web:1")] * questions
 
 
 async def test_a_pinned_image_is_had_exactly_and_one_that_is_gone_by_its_name() -> None:

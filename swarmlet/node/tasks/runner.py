@@ -233,8 +233,9 @@ class TaskRunner:
     async def _call(self, operation: events.OperationEffect) -> events.Event:
         runtime = self._around.runtime
         match operation:
-            case events.EnsureImage():
-                had = await self._around.images.ensure(operation.image, operation.policy, operation.digest)
+            case events.EnsureImage(image, policy, digest):
+                revision = self.task.revision if self.task is not None else None
+                had = await self._around.images.ensure(image, policy, digest, revision)
                 self._image = had.name
                 return events.ImageReady(had.digest)
             case events.Create():
