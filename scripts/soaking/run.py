@@ -13,7 +13,7 @@ import argparse
 import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random
 
@@ -71,8 +71,10 @@ class Soak:
             self._trouble()
             self._come_to_rest(PEACE_WITHIN_S)
         except BaseException:
-            with suppress(Violation):  # what the clients missed follows from the first one
+            try:
                 clients.finish()
+            except Violation as also:  # it must not take the place of the first one
+                self._timeline.tell(f"besides: {also}")
             raise
         operations = clients.finish()
         self._marks.add(number)
