@@ -136,7 +136,7 @@ def bad_manners(agent: Agent, for_s: float) -> Iterator[None]:
 
 def unharmed_by(agent: Agent, *troubles: AbstractContextManager[None]) -> None:
     """It answers while each lasts and afterwards, keeps its traffic process, and has every descriptor back."""
-    eventually("the published port answers", lambda: ask(agent.host.address), 20)
+    ask(agent.host.address)
     before, traffic = descriptors(agent), traffic_processes(agent.data_directory)
     for trouble in troubles:
         with trouble:

@@ -6,12 +6,12 @@ IN_A_NETWORK_OF_ITS_OWN = """
 import socket, subprocess
 from swarmlet.model.ids import Address
 from swarmlet.traffic.names.conntrack import Conntrack
-from swarmlet.traffic.names.nftables import Nftables
+from swarmlet.traffic.names.nftables import quickest_nftables
 from swarmlet.traffic.names.kernel import KernelTable, rules
 
 for words in ("link set lo up", "route add default dev lo"):
     subprocess.run(["ip", *words.split()], check=True)
-KernelTable(Nftables(), "ip", "swarmlet_8423").hold(rules("10.211.0.0/16", 8423, 8424))
+KernelTable(quickest_nftables(), "ip", "swarmlet_8423").hold(rules("10.211.0.0/16", 8423, 8424))
 at = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 at.bind(("127.0.0.1", 8424))
 at.settimeout(5)

@@ -11,7 +11,7 @@ from lab.bridge import inside, join
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.fences import fences
-from swarmlet.traffic.names.nftables import Nftables
+from swarmlet.traffic.names.nftables import quickest_nftables
 from swarmlet.traffic.names.kernel import KernelTable
 from swarmlet.traffic.table import Caller
 
@@ -24,7 +24,7 @@ tasks = {
 }
 callers = {ServiceId("s.8"): (Caller(service="s.2"), Caller(network="back", ports=(80, 443)))}
 networks = [IPv4Network("10.88.0.0/16")]
-KernelTable(Nftables(), "bridge", "fences").hold(fences("", networks, tasks, callers, is_bridged=True))
+KernelTable(quickest_nftables(), "bridge", "fences").hold(fences("", networks, tasks, callers, is_bridged=True))
 pings = {
     pair: subprocess.Popen(
         [*inside(pair[0]), "busybox", "ping", "-c", "2", "-W", "1", f"10.88.0.{pair[1]}"],
