@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 from importlib import import_module
 from pathlib import Path
 
@@ -79,6 +80,18 @@ def test_the_soak_sees_a_traffic_process_that_crashed_and_was_replaced() -> None
 
         (crash,) = checks.traffic_crashes(made)
         assert "Aborted" in crash
+
+
+def test_the_soak_counts_connections_of_peers_apart_from_an_agents_other_descriptors() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as peer:
+        port = listener.getsockname()[1]
+        peer.connect(("127.0.0.1", port))
+        assert checks.of_agent(os.getpid(), port)["connections of peers"] == 0, "it is the kernel's yet"
+
+        with listener.accept()[0]:
+            apart, together = checks.of_agent(os.getpid(), port), checks.of_agent(os.getpid(), peer_port=1)
+
+    assert (apart["connections of peers"], apart["descriptors"]) == (1, together["descriptors"] - 1)
 
 
 def test_the_soak_takes_no_store_for_correct_that_answers_nobody() -> None:

@@ -18,12 +18,14 @@ from soaking.workload import STACK
 from swarmlet.traffic.launch import OUTPUT_NAME
 
 TASK_LABEL = "io.swarmlet.task"
+TCP_ESTABLISHED = "01"
 PROBES_MAX = 20
 """Under way at one moment on one host: some for each of its tasks."""
 RUN_EVERY_S_MAX = 25.0
 GROWTH_MAX = {
     "descriptors": 40,
     "descriptors with relays": 40 + 64,  # 16 wait for their next client, to and from each of two peers
+    "connections of peers": 16 + 32,  # of an agent, which gets the waiting relays of both peers at times
     "threads": 12,
     "MiB": 40,
     "asyncio tasks": 100,
@@ -141,12 +143,23 @@ def amounts(cluster: Cluster) -> dict[tuple[str, str], int]:
     for agent in cluster.agents:
         assert agent.process is not None
         (tasks,) = re.findall(r"^swarmlet_asyncio_tasks (\d+)", agent.get("/metrics"), re.MULTILINE)
-        owners = {"agent": _of_process(agent.process.pid) | {"asyncio tasks": int(tasks)}, "engine": _of_engine(agent)}
+        owners = {"agent": of_agent(agent.process.pid) | {"asyncio tasks": int(tasks)}, "engine": _of_engine(agent)}
         if len(pids := traffic_processes(agent.data_directory)) == 1:  # else one is about to end
             owners["traffic process"] = has = _of_process(pids[0])
             has["descriptors with relays"] = has.pop("descriptors")
         found |= {(f"{agent.name}'s {who}", unit): n for who, has in owners.items() for unit, n in has.items()}
     return found
+
+
+def of_agent(pid: int, peer_port: int = 8421) -> dict[str, int]:
+    """Connections of peers are counted apart: relays come to an agent after its traffic process has refused one."""
+    has = _of_process(pid)
+    rows = (line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:])
+    of_peers = sum(  # proc_net_tcp(5); one that is not accepted yet, or closed already, has no inode
+        local.endswith(f":{peer_port:04X}") and state == TCP_ESTABLISHED and inode != "0"
+        for _, local, _, state, _, _, _, _, _, inode, *_ in rows
+    )
+    return has | {"descriptors": has["descriptors"] - of_peers, "connections of peers": of_peers}
 
 
 def _of_process(pid: int) -> dict[str, int]:
