@@ -43,6 +43,21 @@ async def test_a_file_from_standard_input_is_deployed_and_shown_without_its_secr
     assert "hush-hush" not in shown.stdout
 
 
+async def test_nobody_can_guess_a_password_by_deploying_until_the_revision_is_the_same(api: Api) -> None:
+    revisions = set()
+    for _ in range(2):
+        await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)
+        revisions.add((await (await api.get("/v1/services/shop.web")).json())["revision"])
+        assert (await api.delete("/v1/stacks/shop")).ok
+
+    assert len(revisions) == 2
+
+
+async def test_the_stores_revision_is_called_that(api: Api) -> None:
+    for command in (("kv", "put", "a", "1"), ("status",)):
+        assert "store revision" in (await typed(api, *command)).stdout
+
+
 async def test_a_restart_is_a_new_revision_of_the_same(api: Api) -> None:
     await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)
     before = await (await api.get("/v1/services/shop.web")).json()

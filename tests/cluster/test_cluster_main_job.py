@@ -96,11 +96,9 @@ def test_an_agent_that_crashes_adopts_its_containers_again(hello: Cluster) -> No
 
     hello.wait_formed(30)
     hello.wait_converged("hello")
-    kept = {task["id"]: task for task in hello.tasks() if task["id"] in tasks}
-    for task in kept.values():
-        assert task["restarts"] == 0, "an adopted container is not restarted"
-    running = set(run(*agent.host.podman(), "ps", "-q").split())
-    assert running <= before, "nothing new was started where everything still ran"
+    restarts = {task["id"]: task["restarts"] for task in hello.tasks() if task["node"] == agent.name}
+    assert restarts == dict.fromkeys(tasks, 0), "an adopted container is neither replaced nor restarted"
+    assert set(run(*agent.host.podman(), "ps", "-q").split()) == before
 
 
 def test_the_agent_stops_and_its_containers_run_on(hello: Cluster) -> None:

@@ -121,6 +121,7 @@ BROKEN_SERVICES = [
     ("dns_search: [»-x]", "'-x' is no host name"),
     ("dns_opt: [»'n d']", "is no option of resolv.conf(5)"),
     ("hostname: »web_!", "is no host name"),
+    ("network_mode: host\nsysctls: »[net.core.somaxconn=1024]", "net.* would be the node's own"),
     ("hostname: »web\nuts: host", "cannot be had together with this service's 'uts', remove one of the two"),
     ("network_mode: none\nports: »['80:80']", "cannot be had together with this service's 'network_mode'"),
     ("pid: »service:db", "tasks share no process table with each other (yet)"),

@@ -90,15 +90,19 @@ def test_a_killed_process_comes_back_as_the_same_task(hello: Cluster) -> None:
 
 def test_an_agent_that_crashes_adopts_its_processes(hello: Cluster) -> None:
     agent = hello.agents[2]
-    tasks = {task["id"] for task in hello.tasks() if task["node"] == agent.name}
+
+    def restarts() -> dict[str, int]:
+        return {task["id"]: task["restarts"] for task in hello.tasks() if task["node"] == agent.name}
+
+    before = restarts()
+    assert before
 
     agent.kill()
     agent.start(hello.addresses)
 
     hello.wait_formed(30)
     hello.wait_converged("hello")
-    kept = [task for task in hello.tasks() if task["id"] in tasks]
-    assert all(task["restarts"] == 0 for task in kept if task["node"] == agent.name)
+    assert restarts() == before
 
 
 def test_a_write_through_any_peer_is_read_everywhere(hello: Cluster) -> None:

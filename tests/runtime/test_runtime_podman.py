@@ -37,6 +37,7 @@ from swarmlet.runtime.interface import (
     ExecTimedOut,
     RuntimeUnavailable,
 )
+from swarmlet.runtime.podman.container_spec import container_payload
 from swarmlet.runtime.podman.runtime import PodmanRuntime
 
 NODE = NodeId("00000000000000aa")
@@ -187,8 +188,12 @@ async def test_an_empty_command_takes_the_images_own_away_but_not_its_entrypoint
 
 
 async def test_a_task_may_swap_as_much_as_its_memory_limit_is(podman: World, podman_engine: PodmanService) -> None:
-    container_id = await started(podman, a_spec(podman, limits=Resources(memory_bytes=64 << 20)))
+    spec = a_spec(podman, limits=Resources(memory_bytes=64 << 20))
 
+    container_id = await started(podman, spec)
+
+    asked = container_payload(spec, "swarmlet", NodeId("n1"), "swarmlet")["resource_limits"]["memory"]
+    assert asked == {"limit": 64 << 20, "swap": 128 << 20}
     assert inspect(podman_engine, container_id)["HostConfig"]["MemorySwap"] in (128 << 20, 0), "0: no swap is counted"
 
 

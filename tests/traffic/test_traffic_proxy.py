@@ -304,6 +304,7 @@ async def test_a_proxy_without_a_descriptor_left_lives_on_and_loses_none(monkeyp
         with descriptors_left(16):
             async with beside(FLOOD, port, FLOODING):
                 await until(lambda: proxy.counters.attempts_failed > 0)
+                assert [each.failed for each in proxy.show()[0].endpoints] == [0], "the task is not to blame"
                 both = a_table(port, endpoint) | a_table(late_port, endpoint)
                 proxy.update(both)
                 assert [str(problem) for problem in proxy.problems()] == [

@@ -3,6 +3,7 @@
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -18,7 +19,6 @@ def connected():
         return socket.create_connection(server.getsockname()), server.accept()[0]
 
 subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-sockets.UNANSWERED_MAX_S = 0.5
 (slow, reader), (lost, gone) = connected(), connected()
 slow.setblocking(False)
 try:
@@ -26,13 +26,41 @@ try:
         slow.send(bytes(1 << 16))
 except BlockingIOError:
     time.sleep(2)
-assert not sockets.is_lost(slow), "its reader takes nothing, but its kernel answers"
+assert not sockets.is_lost(slow, 0.5), "its reader takes nothing, but its kernel answers"
 subprocess.run(["ip", "link", "set", "lo", "down"], check=True)
 lost.send(b"x")
 deadline = time.monotonic() + 10
-while not sockets.is_lost(lost):
+while not sockets.is_lost(lost, 0.5):
     assert time.monotonic() < deadline
     time.sleep(0.05)
+"""
+
+RELAY_TO_A_SILENT_PEER = """
+import asyncio, subprocess
+from transport_builders import ALICE, BOB, a_cluster, until
+from swarmlet.transport import peers
+
+async def accept(_sender, _header):
+    return asyncio.Protocol()
+
+async def main():
+    async with a_cluster() as cluster:
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+        bob.on_relay(accept)
+        relay = await alice.open_relay(BOB, b"task", asyncio.Protocol, timeout_s=10)
+
+        def is_ended():
+            alice.end_unanswered(BOB)
+            return relay.is_closing()
+
+        assert not is_ended(), "its kernel answers"
+        subprocess.run(["ip", "link", "set", "lo", "down"], check=True)
+        relay.write(b"x")
+        await until(is_ended)
+
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+peers.HOUSEKEEPING_INTERVAL_S = 3600  # which would end it, too, but later
+asyncio.run(main())
 """
 
 
@@ -45,9 +73,10 @@ def test_a_connection_that_is_closed_already_is_not_lost() -> None:
 
 
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
-def test_a_lost_host_is_told_from_a_reader_that_takes_nothing() -> None:
-    program = ["unshare", "--net", sys.executable, "-c", SILENT_AND_LOST]
+@pytest.mark.parametrize("program", [SILENT_AND_LOST, RELAY_TO_A_SILENT_PEER], ids=["socket", "relay"])
+def test_a_lost_host_is_told_from_one_whose_kernel_answers(program: str) -> None:
+    words = ["unshare", "--net", sys.executable, "-c", program]
 
-    done = subprocess.run(program, capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(words, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=60, check=False)
 
     assert done.returncode == 0, done.stderr

@@ -172,23 +172,27 @@ async def test_what_has_no_room_is_told_with_the_reason(api: TestClient[Any, Any
 
 
 async def test_tasks_of_other_stacks_that_have_to_give_way_are_told(api: TestClient[Any, Any], tmp_path: Path) -> None:
-    reserved = "services:\n  {name}:\n    image: x\n    deploy: {{resources: {{reservations: {{cpus: 5}}}}}}\n"
-    await api.put("/v1/stacks/lesser", json={"compose": reserved.format(name="low")})
+    reserved = "services:\n  {name}:\n    image: x\n    deploy: {{resources: {{reservations: {{cpus: {cpus}}}}}}}\n"
+    two = reserved.format(name="low", cpus=3) + "    scale: 2\n"
+    await api.put("/v1/stacks/lesser", json={"compose": two})
     lesser = api.app[PEER].consensus.replica.state.services[ServiceId("lesser.low")].value
-    task = Task(
-        id=TaskId("t1"), service=lesser.id, slot=1, node=NODE, revision=lesser.revision,
-        template=lesser.spec.template, created_at=1.0,
-    )  # fmt: skip
-    await api.app[PEER].consensus.submit(Transaction((), (put(task.key, task),)))
-    (tmp_path / "compose.yaml").write_text(reserved.format(name="high") + "    x-swarmlet: {priority: 9}\n")
+    for slot in (1, 2):
+        task = Task(
+            id=TaskId(f"t{slot}"), service=lesser.id, slot=slot, node=NODE, revision=lesser.revision,
+            template=lesser.spec.template, created_at=1.0,
+        )  # fmt: skip
+        await api.app[PEER].consensus.submit(Transaction((), (put(task.key, task),)))
+    (tmp_path / "compose.yaml").write_text(reserved.format(name="high", cpus=7) + "    x-swarmlet: {priority: 9}\n")
 
     plan = json.loads((await command(api, "plan", "shop", str(tmp_path / "compose.yaml"), "-o", "json")).stdout)
     table = (await command(api, "plan", "shop", str(tmp_path / "compose.yaml"))).stdout
 
     assert [(each["service"], each["node"]) for each in plan["tasks"]] == [("shop.high", "node1")]
-    (displaced,) = plan["elsewhere"]
-    assert (displaced["action"], displaced["task"], displaced["node"]) == ("stop", "t1", "node1")
-    assert f"lesser.low, another stack: 1 task would stop on node1 ({displaced['reason']})" in table
+    displaced = sorted((each["action"], each["task"], each["node"]) for each in plan["elsewhere"])
+    assert displaced == [("stop", "t1", "node1"), ("stop", "t2", "node1")]
+    assert [line.strip() for line in table.splitlines() if "another stack" in line] == [
+        f"lesser.low, another stack: 2 tasks would stop on node1 ({plan['elsewhere'][0]['reason']})"
+    ]
 
 
 async def test_the_exit_status_tells_changes_where_asked(api: TestClient[Any, Any], tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from swarmlet.controllers import Situation, reconcile
 from swarmlet.controllers.nodes import commands as nodes
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import NodeId, ServiceId, StackName
-from swarmlet.model.observed import Liveness, Phase
+from swarmlet.model.observed import HostPorts, Liveness, Phase
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.service.placement import (
     HOSTNAME,
@@ -98,6 +98,17 @@ def test_what_stopping_tasks_still_hold_is_waited_for_and_nobody_is_blamed(three
 
     assert (problem.message, problem.per_node) == ("1 of 1 tasks wait until others that are stopping have left", {})
     assert three.settle().problems == {}
+
+
+def test_a_task_on_its_hosts_network_goes_where_neither_agent_nor_host_has_its_port(three: FakeCluster) -> None:
+    for node, ports in ((NodeId("n1"), HostPorts(agent=(80,))), (NodeId("n2"), HostPorts(others=(80,)))):
+        three.nodes[node] = replace(three.nodes[node], ports=ports)
+    on_host = a_template(ports=[80]).model_copy(update={"options": ContainerOptions(network=NetworkMode.HOST)})
+
+    three.deploy(a_stack(a_service(replicas=3).model_copy(update={"template": on_host})))
+    three.settle()
+
+    assert where(three) == ["n3"]
 
 
 def test_a_node_that_cant_get_the_image_is_left_for_one_that_has_it(three: FakeCluster) -> None:

@@ -1,5 +1,6 @@
 """Nodes of different releases side by side: what reaches the log, and what never reaches a disk."""
 
+from contextlib import closing
 from pathlib import Path
 
 import msgpack
@@ -9,7 +10,7 @@ from newer_builders import newer
 
 from swarmlet.drivers.raft.consensus import SUBMIT
 from swarmlet.drivers.raft.leader_calls import NoLeader
-from swarmlet.drivers.raft.log_filter import newer_format
+from swarmlet.drivers.raft.log_filter import LogFilter, newer_format
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Node, NodeStatus
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
@@ -17,6 +18,7 @@ from swarmlet.model.releases.versions import LEVEL, SNAPSHOT_FORMAT, TRANSACTION
 from swarmlet.model.transaction import Put, Transaction, put
 from swarmlet.raft.durable import Entry, EntryKind, Membership
 from swarmlet.raft.messages import AppendEntries, InstallSnapshot
+from swarmlet.storage import RaftStorage
 from swarmlet.store import Store, encode_transaction
 from swarmlet.transport import RemoteError
 
@@ -73,3 +75,18 @@ def test_what_a_newer_release_formats_is_found_before_it_is_persisted() -> None:
     assert newer_format(AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, transaction),))) is not None
     assert newer_format(chunk(later)) == f"the snapshot at entry 7 has format {SNAPSHOT_FORMAT + 1}"
     assert newer_format(chunk(snapshot)) is newer_format(chunk(later, offset=5)) is None
+
+
+def test_what_a_newer_release_formats_never_reaches_the_core_and_status_tells(tmp_path: Path) -> None:
+    def entries(format_: int) -> AppendEntries:
+        return AppendEntries(1, 1, 1, 1, (Entry(2, 1, EntryKind.NORMAL, bytes([0x95, format_]) + b"..."),))
+
+    with closing(RaftStorage.open(tmp_path / "raft.db")) as storage:
+        logs = LogFilter(storage)
+        known, later = (logs.wire.encode(NODE.id, entries(TRANSACTION_FORMAT + step)) for step in (0, 1))
+
+        assert logs.accepted(NODE.id, known, is_new=False) == entries(TRANSACTION_FORMAT)
+        assert logs.problems() == []
+        assert logs.accepted(NODE.id, later, is_new=False) is None
+        (problem,) = logs.problems()
+        assert "entry 2 of the log has format" in problem and "before it is upgraded" in problem
