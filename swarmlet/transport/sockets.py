@@ -2,7 +2,8 @@
 
 Rules (tcp(7)):
 - TCP_NODELAY everywhere: frames are already gathered per turn of the event loop.
-- Keepalive finds an idle connection whose other end vanished within 3 s.
+- Keepalive finds an idle connection whose other end vanished: one for rpc within 3 s, a relay within 10 s. Nobody
+  dials a user's connection again, so two lost probes must not end it.
 - TCP_USER_TIMEOUT finds one with unacknowledged data within 3 s, on rpc connections only: it also ends a
   connection whose reader takes nothing for that long, which is a fault in rpc and legitimate in a relay. There
   `is_lost` tells the two apart.
@@ -62,12 +63,13 @@ class HasDescriptor(Protocol):
 
 
 def tune_peer_socket(connected: HasDescriptor, *, is_rpc: bool) -> None:
+    silent_max_s = LOSS_NOTICED_S if is_rpc else UNANSWERED_MAX_S
     with borrowed(connected) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, LOSS_NOTICED_S - 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, silent_max_s - 1)
         if is_rpc:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, LOSS_NOTICED_S * 1000)
 

@@ -63,6 +63,28 @@ peers.HOUSEKEEPING_INTERVAL_S = 3600  # which would end it, too, but later
 asyncio.run(main())
 """
 
+IDLE_THROUGH_AN_OUTAGE = """
+import select, socket, subprocess
+from swarmlet.transport import sockets
+
+def connected(is_rpc):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        ends = socket.create_connection(server.getsockname(), timeout=10), server.accept()[0]
+    for end in ends:
+        sockets.tune_peer_socket(end, is_rpc=is_rpc)
+    return ends
+
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+(relay, far), (calls, _) = connected(is_rpc=False), connected(is_rpc=True)
+subprocess.run(["nft", "table ip outage { chain in { type filter hook input priority 0; policy drop; }; }"], check=True)
+assert select.select([calls], [], [], 10)[0], "a connection for calls is given up soon"
+assert not select.select([relay], [], [], 1)[0], "a user's is not"
+assert sockets.is_lost(relay, 1.0), "unless its peer is taken for dead"
+subprocess.run(["nft", "delete table ip outage"], check=True)
+far.send(b"x")
+assert relay.recv(1) == b"x"
+"""
+
 
 def test_a_connection_that_is_closed_already_is_not_lost() -> None:
     with socket.socket() as closed:
@@ -75,6 +97,15 @@ def test_a_connection_that_is_closed_already_is_not_lost() -> None:
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
 @pytest.mark.parametrize("program", [SILENT_AND_LOST, RELAY_TO_A_SILENT_PEER], ids=["socket", "relay"])
 def test_a_lost_host_is_told_from_one_whose_kernel_answers(program: str) -> None:
+    _run_in_a_network_of_its_own(program)
+
+
+@pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
+def test_an_idle_relay_outlives_lost_probes() -> None:
+    _run_in_a_network_of_its_own(IDLE_THROUGH_AN_OUTAGE)
+
+
+def _run_in_a_network_of_its_own(program: str) -> None:
     words = ["unshare", "--net", sys.executable, "-c", program]
 
     done = subprocess.run(words, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=60, check=False)
