@@ -1,12 +1,13 @@
 """How a table follows another, and which port of a peer relays are asked at: rules, tried with anything."""
 
 import msgpack
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from traffic_builders import ALICE, BOB
 
 from swarmlet.model.ids import Address, ServiceId, TaskId
-from swarmlet.traffic.relay_ports import DETOUR_S, PeerPlace, RelayPorts
+from swarmlet.traffic.relay_ports import PeerPlace, RelayPorts
 from swarmlet.traffic.table import (
     ANY_PORT,
     HERE,
@@ -149,11 +150,38 @@ def test_where_the_proper_port_does_not_answer_the_agent_is_asked_for_a_while() 
     assert ports.address(BOB, 0.0) == ("10.0.0.2", 8422), "an agent that has just started has not told it yet"
 
     ports.failed(BOB, 0.0, 0.0)
-    assert ports.address(BOB, 1.0) == ("10.0.0.2", 8421)
-    ports.failed(BOB, 2.0, 2.0)
-    assert ports.address(BOB, 3.0) == ("10.0.0.2", 8422)
-    ports.failed(BOB, 4.0, 4.0)
-    assert ports.address(BOB, 4.0 + DETOUR_S) == ("10.0.0.2", 8422)
+    assert ports.address(BOB, 0.1) == ("10.0.0.2", 8421)
+    ports.failed(BOB, 0.1, 0.2)
+    assert ports.address(BOB, 0.3) == ("10.0.0.2", 8422)
+
+
+@pytest.mark.parametrize("failures", range(1, 12))
+def test_a_second_after_a_host_is_back_no_relay_goes_by_its_agent(failures: int) -> None:
+    ports = RelayPorts()
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+    for number in range(failures):
+        ports.failed(BOB, 2.0 * number, 2.0 * number + 2.0)
+    back_at = 2.0 * failures
+
+    ports.answered(BOB, back_at)
+
+    assert ports.address(BOB, back_at + 1.0) == ("10.0.0.2", 8422)
+
+
+def test_a_port_behind_a_firewall_is_tried_ever_more_seldom_until_it_answers() -> None:
+    ports, tried_at = RelayPorts(), []
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+
+    for now in range(200):
+        if ports.address(BOB, now) == ("10.0.0.2", 8422):
+            tried_at.append(now)
+            ports.failed(BOB, now, now)
+        ports.answered(BOB, now)
+    assert tried_at == [0, 1, 3, 7, 15, 31, 63, 123, 183]
+
+    ports.answered(BOB, 300.0)
+    ports.failed(BOB, 301.0, 301.0)
+    assert ports.address(BOB, 302.0) == ("10.0.0.2", 8422)
 
 
 def test_relays_that_fail_together_change_the_port_once() -> None:
