@@ -16,8 +16,8 @@ from swarmlet.compose import scalars as read
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, items, key, needed, part
 from swarmlet.compose.reading import Reading, refused
 from swarmlet.compose.service.callers import CallerFields, caller
+from swarmlet.compose.service.health import HealthProbe, Readiness, http_path
 from swarmlet.compose.service.ingress import REQUESTS_MAX, Route
-from swarmlet.compose.service.life import HealthProbe, Readiness, http_path
 from swarmlet.compose.service.placement import OurPlacement, TolerationFields
 from swarmlet.compose.tree.marks import Mapping, Node
 from swarmlet.errors import shown

@@ -11,7 +11,8 @@ from swarmlet.compose.proxy_labels.words import is_for_proxies
 from swarmlet.compose.reading import DEFAULT_NETWORK, Reading
 from swarmlet.compose.scalars import Pair, boolean, integer, one_of, pairs, string
 from swarmlet.compose.service.extension import Extension, RollbackConfig, UpdateConfig
-from swarmlet.compose.service.life import Healthcheck, Life, RestartPolicyFields
+from swarmlet.compose.service.health import Healthcheck
+from swarmlet.compose.service.life import Life, RestartPolicyFields
 from swarmlet.compose.service.mounts import Mounts, WrittenMount
 from swarmlet.compose.service.network import Network, WrittenPort
 from swarmlet.compose.service.placement import DeployPlacement, placement_of, platform

@@ -1,7 +1,7 @@
 """Horizontal autoscaling: how many replicas a service has, by what its tasks use. Level-triggered and pure.
 
 Each look goes: metrics -> proposals (`proposals`) -> the largest of them -> windows and policies
-(`limits`). `assess` says the outcome with every reason on the way; any peer can ask it, the leader acts on it.
+(`pacing`). `assess` says the outcome with every reason on the way; any peer can ask it, the leader acts on it.
 Rules:
 - The chosen number is the service's `replicas`; a deploy keeps it (`kept_replicas`). What windows and policies need to
   know of earlier looks is the object `autoscaling/SERVICE`, so a new leader goes on where the last one was.
@@ -20,7 +20,7 @@ from msgspec import Struct
 from swarmlet.admission import Change, Refused, Who, admitted
 from swarmlet.controllers.isolation import deciding_on
 from swarmlet.controllers.outcome import Situation
-from swarmlet.controllers.scaling.limits import limited, recent_moves, stabilized, with_level
+from swarmlet.controllers.scaling.pacing import limited, recent_moves, stabilized, with_level
 from swarmlet.controllers.scaling.proposals import Proposal, ScaledTask, proposals
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Desired, Service, Task

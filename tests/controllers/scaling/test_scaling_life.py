@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from scaling_builders import LOOK_S, ScaledCluster, a_scaled_stack, by_cpu
 
 from swarmlet.controllers.scaling.autoscale import CHANGES_KEPT_MAX
-from swarmlet.controllers.scaling.limits import LEVELS_MAX, MOVES_MAX
+from swarmlet.controllers.scaling.pacing import LEVELS_MAX, MOVES_MAX
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.autoscale import ScalePolicy, ScalingRules
 from swarmlet.model.transaction import Transaction

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmlet.controllers.scaling.limits import LEVELS_MAX, SLICES, limited, stabilized, with_level
+from swarmlet.controllers.scaling.pacing import LEVELS_MAX, SLICES, limited, stabilized, with_level
 from swarmlet.model.service.autoscale import SCALE_DOWN, SCALE_UP, Autoscale, Level, ScalePolicy, ScalingRules, Select
 
 SCALING = Autoscale(
