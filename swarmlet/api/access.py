@@ -59,8 +59,8 @@ def _check_user(connected: socket.socket) -> None:
 def _check_token(headers: Mapping[str, str], token: str | None) -> None:
     if token is None:
         raise web.HTTPUnauthorized(
-            text="over TCP this agent takes no requests, since it has no api.token_file: use the command on its own "
-            "host as root or as the agent's user, who reach it by its Unix socket",
+            text="use the command as root or as the agent's user, on the agent's host: they reach it by its Unix "
+            "socket. Over TCP this agent refuses requests, since it has no api.token_file",
             headers={"WWW-Authenticate": "Bearer"},
         )
     given = headers.get("Authorization", "").removeprefix("Bearer ")

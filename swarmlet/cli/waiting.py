@@ -187,7 +187,7 @@ def _wait(target: str, left: Callable[[], Sequence[TaskView]], timeout_s: float 
             return
         grace_s = max(grace_s, *(task.stop_grace_s for task in tasks))
         counts = Counter(task.service for task in tasks)
-        what = ", ".join(f"{service} {count}" for service, count in sorted(counts.items()))
+        what = ", ".join(f"{counted(count, 'task')} of {service}" for service, count in sorted(counts.items()))
         progress.say(f"stopping: {what} (each has up to {grace_s:g} s to end)")
         if timeout_s is None and progress.passed_s - started_s > grace_s + STOP_PATIENCE_S:
             break

@@ -26,6 +26,17 @@ def no_such_tasks(target: str) -> Failed:
     return Failed("NoSuchTasks", told)
 
 
+def the_task(client: Client, target: str) -> TaskView:
+    """Raises `Failed` unless the target names just one."""
+    tasks = tasks_of(client, target)
+    if not tasks:
+        raise no_such_tasks(target)
+    if len(tasks) > 1:
+        told = f"'{target}' has {len(tasks)} tasks: name one, such as {tasks[0].service}.{tasks[0].slot}"
+        raise Failed("SeveralTasks", f"{told} or {tasks[0].id}")
+    return tasks[0]
+
+
 def tasks_of(
     client: Client, target: str | None, *, node: str | None = None, everything: bool = False, latest: bool = False
 ) -> list[TaskView]:

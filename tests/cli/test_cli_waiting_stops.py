@@ -61,7 +61,7 @@ def test_a_removal_waits_for_the_longest_grace_period_that_is_declared(
 
     wait_removed(Client.from_environment(), "shop", None, Progress())
 
-    assert "stopping: shop.web 1 (each has up to 120 s to end)" in capsys.readouterr().out
+    assert "stopping: 1 task of shop.web (each has up to 120 s to end)" in capsys.readouterr().out
 
 
 def test_what_outlives_its_grace_period_is_told(peer: Tasks) -> None:
@@ -95,4 +95,5 @@ def test_a_lost_host_is_not_waited_for_but_one_that_restarts_is(
     wait_removed(Client.from_environment(), "shop", None, Progress())
 
     said = capsys.readouterr().out
-    assert "stopping: shop.web 2" in said and f"{lost.node} can't be reached: 1 task there will end later" in said
+    assert "stopping: 2 tasks of shop.web" in said
+    assert f"{lost.node} can't be reached: 1 task there will end later" in said

@@ -157,7 +157,7 @@ def test_a_parked_task_runs_as_soon_as_somebody_says_so(three_hosts: Cluster, tm
     if command == "deploy":
         deploy(agent, tmp_path, **service)
     else:
-        three_hosts.agents[1].cli("retry", told["id"])
+        three_hosts.agents[1].cli("retry", f"{told['service']}.{told['slot']}")
         eventually("it runs", lambda: the_task(three_hosts)["ready"], 20)
 
     assert the_task(three_hosts)["id"] == told["id"]

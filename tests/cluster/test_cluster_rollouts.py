@@ -206,7 +206,7 @@ def test_what_is_hopeless_is_parked_with_its_reason_and_what_serves_goes_on(
         return [task for task in three_hosts.tasks(WEB) if "parked after 6 failures in a row" in task["message"]]
 
     task = eventually("it is parked", parked, 30)[0]
-    assert "status 127" in task["message"] and "tried again" in task["message"]
+    assert "status 127" in task["message"] and task["message"].endswith("for 1 min")
     assert serving <= {task["id"] for task in three_hosts.tasks(WEB) if task["ready"]}
     three_hosts.agents[1].cli("rollout", "abort", WEB)
     three_hosts.wait_converged("roll")

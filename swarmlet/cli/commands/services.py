@@ -16,7 +16,7 @@ from swarmlet.api.schema import services as schema
 from swarmlet.cli.client import Client, DryRunOption, path_to
 from swarmlet.cli.output import Progress, age, megabytes, report, show_table, told_programs
 from swarmlet.cli.waiting import TIMEOUT_S, AtCanaryStep, DetachOption, TimeoutOption, wait_converged, wait_scaled_down
-from swarmlet.cli.words import service_names, stack_and_service_names, tasks_of
+from swarmlet.cli.words import service_names, stack_and_service_names, tasks_of, the_task
 
 STOP_STATUSES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
 TOP_EVERY_S = 2.0
@@ -251,7 +251,10 @@ def top(
         time.sleep(TOP_EVERY_S)
 
 
-def retry(task: Annotated[str, typer.Argument(metavar="TASK", help="Its id, as `swarmlet tasks` shows it.")]) -> None:
+def retry(
+    task: Annotated[str, typer.Argument(metavar="TASK", help="Its id or its name, as `swarmlet tasks` shows them.")],
+) -> None:
     """Try a task again at once that has failed so often that its node waits long between two attempts."""
-    reply = Client.from_environment().write("POST", path_to("tasks", task, "retry"))
+    client = Client.from_environment()
+    reply = client.write("POST", path_to("tasks", the_task(client, task).id, "retry"))
     report(reply, f"{task}: tried again; see 'swarmlet tasks'")

@@ -96,11 +96,11 @@ class Restarts:
         if self.parked:
             self._parked_in_a_row += 1
             delay_s = settings.parked.delay_s(self._parked_in_a_row) * factor
-            how = f"parked after {self._failed_in_a_row} failures in a row, tried again {delay_s / 60:.0f} min later"
+            how = f"parked after {self._failed_in_a_row} failures in a row, for {delay_s / 60:.0f} min"
         else:
             self._parked_in_a_row = 0
             delay_s = settings.restart.delay_s(self._in_a_row) * factor
-            how = f"started again {delay_s:.3g} s later"
+            how = f"starts again after {delay_s:.3g} s"
         self.due_at = now + delay_s
         self.message = f"{why}; {how}"
 

@@ -44,3 +44,14 @@ def test_a_task_that_was_killed_as_it_was_told_shows_no_exit_status(table: Table
     stopped, crashed = table("tasks", Listing[TaskView](revision=3, items=tasks))
 
     assert ("137" in stopped, "137" in crashed) == (False, True)
+
+
+def test_retry_of_a_service_with_several_tasks_says_how_to_name_one(
+    raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listing = Listing[TaskView](revision=3, items=[a_task("t1"), a_task("t2", slot=2)])
+    monkeypatch.setenv("SWARMLET_ADDR", raw_peer(an_answer(200, listing.model_dump_json())).address)
+
+    refusal = CliRunner().invoke(app, ["retry", "shop.web"]).exception
+
+    assert str(refusal) == "'shop.web' has 2 tasks: name one, such as shop.web.1 or t1"

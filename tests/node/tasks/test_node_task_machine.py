@@ -137,7 +137,7 @@ def test_a_container_that_cant_be_started_again_is_replaced_at_once_and_counts_a
     bench = Bench.of(a_task()).run()
     bench.pass_time(60.0)
     bench.die(None)
-    assert bench.status.message == "ended, nobody saw how; started again 0.1 s later"
+    assert bench.status.message == "ended, nobody saw how; starts again after 0.1 s"
     bench.pass_time(0.1)
     assert bench.operation == Start(ContainerId("c1"))
 
@@ -165,7 +165,7 @@ def test_a_killed_container_is_started_again_in_place_after_100_ms() -> None:
 
     bench.die(137)
     assert bench.status.phase is Phase.BACKOFF and bench.status.endpoints == ()
-    assert bench.status.message == "exited with status 137 (SIGKILL); started again 0.1 s later"
+    assert bench.status.message == "exited with status 137 (SIGKILL); starts again after 0.1 s"
     bench.pass_time(0.1)
     assert bench.operation == Start(ContainerId("c1")), "nothing is asked before"
     bench.settle()
@@ -188,7 +188,7 @@ def test_a_crash_loop_slows_down_and_the_delay_is_forgotten_after_ten_minutes_of
     bench.pass_time(600.0)
     bench.die(1)
 
-    assert bench.status.message.endswith("started again 0.1 s later")
+    assert bench.status.message.endswith("starts again after 0.1 s")
 
 
 def test_an_exit_told_right_after_a_start_is_looked_into_since_it_may_be_old() -> None:
@@ -243,7 +243,7 @@ def test_a_start_that_the_engine_refuses_counts_as_an_exit() -> None:
     bench.refuse(ContainerFailed, "exec: no-such-file: not found")
 
     assert bench.status.phase is Phase.BACKOFF
-    assert bench.status.message == "exec: no-such-file: not found; started again 0.1 s later"
+    assert bench.status.message == "exec: no-such-file: not found; starts again after 0.1 s"
     bench.pass_time(0.1)
     assert isinstance(bench.operation, Start)
 
@@ -386,7 +386,7 @@ def test_an_unhealthy_task_leaves_the_proxies_at_once_and_is_restarted_after_the
     bench.answer()
     bench.answer()
     assert bench.status.phase is Phase.BACKOFF
-    assert bench.status.message.startswith("health check failed 2 times in a row: GET / answered 500; started again")
+    assert bench.status.message.startswith("health check failed 2 times in a row: GET / answered 500; starts again")
     bench.settle(1.0)
 
     assert bench.status.ready and bench.status.restarts == 1 and bench.made == 1
