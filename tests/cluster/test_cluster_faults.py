@@ -143,7 +143,7 @@ def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
     eventually("it is counted", lambda: counted in agent.get("/metrics"))
 
 
-@pytest.mark.parametrize("command", ["deploy", "retry"])
+@pytest.mark.parametrize("command", ["deploy", "retry-by-id", "retry-by-name"])
 def test_a_parked_task_runs_as_soon_as_somebody_says_so(three_hosts: Cluster, tmp_path: Path, command: str) -> None:
     agent, missing = three_hosts.agents[0], tmp_path / "missing.conf"
     service = {"command": ["sleep", "600"], "volumes": [f"{missing}:/etc/app.conf"], "deploy": pinned(agent)}
@@ -157,7 +157,8 @@ def test_a_parked_task_runs_as_soon_as_somebody_says_so(three_hosts: Cluster, tm
     if command == "deploy":
         deploy(agent, tmp_path, **service)
     else:
-        three_hosts.agents[1].cli("retry", f"{told['service']}.{told['slot']}")
+        task = told["id"] if command == "retry-by-id" else f"{told['service']}.{told['slot']}"
+        three_hosts.agents[1].cli("retry", task)
         eventually("it runs", lambda: the_task(three_hosts)["ready"], 20)
 
     assert the_task(three_hosts)["id"] == told["id"]
