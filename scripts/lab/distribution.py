@@ -4,10 +4,11 @@
     scripts/distribution --bare trixie sh                     a new user's host: Python and nothing else of ours
 
 A release's root is made once by mmdebstrap and kept in the cache (`XDG_CACHE_HOME`). Every run gets a copy of it,
-entered as a root of its own, and leaves nothing behind.
+entered as a root of its own, and leaves nothing behind outside the cache.
 
 Rules:
 - Processes, mounts and files belong to the run and end with it; the network and the control groups are the machine's.
+- A run with the checkout has its history, and shares the cache: every test can run there.
 - Of this machine's environment only what is needed to reach mirrors goes in (`PASSED_ON`).
 - A cached root is complete or absent: it is made beside its place, under a lock, and renamed.
 """
@@ -43,12 +44,13 @@ CERTIFICATES = Path("etc/ssl/certs/ca-certificates.crt")
 # The second shell is the first process of its world: it stays, to reap what its command leaves behind.
 ENTER = """\
 set -e
-root=$1 folder=$2
-shift 2
+root=$1 folder=$2 cache=$3
+shift 3
 mount --bind "$root" "$root"
 cd "$root"
 mount --rbind /sys sys
 mount --rbind /dev dev
+[ -z "$cache" ] || { mkdir -p root/.cache/swarmlet && mount --bind "$cache" root/.cache/swarmlet; }
 mount -t proc proc proc
 mount -t tmpfs tmpfs run
 mkdir -p run/old run/lock
@@ -85,6 +87,8 @@ def host(release: str, bare: bool = False) -> Iterator[Path]:
         _acquaint(root)
         if not bare:
             _copy_checkout(root)
+            if (history := CHECKOUT / ".git").is_dir():  # the test of upgrades builds an earlier release from it
+                shutil.copytree(history, root / INSIDE.lstrip("/") / ".git")
         yield root
     finally:
         workspace.close()
@@ -110,15 +114,18 @@ def prepared(release: str, kind: str, made_of: str, make: Callable[[Path], None]
         return root
 
 
-def enter(root: Path, folder: str = "/") -> list[str]:
-    """The words before a command so that it runs there; killing that process (SIGKILL) ends all that it started."""
+def enter(root: Path, folder: str = "/", cache: Path | None = None) -> list[str]:
+    """The words before a command so that it runs there; killing that process (SIGKILL) ends all that it started.
+
+    `cache`: roots that tests in there need not make again.
+    """
     environment = {name: value for name, value in os.environ.items() if PASSED_ON.fullmatch(name)}
     environment |= {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root"}
     environment |= {"LANG": "C.UTF-8"}
     return [
         *("env", "-i", *(f"{name}={value}" for name, value in environment.items())),
         *("unshare", "--mount", "--pid", "--fork", "--kill-child", "--propagation", "private"),
-        *("sh", "-c", ENTER, "enter", str(root), folder),
+        *("sh", "-c", ENTER, "enter", str(root), folder, str(cache or "")),
     ]
 
 
@@ -185,10 +192,14 @@ def _mirror() -> str:
     return found.group(1) if found else DEFAULT_MIRROR
 
 
+def _cache() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute() / "swarmlet"
+
+
 @contextmanager
 def _locked(release: str) -> Iterator[Path]:
     """The release's folder in the cache, for one process at a time."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "swarmlet" / release
+    cache = _cache() / release
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -221,7 +232,7 @@ def main() -> int:
     given = parser.parse_args()
     try:
         with host(given.release, given.bare) as root:
-            entered = enter(root, "/" if given.bare else INSIDE)
+            entered = enter(root) if given.bare else enter(root, INSIDE, _cache())
             return subprocess.run([*entered, *(given.command or ["sh"])], check=False).returncode
     except CantBeHad as reason:
         _say(f"no host of {RELEASES[given.release]}: {reason}")
