@@ -116,6 +116,20 @@ def containers(three: Cluster) -> dict[str, str]:
     return found
 
 
+def listen_overflows(three: Cluster) -> int:
+    """How often the tasks' own servers had no room for a connection (busybox queues nine).
+
+    Requests that fail without any were lost on their way to the task.
+    """
+    count = 0
+    for host in three.hosts:
+        assert isinstance(host, NamespaceHost)
+        for pid in run(*host.podman(), "ps", *WEB, "--format", "{{.Pid}}").split():
+            names, values, *_ = map(str.split, Path(f"/proc/{pid}/net/netstat").read_text().splitlines())
+            count += int(values[names.index("ListenOverflows")])
+    return count
+
+
 def run_release(three: Cluster, agent: Agent, release: Release) -> None:
     """Restart one agent as a packet manager would: stopped, replaced, started."""
     agent.stop()
@@ -169,6 +183,7 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
             eventually("one more", lambda: len(containers(three)) == REPLICAS + 1)
 
         assert running.items() <= containers(three).items(), "what is stored in another way from now on runs on"
+        load["listen_overflows"] = listen_overflows(three)
         print(load, len(writer.acknowledged), "writes")  # noqa: T201 - the figures, for `pytest -rP`
         assert (load["failed"], load["failures"]) == (0, [])
         assert load["rate"] >= 0.99 * RATE, "there was load all along"
