@@ -29,6 +29,8 @@ PODMAN_PACKAGES = (
     "conmon",
 )
 SOCKET_DEADLINE_S = 20.0
+EMPTY_AT_BOOT = ("/run/containers", "/run/netns", "/run/runc")
+"""Each host's own: its containers' addresses, their network namespaces, and the OCI runtime's record of them."""
 DROP_TABLE = "swarmlet_lab"
 CONTAINERS_CONF = """\
 [containers]
@@ -218,13 +220,10 @@ class NamespaceHost(Host):
 
     def _boot(self) -> None:
         """What is there from one start of a machine to the next: mounts of its own, which outlive its engine."""
-        # Each host needs a private /run/containers, and keeps its containers' network namespaces in /run/netns.
         mounted = self.directory / "mounted"
         mounted.unlink(missing_ok=True)
-        script = (
-            "mkdir -p /run/containers /run/netns && mount -t tmpfs tmpfs /run/containers && "
-            f"mount -t tmpfs tmpfs /run/netns && touch {mounted} && exec sleep infinity"
-        )
+        mounts = (f"mkdir -p {folder} && mount -t tmpfs tmpfs {folder}" for folder in EMPTY_AT_BOOT)
+        script = " && ".join((*mounts, f"touch {mounted}", "exec sleep infinity"))
         self._mounts = self.start(["unshare", "-m", "sh", "-c", script], "mounts.log", engine=True)
         self._wait_for(mounted, self._mounts, "mounts.log")
         self.start_engine()

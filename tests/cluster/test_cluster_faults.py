@@ -221,3 +221,19 @@ def test_a_host_that_is_back_within_two_seconds_does_its_half_done_job_again(
 
     eventually("it has succeeded", lambda: asked.get(f"/v1/jobs/{APP}")["runs"][0]["state"] == "succeeded", 60)
     assert sorted(line for each in notes.iterdir() for line in each.read_text().split()) == ["begun", "begun", "done"]
+
+
+def test_after_a_power_cut_a_container_starts_at_the_first_try(three_hosts: Cluster, tmp_path: Path) -> None:
+    """The other agents end, too, so that nobody replaces the task meanwhile."""
+    agent = three_hosts.leader()
+    deploy(agent, tmp_path, command=["sleep", "600"], deploy=pinned(agent))
+    logged_bytes = agent.log_file.stat().st_size
+
+    for each in three_hosts.agents:
+        each.kill()
+    agent.host.power_off()
+    agent.host.power_on()
+    three_hosts.start()
+
+    eventually("it runs again", lambda: the_task(three_hosts, agent)["phase"] == "running", 60)
+    assert b"OCI runtime error" not in agent.log_file.read_bytes()[logged_bytes:]
