@@ -30,7 +30,9 @@ PODMAN_PACKAGES = (
 )
 SOCKET_DEADLINE_S = 20.0
 EMPTY_AT_BOOT = ("/run/containers", "/run/netns", "/run/runc")
-"""Each host's own: its containers' addresses, their network namespaces, and the OCI runtime's record of them."""
+"""What engines keep in memory of containers beside their own folders: another one's must not be seen, a host that is
+started anew must have lost it."""
+MOUNT_EMPTY = " && ".join(f"mkdir -p {folder} && mount -t tmpfs tmpfs {folder}" for folder in EMPTY_AT_BOOT)
 DROP_TABLE = "swarmlet_lab"
 CONTAINERS_CONF = """\
 [containers]
@@ -222,8 +224,7 @@ class NamespaceHost(Host):
         """What is there from one start of a machine to the next: mounts of its own, which outlive its engine."""
         mounted = self.directory / "mounted"
         mounted.unlink(missing_ok=True)
-        mounts = (f"mkdir -p {folder} && mount -t tmpfs tmpfs {folder}" for folder in EMPTY_AT_BOOT)
-        script = " && ".join((*mounts, f"touch {mounted}", "exec sleep infinity"))
+        script = f"{MOUNT_EMPTY} && touch {mounted} && exec sleep infinity"
         self._mounts = self.start(["unshare", "-m", "sh", "-c", script], "mounts.log", engine=True)
         self._wait_for(mounted, self._mounts, "mounts.log")
         self.start_engine()

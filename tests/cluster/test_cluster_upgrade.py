@@ -11,9 +11,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from one_service import host_of
 
 from lab.cluster import Agent, ApiFailure, Cluster, ask, cluster, eventually
-from lab.hosts import NamespaceHost
 from lab.release import PRESENT, Release, earlier, why_not_in_history
 from lab.workspace import run
 from swarmlet.model.releases.versions import LEVEL
@@ -108,8 +108,7 @@ class Writer:
 def containers(three: Cluster) -> dict[str, str]:
     """Of the stack `web`, on all hosts: since when each runs, by id."""
     found = {}
-    for host in three.hosts:
-        assert isinstance(host, NamespaceHost)
+    for host in map(host_of, three.agents):
         for line in run(*host.podman(), "ps", "--no-trunc", *WEB, "--format", "{{.ID}} {{.StartedAt}}").splitlines():
             id_, _, since = line.partition(" ")
             found[id_] = since
@@ -122,8 +121,7 @@ def listen_overflows(three: Cluster) -> int:
     Requests that fail without any were lost on their way to the task.
     """
     count = 0
-    for host in three.hosts:
-        assert isinstance(host, NamespaceHost)
+    for host in map(host_of, three.agents):
         for pid in run(*host.podman(), "ps", *WEB, "--format", "{{.Pid}}").split():
             names, values, *_ = map(str.split, Path(f"/proc/{pid}/net/netstat").read_text().splitlines())
             count += int(values[names.index("ListenOverflows")])

@@ -29,6 +29,7 @@ import requests
 from podman import PodmanClient
 from podman.errors import PodmanError
 
+from lab.hosts import MOUNT_EMPTY
 from lab.workspace import kill_monitored
 
 TEST_IMAGE = "localhost/swarmlet-test:1"
@@ -46,10 +47,6 @@ default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
 runtime = "runc"
 events_logger = "file"
 """
-
-PRIVATE = ("/run/containers", "/run/netns", "/run/runc")
-"""What engines keep in memory of containers beside their own folders: another one's must not be seen, a host that is
-started anew must have lost it."""
 
 KNOWN_TO_THE_HOST = "printer"
 """A name in its hosts file."""
@@ -176,10 +173,9 @@ class PodmanService:
     def _hold_namespace(self) -> None:
         if self.holder is not None:
             return
-        private = " && ".join(f"mkdir -p {at} && mount -t tmpfs tmpfs {at}" for at in PRIVATE)
         enter = ["nsenter", f"--net={self.net_namespace}"] if self.net_namespace else []
         self.holder = subprocess.Popen(
-            [*enter, "unshare", "-m", "sh", "-c", f"{private} && echo ready && exec sleep infinity"],
+            [*enter, "unshare", "-m", "sh", "-c", f"{MOUNT_EMPTY} && echo ready && exec sleep infinity"],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             start_new_session=True,
