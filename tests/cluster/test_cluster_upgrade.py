@@ -1,10 +1,11 @@
-"""Three hosts with the release before this one are upgraded one after the other, under load, and one goes back between.
+"""Three hosts with an earlier release are upgraded one after the other, under load, and one goes back between.
 
 What is measured: containers (none may end, and none may be made); requests to the published port at a steady rate, to
-all three hosts in turn and never repeated; and writes to the key-value API (what was acknowledged has to be there in
-the end).
+all three hosts in turn and never repeated, unless a release without a traffic process takes part; and writes to the
+key-value API (what was acknowledged has to be there in the end).
 """
 
+import itertools
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,8 +21,11 @@ from swarmlet.model.releases.versions import LEVEL
 
 pytestmark = pytest.mark.cluster
 
-BEFORE, LEVEL_BEFORE = "0ec7848", 3
-"""The release that has to be upgraded without a stop, and its feature level."""
+EARLIER = {1: "17ace7e", 2: "f7e9cf0", 3: "0ec7848"}
+"""All releases before this one, by their feature levels."""
+LEVEL_BEFORE = max(EARLIER)
+LEVEL_OF_TRAFFIC_PROCESS = 3
+"""In releases below it, a host's ports are closed while its agent restarts, and requests go on to the next host."""
 RATE = 200
 WRITE_PAUSE_S = 0.02
 LEADERS_TURNS = (0, 1, 2)
@@ -58,11 +62,11 @@ services:
 """
 
 
-@pytest.fixture(scope="module")
-def before() -> Release:
-    if (reason := why_not_in_history(BEFORE)) is not None:
+def release_of(level: int) -> Release:
+    commit = EARLIER[level]
+    if (reason := why_not_in_history(commit)) is not None:
         pytest.skip(reason)
-    return earlier(BEFORE)
+    return earlier(commit)
 
 
 class Writer:
@@ -70,13 +74,13 @@ class Writer:
 
     def __init__(self, agents: list[Agent]) -> None:
         self._agents = agents
+        self._numbers = itertools.count(1)
         self._ended = threading.Event()
         self.acknowledged: list[int] = []
 
     def run(self) -> None:
-        number = 0
         while not self._ended.wait(WRITE_PAUSE_S):
-            number += 1
+            number = next(self._numbers)
             for agent in (*self._agents[number % 3 :], *self._agents[: number % 3]):
                 with suppress(OSError, ApiFailure):  # restarting, or without a leader: the next one may take it
                     agent.request("PUT", f"/v1/kv/upgrade/{number:06d}", number, timeout_s=5)
@@ -96,6 +100,7 @@ class Writer:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
+        self._ended.clear()
         thread = threading.Thread(target=self.run)
         thread.start()
         try:
@@ -137,25 +142,48 @@ def run_release(three: Cluster, agent: Agent, release: Release) -> None:
     three.wait_converged("web", asked=agent)
 
 
+def in_order(three: Cluster, leaders_turn: int) -> list[Agent]:
+    leader = three.leader()
+    order = [agent for agent in three.agents if agent is not leader]
+    order.insert(leaders_turn, leader)
+    return order
+
+
+def wait_for_level(three: Cluster, level: int) -> None:
+    eventually(f"level {level}", lambda: all(each.get("/v1/status")["feature_level"] == level for each in three.agents))
+
+
+@contextmanager
+def nothing_lost(three: Cluster, writer: Writer, *load_options: str) -> Iterator[None]:
+    """Requests and writes for as long as the block takes, of which none may fail or be lost."""
+    written = len(writer.acknowledged)
+    with three.under_load(RATE, *load_options) as load, writer.writing():
+        yield
+    load |= {"listen_overflows": listen_overflows(three), "writes": len(writer.acknowledged) - written}
+    print(load)  # noqa: T201 - the figures, for `pytest -rP`
+    assert (load["failed"], load["failures"]) == (0, [])
+    assert load["rate"] >= 0.99 * RATE, "there was load all along"
+    assert load["writes"] > 100
+    assert writer.lost() == []
+    for agent in three.agents:
+        eventually(f"{agent.name} tells no problem", lambda agent=agent: not agent.get("/v1/status")["problems"])
+
+
 @pytest.mark.parametrize("turn", LEADERS_TURNS)
-def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
-    before: Release, turn: int, tmp_path: Path
-) -> None:
+def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(turn: int, tmp_path: Path) -> None:
+    before = release_of(LEVEL_BEFORE)
     file, everywhere = tmp_path / "compose.yaml", tmp_path / "everywhere.yaml"
     file.write_text(STACK)
     new = tmp_path / "new.yaml"
     new.write_text(NEW_FIELD)
     with cluster(3, "podman", before) as three:
         three.start()
-        leader = three.leader()
-        order = [agent for agent in three.agents if agent is not leader]
-        order.insert(turn, leader)
-        first, second, last = order
+        first, second, last = in_order(three, turn)
         first.cli("deploy", "web", str(file))
-        running, writer = containers(three), Writer(three.agents)
+        running = containers(three)
         assert len(running) == REPLICAS
 
-        with three.under_load(RATE) as load, writer.writing():
+        with nothing_lost(three, Writer(three.agents)):
             run_release(three, first, PRESENT)
             assert "nothing changed" in first.cli("deploy", "web", str(file)).stdout
             everywhere.write_text(EVERYWHERE.format(version=1))
@@ -170,7 +198,7 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
             assert containers(three) == running, "also one that went back leaves all as it is"
 
             run_release(three, last, PRESENT)
-            eventually("new fields may be used", lambda: last.get("/v1/status")["feature_level"] == LEVEL)
+            wait_for_level(three, LEVEL)
             last.cli("deploy", "new", str(new))
             eventually("every host has the ingress", lambda: all(ask(address, 80) for address in three.addresses), 30)
             everywhere.write_text(EVERYWHERE.format(version=2))
@@ -181,11 +209,36 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(
             eventually("one more", lambda: len(containers(three)) == REPLICAS + 1)
 
         assert running.items() <= containers(three).items(), "what is stored in another way from now on runs on"
-        load["listen_overflows"] = listen_overflows(three)
-        print(load, len(writer.acknowledged), "writes")  # noqa: T201 - the figures, for `pytest -rP`
-        assert (load["failed"], load["failures"]) == (0, [])
-        assert load["rate"] >= 0.99 * RATE, "there was load all along"
-        assert len(writer.acknowledged) > 100
-        assert writer.lost() == []
-        for agent in three.agents:
-            eventually(f"{agent.name} tells no problem", lambda agent=agent: not agent.get("/v1/status")["problems"])
+
+
+@pytest.mark.parametrize("turn", LEADERS_TURNS)
+def test_a_cluster_of_the_first_release_comes_through_all_later_ones(turn: int, tmp_path: Path) -> None:
+    """This release then has logs, objects and containers that the one before it never would have made."""
+    if not run("podman", "--version").split()[-1].startswith("4."):
+        pytest.skip("the first release runs with Podman 4 only")
+    releases = {level: release_of(level) for level in EARLIER} | {LEVEL: PRESENT}
+    file, everywhere = tmp_path / "compose.yaml", tmp_path / "everywhere.yaml"
+    file.write_text(STACK)
+    with cluster(3, "podman", releases[1]) as three:
+        three.start()
+        agent = three.agents[0]
+        agent.cli("deploy", "web", str(file))
+        running, writer = containers(three), Writer(three.agents)
+        assert len(running) == REPLICAS
+
+        for old, new in itertools.pairwise(releases):
+            first, second, last = in_order(three, turn)
+            options = ["--elsewhere"] if old < LEVEL_OF_TRAFFIC_PROCESS else []
+            with nothing_lost(three, writer, *options):
+                for each, level in (first, new), (second, new), (first, old), (first, new), (last, new):
+                    run_release(three, each, releases[level])
+                wait_for_level(three, new)
+                everywhere.write_text(EVERYWHERE.format(version=new))
+                last.cli("deploy", "everywhere", str(everywhere))
+            assert containers(three) == running
+
+        agent.cli("scale", "web.web", str(REPLICAS + 1))
+        assert running.items() < containers(three).items()
+        agent.cli("restart", "web.web")
+        eventually("all are replaced", lambda: containers(three).keys().isdisjoint(running), 30)
+        assert all(ask(address) for address in three.addresses)
