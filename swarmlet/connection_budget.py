@@ -102,7 +102,7 @@ class Account:
         )
 
 
-class Budget(Struct, frozen=True):
+class ConnectionBudget(Struct, frozen=True):
     api: Account
     published: Account
     """Clients of published ports, and these ports themselves."""
@@ -116,7 +116,7 @@ class Budget(Struct, frozen=True):
     """Connections to the peers' port that have not yet shown who they are."""
 
     @classmethod
-    def of(cls, descriptors: int) -> "Budget":
+    def of(cls, descriptors: int) -> "ConnectionBudget":
         """`descriptors`: how many this process may have open (RLIMIT_NOFILE)."""
         total = min(descriptors, DESCRIPTORS_USED_MAX)
         outside = total - min(int(total * CONTROL_PART), CONTROL_MAX)

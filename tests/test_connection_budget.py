@@ -2,12 +2,19 @@
 
 import pytest
 
-from swarmlet.connection_budget import BUFFER_BYTES_MAX, BUFFER_BYTES_MIN, TOLD_FOR_S, Account, Budget, buffer_bytes
+from swarmlet.connection_budget import (
+    BUFFER_BYTES_MAX,
+    BUFFER_BYTES_MIN,
+    TOLD_FOR_S,
+    Account,
+    ConnectionBudget,
+    buffer_bytes,
+)
 
 
 @pytest.mark.parametrize("descriptors", [64, 256, 1_024, 20_000, 1 << 30])
 def test_all_kinds_of_clients_together_leave_the_control_plane_its_part(descriptors: int) -> None:
-    budget = Budget.of(descriptors)
+    budget = ConnectionBudget.of(descriptors)
 
     limits = [
         account.limit for account in (budget.api, budget.published, budget.peers, budget.relays, budget.strangers)

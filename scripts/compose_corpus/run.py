@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from compose_corpus.invented import invented
 from swarmlet.cli.compose_files import UnreadableFile, read_compose_files, stack_name
-from swarmlet.compose import Asked, ComposeError, Source, check_stack
+from swarmlet.compose import ComposeError, ComposeSource, RecordedLookups, check_stack
 from swarmlet.compose.service.mounts import HOME_VARIABLE
 from swarmlet.compose.tree.marks import Place
 
@@ -93,9 +93,9 @@ def check(path: Path) -> Verdict:
 
     given = replace(
         found,
-        sources=(Source(str(path), found.sources[0].text),),
+        sources=(ComposeSource(str(path), found.sources[0].text),),
         variables={**variables, **found.variables},
-        files=Asked(text_of),
+        files=RecordedLookups(text_of),
     )
     checked = check_stack(stack_name(found), given)
     return Verdict(path, checked.errors, {name: variables[name] for name in variables.keys() - found.variables.keys()})

@@ -15,7 +15,7 @@ from swarmlet.drivers.gossip.membership import Membership
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.model.observed import FACTS_KEY, NODE_PROBLEMS_KEY, NodeFacts, NodeProblems, VipStatus
-from swarmlet.node.host_news import StockKeys
+from swarmlet.node.host_news import CacheKeys
 from swarmlet.node.loop import NodeLoop
 from swarmlet.storage import DataDirectory
 from swarmlet.traffic.feeder import Traffic
@@ -34,7 +34,7 @@ class Facts:
     def __init__(self, config: Config, consensus: Consensus, membership: Membership) -> None:
         self._config, self._offered = config, offered(config)
         self._consensus, self._membership = consensus, membership
-        self._stock: StockKeys = ((), ())
+        self._cache: CacheKeys = ((), ())
         self._is_new = True
         self._vips: dict[str, VipStatus] = {}
 
@@ -46,8 +46,8 @@ class Facts:
                 await wait_at_most(changed, 1.0)
         self.publish()
 
-    def take_stock(self, stock: StockKeys) -> None:
-        self._stock = stock
+    def take_cache(self, cache: CacheKeys) -> None:
+        self._cache = cache
         self.publish()
 
     def take_vip(self, address: str, status: VipStatus) -> None:
@@ -74,8 +74,8 @@ class Facts:
                 zone=config.zone,
                 devices=config.resources.device_counts,
                 device_ids={kind: tuple(has) for kind, has in config.resources.named_devices.items()},
-                images=self._stock[0],
-                volumes=self._stock[1],
+                images=self._cache[0],
+                volumes=self._cache[1],
                 is_new=self._is_new,
                 bootstrap_expect=0 if self._consensus.formed else config.bootstrap_expect,
                 takes_ingress=config.takes_ingress,

@@ -22,7 +22,7 @@ from swarmlet.agent.peers import KnownPeers
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app, serve
 from swarmlet.config import Config, advertised_address
-from swarmlet.connection_budget import Budget
+from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.controllers.addresses import without_subnet
 from swarmlet.controllers.certificates.problems import problems_of_certificates
 from swarmlet.controllers.nodes import feature_level
@@ -59,7 +59,7 @@ from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import ADDRESSES
 from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, USES_KEY, Address
 from swarmlet.model.subnets import own_subnet
-from swarmlet.node.host_news import HostPortsLoop, StockLoop, given_ports
+from swarmlet.node.host_news import HostPortsLoop, ImageCacheLoop, given_ports
 from swarmlet.node.loop import NodeLoop
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.usage.loop import UsageLoop
@@ -120,7 +120,7 @@ class Agent:
         self._credentials = PeerCredentials(ring, self.node_id)
         self._sealer = DatagramSealer(ring, config.cluster, now)
         descriptors = interpreter.raise_descriptor_limit()
-        self._budget = Budget.of(descriptors)
+        self._budget = ConnectionBudget.of(descriptors)
         self.network = PeerNetwork(self.node_id, self._credentials, config.address, self._address_of, self._budget)
         self.datagrams = DatagramEndpoint(config.address, self._sealer)
         local = Member(self.node_id, config.name, advertised_address(config), data.next_generation())
@@ -174,7 +174,7 @@ class Agent:
             is_proven=lambda task: is_woken(self.consensus.replica.state, task),
         )
         self.facts = Facts(config, self.consensus, self.membership)
-        self.stock = StockLoop(runtime, lambda: self.node_loop.changes, self.facts.take_stock)
+        self.image_cache = ImageCacheLoop(runtime, lambda: self.node_loop.changes, self.facts.take_cache)
         self.usage = UsageLoop(
             runtime,
             self.node_loop.statuses,
@@ -329,7 +329,7 @@ class Agent:
             self.certificate_files.run(),
             self.usage.run(),
             self.canaries.run(lambda: self.consensus.replica.state, self.consensus.replica.changed),
-            self.stock.run(),
+            self.image_cache.run(),
             self._feed_node_loop(),
             self.traffic.run(
                 lambda: self.consensus.replica.state,

@@ -13,7 +13,7 @@ from swarmlet.config import Config, check_host, load_secrets
 from swarmlet.drivers.raft.log_filter import LogSuperseded
 from swarmlet.errors import SwarmletError
 from swarmlet.logging import configure_logging
-from swarmlet.storage import DataDirectory, Progress, set_log_aside
+from swarmlet.storage import DataDirectory, LogProgress, set_log_aside
 
 log = structlog.get_logger()
 
@@ -73,4 +73,4 @@ async def _run_until_superseded(config: Config, stop: asyncio.Event) -> LogSuper
 
 def _set_log_aside(config: Config, superseded: LogSuperseded) -> None:
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as data:
-        set_log_aside(data.raft_log, "superseded", Progress(lineage=superseded.newer))
+        set_log_aside(data.raft_log, "superseded", LogProgress(lineage=superseded.newer))

@@ -58,7 +58,7 @@ class Contended(SwarmletError):
         super().__init__(f"others changed the same objects {CONFLICT_ATTEMPTS_MAX} times in between: try again")
 
 
-class Routes(web.RouteTableDef):
+class ApiRoutes(web.RouteTableDef):
     def shows(self, path: str, takes_long: bool = False) -> Callable[[View], View]:
         """`GET`, answered from one moment: by a model, or by several as a listing."""
 

@@ -185,7 +185,7 @@ def parsed(kind: type[ModelT], text: str | bytes, address: str = "") -> ModelT:
         raise NotAPeer(f"{place}: {fault['msg']}" if place else fault["msg"], address) from error
 
 
-class Client:
+class ApiClient:
     def __init__(self, addresses: tuple[str, ...], token: str | None) -> None:
         """Raises `NoPeer` and `Failed` for addresses and a token that can be none."""
         for address in addresses:
@@ -197,7 +197,7 @@ class Client:
         self._token = token
 
     @classmethod
-    def from_environment(cls) -> "Client":
+    def from_environment(cls) -> "ApiClient":
         """To the peers that the environment names, or to the agent on this host."""
         given = tuple(part.strip() for part in os.environ.get(ADDRESS_VARIABLE, "").split(",") if part.strip())
         return cls(given or addresses_here(), os.environ.get(TOKEN_VARIABLE))

@@ -16,7 +16,15 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
-from swarmlet.compose import CONTENT_BYTES_MAX, Asked, Given, Source, Unbuilt, check_stack, parse_env_file
+from swarmlet.compose import (
+    CONTENT_BYTES_MAX,
+    ComposeSource,
+    Given,
+    RecordedLookups,
+    Unbuilt,
+    check_stack,
+    parse_env_file,
+)
 from swarmlet.errors import SwarmletError
 
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
@@ -58,8 +66,8 @@ def read_compose_files(
     first, *others = paths
     folder = first.parent
     sources = (
-        Source(first.name, _text(first)),
-        *(Source(os.path.relpath(path, folder), _text(path)) for path in others),
+        ComposeSource(first.name, _text(first)),
+        *(ComposeSource(os.path.relpath(path, folder), _text(path)) for path in others),
     )
     dot_env = folder / ".env"
     with _named(dot_env):
@@ -76,9 +84,9 @@ def read_compose_files(
 
     given = Given(
         sources,
-        variables=Asked(known.get),
-        files=Asked(lambda name: _text(at(name)) if name == os.devnull or is_file(name) else None),
-        contents=Asked(lambda name: _content(at(name)) if is_file(name) else None),
+        variables=RecordedLookups(known.get),
+        files=RecordedLookups(lambda name: _text(at(name)) if name == os.devnull or is_file(name) else None),
+        contents=RecordedLookups(lambda name: _content(at(name)) if is_file(name) else None),
         profiles=frozenset({*profiles, *named}),
         folder=str(folder.absolute()),
         unbuilt=unbuilt,

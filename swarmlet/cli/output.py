@@ -104,7 +104,7 @@ def _lines(rows: list[list[str]]) -> Iterator[str]:
         yield "  ".join(padded).rstrip()
 
 
-class Progress:
+class ProgressLines:
     """What a command waits for: a line whenever that changes, with the time it took so far. Programs get none."""
 
     def __init__(self) -> None:

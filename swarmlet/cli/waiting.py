@@ -20,8 +20,8 @@ import typer
 
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
-from swarmlet.cli.client import ApiError, Client, may_pass
-from swarmlet.cli.output import Failed, Progress, counted
+from swarmlet.cli.client import ApiClient, ApiError, may_pass
+from swarmlet.cli.output import Failed, ProgressLines, counted
 from swarmlet.cli.words import tasks_of
 from swarmlet.errors import SwarmletError
 
@@ -44,7 +44,7 @@ LOST_PATIENCE_S = 10.0
 """A host that says nothing for longer is not being restarted. What it is to end ends when it is back."""
 
 
-def looks(look: Callable[[], LookT], timeout_s: float | None, progress: Progress) -> Iterator[LookT]:
+def looks(look: Callable[[], LookT], timeout_s: float | None, progress: ProgressLines) -> Iterator[LookT]:
     """What each look shows, at least one, until the time-out; None sets none. It counts since `progress` began.
 
     Raises what `look` raised where that won't pass, or did not in time.
@@ -65,7 +65,7 @@ def looks(look: Callable[[], LookT], timeout_s: float | None, progress: Progress
         time.sleep(POLL_S)
 
 
-def _is_over(timeout_s: float | None, progress: Progress) -> bool:
+def _is_over(timeout_s: float | None, progress: ProgressLines) -> bool:
     return timeout_s is not None and progress.passed_s >= timeout_s
 
 
@@ -85,7 +85,7 @@ class AtCanaryStep(NotConverged):
 
 
 def wait_converged(
-    look: Callable[[], ConvergingT], timeout_s: float, progress: Progress, wanted: Mapping[str, str] | None = None
+    look: Callable[[], ConvergingT], timeout_s: float, progress: ProgressLines, wanted: Mapping[str, str] | None = None
 ) -> ConvergingT:
     """Until a service, or every one of a stack, is as declared. Raises `NotConverged` with the reason when it won't be.
 
@@ -142,14 +142,14 @@ def _reason(service: ServiceView) -> str:
 
 def _progress_of(service: ServiceView, problems: bool) -> str:
     rest = f", {service.outdated} of an earlier revision" if service.outdated else ""
-    trouble = f" ({service.problem})" if service.problem and problems else ""
+    problem = f" ({service.problem})" if service.problem and problems else ""
     # A job that waits for its time wants nothing now.
     is_due = service.wanted or not service.mode.endswith("-job")
     count = f"{service.ready}/{service.wanted}" if is_due else "-"
-    return f"{service.name} {count}{rest}{trouble}"
+    return f"{service.name} {count}{rest}{problem}"
 
 
-def wait_removed(client: Client, stack: str, timeout_s: float | None, progress: Progress) -> None:
+def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progress: ProgressLines) -> None:
     """Until nothing of a removed stack runs any more."""
 
     def left() -> Sequence[TaskView]:
@@ -163,7 +163,7 @@ def wait_removed(client: Client, stack: str, timeout_s: float | None, progress: 
     _wait(stack, left, timeout_s, progress)
 
 
-def wait_scaled_down(client: Client, service: str, timeout_s: float | None, progress: Progress) -> None:
+def wait_scaled_down(client: ApiClient, service: str, timeout_s: float | None, progress: ProgressLines) -> None:
     """Until what a service has too many has ended."""
 
     def left() -> Sequence[TaskView]:
@@ -173,7 +173,9 @@ def wait_scaled_down(client: Client, service: str, timeout_s: float | None, prog
     _wait(service, left, timeout_s, progress)
 
 
-def _wait(target: str, left: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: Progress) -> None:
+def _wait(
+    target: str, left: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressLines
+) -> None:
     started_s = heard_s = progress.passed_s
     grace_s = 0.0
     for tasks in looks(left, timeout_s, progress):

@@ -11,7 +11,7 @@ from typing import Any
 
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import TaskView
-from swarmlet.cli.client import ApiError, Client, path_to
+from swarmlet.cli.client import ApiClient, ApiError, path_to
 from swarmlet.cli.output import Failed
 from swarmlet.errors import SwarmletError
 from swarmlet.model.quantities import BadQuantity
@@ -26,7 +26,7 @@ def no_such_tasks(target: str) -> Failed:
     return Failed("NoSuchTasks", told)
 
 
-def the_task(client: Client, target: str) -> TaskView:
+def the_task(client: ApiClient, target: str) -> TaskView:
     """Raises `Failed` unless the target names just one."""
     tasks = tasks_of(client, target)
     if not tasks:
@@ -38,10 +38,10 @@ def the_task(client: Client, target: str) -> TaskView:
 
 
 def tasks_of(
-    client: Client, target: str | None, *, node: str | None = None, everything: bool = False, latest: bool = False
+    client: ApiClient, target: str | None, *, node: str | None = None, everything: bool = False, latest: bool = False
 ) -> list[TaskView]:
     """Those that are to run; `everything`: also those that were told to stop. Written as `swarmlet tasks` shows them:
-    STACK, STACK.SERVICE, STACK.SERVICE.NUMBER or a task's id; None means all. `latest`: see `Client.latest`."""
+    STACK, STACK.SERVICE, STACK.SERVICE.NUMBER or a task's id; None means all. `latest`: see `ApiClient.latest`."""
     get = client.latest if latest else client.get
 
     def listed(stack: str | None, service: str | None) -> list[TaskView]:
@@ -97,7 +97,7 @@ def _completing(**names: str) -> Callable[[str], list[str]]:
         """Nothing where no peer answers."""
         found: list[str] = []
         try:
-            client = Client.from_environment()
+            client = ApiClient.from_environment()
             for kind, field in names.items():
                 found += [each[field] for each in client.get(path_to(kind), Listing[dict[str, Any]]).items]
         except SwarmletError:

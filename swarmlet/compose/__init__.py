@@ -5,6 +5,6 @@ seconds, so a caller with an event loop parses in a thread.
 """
 
 from swarmlet.compose.file import FILE_BYTES_MAX as CONTENT_BYTES_MAX
-from swarmlet.compose.reading import Asked, ComposeError, ComposeWarning, Given, Source, Unbuilt
+from swarmlet.compose.reading import ComposeError, ComposeSource, ComposeWarning, Given, RecordedLookups, Unbuilt
 from swarmlet.compose.stack import ParsedStack, check_stack, parse_stack
 from swarmlet.compose.tree.env_file import parse_env_file

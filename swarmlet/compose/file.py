@@ -19,11 +19,11 @@ from typing import Any
 
 from swarmlet.compose.forms import resolved
 from swarmlet.compose.keys import EMPTY, Fields, Key, Options, each_named, elsewhere, key, needed, unsupported, warned
-from swarmlet.compose.reading import DEFAULT_NETWORK, VOLUME_NAME, Reading, Volume, refused
+from swarmlet.compose.reading import DEFAULT_NETWORK, VOLUME_NAME, DeclaredVolume, StackReading, refused
 from swarmlet.compose.scalars import any_string, boolean, mapping, matching, one_of, pairs, string, texts
 from swarmlet.compose.service.mounts import moved, path_on_nodes
-from swarmlet.compose.service.service import Service
-from swarmlet.compose.tree.marks import Entry, Mapping, Node, is_null
+from swarmlet.compose.service.service import ServiceFields
+from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, is_null
 from swarmlet.errors import shown
 from swarmlet.model.spec import own_network
 
@@ -38,7 +38,7 @@ class ExternalName(Fields):
     name = key(string, "")
 
 
-def _external(node: Node, reading: Reading) -> str | None:
+def _external(node: Node, reading: StackReading) -> str | None:
     """Of a volume or a network: None where it is the stack's own, else the name that the older form has for it."""
     if isinstance(node, Mapping):
         return ExternalName(node, reading).name
@@ -56,7 +56,7 @@ class MayBeExternal(Fields):
                 self.reading.refuse(entry, message)
 
 
-def _driver_options(node: Node, reading: Reading) -> dict[str, str]:
+def _driver_options(node: Node, reading: StackReading) -> dict[str, str]:
     """Of the local driver: what mount(8) is given."""
     found: dict[str, str] = {}
     device = node
@@ -81,22 +81,24 @@ class VolumeFields(MayBeExternal):
     labels = warned("have no effect: a volume is made on its node when a task first needs it, without labels")
 
 
-def read_volumes(node: Node, reading: Reading) -> MappingOf[str, Volume]:
-    def volume(entry: Entry) -> Volume:
+def read_volumes(node: Node, reading: StackReading) -> MappingOf[str, DeclaredVolume]:
+    def volume(entry: MappingEntry) -> DeclaredVolume:
         own = f"{reading.stack}_{entry.key}"
         if not re.fullmatch(VOLUME_NAME, entry.key):
             message = "no name for a volume, write letters, digits and _ . - (a letter or digit first)"
             raise refused(entry, message)
         if is_null(entry.value):
-            return Volume(own)
+            return DeclaredVolume(own)
         fields = VolumeFields(entry.value, reading)
         if fields.external is None:
-            return Volume(fields.name or own, fields.driver_opts)
-        return Volume(fields.name or fields.external or entry.key)
+            return DeclaredVolume(fields.name or own, fields.driver_opts)
+        return DeclaredVolume(fields.name or fields.external or entry.key)
 
     found = each_named(node, volume, reading)
     # Also for a faulty declaration, lest its users were blamed for it.
-    return {each.key: found.get(each.key, Volume(f"{reading.stack}_{each.key}")) for each in mapping(node).entries}
+    return {
+        each.key: found.get(each.key, DeclaredVolume(f"{reading.stack}_{each.key}")) for each in mapping(node).entries
+    }
 
 
 class NetworkFields(MayBeExternal):
@@ -115,10 +117,10 @@ class NetworkFields(MayBeExternal):
     labels = warned("have no effect, no network is made")
 
 
-def read_networks(node: Node, reading: Reading) -> MappingOf[str, str]:
+def read_networks(node: Node, reading: StackReading) -> MappingOf[str, str]:
     """Their full names. An external one is whichever other stacks name, too: nobody has to make it."""
 
-    def full_name(entry: Entry) -> str:
+    def full_name(entry: MappingEntry) -> str:
         own = f"{reading.stack}_{entry.key}"
         if is_null(entry.value):
             return own
@@ -138,7 +140,7 @@ def _base64(text: str) -> str:
     return base64.b64encode(text.encode(errors="surrogateescape")).decode()
 
 
-def _file(node: Node, reading: Reading) -> str | None:
+def _file(node: Node, reading: StackReading) -> str | None:
     path = string(node)
     content = reading.given.contents.get(path)
     if content is None:
@@ -151,7 +153,7 @@ def _file(node: Node, reading: Reading) -> str | None:
     return content
 
 
-def _variable(node: Node, reading: Reading) -> str | None:
+def _variable(node: Node, reading: StackReading) -> str | None:
     name = string(node)
     value = reading.given.variables.get(name)
     if value is None:
@@ -160,7 +162,7 @@ def _variable(node: Node, reading: Reading) -> str | None:
     return _base64(value)
 
 
-def _refuse_missing(node: Node, message: str, reading: Reading) -> None:
+def _refuse_missing(node: Node, message: str, reading: StackReading) -> None:
     if reading.deploying:
         raise refused(node, message)
     reading.warn(node, message)
@@ -202,11 +204,11 @@ class SecretFields(StoredFields):
     driver_opts = unsupported("remove it and write `file` or `environment`")
 
 
-def stored(kind: type[StoredFields]) -> Callable[[Node, Reading], MappingOf[str, str | None]]:
+def stored(kind: type[StoredFields]) -> Callable[[Node, StackReading], MappingOf[str, str | None]]:
     """Reads the contents of all configs or all secrets, by name; None for a faulty one, lest its users were blamed."""
 
-    def reader(node: Node, reading: Reading) -> MappingOf[str, str | None]:
-        def content(entry: Entry) -> str | None:
+    def reader(node: Node, reading: StackReading) -> MappingOf[str, str | None]:
+        def content(entry: MappingEntry) -> str | None:
             if not re.fullmatch(VOLUME_NAME, entry.key):
                 message = "cannot be its name, write letters, digits and _ . - (a letter or digit first)"
                 raise refused(entry, message)
@@ -230,7 +232,7 @@ class File(Fields):
     version = warned("obsolete, remove it: the format has no versions any more")
     name = key(string, "")
     include = elsewhere(below=Include, suffix="[]", moved=resolved)
-    services = elsewhere(below=Service, suffix=".*")
+    services = elsewhere(below=ServiceFields, suffix=".*")
     volumes = key(read_volumes, None, nullable=True, below=VolumeFields, suffix=".*")
     configs = key(stored(ConfigFields), EMPTY, nullable=True, below=ConfigFields, suffix=".*")
     secrets = key(stored(SecretFields), EMPTY, nullable=True, below=SecretFields, suffix=".*")

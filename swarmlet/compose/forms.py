@@ -8,7 +8,7 @@ from posixpath import isabs, join, normpath
 
 from msgspec.structs import replace
 
-from swarmlet.compose.tree.marks import Entry, Mapping, Node, Scalar, Sequence, is_null, value_in
+from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, Scalar, Sequence, is_null, value_in
 
 
 def as_pairs(node: Node) -> Node:
@@ -30,7 +30,7 @@ def as_mapping(value: Callable[[Node], Node]) -> Callable[[Node], Node]:
         if not isinstance(node, Sequence):
             return node
         names = {item.text: item for item in node.items if isinstance(item, Scalar)}
-        entries = (Entry(name, item.place, value(item)) for name, item in names.items())
+        entries = (MappingEntry(name, item.place, value(item)) for name, item in names.items())
         return Mapping(node.place, node.path, tuple(entries))
 
     return form
@@ -71,6 +71,6 @@ def resolved(folder: str, path: str) -> str:
     return path if not folder or isabs(path) else normpath(join(folder, path))
 
 
-def _pair(item: Scalar) -> Entry:
+def _pair(item: Scalar) -> MappingEntry:
     name, equals, value = item.text.partition("=")
-    return Entry(name, item.place, replace(item, text=value, plain=False) if equals else null(item))
+    return MappingEntry(name, item.place, replace(item, text=value, plain=False) if equals else null(item))

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from swarmlet.compose.proxy_labels import caddy, traefik
-from swarmlet.compose.proxy_labels.words import Label, LabelledRoute, Place, is_for_proxies
-from swarmlet.compose.reading import Reading, nearest, refused
+from swarmlet.compose.proxy_labels.words import HostAndPath, Label, LabelledRoute, is_for_proxies
+from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.scalars import pairs
 from swarmlet.compose.service.ingress import HTTP_PORT, ROUTES_MAX, port_of
 from swarmlet.compose.service.service import WrittenService
@@ -26,7 +26,7 @@ _PROXY = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
 _HTTP_PORTS = frozenset({80, 443})
 
 
-def with_ingress(services: Services, declared: Services, reading: Reading) -> Services:
+def with_ingress(services: Services, declared: Services, reading: StackReading) -> Services:
     """`declared`: with those that are left out, whose labels others may refer to."""
     stack = _Stack(services, declared, reading)
     for name, service in services.items():
@@ -41,9 +41,9 @@ def with_ingress(services: Services, declared: Services, reading: Reading) -> Se
 
 
 class _Stack:
-    def __init__(self, services: Services, declared: Services, reading: Reading) -> None:
+    def __init__(self, services: Services, declared: Services, reading: StackReading) -> None:
         self._services, self._reading = services, reading
-        self._owners: dict[Place, str] = {}
+        self._owners: dict[HostAndPath, str] = {}
         self._routes: dict[str, list[HttpRoute]] = defaultdict(list)
         self._ports: dict[str, set[int]] = defaultdict(set)
         """Where services are asked, as far as that is certain."""
@@ -148,8 +148,8 @@ class _Stack:
             self._ports[name].add(route.port)
 
 
-def _place(route: HttpRoute) -> Place:
-    return Place(route.host, route.path, is_exact=route.policy is not None and route.policy.is_exact)
+def _place(route: HttpRoute) -> HostAndPath:
+    return HostAndPath(route.host, route.path, is_exact=route.policy is not None and route.policy.is_exact)
 
 
 def _against(spec: ServiceSpec) -> str:

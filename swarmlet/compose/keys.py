@@ -21,9 +21,9 @@ from typing import Any, ClassVar, Generic, Self, TypedDict, TypeVar, Unpack, cas
 
 from msgspec import Struct, field
 
-from swarmlet.compose.reading import ComposeError, Reading, refused
+from swarmlet.compose.reading import ComposeError, StackReading, refused
 from swarmlet.compose.scalars import mapping, sequence, string
-from swarmlet.compose.tree.marks import Entry, Mapping, Node, Place, Scalar, Sequence, is_null
+from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, Place, Scalar, Sequence, is_null
 from swarmlet.errors import shown
 from swarmlet.model.frozen import Frozen
 
@@ -32,7 +32,7 @@ M = TypeVar("M", covariant=True)
 D = TypeVar("D")
 F = TypeVar("F", bound="Fields")
 ModelT = TypeVar("ModelT", bound=Frozen)
-Reader = Callable[[Node], T] | Callable[[Node, Reading], T]
+Reader = Callable[[Node], T] | Callable[[Node, StackReading], T]
 """Raises `ComposeError` at a value that is wrong. It takes the reading if it has something to note or to look up."""
 EMPTY: dict[str, Any] = {}
 """The default of keys that hold names with values."""
@@ -76,8 +76,8 @@ class Key(Struct, Generic[T], eq=False):
     why: str = ""
     """Warned: why it does nothing. Refused: what to write instead."""
     support: Support = Support.SUPPORTED
-    read: Callable[[Node, Reading], T] = _nothing
-    default: Callable[[Reading], T] = _nothing
+    read: Callable[[Node, StackReading], T] = _nothing
+    default: Callable[[StackReading], T] = _nothing
     example: str | None = None
     """What to write where it is missing; None: it may be missing."""
     parts: tuple[str, ...] = ()
@@ -106,7 +106,7 @@ class Fields:
         own = {key.name: key for key in vars(cls).values() if isinstance(key, Key)}
         cls.keys = {name: key for base in cls.__bases__ for name, key in getattr(base, "keys", {}).items()} | own
 
-    def __init__(self, node: Node, reading: Reading) -> None:
+    def __init__(self, node: Node, reading: StackReading) -> None:
         """Raises `ComposeError` where the node is no mapping at all."""
         self.node = node
         self.reading = reading
@@ -172,7 +172,7 @@ class Fields:
                 message = f"has no {shown(name)}, write '{name}: {key.example}'"
                 raise faults.get(name) or self.lack(message)
 
-    def _accepted(self, entry: Entry) -> Key[Any] | None:
+    def _accepted(self, entry: MappingEntry) -> Key[Any] | None:
         """The entry's key, if its value counts."""
         key = self.keys.get(entry.key)
         if key is None:
@@ -200,7 +200,7 @@ class Section(Fields, Generic[M]):
     model: ClassVar[type[Frozen] | None] = None
 
     @classmethod
-    def read(cls, node: Node, reading: Reading) -> M:
+    def read(cls, node: Node, reading: StackReading) -> M:
         return cls(node, reading).meaning()
 
     def meaning(self) -> M:
@@ -235,7 +235,7 @@ def items(
     """
     long, brief = _uniform(kind), _uniform(short) if callable(short) else None
 
-    def item(node: Node, reading: Reading) -> T:
+    def item(node: Node, reading: StackReading) -> T:
         if brief is not None and not isinstance(node, Mapping):
             return brief(node, reading)
         return long(long_form(short, node) if isinstance(short, str) and short else node, reading)
@@ -249,7 +249,7 @@ def long_form(short: str, node: Node) -> Mapping:
     if isinstance(node, Mapping):
         return node
     string(node)
-    return Mapping(node.place, node.path, (Entry(short, node.place, node),))
+    return Mapping(node.place, node.path, (MappingEntry(short, node.place, node),))
 
 
 def elsewhere(**options: Unpack[Options]) -> Key[Node | None]:
@@ -266,13 +266,13 @@ def unsupported(why: str, parts: str = "") -> Key[Any]:
     return Key(why, Support.REFUSED, parts=tuple(parts.split()))
 
 
-def each(reader: Reader[T]) -> Callable[[Node, Reading], tuple[T, ...]]:
+def each(reader: Reader[T]) -> Callable[[Node, StackReading], tuple[T, ...]]:
     """The items of a list; a faulty one is a finding and left out."""
     read = each_or_one(reader)
     return lambda node, reading: read(sequence(node), reading)
 
 
-def each_named(node: Node, reader: Callable[[Entry], T], reading: Reading) -> dict[str, T]:
+def each_named(node: Node, reader: Callable[[MappingEntry], T], reading: StackReading) -> dict[str, T]:
     """What stands under names that users choose; a faulty one is a finding and left out."""
     found: dict[str, T] = {}
     for entry in mapping(node).entries:
@@ -281,10 +281,10 @@ def each_named(node: Node, reader: Callable[[Entry], T], reading: Reading) -> di
     return found
 
 
-def each_or_one(reader: Reader[T]) -> Callable[[Node, Reading], tuple[T, ...]]:
+def each_or_one(reader: Reader[T]) -> Callable[[Node, StackReading], tuple[T, ...]]:
     read = _uniform(reader)
 
-    def all_of(node: Node, reading: Reading) -> tuple[T, ...]:
+    def all_of(node: Node, reading: StackReading) -> tuple[T, ...]:
         found: list[T] = []
         for item in node.items if isinstance(node, Sequence) else (node,):
             with reading.collecting():
@@ -294,9 +294,9 @@ def each_or_one(reader: Reader[T]) -> Callable[[Node, Reading], tuple[T, ...]]:
     return all_of
 
 
-def _uniform(reader: Reader[T]) -> Callable[[Node, Reading], T]:
+def _uniform(reader: Reader[T]) -> Callable[[Node, StackReading], T]:
     if len(signature(reader).parameters) > 1:
-        return cast(Callable[[Node, Reading], T], reader)
+        return cast(Callable[[Node, StackReading], T], reader)
     return lambda node, _: cast(Callable[[Node], T], reader)(node)
 
 
@@ -305,7 +305,7 @@ def _with_below(reader: object, options: Options) -> Options:
     return {"below": fields, **options} if isinstance(fields, type) and issubclass(fields, Fields) else options
 
 
-def _check_parts(node: Node, parts: tuple[str, ...], reading: Reading, above: str = "") -> None:
+def _check_parts(node: Node, parts: tuple[str, ...], reading: StackReading, above: str = "") -> None:
     """What stands below a key that has no effect: a misspelt key is found there, too."""
     if isinstance(node, Sequence):
         for item in node.items:

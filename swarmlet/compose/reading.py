@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from enum import StrEnum
 
-from swarmlet.compose.tree.marks import Entry, Node, Place
+from swarmlet.compose.tree.marks import MappingEntry, Node, Place
 from swarmlet.errors import SwarmletError, one_line, shown
 
 ERRORS_MAX = 100
@@ -48,7 +48,7 @@ class ComposeWarning:
         return _line(self.place, self.key_path, self.message)
 
 
-def refused(node: Node | Entry, message: str) -> ComposeError:
+def refused(node: Node | MappingEntry, message: str) -> ComposeError:
     return ComposeError(node.place, node.path, message)
 
 
@@ -58,7 +58,7 @@ def nearest(word: str, choices: Iterable[str], otherwise: str) -> str:
     return f"write {near[0]}" if near else f"write {otherwise}"
 
 
-class Budget:
+class ReadingBudget:
     def __init__(self, limit: int, exhausted: str) -> None:
         """`exhausted` is the message for whoever asks for more; `{limit}` in it is filled in."""
         self._left = limit
@@ -155,7 +155,7 @@ _LONG_ENV_FILES = "env files give more than {limit} characters to this stack's s
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class ComposeSource:
     """A Compose file: its name for messages, and its text."""
 
     filename: str
@@ -172,7 +172,7 @@ class Unbuilt(StrEnum):
     """They are left out."""
 
 
-class Asked(Mapping[str, str]):
+class RecordedLookups(Mapping[str, str]):
     """Looks for what it is asked for, and then holds what it found: all that a stack needs of where it is read."""
 
     def __init__(self, find: Callable[[str], str | None]) -> None:
@@ -198,7 +198,7 @@ class Asked(Mapping[str, str]):
 class Given:
     """A stack's files, with what they need of the deployer's machine. Paths are seen from the first one's folder."""
 
-    sources: tuple[Source, ...]
+    sources: tuple[ComposeSource, ...]
     """Merged in this order."""
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
     """They fill `${…}`."""
@@ -222,7 +222,7 @@ DEFAULT_NETWORK = "default"
 
 
 @dataclass(frozen=True, slots=True)
-class Volume:
+class DeclaredVolume:
     name: str
     """On its node, or a path there; empty: a task's own, which goes with it."""
     driver_options: Mapping[str, str] = field(default_factory=dict)
@@ -231,13 +231,13 @@ class Volume:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class StackReading:
     findings: Findings
     given: Given
     stack: str = ""
     deploying: bool = True
     """Where nothing is deployed, a content that is not here is no fault yet."""
-    volumes: Mapping[str, Volume] | None = None
+    volumes: Mapping[str, DeclaredVolume] | None = None
     """Those that services may name. None, as for networks: the declarations can't be read, and nothing can be said."""
     networks: Mapping[str, str] | None = None
     """Full names of those that services may name."""
@@ -245,15 +245,15 @@ class Reading:
     """Of these, by which nobody gets out; filled while they are read."""
     contents: Mapping[str, Mapping[str, str | None]] = field(default_factory=dict)
     """In base64, by `configs` or `secrets` and then by name; None for a faulty one, or where it is not here yet."""
-    ports: Budget = field(default_factory=lambda: Budget(PORTS_MAX, _MANY_PORTS))
-    env_texts: Budget = field(default_factory=lambda: Budget(ENV_TEXT_LENGTH_MAX, _LONG_ENV_FILES))
+    ports: ReadingBudget = field(default_factory=lambda: ReadingBudget(PORTS_MAX, _MANY_PORTS))
+    env_texts: ReadingBudget = field(default_factory=lambda: ReadingBudget(ENV_TEXT_LENGTH_MAX, _LONG_ENV_FILES))
     unbuilt: dict[str, str] = field(default_factory=dict)
     """Images that somebody must build, by service; filled while services are read."""
 
-    def warn(self, node: Node | Entry, message: str) -> None:
+    def warn(self, node: Node | MappingEntry, message: str) -> None:
         self.findings.warn(node.place, node.path, message)
 
-    def refuse(self, node: Node | Entry, message: str) -> None:
+    def refuse(self, node: Node | MappingEntry, message: str) -> None:
         """Notes a fault and goes on. Raises `ComposeError` once there are too many."""
         self.findings.refuse(refused(node, message))
 

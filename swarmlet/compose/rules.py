@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.compose.reading import Reading, nearest, refused
-from swarmlet.compose.service.life import Dependency
-from swarmlet.compose.service.service import Service, WrittenService
+from swarmlet.compose.reading import StackReading, nearest, refused
+from swarmlet.compose.service.lifecycle import Dependency
+from swarmlet.compose.service.service import ServiceFields, WrittenService
 from swarmlet.compose.tree.marks import Node
 from swarmlet.errors import shown
 from swarmlet.model.service.bonds import circle
@@ -55,7 +55,7 @@ def check_together(service: WrittenService) -> None:
         keys.refuse("x-swarmlet", message)
 
 
-def _check_options(keys: Service, options: ContainerOptions) -> None:
+def _check_options(keys: ServiceFields, options: ContainerOptions) -> None:
     shared = options.host_namespaces
     for key, other, clash in (
         ("hostname", "uts", Namespace.UTS in shared),
@@ -70,7 +70,7 @@ def _check_options(keys: Service, options: ContainerOptions) -> None:
         keys.refuse("sysctls", "net.* would be the node's own with 'network_mode: host', remove one of the two")
 
 
-def _check_lengths(keys: Service, template: TaskTemplate) -> None:
+def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:
     check = template.health_check
     for key, arguments in (
         ("entrypoint", template.entrypoint or ()),
@@ -176,7 +176,7 @@ def _check_job(service: WrittenService) -> None:
 
 
 def dependencies_of(
-    services: Services, names: Collection[str], left_out: Services, reading: Reading
+    services: Services, names: Collection[str], left_out: Services, reading: StackReading
 ) -> dict[str, dict[str, DependencyCondition]]:
     """Per service those within the stack. What is wrong with them becomes findings.
 
@@ -199,7 +199,7 @@ def dependencies_of(
     return found
 
 
-def with_callers(services: Services, names: Collection[str], reading: Reading) -> Services:
+def with_callers(services: Services, names: Collection[str], reading: StackReading) -> Services:
     """Whoever is named and is not there would be missed without a word. `names`: of all services of the file."""
     found = dict(services)
     for own, service in services.items():
@@ -222,7 +222,7 @@ def with_callers(services: Services, names: Collection[str], reading: Reading) -
     return found
 
 
-def _check_condition(dependency: Dependency, service: WrittenService, reading: Reading) -> None:
+def _check_condition(dependency: Dependency, service: WrittenService, reading: StackReading) -> None:
     name, template = service.spec.name, service.spec.template
     if dependency.condition is DependencyCondition.HEALTHY and template.health_check is None:
         unless = "unless its image has a health check, " if template.image_health_check.enabled else ""
@@ -247,7 +247,7 @@ def _why_missing(name: str, left_out: WrittenService | None, names: Collection[s
     return f"no service of this stack is called {shown(name)}, {remedy}"
 
 
-def with_shared_networks(services: Services, names: Collection[str], reading: Reading) -> Services:
+def with_shared_networks(services: Services, names: Collection[str], reading: StackReading) -> Services:
     found = dict(services)
     for name, service in services.items():
         node = service.keys.node_of("network_mode")
@@ -279,7 +279,7 @@ def _in_the_same_networks(services: Services, stack: str) -> Services:
     return found
 
 
-def _with_way_out(service: WrittenService, reading: Reading) -> WrittenService:
+def _with_way_out(service: WrittenService, reading: StackReading) -> WrittenService:
     """None where all of its networks are internal."""
     joined = service.spec.networks or {own_network(reading.stack): ()}
     if not reading.internal_networks.issuperset(joined):
@@ -287,7 +287,7 @@ def _with_way_out(service: WrittenService, reading: Reading) -> WrittenService:
     return replace(service, spec=service.spec.model_copy(update={"isolated": True}))
 
 
-def check_pods(services: Services, specs: Iterable[ServiceSpec], reading: Reading) -> None:
+def check_pods(services: Services, specs: Iterable[ServiceSpec], reading: StackReading) -> None:
     for fault in pod_faults(specs):
         node = services[fault.service].pod_node
         assert node is not None, "else it would be in no pod"

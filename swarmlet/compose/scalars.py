@@ -12,8 +12,8 @@ from typing import Concatenate, ParamSpec, TypeVar
 from msgspec import Struct
 
 from swarmlet.compose.forms import as_pairs
-from swarmlet.compose.reading import Reading, refused
-from swarmlet.compose.tree.marks import INTEGER, Kind, Mapping, Node, Scalar, Sequence, is_null
+from swarmlet.compose.reading import StackReading, refused
+from swarmlet.compose.tree.marks import INTEGER, Mapping, Node, Scalar, Sequence, YamlKind, is_null
 from swarmlet.errors import SwarmletError, shown
 from swarmlet.model.quantities import duration_s, size_bytes
 
@@ -47,16 +47,16 @@ def string(node: Node) -> str:
 
 
 def any_string(node: Node) -> str:
-    if not isinstance(node, Scalar) or node.kind is Kind.NULL:
+    if not isinstance(node, Scalar) or node.kind is YamlKind.NULL:
         raise refused(node, f"must be a string, not {_what(node)}, write one value")
-    if node.kind is not Kind.STRING:
+    if node.kind is not YamlKind.STRING:
         raise refused(node, f'must be a string, not {_what(node)}, write it in quotes: "{node.text}"')
     return _without_nul(node)
 
 
 def text(node: Node) -> str:
     """Any scalar but null, as it is written."""
-    if not isinstance(node, Scalar) or node.kind is Kind.NULL:
+    if not isinstance(node, Scalar) or node.kind is YamlKind.NULL:
         raise refused(node, f"must be one value, not {_what(node)}, write a string or a number")
     return _without_nul(node)
 
@@ -140,7 +140,7 @@ def decimal(node: Node, maximum: float) -> float:
     return float(found)
 
 
-def boolean(node: Node, reading: Reading) -> bool:
+def boolean(node: Node, reading: StackReading) -> bool:
     found = text(node)
     lower = found.lower()
     if lower in ("true", "false"):
@@ -155,7 +155,7 @@ def boolean(node: Node, reading: Reading) -> bool:
 def permissions(node: Node) -> int:
     """Octal digits with a 0 in front, or in quotes: Compose's own reader takes 0440 as octal and 440 as decimal."""
     found = text(node)
-    if node.kind is Kind.INTEGER and found.isdigit() and not found.startswith("0") and int(found[:5]) <= 0o7777:
+    if node.kind is YamlKind.INTEGER and found.isdigit() and not found.startswith("0") and int(found[:5]) <= 0o7777:
         meant = f"{int(found[:5]):04o}"
         wanted = meant.lstrip("0") if set(found) & set("89") else found
         raise refused(node, f"{found} is decimal for {meant}, write 0{wanted}")
@@ -232,6 +232,6 @@ def _without_nul(node: Scalar) -> str:
 
 
 def _what(node: Node) -> str:
-    if isinstance(node, Scalar) and node.kind not in (Kind.NULL, Kind.STRING):
+    if isinstance(node, Scalar) and node.kind not in (YamlKind.NULL, YamlKind.STRING):
         return f"{node.kind} ({shown(node.text)})"
     return node.kind.value

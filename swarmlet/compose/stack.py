@@ -3,7 +3,7 @@
 Stages: one tree from all files (`files`), then what it declares (`file`), then its services (`service`), each with what
 the stage before it found. From interpolation on, faults are collected, so that the one reported is the first in the
 file, and `check_stack` can report all.
-Pure: contents of other files and all variables are handed in (`Asked` tells which a stack needs).
+Pure: contents of other files and all variables are handed in (`RecordedLookups` tells which a stack needs).
 """
 
 import re
@@ -21,7 +21,7 @@ from swarmlet.compose.reading import (
     ComposeWarning,
     Findings,
     Given,
-    Reading,
+    StackReading,
     Unbuilt,
     refused,
 )
@@ -36,9 +36,9 @@ from swarmlet.compose.rules import (
 from swarmlet.compose.scalars import mapping
 from swarmlet.compose.service.ingress import RouteCertificate
 from swarmlet.compose.service.network import refuse_clashes
-from swarmlet.compose.service.service import Service, WrittenService
+from swarmlet.compose.service.service import ServiceFields, WrittenService
 from swarmlet.compose.tree.interpolation import layered
-from swarmlet.compose.tree.marks import Entry, Node, Place
+from swarmlet.compose.tree.marks import MappingEntry, Node, Place
 from swarmlet.errors import shown
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec, own_network
@@ -102,7 +102,7 @@ def _parsed(name: str, given: Given, deploying: bool) -> ParsedStack:
     """As far as it can be read: what is wrong is among the findings."""
     findings = Findings(given.sources[0].filename)
     given = replace(given, variables=layered({STACK_VARIABLE: name}, given.variables))
-    reading = Reading(findings, given, name, deploying)
+    reading = StackReading(findings, given, name, deploying)
     written: Services = {}
     specs: dict[str, ServiceSpec] = {}
     with suppress(ComposeError), findings.collecting():
@@ -110,7 +110,7 @@ def _parsed(name: str, given: Given, deploying: bool) -> ParsedStack:
     return ParsedStack(name, specs, findings.errors(), findings.warnings(), reading.unbuilt, written)
 
 
-def _services(reading: Reading) -> tuple[Services, dict[str, ServiceSpec]]:
+def _services(reading: StackReading) -> tuple[Services, dict[str, ServiceSpec]]:
     if not re.fullmatch(NAME_PATTERN, reading.stack):
         place = Place(reading.given.sources[0].filename, 1, 1)
         raise ComposeError(place, "", f"{shown(reading.stack)} is no name for a stack, {_NAME_REMEDY}")
@@ -153,23 +153,23 @@ def _services(reading: Reading) -> tuple[Services, dict[str, ServiceSpec]]:
     return written, specs
 
 
-def _written(node: Node, reading: Reading, broken: Collection[str]) -> dict[str, WrittenService]:
+def _written(node: Node, reading: StackReading, broken: Collection[str]) -> dict[str, WrittenService]:
     """The services by name, but for those that can't be read."""
 
-    def service(entry: Entry) -> WrittenService | None:
+    def service(entry: MappingEntry) -> WrittenService | None:
         if entry.key in broken:
             return None
         remedy = "write up to 63 letters, digits and _ . - (a letter, digit or _ first)"
         if not re.fullmatch(SERVICE_NAME_PATTERN, entry.key):
             raise refused(entry, f"{shown(entry.key)} is no name for a service, {remedy}")
-        written = Service(entry.value, reading).written(entry.key)
+        written = ServiceFields(entry.value, reading).written(entry.key)
         check_together(written)
         return written
 
     return {name: each for name, each in each_named(node, service, reading).items() if each}
 
 
-def _is_active(service: WrittenService, reading: Reading) -> bool:
+def _is_active(service: WrittenService, reading: StackReading) -> bool:
     active, profiles = reading.given.profiles, frozenset(service.keys.profiles)
     return not profiles or ALL_PROFILES in active or bool(profiles & active)
 
@@ -184,7 +184,7 @@ def _why_empty(left_out: Services, stack: str) -> str:
     return f"every service is left out, since none of their profiles is active: deploy with {wanted}{others}"
 
 
-def _with_images(services: Services, reading: Reading) -> Services:
+def _with_images(services: Services, reading: StackReading) -> Services:
     """Without those whose images nobody has, if they are to be skipped; else one finding names them all."""
     without = {name: service for name, service in services.items() if service.unbuilt}
     reading.unbuilt.update((name, service.spec.template.image) for name, service in without.items())

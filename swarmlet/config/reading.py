@@ -60,7 +60,7 @@ class ConfigError(SwarmletError):
         self.line = line
 
 
-class Source(Struct, frozen=True):
+class ConfigFile(Struct, frozen=True):
     """A configuration file's name and text; relative paths in it start where it is."""
 
     file: Path
@@ -69,7 +69,7 @@ class Source(Struct, frozen=True):
     """`KEY=VALUE` from the command line, which count more than the file."""
 
     @classmethod
-    def read(cls, file: Path, settings: Sequence[str] = ()) -> "Source":
+    def read(cls, file: Path, settings: Sequence[str] = ()) -> "ConfigFile":
         """Raises `ConfigError`."""
         try:
             with file.open("rb") as opened:
@@ -109,7 +109,7 @@ class Source(Struct, frozen=True):
         return None
 
 
-def read_model(model: type[ModelT], source: Source) -> ModelT:
+def read_model(model: type[ModelT], source: ConfigFile) -> ModelT:
     """Raises `ConfigError`."""
     try:
         document = tomllib.loads(source.text)
@@ -153,7 +153,7 @@ def _value(text: str) -> Any:
     return document["value"] if len(document) == 1 else text
 
 
-def _syntax_error(source: Source, problem: str) -> ConfigError:
+def _syntax_error(source: ConfigFile, problem: str) -> ConfigError:
     """tomllib says 'Invalid value (at line 3, column 8)', or '(at end of document)'."""
     found = re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", problem, re.DOTALL)
     if found is None:
@@ -161,7 +161,7 @@ def _syntax_error(source: Source, problem: str) -> ConfigError:
     return ConfigError(source.file, "", "", f"column {found[3]} is not valid TOML: {found[1]}", int(found[2]))
 
 
-def _config_error(model: type[BaseModel], source: Source, details: "ErrorDetails") -> ConfigError:
+def _config_error(model: type[BaseModel], source: ConfigFile, details: "ErrorDetails") -> ConfigError:
     location = details["loc"]
     key = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location).removeprefix(".")
     if details["type"] == "missing" and len(location) > 1:

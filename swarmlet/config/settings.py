@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, model_validator
 
 from swarmlet.admission import FREE_PORTS
 from swarmlet.config import values
-from swarmlet.config.reading import ConfigError, Source, read_model
+from swarmlet.config.reading import ConfigError, ConfigFile, read_model
 from swarmlet.config.rules import broken_rules
 from swarmlet.config.values import toml_text
 from swarmlet.gossip.settings import GossipSettings
@@ -41,11 +41,11 @@ Seconds = Annotated[float, Field(gt=0, le=3600, allow_inf_nan=False)]
 GraceS = Annotated[values.DurationS, Field(gt=0, le=86_400, allow_inf_nan=False)]
 
 
-class Section(BaseModel):
+class ConfigSection(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, validate_default=False)
 
 
-class ApiSettings(Section):
+class ApiSettings(ConfigSection):
     """The HTTP API of this node."""
 
     listen: values.ApiAddress = Address("127.0.0.1", values.API_PORT)
@@ -59,7 +59,7 @@ class ApiSettings(Section):
     API is on the Unix socket alone."""
 
 
-class RuntimeSettings(Section):
+class RuntimeSettings(ConfigSection):
     """What runs the containers."""
 
     kind: values.RuntimeKind = "podman"
@@ -74,7 +74,7 @@ class RuntimeSettings(Section):
     """Containers that are made, started or removed at the same time."""
 
 
-class ProxySettings(Section):
+class ProxySettings(ConfigSection):
     """The ports that services publish; they listen on every node."""
 
     listen_address: values.IpAddress = "0.0.0.0"
@@ -105,7 +105,7 @@ class ProxySettings(Section):
     thousand requests, or a gigabyte, a second."""
 
 
-class AcmeSettings(Section):
+class AcmeSettings(ConfigSection):
     """How certificates are got by ACME (`ingress.acme`)."""
 
     email: str = ""
@@ -114,14 +114,14 @@ class AcmeSettings(Section):
     dns_command: values.FilePath | None = None
 
 
-class CertificateFiles(Section):
+class CertificateFiles(ConfigSection):
     """One of `ingress.certificates`."""
 
     cert: values.FilePath
     key: values.FilePath
 
 
-class IngressSettings(Section):
+class IngressSettings(ConfigSection):
     """HTTP and HTTPS from outside, to services that have an `ingress`. While none has, nobody listens."""
 
     engine: Literal["embedded", "envoy"] = "embedded"
@@ -161,7 +161,7 @@ class IngressSettings(Section):
         return tuple(port for port in (self.http_port, self.https_port) if port)
 
 
-class GossipTiming(Section):
+class GossipTiming(ConfigSection):
     """Who is alive. The defaults are for a local network; every node should have the same."""
 
     probe_interval_s: Seconds = GOSSIP.probe_interval_s
@@ -178,7 +178,7 @@ class GossipTiming(Section):
     bytes. Every node reads both."""
 
 
-class RaftTiming(Section):
+class RaftTiming(ConfigSection):
     """Agreement. The defaults are for a local network; every node should have the same."""
 
     heartbeat_s: Seconds = RAFT.heartbeat_interval_s
@@ -198,7 +198,7 @@ class RaftTiming(Section):
     """Log entries after which the log is compacted to a snapshot."""
 
 
-class AutopilotSettings(Section):
+class AutopilotSettings(ConfigSection):
     """Who votes, while people leave it to the cluster (`swarmlet voters`). Every node should have the same."""
 
     dead_after: GraceS = 10.0
@@ -206,7 +206,7 @@ class AutopilotSettings(Section):
     "5m". Longer than an agent takes to restart; shorter than the time to a second failure."""
 
 
-class SchedulingSettings(Section):
+class SchedulingSettings(ConfigSection):
     """Where tasks run. Every node should have the same."""
 
     agent_grace: GraceS = 60.0
@@ -219,7 +219,7 @@ class SchedulingSettings(Section):
     whatever this says. "off": tasks stay where they are."""
 
 
-class StoreSettings(Section):
+class StoreSettings(ConfigSection):
     """What the cluster agrees on. Every node should have the same."""
 
     size_max: values.SizeBytes = Field(default=512 * MIB, ge=MIB, le=1536 * MIB, examples=["512MiB"])
@@ -227,7 +227,7 @@ class StoreSettings(Section):
     node needs about two and a half times as much memory, when the store is full."""
 
 
-class OfferedResources(Section):
+class OfferedResources(ConfigSection):
     """What this node offers to tasks, where that is not all it has."""
 
     cpus: float | None = Field(default=None, gt=0, le=4096, allow_inf_nan=False, examples=[3.5])
@@ -255,7 +255,7 @@ class OfferedResources(Section):
         return {kind: {device.id: device.name for device in has} for kind, has in named.items()}
 
 
-class LogSettings(Section):
+class LogSettings(ConfigSection):
     """The agent's own log, on standard error."""
 
     level: Literal["debug", "info", "warning", "error"] = "info"
@@ -264,7 +264,7 @@ class LogSettings(Section):
     """Lines for people, or JSON objects."""
 
 
-class Config(Section):
+class Config(ConfigSection):
     name: values.Name = Field(examples=["node1"])
     """What people call this node; no two nodes of a cluster may have the same."""
     cluster: values.Name = "swarmlet"
@@ -312,15 +312,15 @@ class Config(Section):
     resources: OfferedResources = Field(default_factory=OfferedResources)
     log: LogSettings = Field(default_factory=LogSettings)
 
-    _source: Source = PrivateAttr(default=Source(Path("(no file)"), ""))
+    _source: ConfigFile = PrivateAttr(default=ConfigFile(Path("(no file)"), ""))
 
     @classmethod
     def load(cls, path: Path, settings: Sequence[str] = ()) -> Self:
         """Read and check a file; `settings` are `KEY=VALUE` texts that override it. Raises `ConfigError`."""
-        return cls.parse(Source.read(path, settings))
+        return cls.parse(ConfigFile.read(path, settings))
 
     @classmethod
-    def parse(cls, source: Source) -> Self:
+    def parse(cls, source: ConfigFile) -> Self:
         """Raises `ConfigError`."""
         config = read_model(cls, source)
         config._source = source

@@ -179,7 +179,7 @@ def _due(kept: _Kept, situation: Situation, dirty: Dirty) -> frozenset[ServiceId
     aside = sharing_with(state, situation.aside)
     is_other |= aside != view.aside
     changed = dirty.services | kept.bonds.exclusive | (aside ^ view.aside)
-    if any(_is_restocked(view, node) for node in heard_of.values()):
+    if any(_cache_changed(view, node) for node in heard_of.values()):
         changed |= view.lacking_images
         is_other = True
     changed = kept.with_their_pods(changed)
@@ -202,7 +202,7 @@ def _due(kept: _Kept, situation: Situation, dirty: Dirty) -> frozenset[ServiceId
     return kept.with_their_pods(due)
 
 
-def _is_restocked(view: ClusterView, node: ObservedNode) -> bool:
+def _cache_changed(view: ClusterView, node: ObservedNode) -> bool:
     """Whether it has other images or volumes now."""
     known = view.nodes.get(node.id)
     return known is not None and known.observed is not None and known.observed.facts is not node.facts

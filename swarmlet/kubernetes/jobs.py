@@ -10,7 +10,7 @@ to match as well here, as in Debian's cron; there either will do.
 """
 
 from swarmlet.kubernetes.document import Document, Notes, said, seconds
-from swarmlet.kubernetes.members import Group, Member
+from swarmlet.kubernetes.members import Group, PodMember
 from swarmlet.model.service.job import Concurrency, JobPolicy
 from swarmlet.model.spec import Mode, RestartCondition
 
@@ -26,7 +26,7 @@ _SUNDAY_ALSO = 7
 _WEEKDAYS = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 
 
-def job_of(member: Member, policy: JobPolicy, pod: Document) -> Document:
+def job_of(member: PodMember, policy: JobPolicy, pod: Document) -> Document:
     spec, names, notes = member.spec, member.names, member.notes
     is_global = spec.mode is Mode.GLOBAL
     notes.add_if(is_global, "deploy.mode", "a job on every node can't be said: it runs once, somewhere")

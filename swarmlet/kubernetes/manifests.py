@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 
 from swarmlet.kubernetes.document import Document, Exported, Notes
 from swarmlet.kubernetes.jobs import restart_policy
-from swarmlet.kubernetes.members import Group, Member, group_of, merged, note_what_is_shared
+from swarmlet.kubernetes.members import Group, PodMember, group_of, merged, note_what_is_shared
 from swarmlet.kubernetes.names import ServiceNames, distinct_names
 from swarmlet.kubernetes.placement import priority_document
 from swarmlet.kubernetes.pod import pod_of
@@ -35,7 +35,7 @@ def to_kubernetes(stack: StackSpec, *, reveal: bool) -> Exported:
     documents = [priority_document(priority) for priority in priorities]
     names = _names(stack.name, together)
     awaited = {name for spec in specs for name in awaited_by(spec)}
-    members = {spec.name: Member(spec, names[spec.name], Notes(spec.name), spec.name in awaited) for spec in specs}
+    members = {spec.name: PodMember(spec, names[spec.name], Notes(spec.name), spec.name in awaited) for spec in specs}
     for each in together:
         documents += _of_group(group_of([members[spec.name] for spec in each]), reveal)
     notes = (note for member in members.values() for note in member.notes.found)
@@ -98,7 +98,7 @@ def _of_group(group: Group, reveal: bool) -> list[Document]:
     return [*storage.documents, workload, *autoscaler_of(group), *budget_of(group)]
 
 
-def _services(member: Member) -> list[Document]:
+def _services(member: PodMember) -> list[Document]:
     names, ports = member.names, member.spec.template.ports
     documents = [
         _service(names, names.name, {(port.target, port.protocol): port.target for port in ports}, clusterIP="None")
@@ -130,7 +130,7 @@ def _service(names: ServiceNames, name: str, ports: Mapping[tuple[int, str], int
     return names.manifest("v1 Service", name, **kind, selector=names.selector(), ports=listed)
 
 
-def _ingress(member: Member) -> list[Document]:
+def _ingress(member: PodMember) -> list[Document]:
     names = member.names
     routes = [route for route in member.spec.ingress if not (route.policy and route.policy.redirect)]
     if not routes:
@@ -148,7 +148,7 @@ def _ingress(member: Member) -> list[Document]:
     ]
 
 
-def _note_what_is_lost(member: Member, group: Group) -> None:
+def _note_what_is_lost(member: PodMember, group: Group) -> None:
     spec, notes = member.spec, member.notes
     renamed = member.names.name != spec.name
     notes.add_if(renamed, "", f"is called {member.names.name} there, also by other services")

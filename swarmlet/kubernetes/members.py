@@ -21,7 +21,7 @@ from swarmlet.model.service.container import Namespace
 from swarmlet.model.spec import Mode, RestartCondition, ServiceSpec
 
 
-class Member(Struct, frozen=True):
+class PodMember(Struct, frozen=True):
     """A service, beside those that share its pods."""
 
     spec: ServiceSpec
@@ -38,19 +38,19 @@ class Member(Struct, frozen=True):
 class Group(Struct, frozen=True):
     """All members of one pod."""
 
-    inits: tuple[Member, ...]
+    inits: tuple[PodMember, ...]
     """Those that run before the rest, one after the other."""
-    rest: tuple[Member, ...]
+    rest: tuple[PodMember, ...]
     """The most important one first; never empty."""
 
     @property
-    def first(self) -> Member:
+    def first(self) -> PodMember:
         """It speaks for the pod where only one can, by the pod's name where that has one."""
         first = self.rest[0]
         return replace(first, names=first.names.of_pod())
 
     @property
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[PodMember, ...]:
         """In the order in which they are merged."""
         return (*self.rest, *self.inits)
 
@@ -64,14 +64,14 @@ class Group(Struct, frozen=True):
         return self.ends or self.first.spec.job is not None
 
 
-def group_of(members: Sequence[Member]) -> Group:
+def group_of(members: Sequence[PodMember]) -> Group:
     """`members` are sorted, the most important first."""
     own = {each.spec.name for each in members}
     awaited = {name for each in members for name in awaited_by(each.spec)}
     if any(not each.ends for each in members):
         awaited |= {each.spec.name for each in members if each.is_awaited}
     left = [each for each in members if each.ends and each.spec.name in awaited]
-    inits: list[Member] = []
+    inits: list[PodMember] = []
     while ready := [each for each in left if not each.spec.depends_on.keys() & own - {one.spec.name for one in inits}]:
         inits.append(ready[0])
         left.remove(ready[0])

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from swarmlet.kubernetes.document import Document, Notes, said
-from swarmlet.kubernetes.members import Member
+from swarmlet.kubernetes.members import PodMember
 from swarmlet.kubernetes.names import NAME_LABEL, STACK_LABEL, dns_name, is_label
 from swarmlet.model.service import placement as model
 
@@ -21,7 +21,7 @@ _CONSTRAINTS = "deploy.placement.constraints"
 _TOLERATIONS = "x-swarmlet.tolerations"
 
 
-def placement_of(member: Member) -> Document:
+def placement_of(member: PodMember) -> Document:
     placement, selector, notes = member.spec.placement, member.names.selector(), member.notes
     packs = placement.strategy is model.Strategy.BINPACK
     notes.add_if(packs, "x-swarmlet.placement.strategy", "is a setting of the whole scheduler")
@@ -98,7 +98,7 @@ def _expression(constraint: model.Constraint, notes: Notes) -> Document:
     return {"key": key, "operator": operator, "values": [value]}
 
 
-def _pods(member: Member, required: list[Document], *, away: bool) -> Document:
+def _pods(member: PodMember, required: list[Document], *, away: bool) -> Document:
     names, preferred = member.names, []
     for each in member.spec.placement.affinities:
         if each.away is not away:

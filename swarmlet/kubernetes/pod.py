@@ -8,7 +8,7 @@ import math
 import re
 
 from swarmlet.kubernetes.document import Document, Notes, literal, said, seconds, size, thousandths
-from swarmlet.kubernetes.members import Member
+from swarmlet.kubernetes.members import PodMember
 from swarmlet.kubernetes.names import REVISION_ANNOTATION, dns_name, is_label, is_label_key
 from swarmlet.kubernetes.placement import placement_of
 from swarmlet.kubernetes.security import container_security, host_namespaces, pod_security
@@ -31,7 +31,9 @@ _DEVICES = "deploy.resources.reservations.devices"
 _UNCHANGED = ImageHealthCheck(enabled=True)
 
 
-def pod_of(member: Member, mounts: list[Document], volumes: list[Document], restart: str, *, is_init: bool) -> Document:
+def pod_of(
+    member: PodMember, mounts: list[Document], volumes: list[Document], restart: str, *, is_init: bool
+) -> Document:
     """As if it had its pod for itself, but for the volumes."""
     names, notes, template = member.names, member.notes, member.spec.template
     options = template.options

@@ -5,7 +5,7 @@ import base64
 from msgspec import Struct, field
 
 from swarmlet.kubernetes.document import Document, said, size
-from swarmlet.kubernetes.members import Member
+from swarmlet.kubernetes.members import PodMember
 from swarmlet.kubernetes.names import file_keys
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.service.job import Concurrency
@@ -37,7 +37,7 @@ class Storage(Struct):
     claims: bool = False
     """Some volume is a claim: two tasks on two nodes may not both have it."""
 
-    def mount(self, member: Member, name: str, source: Document, path: str, **more: object) -> Document:
+    def mount(self, member: PodMember, name: str, source: Document, path: str, **more: object) -> Document:
         """As the container says it."""
         name = f"{member.names.name}-{name}"[-63:].lstrip("-") if self.is_shared else name
         claim = source.get("persistentVolumeClaim")
@@ -45,7 +45,7 @@ class Storage(Struct):
         return said(name=volume["name"], mountPath=path, **more)
 
 
-def mounts_of(member: Member, storage: Storage, reveal: bool) -> list[Document]:
+def mounts_of(member: PodMember, storage: Storage, reveal: bool) -> list[Document]:
     """What its container mounts; what is behind that is put into the storage."""
     template, notes = member.spec.template, member.notes
     mounts = [_mount(member, storage, mount, f"volume-{at}") for at, mount in enumerate(template.mounts)]
@@ -67,7 +67,7 @@ def mounts_of(member: Member, storage: Storage, reveal: bool) -> list[Document]:
     return mounts
 
 
-def _mount(member: Member, storage: Storage, mount: Mount, name: str) -> Document:
+def _mount(member: PodMember, storage: Storage, mount: Mount, name: str) -> Document:
     propagation = PROPAGATION.get(mount.propagation)
     if propagation == BOTH_WAYS and not member.spec.template.options.privileged:
         member.notes.add("volumes", f"mounts below {mount.target} reach the node only from a privileged container")
@@ -77,7 +77,7 @@ def _mount(member: Member, storage: Storage, mount: Mount, name: str) -> Documen
     return storage.mount(member, name, source, mount.target, readOnly=read_only, mountPropagation=propagation)
 
 
-def _source(member: Member, storage: Storage, mount: Mount) -> Document:
+def _source(member: PodMember, storage: Storage, mount: Mount) -> Document:
     notes = member.notes
     if mount.kind is MountKind.BIND:
         notes.add("volumes", f"{mount.source} has to be there on every node that runs a pod of it")
@@ -91,7 +91,7 @@ def _source(member: Member, storage: Storage, mount: Mount) -> Document:
     return _claim(member, storage, mount.source)
 
 
-def _claim(member: Member, storage: Storage, volume: str) -> Document:
+def _claim(member: PodMember, storage: Storage, volume: str) -> Document:
     spec, names, notes = member.spec, member.names, member.notes
     name = names.volumes[volume]
     if spec.mode is Mode.GLOBAL:
@@ -116,7 +116,7 @@ def _has_several_pods(spec: ServiceSpec) -> bool:
     return job.at_once(job.completions) > 1 or (bool(job.schedule) and job.concurrency is Concurrency.ALLOW)
 
 
-def _files(member: Member, storage: Storage, files: list[FileMount], kind: str, reveal: bool) -> list[Document]:
+def _files(member: PodMember, storage: Storage, files: list[FileMount], kind: str, reveal: bool) -> list[Document]:
     names, notes = member.names, member.notes
     keys = file_keys(file.target for file in files)
     name = names.other(kind)

@@ -4,7 +4,7 @@ And how many pods: the autoscaler, and the disruption budget."""
 
 from swarmlet.kubernetes.document import Document, said, seconds, thousandths
 from swarmlet.kubernetes.jobs import ending_job, job_of
-from swarmlet.kubernetes.members import Group, Member
+from swarmlet.kubernetes.members import Group, PodMember
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalingRules, Select
 from swarmlet.model.service.rollout import FailureAction, Order, UpdatePolicy
 from swarmlet.model.spec import Mode, RestartCondition
@@ -45,7 +45,7 @@ def workload_of(group: Group, pod: Document, *, has_claims: bool) -> Document:
     )
 
 
-def _deployment(first: Member, has_claims: bool) -> Document:
+def _deployment(first: PodMember, has_claims: bool) -> Document:
     spec, rollout = first.spec, first.spec.rollout
     one_claim = has_claims and spec.replicas <= 1 and spec.autoscale is None
     message = "stop-first there, since two pods can't have its volume at a time"
@@ -77,7 +77,7 @@ def _note_restarts(group: Group) -> None:
         each.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts go on without end")
 
 
-def _note_rollout(first: Member, what: str) -> None:
+def _note_rollout(first: PodMember, what: str) -> None:
     policy, update, notes = first.spec.rollout, first.spec.rollout.update, first.notes
     key, returns = "deploy.update_config", update.failure_action is FailureAction.ROLLBACK
     notes.add_if(update.delay_s, f"{key}.delay", "can't be said: `monitor` is the nearest (minReadySeconds)")

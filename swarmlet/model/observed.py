@@ -105,7 +105,7 @@ class TaskStatus(Frozen):
     image_digest: str = ""
     """By which its registry gives exactly this one; empty where it was on the node already, or was asked for so."""
     lacks_image: str = ""
-    """The key of its image (`stock.image_key`), when its node could not get that at the last try."""
+    """The key of its image (`image_cache.image_key`), when its node could not get that at the last try."""
     never_served: bool = False
     """Its node has seen all of its life, and it has not been ready once."""
     out_of_sight: bool = False
@@ -171,7 +171,7 @@ class NodeFacts(Frozen):
     """Of those kinds that it names: one id for each."""
     images: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
-    """Keys of what it has already (see `model.stock`)."""
+    """Keys of what it has already (see `model.image_cache`)."""
     is_new: bool = False
     """Its agent has just started: of what it says nothing, that may run all the same."""
     bootstrap_expect: int = 0

@@ -20,7 +20,7 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import ALL_DEVICES
-from swarmlet.node.shared_answers import Inventory, Listing
+from swarmlet.node.shared_answers import Inventory, SharedListing
 from swarmlet.runtime.interface import Container, ContainerFailed, ContainerId, ContainerSpec, ContainerState, Runtime
 
 Offered = Mapping[str, Mapping[str, str]]
@@ -101,7 +101,7 @@ def names_of(offered: Offered, own: Mapping[str, tuple[str, ...]], taken: set[st
     return names
 
 
-def held(listing: Listing, statuses: Mapping[TaskId, TaskStatus], but: TaskId) -> set[str]:
+def held(listing: SharedListing, statuses: Mapping[TaskId, TaskStatus], but: TaskId) -> set[str]:
     """What is taken by tasks other than `but`."""
     taken: set[str] = set()
     for task, container in listing.containers.items():

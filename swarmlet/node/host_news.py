@@ -15,16 +15,16 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from swarmlet.model.ids import NodeId
+from swarmlet.model.image_cache import bounded, image_key, volume_key
 from swarmlet.model.observed import HostPorts
 from swarmlet.model.state import ClusterState
-from swarmlet.model.stock import bounded, image_key, volume_key
 from swarmlet.runtime.interface import Runtime, faults_logged
 from swarmlet.runtime.processes import TABLES, listening_sockets
 
-STOCK_INTERVAL_S = 10.0
-STOCK_SLOW_S = 300.0
+CACHE_INTERVAL_S = 10.0
+CACHE_SLOW_S = 300.0
 
-StockKeys = tuple[tuple[str, ...], tuple[str, ...]]
+CacheKeys = tuple[tuple[str, ...], tuple[str, ...]]
 """Keys of images, and of volumes."""
 
 RANDOM_FROM = 32_768
@@ -33,34 +33,34 @@ PORTS_MAX = 256
 """Of a host: every peer holds them."""
 
 
-class StockLoop:
+class ImageCacheLoop:
     def __init__(
         self,
         runtime: Runtime,
         changes: Callable[[], int],
-        publish: Callable[[StockKeys], None],
+        publish: Callable[[CacheKeys], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`changes`: how often anything has happened to a task here."""
         self._runtime, self._changes, self._publish, self._clock = runtime, changes, publish, clock
-        self._told: StockKeys = ((), ())
+        self._told: CacheKeys = ((), ())
         self._seen: int | None = None
         self._looked_at = 0.0
 
     async def run(self) -> None:
         while True:
             await self.look()
-            await asyncio.sleep(STOCK_INTERVAL_S)
+            await asyncio.sleep(CACHE_INTERVAL_S)
 
     async def look(self) -> None:
         """Nothing is asked where nothing happened since the last look, unless that is long ago."""
         changes, now = self._changes(), self._clock()
-        if changes == self._seen and now < self._looked_at + STOCK_SLOW_S:
+        if changes == self._seen and now < self._looked_at + CACHE_SLOW_S:
             return
         with faults_logged("stock_not_known"):
-            stock = await self._runtime.stock()
+            cache = await self._runtime.image_cache()
             self._seen, self._looked_at = changes, now
-            found = bounded(map(image_key, stock.images)), bounded(map(volume_key, stock.volumes))
+            found = bounded(map(image_key, cache.images)), bounded(map(volume_key, cache.volumes))
             if found != self._told:
                 self._told = found
                 self._publish(found)

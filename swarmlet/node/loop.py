@@ -24,9 +24,9 @@ from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.node.devices import Devices, Offered
 from swarmlet.node.engine_watch import EngineWatch
 from swarmlet.node.settings import NodeSettings
-from swarmlet.node.shared_answers import Images, Inventory, Listing
+from swarmlet.node.shared_answers import Images, Inventory, SharedListing
 from swarmlet.node.tasks.events import Found, Leased, RetryAsked
-from swarmlet.node.tasks.runner import Surroundings, TaskRunner
+from swarmlet.node.tasks.runner import RunnerContext, TaskRunner
 from swarmlet.runtime.interface import (
     ENGINES_CHOICE,
     ContainerEvent,
@@ -76,7 +76,7 @@ class NodeLoop:
         network: Callable[[ServiceId], ContainerNetwork] = lambda _service: ENGINES_CHOICE,
         is_proven: Callable[[Task], bool] = lambda _task: False,
     ) -> None:
-        """`network`, `is_proven`: as in `Surroundings`."""
+        """`network`, `is_proven`: as in `RunnerContext`."""
         self._node_id, self._runtime, self._settings = node_id, runtime, settings
         self._publish_out, self._clock, self._wall = publish, clock, wall
         self._desired: dict[TaskId, Task] | None = None
@@ -88,7 +88,7 @@ class NodeLoop:
         self._statuses: dict[TaskId, TaskStatus] = {}
         self._leases: dict[TaskId, float] = {}
         inventory = Inventory(runtime, clock, settings.query_timeout_s)
-        self._around = Surroundings(
+        self._around = RunnerContext(
             node_id=node_id,
             node_name=node_name,
             runtime=runtime,
@@ -242,7 +242,7 @@ class NodeLoop:
                 failures = 0
                 self._compare(listing)
 
-    def _compare(self, listing: Listing) -> None:
+    def _compare(self, listing: SharedListing) -> None:
         self._assign()  # a container whose task has only just arrived is no orphan
         for task_id, container in listing.containers.items():
             if task_id not in self._runners and task_id not in self._unreadable:

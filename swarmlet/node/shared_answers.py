@@ -18,8 +18,8 @@ import structlog
 from msgspec import Struct
 
 from swarmlet.model.ids import RevisionHash, TaskId
+from swarmlet.model.image_cache import pinned
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.model.stock import pinned
 from swarmlet.runtime.interface import Container, ContainerState, ImageUnknown, Runtime
 
 FRESH_S = 5.0
@@ -33,7 +33,7 @@ _Wanted = tuple[str, PullPolicy, RevisionHash | None]
 """And by which revision, where no other one's answer will do."""
 
 
-class Listing(Struct, frozen=True):
+class SharedListing(Struct, frozen=True):
     asked_at: float
     containers: Mapping[TaskId, Container]
 
@@ -43,10 +43,10 @@ class Inventory:
         self._runtime = runtime
         self._clock = clock
         self._timeout_s = timeout_s
-        self._running: asyncio.Task[Listing] | None = None
-        self._waiting: asyncio.Task[Listing] | None = None
+        self._running: asyncio.Task[SharedListing] | None = None
+        self._waiting: asyncio.Task[SharedListing] | None = None
 
-    async def look(self) -> Listing:
+    async def look(self) -> SharedListing:
         """What there is now or later. Raises the runtime's errors and `TimeoutError`."""
         if self._waiting is None:
             self._waiting = asyncio.get_running_loop().create_task(self._list_after(self._running))
@@ -59,7 +59,7 @@ class Inventory:
             task.cancel()
         await asyncio.gather(*unfinished, return_exceptions=True)
 
-    async def _list_after(self, running: asyncio.Task[Listing] | None) -> Listing:
+    async def _list_after(self, running: asyncio.Task[SharedListing] | None) -> SharedListing:
         if running is not None:
             await asyncio.wait([running])
         self._running, self._waiting = self._waiting, None
@@ -68,7 +68,7 @@ class Inventory:
             found = await self._runtime.list()
         # The running one last: should there ever be two, that one is the task's.
         found.sort(key=lambda container: container.state is ContainerState.RUNNING)
-        return Listing(asked_at, {container.task: container for container in found})
+        return SharedListing(asked_at, {container.task: container for container in found})
 
 
 class Had(NamedTuple):

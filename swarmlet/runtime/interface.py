@@ -145,7 +145,7 @@ class LogLine(Struct, frozen=True):
     """Without its line end."""
 
 
-class Stock(Struct, frozen=True):
+class ImageCache(Struct, frozen=True):
     images: tuple[str, ...]
     """By all their names."""
     volumes: tuple[str, ...]
@@ -279,7 +279,7 @@ class Runtime(Protocol):
     async def usage(self) -> Mapping[TaskId, Used]:
         """Of each running container, cheaply; one whose figures can't be read is left out."""
 
-    async def stock(self) -> Stock:
+    async def image_cache(self) -> ImageCache:
         """The images and volumes that are here, whoever brought them."""
 
     async def mend_network(self) -> bool:

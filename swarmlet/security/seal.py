@@ -65,7 +65,7 @@ WINDOW_SIZE = 1024
 FULL = (1 << WINDOW_SIZE) - 1
 
 
-class Kind(IntEnum):
+class DatagramKind(IntEnum):
     DATA = 0
     CHALLENGE = 1
     """Its body: the session that is asked, and a nonce."""
@@ -73,7 +73,7 @@ class Kind(IntEnum):
     """Its body: the nonce."""
 
 
-class Refusal(StrEnum):
+class DropReason(StrEnum):
     """Why a datagram was not taken."""
 
     MALFORMED = "malformed"
@@ -117,7 +117,7 @@ class Opened(Struct, frozen=True):
     """`payload` is what to act on; `answers` go back to where the datagram came from, each a sealed datagram."""
 
     payload: bytes | None = None
-    refusal: Refusal | None = None
+    refusal: DropReason | None = None
     answers: tuple[bytes, ...] = ()
 
 
@@ -151,7 +151,7 @@ class DatagramSealer:
     # Sending
 
     def seal(self, payload: bytes, address: Address, now: float) -> bytes:
-        sealed = self._sealed(Kind.DATA, payload, now)
+        sealed = self._sealed(DatagramKind.DATA, payload, now)
         sent = self._repeatable.get(address)
         if sent is None:
             sent = self._repeatable[address] = deque(maxlen=REPEATED_MAX)
@@ -170,7 +170,7 @@ class DatagramSealer:
         # What an earlier session carried was taken under that one, as far as it arrived.
         self._repeatable.clear()
 
-    def _sealed(self, kind: Kind, body: bytes, now: float) -> bytes:
+    def _sealed(self, kind: DatagramKind, body: bytes, now: float) -> bytes:
         if self._counter >= COUNTER_MAX or not 0.0 <= now - self._began < SESSION_S:
             self._begin(now)
         self._counter += 1
@@ -183,29 +183,29 @@ class DatagramSealer:
     def open(self, sealed: bytes, address: Address, now: float) -> Opened:
         """Raises nothing, whatever the bytes are."""
         if sealed[:1] != self._associated[:1]:
-            return Opened(refusal=Refusal.FOREIGN_VERSION if sealed else Refusal.MALFORMED)
+            return Opened(refusal=DropReason.FOREIGN_VERSION if sealed else DropReason.MALFORMED)
         if len(sealed) < OVERHEAD_BYTES:
-            return Opened(refusal=Refusal.MALFORMED)
+            return Opened(refusal=DropReason.MALFORMED)
         _, session_id, counter = HEADER.unpack_from(sealed)
         session = self._sessions.get(session_id)
         found = self._decrypted(session_id, counter, sealed[HEADER.size :], session)
         if found is None:
-            return Opened(refusal=Refusal.FOREIGN)
+            return Opened(refusal=DropReason.FOREIGN)
         key, cipher, inner = found
         kind, sent_ms = INNER.unpack_from(inner)
         body = inner[INNER.size :]
         delay_s = now - sent_ms / 1000
         match kind:
-            case Kind.CHALLENGE if len(body) == SESSION_ID_BYTES + CHALLENGE_BYTES:
+            case DatagramKind.CHALLENGE if len(body) == SESSION_ID_BYTES + CHALLENGE_BYTES:
                 return self._answer(body[:SESSION_ID_BYTES], body[SESSION_ID_BYTES:], address, now)
-            case Kind.PROOF if len(body) == CHALLENGE_BYTES:
+            case DatagramKind.PROOF if len(body) == CHALLENGE_BYTES:
                 if not self._is_own_nonce(body, session_id, now):
-                    return Opened(refusal=Refusal.REPLAYED)
+                    return Opened(refusal=DropReason.REPLAYED)
                 return self._take_proof(session_id, counter, _Session(key, cipher, ReplayWindow(counter), delay_s))
-            case Kind.DATA:
+            case DatagramKind.DATA:
                 return self._take_data(session_id, session, counter, body, now, delay_s)
             case _:
-                return Opened(refusal=Refusal.MALFORMED)
+                return Opened(refusal=DropReason.MALFORMED)
 
     def _decrypted(
         self, session_id: bytes, counter: int, ciphertext: bytes, session: _Session | None
@@ -228,7 +228,7 @@ class DatagramSealer:
         if session is None or delay_s - session.quickest_s > LATE_S:
             return self._challenge(session_id, now)
         if not session.window.admits(counter):
-            return Opened(refusal=Refusal.REPLAYED)
+            return Opened(refusal=DropReason.REPLAYED)
         session.quickest_s = min(session.quickest_s, delay_s)
         self._sessions.move_to_end(session_id)
         return Opened(payload=body)
@@ -237,16 +237,18 @@ class DatagramSealer:
 
     def _challenge(self, session_id: bytes, now: float) -> Opened:
         nonce = self._challenge_nonce(session_id, int(now // CHALLENGE_SLOT_S))
-        return Opened(refusal=Refusal.UNPROVEN, answers=(self._sealed(Kind.CHALLENGE, session_id + nonce, now),))
+        return Opened(
+            refusal=DropReason.UNPROVEN, answers=(self._sealed(DatagramKind.CHALLENGE, session_id + nonce, now),)
+        )
 
     def _answer(self, asked: bytes, nonce: bytes, address: Address, now: float) -> Opened:
         """Whoever made the challenge holds a key; an old one brought again costs one answer and proves nothing."""
         if asked != self._own:
-            return Opened(refusal=Refusal.REPLAYED)
-        answers = [self._sealed(Kind.PROOF, nonce, now)]
+            return Opened(refusal=DropReason.REPLAYED)
+        answers = [self._sealed(DatagramKind.PROOF, nonce, now)]
         for sent_at, payload in self._repeatable.pop(address, ()):
             if now - sent_at < REPEATABLE_S:
-                answers.append(self._sealed(Kind.DATA, payload, now))
+                answers.append(self._sealed(DatagramKind.DATA, payload, now))
         return Opened(answers=tuple(answers))
 
     def _is_own_nonce(self, nonce: bytes, session_id: bytes, now: float) -> bool:
@@ -264,7 +266,7 @@ class DatagramSealer:
             # It was asked for coming late, or twice: what was seen stays seen.
             known.quickest_s = proven.quickest_s
         else:
-            return Opened(refusal=Refusal.REPLAYED)
+            return Opened(refusal=DropReason.REPLAYED)
         return Opened()
 
     def _challenge_nonce(self, session_id: bytes, slot: int) -> bytes:

@@ -6,5 +6,5 @@ A write counts when it is synced; a file is replaced as a whole or not at all; w
 from swarmlet.storage.aside import finish_setting_aside, set_log_aside
 from swarmlet.storage.errors import DamagedLog, DirectoryUnusable, StorageFailed
 from swarmlet.storage.identity import DataDirectory
-from swarmlet.storage.progress import NO_LINEAGE, Lineage, Progress, Relation, new_lineage
+from swarmlet.storage.progress import NO_LINEAGE, Lineage, LogProgress, Relation, new_lineage
 from swarmlet.storage.raft_storage import RaftStorage

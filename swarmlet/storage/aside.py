@@ -18,7 +18,7 @@ from swarmlet.raft.durable import RestoredState
 from swarmlet.storage.errors import DirectoryDamaged, DirectoryUnusable
 from swarmlet.storage.identity import read_object, write_object
 from swarmlet.storage.log_database import LogDatabase
-from swarmlet.storage.progress import Lineage, Progress, mark_path
+from swarmlet.storage.progress import Lineage, LogProgress, mark_path
 
 NOTE_FILE = "aside.json"
 ASIDE_DIRECTORY = "aside"
@@ -27,7 +27,7 @@ KEPT_MAX = 3
 log = structlog.get_logger()
 
 
-def set_log_aside(log_path: Path, reason: str, new: Progress) -> Path:
+def set_log_aside(log_path: Path, reason: str, new: LogProgress) -> Path:
     """Where the old log is kept. Raises `DirectoryUnusable` and what the storage raises.
 
     `new`: what the new log begins with, which has no entries yet.
@@ -46,7 +46,7 @@ def finish_setting_aside(log_path: Path) -> None:
         return
     try:
         kept = log_path.parent / ASIDE_DIRECTORY / str(note.pop("kept"))
-        new = Progress(**{**note, "lineage": Lineage(*note["lineage"])})
+        new = LogProgress(**{**note, "lineage": Lineage(*note["lineage"])})
     except (KeyError, TypeError) as error:
         raise DirectoryDamaged(note_path, f"it is no note of this version ({error})") from error
     try:

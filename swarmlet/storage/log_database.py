@@ -23,7 +23,7 @@ from swarmlet.raft.durable import Entry, LostTail, RestoredState, Snapshot, enco
 from swarmlet.raft.events import Persist
 from swarmlet.storage import records
 from swarmlet.storage.errors import DamagedLog, LogUnusable, StorageFailed
-from swarmlet.storage.progress import NO_LINEAGE, Lineage, Mark, Progress, decode_progress, mark_path
+from swarmlet.storage.progress import NO_LINEAGE, Lineage, LogProgress, Mark, decode_progress, mark_path
 from swarmlet.storage.records import Decode, T, make_tables
 
 SIZE_BYTES_MAX = 16 * 1024**3
@@ -61,7 +61,7 @@ class LogDatabase:
         self._path = path
         self._connection = connection
         self.mark = mark
-        self._progress = Progress()
+        self._progress = LogProgress()
         self.lineage: Lineage = NO_LINEAGE
         """Which log it is. A change goes to disk with the next write."""
         self.lost_tail: LostTail | None = None
@@ -114,12 +114,12 @@ class LogDatabase:
             hard_state = self._only("hard_state", "the record of term and vote", records.decode_hard_state)
             snapshot = self._snapshot()
             entries = self._entries(snapshot)
-            found = _advanced(Progress(), Persist(0, hard_state, None, entries, snapshot, None))
-            stored = stored or Progress()
+            found = _advanced(LogProgress(), Persist(0, hard_state, None, entries, snapshot, None))
+            stored = stored or LogProgress()
             self._check_complete(found, stored)
             return self._continued(found, stored, marked, snapshot, entries)
 
-    def _check_complete(self, found: Progress, stored: Progress) -> None:
+    def _check_complete(self, found: LogProgress, stored: LogProgress) -> None:
         """The row of progress is of the same transaction as all the rest. Only the log's end may be missing."""
         if (found.term, found.voted_for) != (stored.term, stored.voted_for):
             raise DamagedLog(self._path, "the record of term and vote", "is missing or another than was written last")
@@ -130,9 +130,9 @@ class LogDatabase:
 
     def _continued(
         self,
-        found: Progress,
-        stored: Progress,
-        marked: Progress | None,
+        found: LogProgress,
+        stored: LogProgress,
+        marked: LogProgress | None,
         snapshot: Snapshot | None,
         entries: tuple[Entry, ...],
     ) -> RestoredState:
@@ -376,9 +376,9 @@ def _piece_positions(last_index: int) -> tuple[int, int]:
     return first, first + (1 << _PIECE_BITS) - 1
 
 
-def last_known_progress(path: Path) -> Progress | None:
+def last_known_progress(path: Path) -> LogProgress | None:
     """What a log that may be damaged in any way still says of itself; None when nothing. Changes nothing in it."""
-    found: list[Progress] = []
+    found: list[LogProgress] = []
     for read in (_marked_progress, _stored_progress):
         try:
             if (progress := read(path)) is not None:
@@ -388,18 +388,18 @@ def last_known_progress(path: Path) -> Progress | None:
     return max(found, key=lambda progress: progress.writes, default=None)
 
 
-def _marked_progress(path: Path) -> Progress | None:
+def _marked_progress(path: Path) -> LogProgress | None:
     with closing(Mark(mark_path(path))) as mark:
         return mark.read()
 
 
-def _stored_progress(path: Path) -> Progress | None:
+def _stored_progress(path: Path) -> LogProgress | None:
     with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, timeout=0)) as connection:
         record, stored = connection.execute("SELECT record, checksum FROM progress").fetchone() or (None, None)
     return records.checked(record, stored, decode_progress)
 
 
-def _advanced(progress: Progress, persist: Persist) -> Progress:
+def _advanced(progress: LogProgress, persist: Persist) -> LogProgress:
     _, term, voted_for, snapshot_index, last_index, *_ = progress
     if persist.hard_state is not None:
         term, voted_for = persist.hard_state.term, persist.hard_state.voted_for

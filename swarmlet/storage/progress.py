@@ -80,7 +80,7 @@ def new_lineage() -> Lineage:
     return Lineage(secrets.token_hex(LOG_ID_BYTES), 1, "")
 
 
-class Progress(NamedTuple):
+class LogProgress(NamedTuple):
     writes: int = 0
     """Transactions so far; only grows."""
     term: int = 0
@@ -102,7 +102,7 @@ class Progress(NamedTuple):
         return LostTail(self.lost_index, self.lost_term) if self.lost_index else None
 
 
-decode_progress = Decoder(Progress).decode
+decode_progress = Decoder(LogProgress).decode
 """Raises `MsgspecError` on foreign bytes."""
 
 
@@ -115,15 +115,15 @@ class Mark:
         self.is_synced = True
         self._synced_at = time.monotonic()
 
-    def read(self) -> Progress | None:
+    def read(self) -> LogProgress | None:
         """The newest that can be read; None for a new file, and for one that is spoilt as a whole."""
         content = os.pread(self._descriptor, 2 * SLOT_BYTES, 0)
         slots = [_decoded(content[start : start + SLOT_BYTES]) for start in (0, SLOT_BYTES)]
-        if len(content) > SLOT_BYTES and None in slots and max(p.writes for p in (*slots, Progress()) if p) > 1:
+        if len(content) > SLOT_BYTES and None in slots and max(p.writes for p in (*slots, LogProgress()) if p) > 1:
             log.warning("mark_spoilt", file=str(self.path), slots_readable=sum(slot is not None for slot in slots))
         return max((slot for slot in slots if slot is not None), key=lambda slot: slot.writes, default=None)
 
-    def write(self, progress: Progress) -> None:
+    def write(self, progress: LogProgress) -> None:
         record = encode(progress)
         slot = HEADER.pack(len(record), checksum(record)) + record
         assert len(slot) <= SLOT_BYTES, "a node's id has 16 characters"
@@ -143,7 +143,7 @@ class Mark:
             self._descriptor = -1
 
 
-def _decoded(slot: bytes) -> Progress | None:
+def _decoded(slot: bytes) -> LogProgress | None:
     if len(slot) < HEADER.size:
         return None
     size, stored = HEADER.unpack_from(slot)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from swarmlet import interpreter
-from swarmlet.connection_budget import Budget
+from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.counting import counters_of
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.security.peer_tls import PeerContexts
@@ -47,7 +47,7 @@ class DataPlane:
     def __init__(self, start: Start) -> None:
         self._setup = start.setup
         self._shared = frozenset(Address(*each) for each in start.shared)
-        self._budget = Budget.of(interpreter.raise_descriptor_limit())
+        self._budget = ConnectionBudget.of(interpreter.raise_descriptor_limit())
         self._level, self._subnet = start.level, ""
         self._contexts = PeerContexts(*start.certificates)
         self._nodes = ToNodes(start.setup.node, self._living_nodes)

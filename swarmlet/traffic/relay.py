@@ -14,7 +14,7 @@ from weakref import WeakSet
 
 import msgpack
 
-from swarmlet.connection_budget import Budget, Grant, buffer_bytes
+from swarmlet.connection_budget import ConnectionBudget, Grant, buffer_bytes
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId, TaskId, is_ip_address
 from swarmlet.traffic.datagrams.relay import NearTask
@@ -105,7 +105,7 @@ class RelayServer:
     def __init__(
         self,
         local_endpoint: Callable[[TaskId, int, str], Address | None],
-        budget: Budget,
+        budget: ConnectionBudget,
         tasks_here: TasksHere | None = None,
         open_relay: OpenRelay | None = None,
     ) -> None:

@@ -18,7 +18,7 @@ from functools import partial
 import structlog
 from msgspec import Struct
 
-from swarmlet.connection_budget import Budget, Grant
+from swarmlet.connection_budget import ConnectionBudget, Grant
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.security.peer_tls import CALLS, PeerContexts, UnknownPeer, proof_of
 from swarmlet.transport import unencrypted
@@ -104,7 +104,7 @@ class PeerListener:
     def __init__(
         self,
         credentials: PeerContexts,
-        budget: Budget,
+        budget: ConnectionBudget,
         handlers: Handlers,
         scope: TaskScope,
         on_peer: Callable[[NodeId], None],

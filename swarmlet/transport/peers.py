@@ -19,7 +19,7 @@ from typing import Self
 import structlog
 from msgspec import Struct
 
-from swarmlet.connection_budget import Budget
+from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import Address, KeyId, NodeId
 from swarmlet.mux import Urgency
 from swarmlet.security.peer_tls import PeerContexts
@@ -83,14 +83,14 @@ class PeerNetwork:
         credentials: PeerContexts,
         listen: Address,
         resolve: Callable[[NodeId], Address | None],
-        budget: Budget | None = None,
+        budget: ConnectionBudget | None = None,
         unencrypted_networks: Iterable[str] = (),
     ) -> None:
         """`budget`: what the process may spend; without one, what every Linux process may. `unencrypted_networks`: on
         which relays need no encryption."""
         self.node_id = node_id
         self._credentials, self._listen, self._resolve = credentials, listen, resolve
-        self._budget = budget or Budget.of(DESCRIPTORS_USUAL)
+        self._budget = budget or ConnectionBudget.of(DESCRIPTORS_USUAL)
         self._rng = SystemRandom()
         self._handlers = Handlers()
         self._scope = TaskScope("peers")

@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.agent import process
 from swarmlet.config import Config
-from swarmlet.config.reading import Source
+from swarmlet.config.reading import ConfigFile
 from swarmlet.drivers.raft.log_filter import LogSuperseded
 from swarmlet.security.keyring import ClusterKey, KeyRing, save_ring
 from swarmlet.storage import new_lineage
@@ -43,6 +43,6 @@ async def test_a_start_after_a_recovery_takes_the_keys_that_the_cluster_has_now(
 
     monkeypatch.setattr(process.Agent, "opened", opened)
     monkeypatch.setattr(process, "_set_log_aside", lambda *_: None)
-    await process._run(Config.parse(Source(tmp_path / "node.toml", CONFIG.format(tmp_path))))
+    await process._run(Config.parse(ConfigFile(tmp_path / "node.toml", CONFIG.format(tmp_path))))
 
     assert used == [old, new]

@@ -8,7 +8,7 @@ from lab.ports import a_free_address
 from swarmlet.agent.parts import Agent
 from swarmlet.agent.peer_calls import ANYBODY_MAY, MEMBERS_MAY
 from swarmlet.config import Config
-from swarmlet.config.reading import Source
+from swarmlet.config.reading import ConfigFile
 from swarmlet.drivers.gossip.twins import IDENTITY
 from swarmlet.drivers.raft.consensus import SUBMIT
 from swarmlet.model.ids import Address, NodeId
@@ -28,7 +28,7 @@ runtime.kind = "process"
 async def test_whoever_has_the_key_but_is_unknown_may_ask_what_a_new_node_has_to_and_no_more(tmp_path: Path) -> None:
     address = a_free_address()
     text = CONFIG.format(address=address, api=a_free_address(), directory=tmp_path)
-    async with Agent.opened(Config.parse(Source(tmp_path / "node.toml", text)), None, None) as agent:
+    async with Agent.opened(Config.parse(ConfigFile(tmp_path / "node.toml", text)), None, None) as agent:
         agent.network.inbound.open()
         stranger = NodeId("f" * 16)
         credentials = PeerCredentials(agent.keyring.ring, stranger)

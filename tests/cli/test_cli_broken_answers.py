@@ -10,9 +10,9 @@ from cli_builders import RawPeer, a_task, an_answer
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import EventView, StatusView
 from swarmlet.api.schema.services import LogLineView
-from swarmlet.cli.client import TIMEOUT_S, ApiError, BrokenOff, Client, NoPeer, NotAPeer
+from swarmlet.cli.client import TIMEOUT_S, ApiClient, ApiError, BrokenOff, NoPeer, NotAPeer
 from swarmlet.cli.commands import status
-from swarmlet.cli.commands.logs import Wanted, read_back
+from swarmlet.cli.commands.logs import LogOptions, read_back
 from swarmlet.cli.commands.status import follow_events
 from swarmlet.cli.output import Failed
 from swarmlet.errors import SwarmletError
@@ -31,7 +31,7 @@ def chunk(content: bytes) -> bytes:
 
 
 def log_of(peer: RawPeer) -> list[str]:
-    return list(Client((peer.address,), None).lines("/v1/tasks/t1/logs", "application/x-ndjson", 5.0))
+    return list(ApiClient((peer.address,), None).lines("/v1/tasks/t1/logs", "application/x-ndjson", 5.0))
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,9 @@ def test_reading_several_logs_ends_with_an_error_when_one_breaks_off(raw_peer: R
     lines: list[LogLineView] = []
 
     with pytest.raises(SwarmletError, match=r"not all logs could be read: .*(broke off|no peer of this version)"):
-        read_back(Client((raw_peer(answer).address,), None), [a_task("t1"), a_task("t2")], Wanted(), lines.append)
+        read_back(
+            ApiClient((raw_peer(answer).address,), None), [a_task("t1"), a_task("t2")], LogOptions(), lines.append
+        )
 
     assert [line.text for line in lines] == ["hello", "hello"]
 
@@ -82,7 +84,7 @@ def test_events_go_on_after_a_stream_that_broke_off(
     sent = f"id: 5\n: follow\n\nid: 7\nevent: put\ndata: {event.model_dump_json()}\n{ending}"
     peer = raw_peer(EVENTS_HEAD + chunk(sent.encode()) + b"40\r\n")
     with pytest.raises(Enough):
-        follow_events(Client((peer.address,), None), None, say)
+        follow_events(ApiClient((peer.address,), None), None, say)
 
     assert (told, peer.asked) == ([event, event], ["GET /v1/events", f"GET /v1/events?from={resumed_at}"])
     assert capsys.readouterr().err.startswith("connected again: all that was agreed meanwhile follows")
@@ -100,7 +102,7 @@ def test_events_that_end_at_once_are_asked_for_again_with_a_pause(
     monkeypatch.setattr(status.time, "sleep", sleep)
     peer = raw_peer(EVENTS_HEAD + END)
     with pytest.raises(Paused):
-        follow_events(Client((peer.address,), None), None, lambda _: None)
+        follow_events(ApiClient((peer.address,), None), None, lambda _: None)
 
     assert len(peer.asked) == 1
 
@@ -108,7 +110,7 @@ def test_events_that_end_at_once_are_asked_for_again_with_a_pause(
 @pytest.mark.parametrize("answer", [WEB_PAGE, EVENTS_HEAD + chunk(b"id: latest\n\n") + END])
 def test_events_of_no_peer_are_an_error(raw_peer: RawPeers, answer: bytes) -> None:
     with pytest.raises(NotAPeer, match="SWARMLET_ADDR"):
-        follow_events(Client((raw_peer(answer).address,), None), None, lambda _: None)
+        follow_events(ApiClient((raw_peer(answer).address,), None), None, lambda _: None)
 
 
 def test_a_stream_without_a_time_out_connects_within_one_and_notices_that_its_peer_s_host_is_lost(
@@ -123,7 +125,7 @@ def test_a_stream_without_a_time_out_connects_within_one_and_notices_that_its_pe
 
     monkeypatch.setattr(HTTPConnection, "getresponse", answered)
     with pytest.raises(NoPeer):
-        next(Client((raw_peer(b"").address,), None).lines("/v1/tasks/t1/logs", "text/plain", None))
+        next(ApiClient((raw_peer(b"").address,), None).lines("/v1/tasks/t1/logs", "text/plain", None))
 
     assert seen == [(TIMEOUT_S, None, True)]
 
@@ -132,14 +134,14 @@ def test_an_answer_that_is_cut_off_is_an_error(raw_peer: RawPeers) -> None:
     peer = raw_peer(an_answer(200, '{"revision": 3}')[:-4])
 
     with pytest.raises(BrokenOff, match=f"the answer of {peer.address} broke off .4 bytes are missing.: try again"):
-        Client((peer.address,), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((peer.address,), None).request("GET", "/v1/status", WriteReply)
 
 
 def test_a_connection_that_is_reset_is_told_with_its_address(raw_peer: RawPeers) -> None:
     peer = raw_peer(b"", reset=True)
 
     with pytest.raises(NoPeer, match=f"{peer.address}: .*reset by peer"):
-        Client((peer.address,), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((peer.address,), None).request("GET", "/v1/status", WriteReply)
 
 
 @pytest.mark.parametrize(
@@ -154,7 +156,7 @@ def test_what_answers_and_is_no_peer_is_named(raw_peer: RawPeers, answer: bytes)
     peer = raw_peer(answer)
 
     with pytest.raises(NotAPeer, match=f"what answers at {peer.address} is no peer .*: set SWARMLET_ADDR"):
-        Client((peer.address,), None).get("/v1/status", StatusView)
+        ApiClient((peer.address,), None).get("/v1/status", StatusView)
 
 
 def test_a_web_page_instead_of_a_problem_document_is_shortened_to_a_line(raw_peer: RawPeers) -> None:
@@ -163,7 +165,7 @@ def test_a_web_page_instead_of_a_problem_document_is_shortened_to_a_line(raw_pee
     with pytest.raises(
         ApiError, match=f"<h1>Not Found</h1>x+ .status 404 from {peer.address}, .* set SWARMLET_ADDR"
     ) as raised:
-        Client((peer.address,), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((peer.address,), None).request("GET", "/v1/status", WriteReply)
 
     assert len(str(raised.value)) < 350
 
@@ -177,7 +179,7 @@ def test_a_web_page_instead_of_a_problem_document_is_shortened_to_a_line(raw_pee
 )  # fmt: skip
 def test_what_can_be_no_address_says_what_to_write_before_anybody_is_asked(address: str) -> None:
     with pytest.raises(NoPeer, match="write HOST:PORT"):
-        Client(("localhost:8420", address), None)
+        ApiClient(("localhost:8420", address), None)
 
 
 @pytest.mark.parametrize(
@@ -185,12 +187,12 @@ def test_what_can_be_no_address_says_what_to_write_before_anybody_is_asked(addre
     ["localhost", "localhost:1", "http://localhost:1/", "[::1]:8420", "[fe80::1%eth0]", "b\u00fccher.example"],
 )
 def test_addresses_are_written_in_several_ways(address: str) -> None:
-    Client((address, "unix:///run/api.sock", "unix:api.sock"), None)
+    ApiClient((address, "unix:///run/api.sock", "unix:api.sock"), None)
 
 
 @pytest.mark.parametrize("token", ["two words", "line\n", "t\u00f6ken", "\udcff"])
 def test_what_can_be_no_token_is_refused_before_anybody_is_asked(token: str) -> None:
     with pytest.raises(Failed, match="SWARMLET_TOKEN") as raised:
-        Client(("localhost:8420",), token)
+        ApiClient(("localhost:8420",), token)
 
     assert token not in str(raised.value)

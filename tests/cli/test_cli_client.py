@@ -11,7 +11,7 @@ import pytest
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import VotersRequest
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.cli.client import ApiError, Client, NoPeer, addresses_here
+from swarmlet.cli.client import ApiClient, ApiError, NoPeer, addresses_here
 from swarmlet.cli.output import Failed
 from swarmlet.config.settings import default_data_dir
 
@@ -60,7 +60,7 @@ def nobody() -> Iterator[str]:
 
 
 def test_an_absent_peer_is_passed_over(peer: Callable[..., str], nobody: str) -> None:
-    client = Client((nobody, peer(200, '{"revision": 3}')), None)
+    client = ApiClient((nobody, peer(200, '{"revision": 3}')), None)
 
     answer = client.request("GET", "/v1/status", WriteReply)
 
@@ -70,7 +70,7 @@ def test_an_absent_peer_is_passed_over(peer: Callable[..., str], nobody: str) ->
 def test_a_peer_without_a_leader_is_passed_over(peer: Callable[..., str]) -> None:
     lost = peer(503, '{"title": "No leader", "status": 503, "detail": "none"}')
 
-    answer = Client((lost, peer(200, '{"revision": 3}')), None).request("GET", "/v1/status", WriteReply)
+    answer = ApiClient((lost, peer(200, '{"revision": 3}')), None).request("GET", "/v1/status", WriteReply)
 
     assert answer.revision == 3
 
@@ -79,29 +79,29 @@ def test_a_refusal_is_final_and_in_the_peers_words(peer: Callable[..., str]) -> 
     refusing = peer(404, '{"title": "Not found", "status": 404, "detail": "there is no stack \'x\'"}')
 
     with pytest.raises(ApiError, match="there is no stack 'x'"):
-        Client((refusing, peer(200, '{"revision": 3}')), None).request("GET", "/v1/stacks/x", WriteReply)
+        ApiClient((refusing, peer(200, '{"revision": 3}')), None).request("GET", "/v1/stacks/x", WriteReply)
 
 
 def test_what_is_no_problem_document_is_shown_as_it_is(peer: Callable[..., str]) -> None:
     with pytest.raises(ApiError, match="a proxy in between"):
-        Client((peer(502, "a proxy in between"),), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((peer(502, "a proxy in between"),), None).request("GET", "/v1/status", WriteReply)
 
 
 def test_no_answer_from_anybody_names_every_address_tried(nobody: str, tmp_path: Path) -> None:
     with pytest.raises(NoPeer) as raised:
-        Client((nobody, f"unix://{tmp_path}/none.sock"), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((nobody, f"unix://{tmp_path}/none.sock"), None).request("GET", "/v1/status", WriteReply)
 
     assert nobody in str(raised.value) and "none.sock" in str(raised.value) and "SWARMLET_ADDR" in str(raised.value)
 
 
 def test_an_address_that_is_none_says_what_to_write() -> None:
     with pytest.raises(NoPeer, match="write HOST:PORT"):
-        Client(("localhost:http",), None).request("GET", "/v1/status", WriteReply)
+        ApiClient(("localhost:http",), None).request("GET", "/v1/status", WriteReply)
 
 
 def test_body_token_and_query_are_sent(peer: Callable[..., str]) -> None:
     seen: list[tuple[str, str, bytes]] = []
-    client = Client((peer(200, '{"revision": 3}', seen),), "secret")
+    client = ApiClient((peer(200, '{"revision": 3}', seen),), "secret")
 
     client.request(
         "PUT", "/v1/stacks/x", WriteReply, DeployRequest(compose="services: {}"), {"a": "b c", "left_out": None}
@@ -116,7 +116,7 @@ def test_a_name_that_is_no_text_is_not_sent(peer: Callable[..., str]) -> None:
     seen: list[tuple[str, str, bytes]] = []
 
     with pytest.raises(Failed, match="in UTF-8"):
-        Client((peer(200, '{"revision": 3}', seen),), None).request(
+        ApiClient((peer(200, '{"revision": 3}', seen),), None).request(
             "PUT", "/v1/voters", WriteReply, VotersRequest(voters=["\udcff"])
         )
 
@@ -149,4 +149,4 @@ def test_addresses_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, pe
     address = peer(200, '{"revision": 3}')
     monkeypatch.setenv("SWARMLET_ADDR", f" http://{address}/ ,")
 
-    assert Client.from_environment().get("/v1/status", WriteReply).revision == 3
+    assert ApiClient.from_environment().get("/v1/status", WriteReply).revision == 3

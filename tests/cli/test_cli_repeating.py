@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from swarmlet.api.schema import Problem, WriteReply
 from swarmlet.api.schema.services import ScaleRequest
-from swarmlet.cli.client import ApiError, Client, OutcomeUnknown
+from swarmlet.cli.client import ApiClient, ApiError, OutcomeUnknown
 from swarmlet.cli.main import app
 
 RawPeers = Callable[..., RawPeer]
@@ -31,7 +31,7 @@ def test_what_must_not_be_done_twice_is_sent_once_and_its_outcome_called_unknown
     raw_peer: RawPeers, answer: bytes
 ) -> None:
     first, second = raw_peer(answer), raw_peer(DONE)
-    client = Client((first.address, second.address), None)
+    client = ApiClient((first.address, second.address), None)
 
     with pytest.raises(OutcomeUnknown, match=r"may have been done or not: see 'swarmlet history shop\.web'"):
         client.request("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet history shop.web")
@@ -43,7 +43,7 @@ def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         nobody = f"127.0.0.1:{held.getsockname()[1]}"
-        client = Client((nobody, raw_peer(NO_LEADER).address, raw_peer(DONE).address), None)
+        client = ApiClient((nobody, raw_peer(NO_LEADER).address, raw_peer(DONE).address), None)
 
         answer = client.request(
             "POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet history shop.web"
@@ -54,12 +54,12 @@ def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -
 
 def test_without_any_leader_its_own_words_are_told(raw_peer: RawPeers) -> None:
     with pytest.raises(ApiError, match="none is elected"):
-        Client((raw_peer(NO_LEADER).address,), None).request("DELETE", "/v1/stacks/shop", WriteReply, shown_by="")
+        ApiClient((raw_peer(NO_LEADER).address,), None).request("DELETE", "/v1/stacks/shop", WriteReply, shown_by="")
 
 
 @pytest.mark.parametrize("answer", [NOTHING, NOT_CAUGHT_UP, FOREIGN])
 def test_what_may_be_done_twice_is_sent_to_the_next_peer(raw_peer: RawPeers, answer: bytes) -> None:
-    client = Client((raw_peer(answer).address, raw_peer(DONE).address), None)
+    client = ApiClient((raw_peer(answer).address, raw_peer(DONE).address), None)
 
     reply = client.request("PATCH", "/v1/services/shop.web", WriteReply, ScaleRequest(replicas=3))
 

@@ -7,7 +7,7 @@ import pytest
 from swarmlet.api.schema import Problem
 from swarmlet.cli import waiting
 from swarmlet.cli.client import ApiError, BrokenOff, NoPeer
-from swarmlet.cli.output import Progress
+from swarmlet.cli.output import ProgressLines
 from swarmlet.cli.waiting import looks
 from swarmlet.errors import SwarmletError
 
@@ -35,7 +35,7 @@ def looking(*seen: int | SwarmletError) -> Callable[[], int]:
 
 
 def test_looks_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.CaptureFixture[str]) -> None:
-    found = looks(looking(1, AWAY, BrokenOff("127.0.0.1:8420", "reset"), NO_LEADER, 2), None, Progress())
+    found = looks(looking(1, AWAY, BrokenOff("127.0.0.1:8420", "reset"), NO_LEADER, 2), None, ProgressLines())
 
     assert [next(found), next(found)] == [1, 2]
     assert "trying again: none is elected" in capsys.readouterr().out
@@ -43,14 +43,14 @@ def test_looks_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.Capt
 
 def test_a_refusal_ends_them() -> None:
     with pytest.raises(ApiError, match="there is no stack"):
-        next(looks(looking(REFUSED), None, Progress()))
+        next(looks(looking(REFUSED), None, ProgressLines()))
 
 
 def test_they_end_with_the_time_out_whether_or_not_a_peer_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert set(looks(looking(1), 0.02, Progress())) == {1}
+    assert set(looks(looking(1), 0.02, ProgressLines())) == {1}
     with pytest.raises(NoPeer):
-        next(looks(looking(AWAY), 0.02, Progress()))
+        next(looks(looking(AWAY), 0.02, ProgressLines()))
 
     monkeypatch.setattr(waiting, "AWAY_S", 0.02)
     with pytest.raises(NoPeer):
-        next(looks(looking(AWAY), None, Progress()))
+        next(looks(looking(AWAY), None, ProgressLines()))

@@ -9,8 +9,8 @@ from cli_builders import JsonAnswers, asked_by_the_command
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView
 from swarmlet.api.schema.stacks import DeployReply, StackView
 from swarmlet.cli import waiting
-from swarmlet.cli.client import Client
-from swarmlet.cli.output import Progress
+from swarmlet.cli.client import ApiClient
+from swarmlet.cli.output import ProgressLines
 from swarmlet.cli.waiting import NotConverged, wait_converged
 
 NEW, OLD = "new000000000", "old000000000"
@@ -55,8 +55,10 @@ def a_service(state: ServiceState, revision: str = NEW, /, **rollout: object) ->
 
 
 def wait(wanted: Mapping[str, str] = REPLY.revisions, timeout_s: float = 5.0) -> list[ServiceView]:
-    client = Client.from_environment()
-    return wait_converged(lambda: client.latest("/v1/stacks/shop", StackView), timeout_s, Progress(), wanted).services
+    client = ApiClient.from_environment()
+    return wait_converged(
+        lambda: client.latest("/v1/stacks/shop", StackView), timeout_s, ProgressLines(), wanted
+    ).services
 
 
 @pytest.mark.parametrize("wanted", [REPLY.revisions, {}])

@@ -10,9 +10,9 @@ from typer.testing import CliRunner
 from swarmlet.api.schema import Listing, WriteReply
 from swarmlet.api.schema.services import ServiceState, ServiceView, TaskView
 from swarmlet.cli import waiting
-from swarmlet.cli.client import Client
+from swarmlet.cli.client import ApiClient
 from swarmlet.cli.main import app
-from swarmlet.cli.output import Failed, Progress
+from swarmlet.cli.output import Failed, ProgressLines
 from swarmlet.cli.waiting import wait_removed, wait_scaled_down
 
 SCALED = ServiceView(
@@ -59,7 +59,7 @@ def test_a_removal_waits_for_the_longest_grace_period_that_is_declared(
     slow = a_task("t1", desired="stop", phase="stopping", stop_grace_s=120.0)
     peer.looks = [*[[slow, a_task("t2", desired="stop", phase="stopped")]] * 20, []]
 
-    wait_removed(Client.from_environment(), "shop", None, Progress())
+    wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
 
     assert "stopping: 1 task of shop.web (each has up to 120 s to end)" in capsys.readouterr().out
 
@@ -68,7 +68,7 @@ def test_what_outlives_its_grace_period_is_told(peer: Tasks) -> None:
     peer.looks = [[a_task("t1", desired="stop", phase="stopping", stop_grace_s=0.1)]]
 
     with pytest.raises(Failed, match="still stopping after"):
-        wait_removed(Client.from_environment(), "shop", None, Progress())
+        wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
 
 
 def test_a_time_out_ends_a_scale_before_the_grace_period_does(peer: Tasks) -> None:
@@ -82,7 +82,7 @@ def test_a_time_out_ends_a_scale_before_the_grace_period_does(peer: Tasks) -> No
 def test_a_smaller_service_waits_for_those_that_were_told_to_stop_alone(peer: Tasks) -> None:
     peer.looks = [[a_task("t1")]]
 
-    wait_scaled_down(Client.from_environment(), "shop.web", None, Progress())
+    wait_scaled_down(ApiClient.from_environment(), "shop.web", None, ProgressLines())
 
 
 def test_a_lost_host_is_not_waited_for_but_one_that_restarts_is(
@@ -92,7 +92,7 @@ def test_a_lost_host_is_not_waited_for_but_one_that_restarts_is(
     ends, lost = (a_task(f"t{phase}", phase=phase, stop_grace_s=9.0) for phase in ("stopping", "unknown"))
     peer.looks = [[lost], [ends, lost], [lost]]
 
-    wait_removed(Client.from_environment(), "shop", None, Progress())
+    wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
 
     said = capsys.readouterr().out
     assert "stopping: 2 tasks of shop.web" in said

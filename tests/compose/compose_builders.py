@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from swarmlet.compose import Asked, ComposeError, Given, ParsedStack, Source, check_stack, parse_stack
+from swarmlet.compose import ComposeError, ComposeSource, Given, ParsedStack, RecordedLookups, check_stack, parse_stack
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 
 FILENAME = "compose.yaml"
@@ -17,11 +17,11 @@ def a_given(
     text: str,
     variables: Mapping[str, str] | None = None,
     files: Mapping[str, str] | None = None,
-    overrides: tuple[Source, ...] = (),
+    overrides: tuple[ComposeSource, ...] = (),
     **others: Any,
 ) -> Given:
     texts = {path: dedent(content) for path, content in (files or {}).items()}
-    return Given((Source(FILENAME, dedent(text)), *overrides), variables or {}, texts, **others)
+    return Given((ComposeSource(FILENAME, dedent(text)), *overrides), variables or {}, texts, **others)
 
 
 class Needs(NamedTuple):
@@ -36,13 +36,13 @@ def needs(text: str, variables: Mapping[str, str] | None = None, files: Mapping[
     given = a_given(text, variables, files)
     asked: dict[str, dict[str, None]] = {"variables": {}, "files": {}, "contents": {}}
 
-    def listening(kind: str) -> Asked:
+    def listening(kind: str) -> RecordedLookups:
         def find(name: str) -> str | None:
             asked[kind][name] = None
             found: Mapping[str, str] = getattr(given, kind)
             return found.get(name)
 
-        return Asked(find)
+        return RecordedLookups(find)
 
     check_stack("shop", replace(given, **{kind: listening(kind) for kind in asked}))
     return Needs(frozenset(asked["variables"]), tuple(asked["files"]), tuple(asked["contents"]))
@@ -57,7 +57,7 @@ def parse(
 
 def merged(first: str, *others: str) -> ServiceSpec:
     """The service `web` of several files, each of which has these keys of it."""
-    sources = tuple(Source(f"override{at}.yaml", _with_keys(keys)) for at, keys in enumerate(others, 1))
+    sources = tuple(ComposeSource(f"override{at}.yaml", _with_keys(keys)) for at, keys in enumerate(others, 1))
     return parse(a_file(first), overrides=sources).spec.services["web"]
 
 

@@ -6,7 +6,7 @@ from compose_rows import ROWS
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.compose import ComposeError, Source, check_stack, parse_stack
+from swarmlet.compose import ComposeError, ComposeSource, check_stack, parse_stack
 
 WORDS = st.sampled_from(
     [row.key for row in ROWS]
@@ -66,7 +66,7 @@ def test_any_two_services_are_merged_or_refused_with_their_place(
 ) -> None:
     first = f"services:\n  db: {{image: x}}\n  web: {as_flow({'image': 'x'} | one)}\n"
     second = f"services:\n  web: {as_flow(two)}\n  db: {{extends: web}}\n"
-    files = a_given(first, {"A": "a"}, {"a.env": "A=1"}, overrides=(Source("b.yaml", second),), folder="/srv")
+    files = a_given(first, {"A": "a"}, {"a.env": "A=1"}, overrides=(ComposeSource("b.yaml", second),), folder="/srv")
 
     check_stack("shop", files)
     try:

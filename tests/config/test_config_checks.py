@@ -14,7 +14,7 @@ from lab.ports import a_free_address, a_free_port
 from swarmlet.cli.main import app
 from swarmlet.config import Config, ConfigError, address_now, advertised_address, check_host, load_secrets
 from swarmlet.config.checks import check_addresses, check_data_dir, check_engine
-from swarmlet.config.reading import Source
+from swarmlet.config.reading import ConfigFile
 from swarmlet.model.observed import Address
 from swarmlet.security.keyring import generate_key
 from swarmlet.storage import DataDirectory
@@ -33,7 +33,7 @@ def a_local_text(tmp_path: Path, peer_port: int, api_port: int) -> str:
 
 
 def a_local_config(tmp_path: Path, peer_port: int, api_port: int) -> Config:
-    return Config.parse(Source(tmp_path / "node.toml", a_local_text(tmp_path, peer_port, api_port)))
+    return Config.parse(ConfigFile(tmp_path / "node.toml", a_local_text(tmp_path, peer_port, api_port)))
 
 
 def test_free_addresses_pass_and_nothing_is_written(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_a_unix_socket_that_somebody_answers_on_is_refused_and_a_left_over_file_
 
 def test_an_address_of_another_host_is_refused(tmp_path: Path) -> None:
     text = 'name = "node1"\naddress = "192.0.2.7"\nkey_file = "k"\n'
-    config = Config.parse(Source(tmp_path / "node.toml", text))
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
 
     with pytest.raises(ConfigError, match="is not an address of this host") as refused:
         check_addresses(config)
@@ -113,14 +113,14 @@ def test_peers_reach_a_node_at_its_address_or_where_it_says(tmp_path: Path) -> N
 
 def test_a_node_that_listens_everywhere_is_reached_at_the_address_of_its_way_to_its_peers(tmp_path: Path) -> None:
     text = 'name = "a"\naddress = "0.0.0.0:9000"\nkey_file = "k"\njoin = ["127.0.0.2:9000"]\n'
-    config = Config.parse(Source(tmp_path / "node.toml", text))
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
 
     assert advertised_address(config) == Address("127.0.0.1", 9000)
 
 
 def test_a_node_is_reached_at_home_whenever_its_host_has_that_address(tmp_path: Path) -> None:
     text = 'name = "node1"\naddress = "0.0.0.0:9000"\njoin = ["127.0.0.1:8000"]\nkey_file = "cluster.key"\n'
-    config = Config.parse(Source(tmp_path / "node.toml", text))
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
     home, other, lost = (Address(host, 9000) for host in ("127.0.0.2", "127.0.0.3", "192.0.2.7"))
 
     assert address_now(config, home, other) == home
@@ -138,7 +138,7 @@ def test_a_secret_that_others_can_read_is_refused_before_the_start(
     file = tmp_path / "secret"
     file.write_text(secret)
     text = f'name = "node1"\naddress = "127.0.0.1:{free_ports(1)[0]}"\ndata_dir = "{tmp_path}/data"\n{setting}\n'
-    config = Config.parse(Source(tmp_path / "node.toml", text))
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
 
     file.chmod(0o644)
     with pytest.raises(ConfigError, match=f"chmod 600 {file}") as refused:

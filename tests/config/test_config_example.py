@@ -7,7 +7,7 @@ from pydantic import BaseModel
 
 from swarmlet.config import Config, example
 from swarmlet.config.example import SET_IN_EXAMPLE
-from swarmlet.config.reading import Source
+from swarmlet.config.reading import ConfigFile
 
 
 def every_key(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
@@ -27,7 +27,7 @@ def dotted(document: dict[str, object], prefix: str = "") -> Iterator[str]:
 
 
 def test_the_example_loads_as_it_stands() -> None:
-    config = Config.parse(Source(Path("/etc/swarmlet/node.toml"), example()))
+    config = Config.parse(ConfigFile(Path("/etc/swarmlet/node.toml"), example()))
 
     assert config.name == "node1"
     assert config.bootstrap
@@ -43,7 +43,7 @@ def test_the_example_with_every_key_set_has_all_keys_once_and_is_valid() -> None
 
     assert sorted(found) == sorted(every_key(Config))
     one_start = everything.replace("bootstrap = true", "bootstrap = false")
-    Config.parse(Source(Path("/etc/swarmlet/node.toml"), one_start))
+    Config.parse(ConfigFile(Path("/etc/swarmlet/node.toml"), one_start))
 
 
 def test_every_key_and_section_is_explained() -> None:

@@ -4,12 +4,12 @@ import pytest
 from config_builders import FILE, LOOPBACK
 
 from swarmlet.config import Config, ConfigError
-from swarmlet.config.reading import Source
+from swarmlet.config.reading import ConfigFile
 from swarmlet.model.observed import Address
 
 
 def overridden(*settings: str) -> Config:
-    return Config.parse(Source(FILE, LOOPBACK + '[api]\nlisten = "127.0.0.1:9"\n', settings))
+    return Config.parse(ConfigFile(FILE, LOOPBACK + '[api]\nlisten = "127.0.0.1:9"\n', settings))
 
 
 def test_a_key_on_the_command_line_counts_more_than_the_file() -> None:

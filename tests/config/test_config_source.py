@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.config.reading import Source
+from swarmlet.config.reading import ConfigFile
 
 TEXT = """\
 name = "a"
@@ -30,8 +30,8 @@ listen = "2"
     ],
 )
 def test_the_line_of_a_key_is_found_where_it_is_set(key: str, line: int | None) -> None:
-    assert Source(Path("x.toml"), TEXT).line_of(key) == line
+    assert ConfigFile(Path("x.toml"), TEXT).line_of(key) == line
 
 
 def test_a_key_inside_an_inline_table_is_on_the_tables_line() -> None:
-    assert Source(Path("x.toml"), "\nlabels = { zone = 1 }\n").line_of("labels.zone") == 2
+    assert ConfigFile(Path("x.toml"), "\nlabels = { zone = 1 }\n").line_of("labels.zone") == 2

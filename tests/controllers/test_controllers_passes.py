@@ -12,9 +12,9 @@ from swarmlet.controllers.nodes import commands as nodes
 from swarmlet.controllers.services.plan import ServicePlan
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import NodeId, ServiceId, StackName
+from swarmlet.model.image_cache import image_key
 from swarmlet.model.observed import Health, Phase
 from swarmlet.model.spec import DependencyCondition, MaxUnavailable, Mode, Resources, ServiceSpec
-from swarmlet.model.stock import image_key
 
 NAMES = ("n1", "n2", "n3")
 BIG, SMALL = ServiceId("big.app"), ServiceId("small.app")

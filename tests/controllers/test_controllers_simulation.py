@@ -74,7 +74,7 @@ class ClusterLife(SlowLeaders):
         self.cluster.nodes_act(only=[task for task in sorted(self.cluster.state.tasks) if random.random() < share])
 
     @rule(random=st.randoms(use_true_random=False), phase=st.sampled_from([Phase.BACKOFF, Phase.EXITED, Phase.RUNNING]))
-    def a_task_has_trouble(self, random: Random, phase: Phase) -> None:
+    def a_task_fails(self, random: Random, phase: Phase) -> None:
         if running := self.cluster.running():
             exit_code = {Phase.EXITED: random.choice([0, 1])}.get(phase)
             self.cluster.publish(random.choice(running), phase, Health.UNHEALTHY, exit_code=exit_code)

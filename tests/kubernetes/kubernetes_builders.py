@@ -8,7 +8,7 @@ from typing import Any
 import kubernetes_validate
 import yaml
 
-from swarmlet.compose import Given, Source, Unbuilt, parse_stack
+from swarmlet.compose import ComposeSource, Given, Unbuilt, parse_stack
 from swarmlet.kubernetes import Exported, as_yaml, to_kubernetes
 from swarmlet.kubernetes.names import LENGTH_MAX
 from swarmlet.model.spec import StackSpec
@@ -27,7 +27,7 @@ SELECTORS = {
 
 def a_stack(text: str, contents: Mapping[str, str] | None = None) -> StackSpec:
     given = Given(
-        sources=(Source("compose.yaml", dedent(text)),),
+        sources=(ComposeSource("compose.yaml", dedent(text)),),
         variables={"HOME": "/home/me", "PLEX_MEDIA_PATH": "/srv/media"},
         folder="/srv/shop",
         unbuilt=Unbuilt.EXPECT,

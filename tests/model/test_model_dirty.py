@@ -98,10 +98,10 @@ def test_a_node_is_dirty_for_what_it_is_and_not_for_what_it_has_in_store() -> No
     state, observed, sets = a_cluster()
     node = observed.nodes[N1]
 
-    stocked = replace(node, facts=FACTS.model_copy(update={"images": ("web:1",)}))
-    assert sets.look(state, ObservedState({N1: stocked})) == Dirty(NONE, NONE, frozenset({N1}), cluster=False)
+    with_image = replace(node, facts=FACTS.model_copy(update={"images": ("web:1",)}))
+    assert sets.look(state, ObservedState({N1: with_image})) == Dirty(NONE, NONE, frozenset({N1}), cluster=False)
 
-    suspected = replace(stocked, liveness=Liveness.SUSPECT)
+    suspected = replace(with_image, liveness=Liveness.SUSPECT)
     assert sets.look(state, ObservedState({N1: suspected})).nodes == {N1}
 
     told = replace(suspected, own_problems=NodeProblems(messages=("podman does not answer",)))

@@ -19,7 +19,7 @@ from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import (
     Assigned,
     CancelOperation,
-    Create,
+    CreateContainer,
     Created,
     Effect,
     EnsureImage,
@@ -32,14 +32,14 @@ from swarmlet.node.tasks.events import (
     OperationFailed,
     ProbeAnswered,
     Publish,
-    Remove,
+    RemoveContainer,
     Returned,
     RunProbe,
-    Start,
-    Stop,
+    StartContainer,
+    StopContainer,
     Woken,
 )
-from swarmlet.node.tasks.health import Verdict
+from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.machine import TaskMachine
 from swarmlet.runtime.interface import (
     Container,
@@ -125,7 +125,7 @@ class Bench:
     effects: list[Effect] = field(default_factory=list)
     effects_at: list[float] = field(default_factory=list)
     """When each of `effects` came."""
-    verdict: Verdict = Verdict.PASSED
+    verdict: ProbeVerdict = ProbeVerdict.PASSED
     """What probes say while settling."""
     made: int = 0
 
@@ -201,12 +201,12 @@ class Bench:
         self.operation = None
         self.feed(OperationFailed(failure, message))
 
-    def answer_probe(self, verdict: Verdict | None = None, message: str = "no answer") -> None:
+    def answer_probe(self, verdict: ProbeVerdict | None = None, message: str = "no answer") -> None:
         assert self.probe is not None
         run, self.probe = self.probe.run, None
         self.feed(ProbeAnswered(run, verdict or self.verdict, message))
 
-    def answer_readiness(self, verdict: Verdict, message: str = "not yet") -> None:
+    def answer_readiness(self, verdict: ProbeVerdict, message: str = "not yet") -> None:
         assert self.readiness_probe is not None
         run, self.readiness_probe = self.readiness_probe.run, None
         self.feed(ProbeAnswered(run, verdict, message, readiness=True))
@@ -241,7 +241,7 @@ class Bench:
         match operation:
             case EnsureImage():
                 return ImageReady()
-            case Create():
+            case CreateContainer():
                 if self.held is None:
                     self.made += 1
                     held_id = ContainerId(f"c{self.made}")
@@ -249,17 +249,17 @@ class Bench:
                 return Created(self.held.id)
             case Inspect():
                 return Inspected(self.held)
-            case Remove():
+            case RemoveContainer():
                 self.held = None
                 return Returned()
         if self.held is None:
             return OperationFailed(ContainerRuntimeError, "there is no container")
-        if isinstance(operation, Start):
+        if isinstance(operation, StartContainer):
             self.held = replace(
                 self.held, state=ContainerState.RUNNING, exit_code=None, endpoints=endpoints_of(self.task)
             )
             return Returned()
-        assert isinstance(operation, Stop)
+        assert isinstance(operation, StopContainer)
         if self.held.state is ContainerState.RUNNING:
             self.held = replace(self.held, state=ContainerState.EXITED, exit_code=143, endpoints=())
         return Returned()

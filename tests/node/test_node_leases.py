@@ -6,7 +6,7 @@ from swarmlet.model.exclusive import HELD_S, LAPSE_GRACE_S, STOP_AHEAD_S
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.spec import RestartPolicy
-from swarmlet.node.tasks.events import Leased, Start, Stop
+from swarmlet.node.tasks.events import Leased, StartContainer, StopContainer
 from swarmlet.runtime.interface import LAPSED
 
 
@@ -57,7 +57,9 @@ def test_one_that_loses_its_lease_is_withdrawn_and_stopped_before_its_guard_woul
 
     bench.settle(HELD_S)
 
-    stops = [(at, each) for at, each in zip(bench.effects_at, bench.effects, strict=True) if isinstance(each, Stop)]
+    stops = [
+        (at, each) for at, each in zip(bench.effects_at, bench.effects, strict=True) if isinstance(each, StopContainer)
+    ]
     ((stopped_at, stop),) = stops
     assert stopped_at == until - STOP_AHEAD_S + bench.drain_s, "its proxies let go first"
     assert stopped_at + stop.grace_s <= until
@@ -103,13 +105,13 @@ def test_a_task_that_ends_with_the_guards_status_while_it_has_a_lease_has_failed
 def test_a_lease_that_comes_while_it_is_being_stopped_lets_it_start_again() -> None:
     bench = running(Bench.of(an_exclusive_task()))
     bench.pass_time(HELD_S - STOP_AHEAD_S + bench.drain_s)
-    assert isinstance(bench.operation, Stop)
+    assert isinstance(bench.operation, StopContainer)
 
     lease(bench)
     bench.settle()
 
     assert bench.status.ready
-    assert sum(isinstance(effect, Start) for effect in bench.effects) == 2
+    assert sum(isinstance(effect, StartContainer) for effect in bench.effects) == 2
 
 
 def test_one_that_was_told_to_stop_has_its_whole_grace_period() -> None:
@@ -118,7 +120,7 @@ def test_one_that_was_told_to_stop_has_its_whole_grace_period() -> None:
     bench.assign(stopped(bench.task))
     bench.settle(2)
 
-    (stop,) = [each for each in bench.effects if isinstance(each, Stop)]
+    (stop,) = [each for each in bench.effects if isinstance(each, StopContainer)]
     assert stop.grace_s == 60
     assert bench.status.phase is Phase.STOPPED
 
@@ -133,4 +135,4 @@ def test_an_adopted_task_goes_on_with_the_lease_that_it_had() -> None:
     bench.settle()
 
     assert bench.status.ready
-    assert not any(isinstance(effect, Start | Stop) for effect in bench.effects)
+    assert not any(isinstance(effect, StartContainer | StopContainer) for effect in bench.effects)

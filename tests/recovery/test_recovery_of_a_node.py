@@ -18,7 +18,7 @@ from swarmlet.recovery.recover import RecoveryRefused, recover_discard, recover_
 from swarmlet.storage import DataDirectory, Lineage, RaftStorage, set_log_aside
 from swarmlet.storage.aside import NOTE_FILE, finish_setting_aside
 from swarmlet.storage.log_database import last_known_progress
-from swarmlet.storage.progress import Progress, mark_path
+from swarmlet.storage.progress import LogProgress, mark_path
 from swarmlet.store import Store, decode_transaction, encode_transaction
 
 A, B, C = (NodeId(name * 16) for name in "abc")
@@ -171,7 +171,7 @@ def test_a_crash_while_a_log_is_set_aside_is_made_good_at_the_next_start(
     a_voter(config)
     log = log_of(config)
     names = [log.name, mark_path(log).name]
-    set_log_aside(log, "once", Progress(lineage=LINEAGE))  # to have a note as it is written
+    set_log_aside(log, "once", LogProgress(lineage=LINEAGE))  # to have a note as it is written
     for file in (log, mark_path(log)):
         file.unlink()
     (kept,) = (log.parent / "aside").iterdir()

@@ -28,12 +28,12 @@ from swarmlet.runtime.interface import (
     EventKind,
     ExecResult,
     ExecTimedOut,
+    ImageCache,
     ImageUnavailable,
     ImageUnknown,
     LogLine,
     NoSuchContainer,
     RuntimeUnavailable,
-    Stock,
     Stream,
     Used,
     identity_labels,
@@ -289,9 +289,9 @@ class FakeRuntime:
         running = [c.spec.task for c in self.containers.values() if c.seen.state is ContainerState.RUNNING]
         return {task: self.used.get(task, Used(0.0, 0)) for task in running}
 
-    async def stock(self) -> Stock:
-        self._called("stock", "")
-        return Stock(tuple(sorted(self.images)), tuple(sorted(self.volumes)))
+    async def image_cache(self) -> ImageCache:
+        self._called("image_cache", "")
+        return ImageCache(tuple(sorted(self.images)), tuple(sorted(self.volumes)))
 
     async def mend_network(self) -> bool:
         was_cut, self.network_cut = self.network_cut, False

@@ -18,7 +18,7 @@ from runtime_builders import (
     texts,
 )
 
-from swarmlet.model.stock import image_key
+from swarmlet.model.image_cache import image_key
 from swarmlet.runtime.interface import (
     ContainerFailed,
     ContainerId,
@@ -313,11 +313,11 @@ async def test_commands_in_what_does_not_run_are_refused(world: World) -> None:
         await world.runtime.execute(container_id, ("true",), 5)
 
 
-async def test_the_image_of_a_task_is_in_stock(world: World) -> None:
+async def test_the_image_of_a_task_is_in_the_image_cache(world: World) -> None:
     await world.runtime.ensure_image(world.image)
     await started(world, a_spec(world))
 
-    assert image_key(world.image) in {image_key(name) for name in (await world.runtime.stock()).images}
+    assert image_key(world.image) in {image_key(name) for name in (await world.runtime.image_cache()).images}
 
 
 async def test_closing_ends_the_readers(world: World) -> None:

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet.model.image_cache import KEYS_MAX, volume_key
 from swarmlet.model.spec import Mount, MountKind
-from swarmlet.model.stock import KEYS_MAX, volume_key
 from swarmlet.runtime.podman import host_paths
 from swarmlet.runtime.podman.host_paths import HostPaths
 

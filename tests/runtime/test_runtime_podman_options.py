@@ -220,7 +220,7 @@ async def test_a_missing_path_is_made_as_by_docker_and_known_from_then_on(podman
 
     assert [(each / "note").read_text() for each in (one, two)] == ["kept\n", "kept\n"]
     assert one.stat().st_mode & 0o777 == 0o755
-    assert {str(one), str(two)} <= {*(await podman.runtime.stock()).volumes}
+    assert {str(one), str(two)} <= {*(await podman.runtime.image_cache()).volumes}
 
 
 async def test_a_missing_file_is_no_directory(podman: World, tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from podman_service import PodmanService
 
 import lab.registry
 from swarmlet.model.ids import NodeId
+from swarmlet.model.image_cache import pinned
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.model.stock import pinned
 from swarmlet.runtime.interface import ImageUnavailable, ImageUnknown
 from swarmlet.runtime.podman.images import is_unknown
 from swarmlet.runtime.podman.runtime import PodmanRuntime

@@ -26,7 +26,7 @@ async def printed(world: World, container_id: ContainerId) -> list[str]:
 async def test_they_pass_to_the_next_task_and_go_with_the_last(podman: World, podman_engine: PodmanService) -> None:
     image = await asyncio.to_thread(podman_engine.build, "with-volume", "VOLUME /of-image /no-longer")
     newer = await asyncio.to_thread(podman_engine.build, "with-less", "VOLUME /of-image")
-    before = await podman.runtime.stock()
+    before = await podman.runtime.image_cache()
     write = "for at in declared of-image no-longer; do echo kept > /$at/note; done"
     first = a_spec(podman, write, image=image, mounts=DECLARED)
     old = await started(podman, first)
@@ -37,9 +37,9 @@ async def test_they_pass_to_the_next_task_and_go_with_the_last(podman: World, po
     await podman.runtime.remove(old)
 
     assert await printed(podman, new) == ["kept", "kept"]
-    assert len({*(await podman.runtime.stock()).volumes} - {*before.volumes}) == 2
+    assert len({*(await podman.runtime.image_cache()).volumes} - {*before.volumes}) == 2
     await podman.runtime.remove(new)
-    assert {*(await podman.runtime.stock()).volumes} == {*before.volumes}
+    assert {*(await podman.runtime.image_cache()).volumes} == {*before.volumes}
 
 
 async def test_no_two_tasks_have_the_same(podman: World) -> None:

@@ -16,8 +16,8 @@ from swarmlet.security.seal import (
     SESSION_S,
     WINDOW_SIZE,
     DatagramSealer,
+    DropReason,
     Opened,
-    Refusal,
     ReplayWindow,
 )
 
@@ -65,7 +65,7 @@ def test_the_first_payload_of_a_stranger_is_taken_once_it_has_answered_a_challen
     first = bob.open(alice.seal(b"hello", BOB, START), ALICE, START)
     answers = alice.open(first.answers[0], BOB, START).answers
 
-    assert (first.payload, first.refusal) == (None, Refusal.UNPROVEN)
+    assert (first.payload, first.refusal) == (None, DropReason.UNPROVEN)
     assert [bob.open(each, ALICE, START).payload for each in answers] == [None, b"hello"]
 
 
@@ -94,7 +94,7 @@ def test_acquaintances_talk_without_challenges() -> None:
 def test_another_key_or_another_cluster_opens_nothing_and_is_not_answered(key: ClusterKey, cluster: str) -> None:
     sealed = a_sealer(key, cluster=cluster).seal(b"payload", BOB, START)
 
-    assert a_sealer().open(sealed, ALICE, START) == Opened(refusal=Refusal.FOREIGN)
+    assert a_sealer().open(sealed, ALICE, START) == Opened(refusal=DropReason.FOREIGN)
 
 
 def test_every_changed_or_missing_byte_is_noticed() -> None:
@@ -118,14 +118,14 @@ def test_a_datagram_is_taken_once() -> None:
 
     assert bob.open(sealed, ALICE, START).payload == b"once"
     for source in (ALICE, EVE):
-        assert bob.open(sealed, source, START + 1) == Opened(refusal=Refusal.REPLAYED)
+        assert bob.open(sealed, source, START + 1) == Opened(refusal=DropReason.REPLAYED)
 
 
 def test_a_lost_datagram_that_is_brought_much_later_is_not_taken() -> None:
     alice, bob = acquainted()
     lost = alice.seal(b"lost", BOB, START)
 
-    assert bob.open(lost, ALICE, START + LATE_S + 0.1).refusal is Refusal.UNPROVEN
+    assert bob.open(lost, ALICE, START + LATE_S + 0.1).refusal is DropReason.UNPROVEN
     assert deliver(lost, alice, bob, START + LATE_S + 0.1) == [], "and what its sender answers does not bring it back"
 
 
@@ -149,7 +149,7 @@ def test_a_restarted_receiver_takes_nothing_that_was_sealed_before_it_asked() ->
 
     assert brought == [[], [], []]
     assert talk(alice, restarted, b"new", START + 2) == [b"new"]
-    assert [restarted.open(each, ALICE, START + 2).refusal for each in recorded] == [Refusal.REPLAYED] * 3
+    assert [restarted.open(each, ALICE, START + 2).refusal for each in recorded] == [DropReason.REPLAYED] * 3
 
 
 def test_a_datagram_to_another_node_is_not_taken_later() -> None:
@@ -157,7 +157,7 @@ def test_a_datagram_to_another_node_is_not_taken_later() -> None:
     carol = a_sealer()
     to_carol = alice.seal(b"for carol", Address("10.0.0.3", 8421), START)
 
-    assert carol.open(to_carol, ALICE, START).refusal is Refusal.UNPROVEN
+    assert carol.open(to_carol, ALICE, START).refusal is DropReason.UNPROVEN
     assert bob.open(to_carol, ALICE, START + LATE_S + 0.1).payload is None
 
 
@@ -171,9 +171,9 @@ def test_recorded_challenges_and_proofs_change_nothing() -> None:
     again = alice.open(challenge, EVE, START + 1).answers
 
     assert len(again) == 1, "a proof, and no payload to somebody who had none"
-    assert bob.open(proof, ALICE, START + 1).refusal is Refusal.REPLAYED
-    assert bob.open(repeated, ALICE, START + 1).refusal is Refusal.REPLAYED
-    assert a_sealer(now=START + 30).open(proof, ALICE, START + 30).refusal is Refusal.REPLAYED, "it never asked"
+    assert bob.open(proof, ALICE, START + 1).refusal is DropReason.REPLAYED
+    assert bob.open(repeated, ALICE, START + 1).refusal is DropReason.REPLAYED
+    assert a_sealer(now=START + 30).open(proof, ALICE, START + 30).refusal is DropReason.REPLAYED, "it never asked"
 
 
 def test_a_proof_comes_in_time_or_not_at_all() -> None:
@@ -181,7 +181,7 @@ def test_a_proof_comes_in_time_or_not_at_all() -> None:
     challenge = bob.open(alice.seal(b"hello", BOB, START), ALICE, START).answers[0]
     proof = alice.open(challenge, BOB, START).answers[0]
 
-    assert bob.open(proof, ALICE, START + 60).refusal is Refusal.REPLAYED
+    assert bob.open(proof, ALICE, START + 60).refusal is DropReason.REPLAYED
 
 
 # Clocks and limits
@@ -267,7 +267,7 @@ def test_a_removed_key_seals_nothing_any_more_whoever_has_it() -> None:
 
     bob.rotate(KeyRing((NEW,)), START)
 
-    assert bob.open(recorded, ALICE, START) == Opened(refusal=Refusal.FOREIGN)
+    assert bob.open(recorded, ALICE, START) == Opened(refusal=DropReason.FOREIGN)
     assert talk(a_sealer(OLD), bob, b"with the old key") == []
     assert talk(a_sealer(NEW), bob, b"with the new key") == [b"with the new key"]
 
@@ -280,7 +280,7 @@ def test_a_removed_key_seals_nothing_any_more_whoever_has_it() -> None:
 def test_arbitrary_bytes_are_refused(datagram: bytes) -> None:
     opened = a_sealer().open(datagram, EVE, START)
 
-    assert opened.refusal in (Refusal.MALFORMED, Refusal.FOREIGN_VERSION, Refusal.FOREIGN)
+    assert opened.refusal in (DropReason.MALFORMED, DropReason.FOREIGN_VERSION, DropReason.FOREIGN)
     assert opened.answers == ()
 
 

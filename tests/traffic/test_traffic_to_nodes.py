@@ -11,7 +11,7 @@ from traffic_builders import ALICE, BOB, CAROL, a_backend
 
 from lab.ports import a_free_port
 from swarmlet.backoff import Backoff
-from swarmlet.connection_budget import Budget
+from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import Address, NodeId, TaskId
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
@@ -52,8 +52,8 @@ async def three_nodes(serving: Address) -> AsyncIterator[ToNodes]:
         )
 
     alice, bob, carol = network(ALICE, to_nodes.address), network(BOB), network(CAROL)
-    bob.on_relay(RelayServer(lambda task, *_: serving if task == TASK else None, Budget.of(1_024)))
-    carol.on_relay(RelayServer(lambda *_: None, Budget.of(1_024), open_relay=carol.open_relay))
+    bob.on_relay(RelayServer(lambda task, *_: serving if task == TASK else None, ConnectionBudget.of(1_024)))
+    carol.on_relay(RelayServer(lambda *_: None, ConnectionBudget.of(1_024), open_relay=carol.open_relay))
     async with alice, bob, carol:
         addresses.update({BOB: bob.address, CAROL: carol.address})
         nowhere = a_free_port()

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 from traffic_builders import ALICE, BOB
 
-from swarmlet.connection_budget import Budget
+from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Address
 from swarmlet.security.keyring import ClusterKey, KeyRing
@@ -21,14 +21,14 @@ class TwoNodes:
     def __init__(self, descriptors: int) -> None:
         self.serving: dict[tuple[TaskId, int], Address] = {}
         self.addresses: dict[NodeId, Address] = {}
-        self.budget = Budget.of(descriptors)
+        self.budget = ConnectionBudget.of(descriptors)
         """Of Bob's node."""
         self.alice, self.bob = self._network(ALICE), self._network(BOB, self.budget)
         self.relay_server = RelayServer(lambda task, port, _protocol: self.serving.get((task, port)), self.budget)
         self.bob.on_relay(self.relay_server)
-        self.proxy = Proxy(ALICE, "127.0.0.1", self.alice.open_relay, Budget.of(descriptors).published)
+        self.proxy = Proxy(ALICE, "127.0.0.1", self.alice.open_relay, ConnectionBudget.of(descriptors).published)
 
-    def _network(self, node_id: NodeId, budget: Budget | None = None) -> PeerNetwork:
+    def _network(self, node_id: NodeId, budget: ConnectionBudget | None = None) -> PeerNetwork:
         credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), node_id)
         return PeerNetwork(node_id, credentials, Address("127.0.0.1", 0), self.addresses.get, budget)
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from swarmlet.connection_budget import Budget
+from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.security.keyring import ClusterKey, KeyRing
@@ -37,7 +37,7 @@ class Cluster:
 
     def make(self, node_id: NodeId, key: ClusterKey = KEY, listen: Address = ANY_PORT) -> PeerNetwork:
         credentials = PeerCredentials(KeyRing((key,)), node_id)
-        budget, networks = Budget.of(self.descriptors), self.unencrypted_networks
+        budget, networks = ConnectionBudget.of(self.descriptors), self.unencrypted_networks
         return PeerNetwork(
             node_id, credentials, listen, self.addresses.get, budget=budget, unencrypted_networks=networks
         )

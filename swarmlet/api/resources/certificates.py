@@ -6,7 +6,7 @@ from aiohttp import web
 
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, Routes, answer, body, level_settled, write
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, level_settled, write
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
 from swarmlet.controllers.certificates import commands
@@ -14,7 +14,7 @@ from swarmlet.controllers.certificates.hosts import hosts_of, own_authority, ser
 from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, CertificateOrder, Source
 from swarmlet.model.state import ClusterState
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/certificates")

@@ -16,14 +16,14 @@ from itertools import pairwise
 from aiohttp import web
 
 from swarmlet.api.peer import Peer
-from swarmlet.api.requests import PEER, Routes, streamed, whole_number
+from swarmlet.api.requests import PEER, ApiRoutes, streamed, whole_number
 from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView
 from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.model.observed import Health, ObservedState
 from swarmlet.store import Change, Compacted
 
 KEEPALIVE_S = 15.0
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.get("/v1/events")

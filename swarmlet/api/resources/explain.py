@@ -4,7 +4,7 @@ how many replicas an autoscaled service has."""
 from aiohttp import web
 
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import Routes
+from swarmlet.api.requests import ApiRoutes
 from swarmlet.api.resources.services import named_service, unplaceable_views
 from swarmlet.api.resources.tasks import named_task, task_view
 from swarmlet.api.schema.services import NodeVerdictView, PlacementExplanation, RecommendationView, ScalingView
@@ -13,7 +13,7 @@ from swarmlet.controllers.scaling.autoscale import assess
 from swarmlet.model.objects import Desired
 from swarmlet.model.spec import autoscaled
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/explain/tasks/{task}", takes_long=True)

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from aiohttp import web
 
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, Routes, answer, aside
+from swarmlet.api.requests import PEER, ApiRoutes, answer, aside
 from swarmlet.api.resources.services import why_closed
 from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
@@ -17,7 +17,7 @@ from swarmlet.traffic.ingress.rules import ANY_HOST
 
 NOT_CONFIGURED = VipStatus(problem="its ingress.vip lacks the address")
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/ingress")

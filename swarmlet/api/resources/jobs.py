@@ -7,7 +7,7 @@ from aiohttp import web
 
 from swarmlet.admission.refusals import known_job, known_run
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, Routes, answer, body, commit, stack_asked_for, write
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, stack_asked_for, write
 from swarmlet.api.resources.services import mode_text
 from swarmlet.api.resources.tasks import task_views
 from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, RunReply, RunRequest, RunView
@@ -20,7 +20,7 @@ from swarmlet.model.spec import Mode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/jobs")

@@ -4,11 +4,11 @@ from collections import Counter
 
 from aiohttp import web
 
-from swarmlet.api.requests import PEER, Routes, answer, body, flag
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, flag
 from swarmlet.api.schema.cluster import KeyringView, KeyUse, NodeKeysView
 from swarmlet.drivers.keyring import NodeKeys
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.get("/v1/keyring")

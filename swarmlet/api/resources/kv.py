@@ -20,7 +20,7 @@ from msgspec import Struct
 import swarmlet
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
-from swarmlet.api.requests import PEER, Routes, answer, ensure_consistency, streamed, whole_number
+from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, streamed, whole_number
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView
 from swarmlet.errors import SwarmletError
 from swarmlet.model.kinds import KINDS
@@ -36,7 +36,7 @@ REQUEST_HEADER = "Swarmlet-Request"
 CLIENT_LENGTH_MAX = 100
 CLIENT_PREFIX = "kv/"
 """Keeps the clients of this API apart from the agents' own, which the store remembers in the same table."""
-routes = Routes()
+routes = ApiRoutes()
 
 
 class ObjectRequest(Struct):

@@ -5,11 +5,11 @@ from collections import defaultdict
 from aiohttp import web
 
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import Routes
+from swarmlet.api.requests import ApiRoutes
 from swarmlet.api.schema.services import NetworkMember
 from swarmlet.model.state import ClusterState
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/networks")

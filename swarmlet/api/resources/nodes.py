@@ -7,7 +7,7 @@ from aiohttp import web
 
 from swarmlet.admission import unknown
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, Routes, answer, aside, body, commit, write
+from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, body, commit, write
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import DrainView, NodeView
 from swarmlet.controllers.nodes import commands as nodes
@@ -21,7 +21,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.traffic.table import PublishedAddress
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/nodes")

@@ -14,7 +14,7 @@ from msgspec import Struct
 from swarmlet.admission import HTTP_PORTS
 from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import Routes, body, stack_asked_for, write
+from swarmlet.api.requests import ApiRoutes, body, stack_asked_for, write
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.services import PortView, RevisionView, RolloutView, ServiceState, ServiceView, UnplaceableView
 from swarmlet.controllers.dependencies import deployed_run
@@ -35,7 +35,7 @@ from swarmlet.model.state import ClusterState
 SALT_BYTES = 8
 """Nobody tries so many to guess what is in a revision."""
 PAUSED_BY_HAND = "by hand"
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/services")
@@ -126,11 +126,11 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
     updated = sum(task.revision == service.revision for task in fulfilled)
     outdated = len(running) - len(current)
     placement = moment.problem(service.id)
-    trouble = placement.message or _trouble(moment, current)
+    problem = placement.message or _failure_reason(moment, current)
     rollout = None if job else rollout_view(moment.state, service)
     is_done = rollout is None or rollout.state == RolloutState.DONE
     if job and job.state:
-        state, trouble = job.state, job.problem or placement.message
+        state, problem = job.state, job.problem or placement.message
     elif (
         not job
         and updated == wanted == len(current)
@@ -138,9 +138,9 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         and is_done
         and not _moves(moment, service, current)
     ):
-        state, trouble = ServiceState.CONVERGED, ""
+        state, problem = ServiceState.CONVERGED, ""
     else:
-        state = ServiceState.STUCK if trouble and _hopeless(moment, current, placement) else ServiceState.PROGRESSING
+        state = ServiceState.STUCK if problem and _hopeless(moment, current, placement) else ServiceState.PROGRESSING
     template = service.spec.template
     told = (
         differences(moment.observed, service, current, moment.http_ports),
@@ -160,8 +160,8 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         stopping=sum(task.desired is Desired.STOP and _still_runs(moment, task) for task in tasks),
         ports=port_views(template),
         state=state,
-        problem="; ".join(filter(None, (trouble, *told))),
-        per_node=placement.per_node if trouble else {},
+        problem="; ".join(filter(None, (problem, *told))),
+        per_node=placement.per_node if problem else {},
         unplaceable=unplaceable_views(placement),
         rollout=rollout,
     )
@@ -225,7 +225,7 @@ def _ended_as_declared(moment: Moment, task: Task) -> bool:
     return seen or task.ended_with == 0
 
 
-def _trouble(moment: Moment, tasks: list[Task]) -> str:
+def _failure_reason(moment: Moment, tasks: list[Task]) -> str:
     """What the tasks that aren't ready say, the most frequent word first."""
     statuses = filter(None, map(moment.status, tasks))
     said = Counter(status.message for status in statuses if status.message and not status.ready)

@@ -13,7 +13,7 @@ from swarmlet.admission import Refusal, Refused
 from swarmlet.admission.ports import who_answers_http
 from swarmlet.admission.refusals import known_stack
 from swarmlet.api.peer import Moment, Peer
-from swarmlet.api.requests import PEER, PLAN, Routes, answer, body, commit, read, write
+from swarmlet.api.requests import PEER, PLAN, ApiRoutes, answer, body, commit, read, write
 from swarmlet.api.resources.services import SALT_BYTES, closed_ports, kept_by_data, service_views
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest, ExportView, StackView
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 YAML_TYPES = ("application/yaml", "application/x-yaml", "text/yaml")
 log = structlog.get_logger()
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/stacks")
@@ -137,12 +137,12 @@ async def wanted_stack(request: web.Request) -> "ParsedStack":
 
 def _parsed(stack: str, wanted: DeployRequest, own_name: str, proxy: str) -> "ParsedStack":
     # An agent that nobody deploys to does without the reader.
-    from swarmlet.compose import ComposeError, Given, Source, Unbuilt, parse_stack
+    from swarmlet.compose import ComposeError, ComposeSource, Given, Unbuilt, parse_stack
 
     given = Given(
         sources=(
-            Source(wanted.filename, wanted.compose),
-            *(Source(each.filename, each.compose) for each in wanted.overrides),
+            ComposeSource(wanted.filename, wanted.compose),
+            *(ComposeSource(each.filename, each.compose) for each in wanted.overrides),
         ),
         variables=wanted.variables,
         files=wanted.files,

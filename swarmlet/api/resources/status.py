@@ -4,14 +4,14 @@ from aiohttp import web
 
 import swarmlet
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, Routes
+from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.resources.nodes import node_views
 from swarmlet.api.resources.services import service_views
 from swarmlet.api.schema.cluster import RaftRole, StatusView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.model.observed import Liveness
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.get("/healthz")
@@ -28,14 +28,14 @@ def status(moment: Moment, request: web.Request) -> StatusView:
     nodes = [node for id_, node in moment.observed.nodes.items() if moment.is_member(id_)]
     others = [view for view in node_views(moment) if view.id != peer.node_id]
     of_others = [f"{view.name}: {problem}" for view in others for problem in view.problems]
-    # Of a service that is as declared only its ports may be in trouble, and that stands with the nodes.
+    # Of a service that is as declared only its ports may have a problem, and that stands with the nodes.
     # A job with a schedule always is, and may yet be kept from its runs.
-    troubled = [
+    with_problems = [
         view
         for view in services
         if view.problem and (view.state is not ServiceState.CONVERGED or view.mode.endswith("-job"))
     ]
-    of_services = [f"{view.id}: {view.problem}" for view in troubled]
+    of_services = [f"{view.id}: {view.problem}" for view in with_problems]
     return StatusView.of(
         peer,
         node=peer.name,

@@ -8,7 +8,7 @@ from aiohttp import web
 from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, Routes, answer, flag, seconds, streamed, whole_number
+from swarmlet.api.requests import PEER, ApiRoutes, answer, flag, seconds, streamed, whole_number
 from swarmlet.api.resources.nodes import nodes_called
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
@@ -19,7 +19,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.runtime.interface import LogLine
 from swarmlet.traffic.tracing import Destination, trace
 
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.shows("/v1/tasks")

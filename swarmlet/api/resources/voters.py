@@ -3,7 +3,7 @@
 from aiohttp import web
 
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, Routes, answer, body, commit, read
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, read
 from swarmlet.api.schema.cluster import RaftRole, VotersReply, VotersRequest, VotersView, VoterView
 from swarmlet.controllers import voters as voter_commands
 from swarmlet.drivers.raft.log_positions import LogPositions
@@ -15,7 +15,7 @@ from swarmlet.raft.durable import Membership
 
 BEHIND_ENTRIES = 1_000
 """A member that is further behind is called so; less is under way in a busy moment."""
-routes = Routes()
+routes = ApiRoutes()
 
 
 @routes.get("/v1/voters")

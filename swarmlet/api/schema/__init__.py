@@ -74,7 +74,7 @@ class RefusalView(Schema):
 
 
 class Problem(Schema):
-    """RFC 9457. `line` and `column` are there when the trouble has a place in a file."""
+    """RFC 9457. `line` and `column` are there when the problem has a place in a file."""
 
     type: str = "about:blank"
     title: str

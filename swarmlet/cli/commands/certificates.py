@@ -8,7 +8,7 @@ import typer
 
 from swarmlet.api.schema import Listing, WriteReply
 from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
-from swarmlet.cli.client import Client, path_to
+from swarmlet.cli.client import ApiClient, path_to
 from swarmlet.cli.output import report, show_table
 
 cert_app = typer.Typer(no_args_is_help=True, help="Certificates for HTTPS: list, import and renew them.")
@@ -19,7 +19,7 @@ HostArgument = Annotated[str, typer.Argument(metavar="HOST", help="Like shop.exa
 @cert_app.command("list")
 def list_certificates() -> None:
     """Each host's certificate: whose it is, how long it is valid, when the next one is asked for, what is wrong."""
-    found = Client.from_environment().get("/v1/certificates", Listing[CertificateView]).items
+    found = ApiClient.from_environment().get("/v1/certificates", Listing[CertificateView]).items
     show_table(
         found,
         "host from valid_until renewal problem",
@@ -50,25 +50,25 @@ def import_certificate(
 ) -> None:
     """Serve this certificate for a host, on all nodes. Again for the next one."""
     wanted = CertificateImport(certificate=cert.read_text(errors="replace"), key=key.read_text(errors="replace"))
-    reply = Client.from_environment().request("PUT", path_to("certificates", host), WriteReply, wanted)
+    reply = ApiClient.from_environment().request("PUT", path_to("certificates", host), WriteReply, wanted)
     report(reply, f"{host} has this certificate now")
 
 
 @cert_app.command()
 def remove(host: HostArgument) -> None:
     """Forget an imported certificate. The host has the next best one then."""
-    reply = Client.from_environment().request("DELETE", path_to("certificates", host), WriteReply)
+    reply = ApiClient.from_environment().request("DELETE", path_to("certificates", host), WriteReply)
     report(reply, f"the imported certificate of {host} is removed")
 
 
 @cert_app.command()
 def renew(host: HostArgument) -> None:
     """Ask for the next certificate now, also where one was refused and the next attempt is yet to come."""
-    reply = Client.from_environment().request("POST", path_to("certificates", host, "renew"), WriteReply)
+    reply = ApiClient.from_environment().request("POST", path_to("certificates", host, "renew"), WriteReply)
     report(reply, "a certificate is asked for: see `swarmlet cert list`")
 
 
 @cert_app.command()
 def authority() -> None:
     """Print the certificate of the cluster's own authority, for browsers and programs that are to trust it."""
-    print(Client.from_environment().get("/v1/certificate-authority", AuthorityView).certificate, end="")
+    print(ApiClient.from_environment().get("/v1/certificate-authority", AuthorityView).certificate, end="")

@@ -15,11 +15,11 @@ import typer
 
 from swarmlet.api.schema import Schema
 from swarmlet.api.schema.stacks import ExportView
-from swarmlet.cli.client import Client, path_to
+from swarmlet.cli.client import ApiClient, path_to
 from swarmlet.cli.compose_files import FilesOption, ProfilesOption, UnreadableFile, read_compose_files, stack_name
 from swarmlet.cli.entry import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.output import counted, is_for_programs, told_programs
-from swarmlet.compose import ComposeError, ComposeWarning, Source, Unbuilt, check_stack, parse_stack
+from swarmlet.compose import ComposeError, ComposeSource, ComposeWarning, Unbuilt, check_stack, parse_stack
 
 export_app = typer.Typer(no_args_is_help=True, help="Write stacks in others' formats.")
 compose_app = typer.Typer(no_args_is_help=True, help="Check Compose files, without an agent.")
@@ -88,7 +88,7 @@ def check(paths: Sequence[Path], profiles: Sequence[str]) -> CheckView:
     except ComposeError as error:
         return CheckView(files=names, accepted=False, findings=[_finding(Severity.ERROR, error)], unbuilt={})
     first, *others = given.sources
-    named = replace(given, sources=(Source(names[0], first.text), *others))
+    named = replace(given, sources=(ComposeSource(names[0], first.text), *others))
     checked = check_stack(stack_name(given), named)
     findings = [_finding(Severity.ERROR, error) for error in checked.errors]
     findings += [_finding(Severity.WARNING, warning) for warning in checked.warnings]
@@ -127,7 +127,7 @@ def export_kubernetes(
     if files:
         view = _of_files(stack, files, profile or [], unbuilt)
     elif stack is not None:
-        view = Client.from_environment().get(path_to("stacks", stack, "export", "kubernetes"), ExportView)
+        view = ApiClient.from_environment().get(path_to("stacks", stack, "export", "kubernetes"), ExportView)
     else:
         raise typer.BadParameter("give a deployed stack's name, or a Compose file with -f")
     if told_programs(view):

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.cluster import NodeView
 from swarmlet.api.schema.stacks import StackView
-from swarmlet.cli.client import ApiError, Client, path_to
+from swarmlet.cli.client import ApiClient, ApiError, path_to
 from swarmlet.cli.output import Failed, age, counted, megabytes, report
 from swarmlet.cli.words import TASK_ID, all_names, no_such_tasks, tasks_of
 
@@ -26,7 +26,7 @@ def explain(
     target: Annotated[str, typer.Argument(metavar="TASK|STACK.SERVICE", help="A task's id, or a service.")],
 ) -> None:
     """Why a task is where it is, rule by rule; why a service was scaled or not, and where its next task would go."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     if TASK_ID.fullmatch(target):
         placement = client.get(path_to("explain", "tasks", target), schema.PlacementExplanation)
         report(placement, placement_lines(placement))
@@ -41,7 +41,9 @@ class ServiceExplanation(schema.ScalingView):
     """Of one more task."""
 
 
-def _service_lines(client: Client, view: schema.ScalingView, placement: schema.PlacementExplanation) -> Iterator[str]:
+def _service_lines(
+    client: ApiClient, view: schema.ScalingView, placement: schema.PlacementExplanation
+) -> Iterator[str]:
     if view.autoscaled:
         yield from scaling_lines(view)
     else:
@@ -115,7 +117,7 @@ def trace(
     to: Annotated[str, typer.Argument(metavar="NAME[:PORT]", help="Where to, as the task would write it.")],
 ) -> None:
     """Say step by step what becomes of a task's connection: what the name means, who lets it in, where it ends."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     tasks = tasks_of(client, target)
     if not tasks:
         raise no_such_tasks(target)
@@ -126,7 +128,7 @@ def trace(
         raise Failed("NoWay", f"a connection to {to} does not arrive")
 
 
-class Inspected(BaseModel):
+class NamedObjects(BaseModel):
     """A node and a stack may have the same name."""
 
     node: NodeView | None = None
@@ -143,23 +145,23 @@ def inspect(
     ],
 ) -> None:
     """Print all that is known of a node, stack, service or task as JSON: labels, and what was deployed, too."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     if TASK_ID.fullmatch(target):
-        found = Inspected(task=client.get(path_to("tasks", target), schema.TaskView))
+        found = NamedObjects(task=client.get(path_to("tasks", target), schema.TaskView))
     elif "." in target:
         service = client.get(path_to("services", target), schema.ServiceView)
-        found = Inspected(service=service, declared=_declared(client, [service]))
+        found = NamedObjects(service=service, declared=_declared(client, [service]))
     else:
         stack = _if_there(client, path_to("stacks", target), StackView)
         node = _if_there(client, path_to("nodes", target), NodeView)
         if stack is None and node is None:
             told = f"no node, stack or task is called '{target}'; see 'swarmlet nodes', 'stacks' and 'tasks'"
             raise Failed("NothingCalledSo", told)
-        found = Inspected(node=node, stack=stack, declared=_declared(client, stack.services if stack else []))
+        found = NamedObjects(node=node, stack=stack, declared=_declared(client, stack.services if stack else []))
     print(found.model_dump_json(indent=2, exclude_none=True))
 
 
-def _if_there(client: Client, path: str, kind: type[ModelT]) -> ModelT | None:
+def _if_there(client: ApiClient, path: str, kind: type[ModelT]) -> ModelT | None:
     try:
         return client.get(path, kind)
     except ApiError as error:
@@ -168,6 +170,6 @@ def _if_there(client: Client, path: str, kind: type[ModelT]) -> ModelT | None:
         raise
 
 
-def _declared(client: Client, services: list[schema.ServiceView]) -> dict[str, dict[str, str]]:
+def _declared(client: ApiClient, services: list[schema.ServiceView]) -> dict[str, dict[str, str]]:
     found = (client.get(path_to("services", each.id, "declared"), schema.DeclaredService) for each in services)
     return {each.id: each.fields for each in found}

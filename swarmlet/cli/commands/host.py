@@ -77,12 +77,12 @@ def backup(
     ] = False,
 ) -> None:
     """Save all that the cluster has agreed on, from any peer. The file holds it unencrypted."""
-    from swarmlet.cli.client import Client
+    from swarmlet.cli.client import ApiClient
     from swarmlet.recovery.backup_file import save
 
     if not force and file.exists():
         raise Failed("NotSaved", f"{file} was not written: it is there already; --force replaces it")
-    parts = Client.from_environment().parts("/v1/backup", consistency="local" if local else "linearizable")
+    parts = ApiClient.from_environment().parts("/v1/backup", consistency="local" if local else "linearizable")
     try:
         head = save(file, parts)
     except OSError as error:

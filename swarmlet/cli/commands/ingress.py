@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema import ingress as schema
-from swarmlet.cli.client import Client
+from swarmlet.cli.client import ApiClient
 from swarmlet.cli.output import Failed, report, show_table, told_programs
 
 ingress_app = typer.Typer(
@@ -24,7 +24,7 @@ def show(context: typer.Context) -> None:
 @ingress_app.command("list")
 def list_ingress() -> None:
     """Hosts and paths with their services, the addresses for DNS records, and who holds each floating address."""
-    found = Client.from_environment().get("/v1/ingress", schema.IngressView)
+    found = ApiClient.from_environment().get("/v1/ingress", schema.IngressView)
     if told_programs(found):
         return
     show_table(
@@ -69,7 +69,7 @@ def _vips(found: schema.IngressView) -> Iterator[str]:
 @ingress_app.command()
 def trace(url: Annotated[str, typer.Argument(metavar="URL", help="As a browser has it.")]) -> None:
     """Say step by step what becomes of a request: which certificate and rule are for it, and which tasks answer."""
-    found = Client.from_environment().get("/v1/ingress/trace", schema.RequestTrace, url=url)
+    found = ApiClient.from_environment().get("/v1/ingress/trace", schema.RequestTrace, url=url)
     width = max(len(step.what) for step in found.steps)
     report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
     if not found.arrives:

@@ -8,9 +8,9 @@ import typer
 
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, RunReply, RunRequest, RunView
-from swarmlet.cli.client import Client, DryRunOption, path_to
-from swarmlet.cli.commands.logs import Wanted, follow_tasks, printer, read_back
-from swarmlet.cli.output import Failed, Progress, age, counted, report, show_table, told_programs
+from swarmlet.cli.client import ApiClient, DryRunOption, path_to
+from swarmlet.cli.commands.logs import LogOptions, follow_tasks, printer, read_back
+from swarmlet.cli.output import Failed, ProgressLines, age, counted, report, show_table, told_programs
 from swarmlet.cli.waiting import looks
 
 job_app = typer.Typer(no_args_is_help=True, help="Jobs: run one now, see what became of its runs, read their logs.")
@@ -29,13 +29,13 @@ def run_job(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Run a declared job now, once, beside its schedule if it has one."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     request = RunRequest(token=secrets.token_hex(16))
     reply = client.request("POST", path_to("jobs", job, "runs"), RunReply, request)
     if not wait:
         report(reply, f"{job}: run {reply.run} begins")
         return
-    run = _wait_over(client, reply, timeout, Progress())
+    run = _wait_over(client, reply, timeout, ProgressLines())
     if run.state != "succeeded":
         told_programs(run)
         verb = "was" if run.state == "cancelled" else "has"
@@ -46,7 +46,7 @@ def run_job(
 @job_app.command("list")
 def list_jobs(stack: Annotated[str | None, typer.Argument(help="Only this stack's.")] = None) -> None:
     """The declared jobs, when each is due, and what became of its latest run."""
-    listing = Client.from_environment().get("/v1/jobs", Listing[JobView], stack=stack)
+    listing = ApiClient.from_environment().get("/v1/jobs", Listing[JobView], stack=stack)
     show_table(
         listing.items,
         "job=id mode schedule next last state done missed skipped problem",
@@ -66,7 +66,7 @@ def show(
     target: Annotated[str, typer.Argument(metavar="STACK.JOB|RUN", help="A job with its runs, or a run by its id.")],
 ) -> None:
     """A job with its runs, or a run with its tasks."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     if "." not in target:
         _show_run(client.get(path_to("runs", target), RunDetailView))
         return
@@ -101,26 +101,26 @@ def logs(
     tail: Annotated[int | None, typer.Option("--tail", "-n", min=0, help="Only the last lines of each task.")] = None,
 ) -> None:
     """Print the logs of a run's tasks, also long after its end: as long as the run is kept."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     run = client.get(path_to("runs", _run_id(client, target)), RunDetailView)
     if not run.tasks:
         why = "no task of it was started" if not run.started_at else "its tasks are forgotten by now"
         raise Failed("NothingKept", f"{_name(run)} has no logs: {why}")
     say = printer(timestamps=False, names={task.id: f"{task.slot}.{task.id}" for task in run.tasks})
-    wanted = Wanted(follow, tail)
+    wanted = LogOptions(follow, tail)
     follow_tasks(client, run.tasks, wanted, say) if follow else read_back(client, run.tasks, wanted, say)
 
 
 @job_app.command()
 def cancel(target: RunArgument) -> None:
     """End a run now: its tasks are stopped, within their grace period."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     run = _run_id(client, target)
     reply = client.write("POST", path_to("runs", run, "cancel"), shown_by=f"swarmlet job show {run}")
     report(reply, f"run {run}: cancelled")
 
 
-def _run_id(client: Client, target: str) -> str:
+def _run_id(client: ApiClient, target: str) -> str:
     if "." not in target:
         return target
     job = client.get(path_to("jobs", target), JobView)
@@ -129,7 +129,7 @@ def _run_id(client: Client, target: str) -> str:
     return job.last.id
 
 
-def _wait_over(client: Client, reply: RunReply, timeout_s: float | None, progress: Progress) -> RunDetailView:
+def _wait_over(client: ApiClient, reply: RunReply, timeout_s: float | None, progress: ProgressLines) -> RunDetailView:
     """Until it is over, as the peer that answers knows it; each change is printed."""
     for run in looks(lambda: client.latest(path_to("runs", reply.run), RunDetailView), timeout_s, progress):
         progress.say(_line(run))

@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema.cluster import KeyringView, KeyUse
-from swarmlet.cli.client import Client, path_to
+from swarmlet.cli.client import ApiClient, path_to
 from swarmlet.cli.output import Failed, is_for_programs, show_table, told_programs
 
 keyring_app = typer.Typer(no_args_is_help=True, help="The cluster's keys: list them, and change them while it runs.")
@@ -19,7 +19,7 @@ KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="A key's id, as 
 @keyring_app.command("list")
 def list_keys() -> None:
     """Which keys every node accepts, and which it seals with. Exit status 1 when a live node did not answer."""
-    view = Client.from_environment().get("/v1/keyring", KeyringView)
+    view = ApiClient.from_environment().get("/v1/keyring", KeyringView)
     _show(view)
     if _failures(view):
         raise typer.Exit(1)
@@ -28,7 +28,7 @@ def list_keys() -> None:
 @keyring_app.command()
 def install() -> None:
     """Make a new key and give it to every live node. They accept it from now on; nothing is sealed with it yet."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     view = client.request("POST", "/v1/keyring/keys", KeyringView, shown_by=SHOWN_BY)
     _done(f"key {view.key} is installed", view, f"swarmlet keyring use {view.key}")
 
@@ -36,7 +36,7 @@ def install() -> None:
 @keyring_app.command()
 def use(key: KeyArgument) -> None:
     """Seal with this key from now on. Every live node must have it."""
-    view = Client.from_environment().request("PUT", "/v1/keyring/primary", KeyringView, KeyUse(key=key))
+    view = ApiClient.from_environment().request("PUT", "/v1/keyring/primary", KeyringView, KeyUse(key=key))
     old = next((each for each in view.keys if each != key), "")
     _done(f"key {key} is in use", view, f"swarmlet keyring remove {old}" if old else "")
 
@@ -49,7 +49,7 @@ def remove(
     ] = False,
 ) -> None:
     """Accept this key no longer. No live node may seal with it."""
-    client, query = Client.from_environment(), {"force": 1 if force else None}
+    client, query = ApiClient.from_environment(), {"force": 1 if force else None}
     view = client.request("DELETE", path_to("keyring", "keys", key), KeyringView, query=query, shown_by=SHOWN_BY)
     _done(f"key {key} is removed", view)
 

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema import KeyListing, KeyView, WriteReply
-from swarmlet.cli.client import Client, path_to
+from swarmlet.cli.client import ApiClient, path_to
 from swarmlet.cli.output import report, show_table
 
 kv_app = typer.Typer(no_args_is_help=True, help="Keep small values in the cluster's store, with revisions.")
@@ -26,7 +26,7 @@ def get(
 ) -> None:
     """Print a value."""
     consistency = "linearizable" if linearizable else "local"
-    value = b"".join(Client.from_environment().parts(path_to("kv", key), consistency=consistency))
+    value = b"".join(ApiClient.from_environment().parts(path_to("kv", key), consistency=consistency))
     sys.stdout.buffer.write(value + (b"\n" if sys.stdout.isatty() else b""))
     sys.stdout.buffer.flush()
 
@@ -51,7 +51,7 @@ def delete(key: KeyArgument, revision: RevisionOption = None) -> None:
 @kv_app.command("list")
 def list_keys(prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only keys that begin so.")] = "") -> None:
     """The keys, with the size and the store revision of their values."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     found: list[KeyView] = []
     more = True
     while more:
@@ -64,6 +64,6 @@ def list_keys(prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only
 def _write(method: str, key: str, content: bytes | None, revision: int | None) -> None:
     # The request id makes it safe to try the next address when one does not answer.
     headers = {"Swarmlet-Request": f"cli-{secrets.token_hex(8)}:1"}
-    client, query = Client.from_environment(), {"revision": revision}
+    client, query = ApiClient.from_environment(), {"revision": revision}
     reply = client.request(method, path_to("kv", key), WriteReply, query=query, content=content, headers=headers)
     report(reply, f"{key}: store revision {reply.revision}")

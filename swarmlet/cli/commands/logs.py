@@ -22,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView
-from swarmlet.cli.client import ApiError, BrokenOff, Client, NoPeer, may_pass, parsed, path_to
+from swarmlet.cli.client import ApiClient, ApiError, BrokenOff, NoPeer, may_pass, parsed, path_to
 from swarmlet.cli.output import Failed, is_for_programs
 from swarmlet.cli.waiting import ENDED
 from swarmlet.cli.words import TASK_ID, moment, no_such_tasks, stack_and_service_names, tasks_of
@@ -41,7 +41,7 @@ STREAM_TIMEOUT_S = 60.0
 """Of one that is not followed: silence beyond it is a dead connection."""
 
 
-class Wanted(Struct, frozen=True):
+class LogOptions(Struct, frozen=True):
     """Of each task's log."""
 
     follow: bool = False
@@ -49,7 +49,7 @@ class Wanted(Struct, frozen=True):
     since: float | None = None
     """Wall time: only later lines."""
 
-    def after(self, line: LogLineView) -> "Wanted":
+    def after(self, line: LogLineView) -> "LogOptions":
         return replace(self, tail=None, since=line.at)
 
 
@@ -76,8 +76,8 @@ def logs(
     ] = False,
 ) -> None:
     """Print logs of a task, also of one that ended a while ago, or of all tasks of a service or stack."""
-    client = Client.from_environment()
-    wanted = Wanted(follow, tail, None if since is None else moment(since, time.time()))
+    client = ApiClient.from_environment()
+    wanted = LogOptions(follow, tail, None if since is None else moment(since, time.time()))
     chosen = choose(tasks_of(client, target, everything=True), all_tasks)
     if not chosen:
         raise no_such_tasks(target)
@@ -127,7 +127,7 @@ def _iso(at: float) -> str:
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.localtime(at))}.{int(at * 1000) % 1000:03}"
 
 
-def read_back(client: Client, tasks: Sequence[TaskView], wanted: Wanted, say: Say) -> None:
+def read_back(client: ApiClient, tasks: Sequence[TaskView], wanted: LogOptions, say: Say) -> None:
     """What there is, in the order of its time. What fails is told at the end."""
     _check_number(tasks)
     failures: list[str] = []
@@ -144,9 +144,9 @@ def read_back(client: Client, tasks: Sequence[TaskView], wanted: Wanted, say: Sa
 
 
 def follow_tasks(
-    client: Client,
+    client: ApiClient,
     tasks: Sequence[TaskView],
-    wanted: Wanted,
+    wanted: LogOptions,
     say: Say,
     others: Callable[[], Sequence[TaskView]] | None = None,
 ) -> None:
@@ -157,10 +157,10 @@ def follow_tasks(
     _check_number(tasks)
     arriving: queue.Queue[tuple[TaskView, LogLineView | SwarmletError | None]] = queue.Queue(LINES_WAITING_MAX)
     reading, read, failures = set[str](), set[str](), list[str]()
-    left: dict[str, Wanted] = {}
+    left: dict[str, LogOptions] = {}
     """By task: what of its log has not arrived yet."""
 
-    def begin(task: TaskView, wanted: Wanted) -> None:
+    def begin(task: TaskView, wanted: LogOptions) -> None:
         if task.id not in reading | read and len(reading) < TASKS_MAX:
             reading.add(task.id)
             still = left.setdefault(task.id, wanted)
@@ -184,11 +184,11 @@ def follow_tasks(
         if others is not None and time.monotonic() - looked_at >= NEW_TASKS_EVERY_S:
             looked_at = time.monotonic()
             for task in _now(others):
-                begin(task, Wanted(follow=True))
+                begin(task, LogOptions(follow=True))
     _check_failures(failures)
 
 
-def _follow(client: Client, task: TaskView, wanted: Wanted, put: Callable[[Any], None]) -> None:
+def _follow(client: ApiClient, task: TaskView, wanted: LogOptions, put: Callable[[Any], None]) -> None:
     """`put` gets each line with its task, and at the end why it failed, or None."""
     failure = None
     try:
@@ -209,7 +209,7 @@ def _now(others: Callable[[], Sequence[TaskView]]) -> Sequence[TaskView]:
         return ()
 
 
-def _followed(client: Client, task: str, wanted: Wanted) -> Iterator[LogLineView]:
+def _followed(client: ApiClient, task: str, wanted: LogOptions) -> Iterator[LogLineView]:
     began_at = time.time()
     refusals_left = 0
     while True:
@@ -230,7 +230,7 @@ def _followed(client: Client, task: str, wanted: Wanted) -> Iterator[LogLineView
         time.sleep(RECONNECT_S)
 
 
-def _is_started_again(client: Client, task: str) -> bool:
+def _is_started_again(client: ApiClient, task: str) -> bool:
     """A log ends with each run of its task."""
     try:
         found = client.get(path_to("tasks", task), TaskView)
@@ -239,7 +239,7 @@ def _is_started_again(client: Client, task: str) -> bool:
     return found.desired == "run" and found.phase not in ENDED
 
 
-def _lines(client: Client, task: str, wanted: Wanted) -> Iterator[LogLineView]:
+def _lines(client: ApiClient, task: str, wanted: LogOptions) -> Iterator[LogLineView]:
     timeout_s = None if wanted.follow else STREAM_TIMEOUT_S
     since = None if wanted.since is None else repr(wanted.since)
     path, follow = path_to("tasks", task, "logs"), 1 if wanted.follow else None

@@ -9,8 +9,8 @@ import typer
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.services import TaskView
-from swarmlet.cli.client import Client, DryRunOption, path_to
-from swarmlet.cli.output import Failed, Progress, report, show_table, told_programs
+from swarmlet.cli.client import ApiClient, DryRunOption, path_to
+from swarmlet.cli.output import Failed, ProgressLines, report, show_table, told_programs
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, looks
 from swarmlet.cli.words import BadWord, duration_s, node_names
 
@@ -32,7 +32,7 @@ NodeArgument = Annotated[
 def nodes() -> None:
     """The cluster's nodes."""
     show_table(
-        Client.from_environment().get("/v1/nodes", Listing[schema.NodeView]).items,
+        ApiClient.from_environment().get("/v1/nodes", Listing[schema.NodeView]).items,
         "name address liveness role tasks cpus memory devices runtime scheduling taints id problems",
         cpus=lambda node: f"{node.cpus:g}",
         memory=lambda node: f"{node.memory_bytes / 1024**3:.1f} GiB",
@@ -50,7 +50,7 @@ def proxy(
 ) -> None:
     """What a node's proxy carries: published ports and services' own addresses, and the tasks that they lead to."""
     show_table(
-        Client.from_environment().get("/v1/traffic", Listing[schema.CarriedView], node=node).items,
+        ApiClient.from_environment().get("/v1/traffic", Listing[schema.CarriedView], node=node).items,
         "port service clients task node open=active connected failed connect state",
         connect=lambda carried: f"{carried.connect_ms:g} ms" if carried.connected else "-",
     )
@@ -96,13 +96,13 @@ def drain(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Cordon a node and let everything leave it, under the services' `max_unavailable`. Ends by `node uncordon`."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     deadline_s = None if deadline is None else duration_s(deadline)
     reply = client.write("PUT", path_to("nodes", node, "drain"), schema.DrainRequest(deadline_s=deadline_s))
     if not wait:
         report(reply, f"{node}: drains")
         return
-    progress = Progress()
+    progress = ProgressLines()
     _wait_drained(client, node, timeout, deadline_s, progress)
     report(reply, f"{node}: drained after {progress.passed_s:.1f} s")
 
@@ -159,16 +159,16 @@ def _effect(word: str, effect: str) -> str:
 @node_app.command()
 def forget(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
     """Strike a node off whose host never returns. It must be down, and nothing assigned to it."""
-    reply = Client.from_environment().write("DELETE", path_to("nodes", node), shown_by="swarmlet nodes")
+    reply = ApiClient.from_environment().write("DELETE", path_to("nodes", node), shown_by="swarmlet nodes")
     report(reply, f"{node}: forgotten")
 
 
 def _change(node: str, change: schema.NodeChange, what: str) -> None:
-    report(Client.from_environment().write("PATCH", path_to("nodes", node), change), f"{node}: {what}")
+    report(ApiClient.from_environment().write("PATCH", path_to("nodes", node), change), f"{node}: {what}")
 
 
 def _wait_drained(
-    client: Client, node: str, timeout_s: float | None, deadline_s: float | None, progress: Progress
+    client: ApiClient, node: str, timeout_s: float | None, deadline_s: float | None, progress: ProgressLines
 ) -> None:
     """Until nothing is left there, as the peer that answers hears of it. Without a time-out as long as the deadline and
     the tasks' grace periods allow, or for ever."""
@@ -201,7 +201,7 @@ def rebalance(
     timeout: TimeoutOption = TIMEOUT_S,
 ) -> None:
     """Make a lopsided cluster even again, in few moves: each task stops when its successor serves elsewhere."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     request = schema.RebalanceRequest(dry_run=dry_run, moves_max=moves)
     shown_by = None if dry_run else "swarmlet rebalance --dry-run"
     reply = client.request("POST", "/v1/rebalance", schema.RebalanceReply, request, shown_by=shown_by)
@@ -210,11 +210,11 @@ def rebalance(
     elif not told_programs(reply):
         show_table(reply.moves, "task service from=source to=target why")
     if reply.moves and not dry_run and not detach:
-        _wait_moved(client, [move.task for move in reply.moves], timeout, Progress())
+        _wait_moved(client, [move.task for move in reply.moves], timeout, ProgressLines())
         print(f"{len(reply.moves)} moved", file=sys.stderr)
 
 
-def _wait_moved(client: Client, tasks: list[str], timeout_s: float, progress: Progress) -> None:
+def _wait_moved(client: ApiClient, tasks: list[str], timeout_s: float, progress: ProgressLines) -> None:
     for listing in looks(lambda: client.latest("/v1/tasks", Listing[TaskView]), timeout_s, progress):
         running = {task.id for task in listing.items}
         left = [task for task in tasks if task in running]
@@ -238,14 +238,14 @@ def voters(
     """Who votes and who only follows, with zone, health and how far each log is; or who is to vote."""
     if chosen is not None and auto:
         raise Failed("BothWays", "--set and --auto exclude each other: give one of them")
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     if chosen is not None or auto:
         names = None if chosen is None else [name.strip() for name in chosen.split(",") if name.strip()]
         reply = client.request("PUT", "/v1/voters", schema.VotersReply, schema.VotersRequest(voters=names))
         for warning in reply.warnings:
             print(f"warning: {warning}", file=sys.stderr)
         if names is not None:
-            _wait_followed(client, timeout, Progress())
+            _wait_followed(client, timeout, ProgressLines())
     view = client.get("/v1/voters", schema.VotersView)
     if told_programs(view):
         return
@@ -255,7 +255,7 @@ def voters(
     show_table(view.items, "node=name role zone health lag index=match_index id", zone=lambda voter: voter.zone or "-")
 
 
-def _wait_followed(client: Client, timeout_s: float, progress: Progress) -> None:
+def _wait_followed(client: ApiClient, timeout_s: float, progress: ProgressLines) -> None:
     """Until those who vote are those on the list, as the peer that answers knows it."""
     for view in looks(lambda: client.latest("/v1/voters", schema.VotersView), timeout_s, progress):
         if not view.changing and all(one.votes == one.listed for one in view.items):

@@ -13,8 +13,8 @@ import typer
 
 from swarmlet.api.schema import Listing, Request
 from swarmlet.api.schema import services as schema
-from swarmlet.cli.client import Client, DryRunOption, path_to
-from swarmlet.cli.output import Progress, age, megabytes, report, show_table, told_programs
+from swarmlet.cli.client import ApiClient, DryRunOption, path_to
+from swarmlet.cli.output import ProgressLines, age, megabytes, report, show_table, told_programs
 from swarmlet.cli.waiting import TIMEOUT_S, AtCanaryStep, DetachOption, TimeoutOption, wait_converged, wait_scaled_down
 from swarmlet.cli.words import service_names, stack_and_service_names, tasks_of, the_task
 
@@ -46,7 +46,7 @@ TASK_COLUMNS: dict[str, Callable[[schema.TaskView], object]] = {
 def services(stack: Annotated[str | None, typer.Argument(help="Only this stack's.")] = None) -> None:
     """The declared services, and how far each is."""
     show_table(
-        Client.from_environment().get("/v1/services", Listing[schema.ServiceView], stack=stack).items,
+        ApiClient.from_environment().get("/v1/services", Listing[schema.ServiceView], stack=stack).items,
         "service=id state ready mode image ports problem",
         state=_state_text,
         ready=lambda service: f"{service.ready}/{service.wanted}" if service.wanted or not _is_job(service) else "",
@@ -60,7 +60,7 @@ def services(stack: Annotated[str | None, typer.Argument(help="Only this stack's
 def networks() -> None:
     """Which services find each other, at which addresses, and by which names."""
     show_table(
-        Client.from_environment().get("/v1/networks", Listing[schema.NetworkMember]).items,
+        ApiClient.from_environment().get("/v1/networks", Listing[schema.NetworkMember]).items,
         "network service address names",
         address=lambda member: member.address or "-",
         names=lambda member: " ".join(member.names),
@@ -94,7 +94,7 @@ def scale(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Set how many tasks a replicated service has, and wait until it has them. The next deploy sets it anew."""
-    client, progress = Client.from_environment(), Progress()
+    client, progress = ApiClient.from_environment(), ProgressLines()
     reply = client.write("PATCH", path_to("services", service), schema.ScaleRequest(replicas=replicas))
     if detach:
         report(reply, f"{service}: committed, {replicas} replicas")
@@ -119,13 +119,13 @@ def _change(
     service: str, what: str, request: Request | None, begun: str, done: str = "", timeout_s: float | None = None
 ) -> None:
     """Says that it is `done` once it is as declared; without a time-out at once that it has `begun`."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     shown_by = f"swarmlet {'history' if what == 'rollback' else 'rollout status'} {service}"
     reply = client.write("POST", path_to("services", service, what), request, shown_by=shown_by)
     if timeout_s is None:
         report(reply, f"{service}: {begun}")
         return
-    progress = Progress()
+    progress = ProgressLines()
     view = wait_converged(partial(client.latest, path_to("services", service), schema.ServiceView), timeout_s, progress)
     if not done:
         # 'back to revision 3', of 'back to revision 3: asked for'.
@@ -139,7 +139,7 @@ def history(
     """The revisions that a service has had, the youngest first. `swarmlet rollback` goes back to one."""
     kind = "services" if "." in target else "stacks"
     show_table(
-        Client.from_environment().get(path_to(kind, target, "history"), Listing[schema.RevisionView]).items,
+        ApiClient.from_environment().get(path_to(kind, target, "history"), Listing[schema.RevisionView]).items,
         "service revision image outcome begun reason",
         revision=lambda item: f"{item.number}{' *' if item.current else ''}",
         begun=lambda item: age(item.begun_at),
@@ -162,7 +162,7 @@ def rollback(
 @rollout_app.command()
 def status(service: ServiceArgument) -> None:
     """How far a service's rollout is, and what it waits for."""
-    view = Client.from_environment().get(path_to("services", service), schema.ServiceView)
+    view = ApiClient.from_environment().get(path_to("services", service), schema.ServiceView)
     if told_programs(view):
         return
     print(f"service   {view.id}, {view.state}")
@@ -192,7 +192,7 @@ def pause(service: ServiceArgument) -> None:
 @rollout_app.command()
 def resume(service: ServiceArgument, detach: DetachOption = False, timeout: TimeoutOption = TIMEOUT_S) -> None:
     """Go on, with a paused rollout or from a canary step that waits, and wait for the end or for the next step."""
-    request, progress = schema.RolloutRequest(action=schema.RolloutAction.RESUME), Progress()
+    request, progress = schema.RolloutRequest(action=schema.RolloutAction.RESUME), ProgressLines()
     try:
         _change(service, "rollout", request, "the rollout goes on", "rolled out", None if detach else timeout)
     except AtCanaryStep as reached:
@@ -219,7 +219,7 @@ def tasks(
 ) -> None:
     """The tasks, where they run and how they are."""
     show_table(
-        tasks_of(Client.from_environment(), target, node=node, everything=all_tasks),
+        tasks_of(ApiClient.from_environment(), target, node=node, everything=all_tasks),
         "task=id service node phase health restarts cpu memory exit changed message",
         **TASK_COLUMNS,
         exit=_exit_text,
@@ -239,7 +239,7 @@ def top(
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Show it anew every 2 s, until interrupted.")] = False,
 ) -> None:
     """What running tasks use of processors and memory, the busiest first."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     while True:
         measured = [task for task in tasks_of(client, target, node=node) if task.cpus_used is not None]
         measured.sort(key=lambda task: (-(task.cpus_used or 0), -(task.memory_used_bytes or 0), task.id))
@@ -255,6 +255,6 @@ def retry(
     task: Annotated[str, typer.Argument(metavar="TASK", help="Its id or its name, as `swarmlet tasks` shows them.")],
 ) -> None:
     """Try a task again at once that has failed so often that its node waits long between two attempts."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     reply = client.write("POST", path_to("tasks", the_task(client, task).id, "retry"))
     report(reply, f"{task}: tried again; see 'swarmlet tasks'")

@@ -15,10 +15,10 @@ import typer
 
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.stacks import DeployReply, PlanView, ServicePlanView, StackView, TaskPlanView
-from swarmlet.cli.client import Client, DryRunOption, path_to
+from swarmlet.cli.client import ApiClient, DryRunOption, path_to
 from swarmlet.cli.compose_files import FilesOption, ProfilesOption, chosen_files, deploy_request, read_compose_files
 from swarmlet.cli.entry import FAILURE_STATUS
-from swarmlet.cli.output import Progress, age, counted, report, show_table, told_programs
+from swarmlet.cli.output import ProgressLines, age, counted, report, show_table, told_programs
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_removed
 from swarmlet.cli.words import stack_names
 from swarmlet.compose import Unbuilt
@@ -44,9 +44,9 @@ def deploy(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Make a stack as its Compose files say, and wait until it is. A redeploy changes only what differs."""
-    client = Client.from_environment()
+    client = ApiClient.from_environment()
     request = deploy_request(read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack))
-    progress = Progress()
+    progress = ProgressLines()
     reply = client.request("PUT", path_to("stacks", stack), DeployReply, request)
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
@@ -69,7 +69,7 @@ def remove(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Remove a stack and wait until none of its tasks is left. Named volumes stay."""
-    client, progress = Client.from_environment(), Progress()
+    client, progress = ApiClient.from_environment(), ProgressLines()
     reply = client.write("DELETE", path_to("stacks", stack), shown_by="swarmlet stacks")
     if not detach:
         wait_removed(client, stack, timeout, progress)
@@ -78,7 +78,7 @@ def remove(
 
 def stacks() -> None:
     """The deployed stacks."""
-    listing = Client.from_environment().get("/v1/stacks", Listing[StackView])
+    listing = ApiClient.from_environment().get("/v1/stacks", Listing[StackView])
     show_table(
         listing.items,
         "name state services deployed",
@@ -99,7 +99,7 @@ def plan(
 ) -> None:
     """Show what `deploy` with the same files would do: services, tasks, nodes, images, and what is in the way."""
     request = deploy_request(read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack))
-    view = tell(Client.from_environment().request("POST", path_to("stacks", stack, "plan"), PlanView, request))
+    view = tell(ApiClient.from_environment().request("POST", path_to("stacks", stack, "plan"), PlanView, request))
     if detailed_exitcode and view.changes:
         raise typer.Exit(CHANGES_STATUS)
 

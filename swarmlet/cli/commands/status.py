@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView, StatusView
-from swarmlet.cli.client import Client, NotAPeer, may_pass, parsed
+from swarmlet.cli.client import ApiClient, NotAPeer, may_pass, parsed
 from swarmlet.cli.output import is_for_programs, told_programs
 from swarmlet.errors import SwarmletError
 
@@ -22,7 +22,7 @@ MISSED = (
 
 def status() -> None:
     """How the cluster is, as the peer that answers sees it."""
-    view = Client.from_environment().get("/v1/status", StatusView)
+    view = ApiClient.from_environment().get("/v1/status", StatusView)
     if told_programs(view):
         return
     print(f"cluster   {view.cluster}, store revision {view.revision}, term {view.term}")
@@ -47,10 +47,10 @@ def events(
             at = time.strftime("%H:%M:%S", time.localtime(event.at))
             print(f"{at}  {event.revision:>6}  {event.kind:<6}  {event.key}  {event.message}", flush=True)
 
-    follow_events(Client.from_environment(), since, say)
+    follow_events(ApiClient.from_environment(), since, say)
 
 
-def follow_events(client: Client, since: int | None, say: Callable[[EventView], None]) -> None:
+def follow_events(client: ApiClient, since: int | None, say: Callable[[EventView], None]) -> None:
     """For ever; after a lost connection it goes on behind the last revision seen, through any peer.
 
     What nodes said in between of themselves and their tasks is not kept by anybody: people are told so.

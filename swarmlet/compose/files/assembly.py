@@ -17,7 +17,7 @@ from swarmlet.compose.files.extends import ComposeFile, ExtendedServices
 from swarmlet.compose.files.merging import merge, rebase, settled
 from swarmlet.compose.forms import resolved
 from swarmlet.compose.keys import each, long_form
-from swarmlet.compose.reading import Budget, Reading, Source, refused
+from swarmlet.compose.reading import ComposeSource, ReadingBudget, StackReading, refused
 from swarmlet.compose.scalars import mapping
 from swarmlet.compose.tree.env_file import parse_env_file
 from swarmlet.compose.tree.interpolation import interpolate, layered
@@ -44,12 +44,16 @@ class _Project(Struct, frozen=True):
 
 
 class Assembly:
-    def __init__(self, reading: Reading) -> None:
+    def __init__(self, reading: StackReading) -> None:
         self.broken: set[str] = set()
         self._reading = reading
         self._expansion = Expansion()
-        self._texts = Budget(TEXT_LENGTH_MAX, "more than {limit} characters from variables, write shorter values")
-        self._count = Budget(FILES_MAX, "more than {limit} files in one stack, include fewer or write fewer 'extends'")
+        self._texts = ReadingBudget(
+            TEXT_LENGTH_MAX, "more than {limit} characters from variables, write shorter values"
+        )
+        self._count = ReadingBudget(
+            FILES_MAX, "more than {limit} files in one stack, include fewer or write fewer 'extends'"
+        )
 
     def stack(self) -> Node:
         """The whole stack as one tree. Raises `ComposeError` at what keeps it from being read at all."""
@@ -57,7 +61,7 @@ class Assembly:
         chain = tuple(map(_path_of, given.sources))
         return settled(self._project(given.sources, _Project(given.variables, "", chain)))
 
-    def _project(self, sources: tuple[Source, ...], project: _Project) -> Node:
+    def _project(self, sources: tuple[ComposeSource, ...], project: _Project) -> Node:
         merged: Node | None = None
         for source in sources:
             file = self._read(source, project)
@@ -74,7 +78,7 @@ class Assembly:
         assert isinstance(merged, Mapping), "there is at least one file, and a mapping merged stays one"
         return merged
 
-    def _read(self, source: Source, project: _Project) -> ComposeFile:
+    def _read(self, source: ComposeSource, project: _Project) -> ComposeFile:
         tree = self._expansion.file(read_tree(source.text, source.filename))
         filled = interpolate(tree, project.variables, self._reading.findings, self._texts)
         path = source.filename if project.base else _path_of(source)
@@ -86,14 +90,14 @@ class Assembly:
             opened[path] = self._read(self._source(path, node), replace(project, base=dirname(path)))
         return opened[path]
 
-    def _source(self, path: str, node: Node) -> Source:
+    def _source(self, path: str, node: Node) -> ComposeSource:
         if any(mark in path for mark in _REMOTE):
             raise refused(node, f"{shown(path)} is not a file of this machine, write the path of one")
         self._count.pay(1, node.place, node.path)
         text = self._reading.given.files.get(path)
         if text is None:
             raise refused(node, f"the file {path} is missing, create it or write the path of one that is there")
-        return Source(path, text)
+        return ComposeSource(path, text)
 
     def _included(self, project: _Project, item: Node) -> Mapping:
         include = Include(long_form("path", item), self._reading)
@@ -152,6 +156,6 @@ class Assembly:
         return replace(mine, entries=tuple(declared.values()))
 
 
-def _path_of(source: Source) -> str:
+def _path_of(source: ComposeSource) -> str:
     """Of a file that was given: messages may name it by a longer path than the one others find it by."""
     return source.filename if source.filename.startswith("..") else basename(source.filename)

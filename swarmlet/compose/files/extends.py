@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from swarmlet.compose.files.merging import merge, settled
 from swarmlet.compose.keys import long_form
-from swarmlet.compose.reading import ComposeError, Reading, nearest, refused
+from swarmlet.compose.reading import ComposeError, StackReading, nearest, refused
 from swarmlet.compose.scalars import mapping
-from swarmlet.compose.service.life import Extends
-from swarmlet.compose.tree.marks import Entry, Mapping, Node, every, value_in, with_values
+from swarmlet.compose.service.lifecycle import Extends
+from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, every, value_in, with_values
 from swarmlet.compose.tree.source import Expansion
 from swarmlet.errors import shown
 
@@ -29,7 +29,7 @@ class ComposeFile(Struct, frozen=True):
     path: str
     root: Mapping
 
-    def services(self) -> dict[str, Entry]:
+    def services(self) -> dict[str, MappingEntry]:
         services = value_in(self.root, "services")
         return {entry.key: entry for entry in services.entries} if isinstance(services, Mapping) else {}
 
@@ -38,7 +38,7 @@ class ExtendedServices(Struct, frozen=True):
     open: Callable[[str, Node], ComposeFile]
     """The file at a path. Raises `ComposeError` at the node when it is not there."""
     expansion: Expansion
-    reading: Reading
+    reading: StackReading
     broken: set[str]
     """Services that could not be had, by name: what is wrong with them is a finding already."""
     _done: dict[tuple[str, str], tuple[Node, int]] = field(default_factory=dict)

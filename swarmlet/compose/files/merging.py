@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmlet.compose.file import below_pattern, has_effect, rules_of
 from swarmlet.compose.reading import refused
-from swarmlet.compose.tree.marks import Entry, Mapping, Node, Scalar, Sequence, Tag, is_null, with_values
+from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, Scalar, Sequence, Tag, is_null, with_values
 
 _OURS = ".x-swarmlet."
 
@@ -73,7 +73,7 @@ def _mappings(base: Mapping, over: Mapping, pattern: str) -> Mapping:
             merged[entry.key] = entry
         else:
             value = merge(before.value, entry.value, below_pattern(pattern, entry.key))
-            merged[entry.key] = Entry(entry.key, entry.place, value)
+            merged[entry.key] = MappingEntry(entry.key, entry.place, value)
     return replace(base, entries=tuple(merged.values()))
 
 

@@ -15,10 +15,10 @@ from swarmlet.compose.proxy_labels.words import (
     EVERYBODY,
     INSTEAD,
     Changes,
+    HostAndPath,
     Label,
     LabelledRoute,
     NoEffect,
-    Place,
     Untold,
     Warn,
     host_of,
@@ -140,12 +140,12 @@ def _addresses(written: str) -> Iterator[tuple[str, PlainHttp]]:
         yield "" if is_any else host_of(found["host"]), PlainHttp.SERVE if is_plain else PlainHttp.REDIRECT
 
 
-def _place(host: str, written: str) -> Place:
+def _place(host: str, written: str) -> HostAndPath:
     """`written`: a path as Caddy matches it: alone, or with `*` all that begins so."""
     if not _PATH.fullmatch(written):
         raise Untold(f"{shown(written)} is no path alone, write one like /api/*")
     path = written.removesuffix("*")
-    return Place(host, path.rstrip("/") or "/", is_exact=written not in ("", "*") and not written.endswith("*"))
+    return HostAndPath(host, path.rstrip("/") or "/", is_exact=written not in ("", "*") and not written.endswith("*"))
 
 
 def _proxied(label: Label) -> _Way:

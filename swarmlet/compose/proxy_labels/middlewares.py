@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_network
 from typing import Any
 
-from swarmlet.compose.proxy_labels.words import Changes, Labels, NoEffect, Place, Untold, host_of, is_true
+from swarmlet.compose.proxy_labels.words import Changes, HostAndPath, Labels, NoEffect, Untold, host_of, is_true
 from swarmlet.compose.service.ingress import BCRYPT, header_fault
 from swarmlet.errors import SwarmletError, shown
 from swarmlet.model.quantities import duration_s
@@ -29,7 +29,7 @@ _FROM = re.compile(
 _TO = re.compile(r"(?P<scheme>https?://)(?P<host>[\w.-]*?)(?P<slash>/)?\$(?:1|\{1\})")
 
 
-def changes_of(kind: str, options: Labels, place: Place) -> Changes:
+def changes_of(kind: str, options: Labels, place: HostAndPath) -> Changes:
     """Of a middleware that is no chain. Raises `Untold`."""
     if kind in HARMLESS:
         raise NoEffect(f"nodes have no '{kind}' (yet), its service has to do without")
@@ -38,13 +38,13 @@ def changes_of(kind: str, options: Labels, place: Place) -> Changes:
     return _MEANINGS[kind](options, place)
 
 
-def _redirect_scheme(options: Labels, _: Place) -> Changes:
+def _redirect_scheme(options: Labels, _: HostAndPath) -> Changes:
     if _text(options, "scheme").lower() != "https":
         raise NoEffect("clients can be sent to HTTPS alone, write 'http: serve' where they may stay with HTTP")
     return TO_HTTPS
 
 
-def _redirect_regex(options: Labels, place: Place) -> Changes:
+def _redirect_regex(options: Labels, place: HostAndPath) -> Changes:
     """The usual forms: from a host to the same one with `www.` before it, or without."""
     regex, replacement = _text(options, "regex"), _text(options, "replacement")
     source, target = _FROM.fullmatch(regex), _TO.fullmatch(replacement)
@@ -62,14 +62,14 @@ def _redirect_regex(options: Labels, place: Place) -> Changes:
     return {"redirect": target["scheme"] + host_of(goes_to)} if goes_to else {}
 
 
-def _strip_prefix(options: Labels, place: Place) -> Changes:
+def _strip_prefix(options: Labels, place: HostAndPath) -> Changes:
     prefixes = [each.rstrip("/") for each in _listed(options, "prefixes")]
     if place.is_exact or place.path.rstrip("/") not in prefixes:
         raise Untold("a path is taken off only where the rule is for that path: write PathPrefix with the same one")
     return {"strips_path": True}
 
 
-def _basic_auth(options: Labels, _: Place) -> Changes:
+def _basic_auth(options: Labels, _: HostAndPath) -> Changes:
     users = dict(each.partition(":")[::2] for each in _listed(options, "users"))
     if not users or "" in users or not all(map(BCRYPT.fullmatch, users.values())):
         raise Untold(
@@ -78,7 +78,7 @@ def _basic_auth(options: Labels, _: Place) -> Changes:
     return {"users": users}
 
 
-def _allow_from(options: Labels, _: Place) -> Changes:
+def _allow_from(options: Labels, _: HostAndPath) -> Changes:
     if any(name.startswith("ipstrategy") for name in options):
         raise Untold(
             "whose word counts for a client's address, nodes know from 'ingress.trusted_proxies': remove ipstrategy"
@@ -92,7 +92,7 @@ def _allow_from(options: Labels, _: Place) -> Changes:
     return {"allow_from": ranges}
 
 
-def _rate(options: Labels, _: Place) -> Changes:
+def _rate(options: Labels, _: HostAndPath) -> Changes:
     average, burst = _number(options, "average", 0), _number(options, "burst", 1)
     period = _text(options, "period") or "1s"
     try:
@@ -102,7 +102,7 @@ def _rate(options: Labels, _: Place) -> Changes:
     return {"rate": RequestRate(requests_per_s=average / (period_s or 1.0), burst=max(1, burst))} if average else {}
 
 
-def _buffering(options: Labels, _: Place) -> Changes:
+def _buffering(options: Labels, _: HostAndPath) -> Changes:
     return {"body_bytes_max": _number(options, "maxrequestbodybytes", 0)}
 
 
@@ -120,7 +120,7 @@ _VALUES = {
 _STRICT = "Strict-Transport-Security"
 
 
-def _headers(options: Labels, _: Place) -> Changes:
+def _headers(options: Labels, _: HostAndPath) -> Changes:
     asked, answered, changes = dict[str, str](), dict[str, str](), dict[str, Any]()
     for name, label in options.items():
         header = label.name.rpartition(".")[2]
@@ -164,7 +164,7 @@ def _listed(options: Labels, name: str) -> list[str]:
     return [each for part in _text(options, name).split(",") if (each := part.strip())]
 
 
-_MEANINGS: Mapping[str, Callable[[Labels, Place], Changes]] = {
+_MEANINGS: Mapping[str, Callable[[Labels, HostAndPath], Changes]] = {
     "basicauth": _basic_auth,
     "buffering": _buffering,
     "headers": _headers,

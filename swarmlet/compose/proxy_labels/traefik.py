@@ -20,11 +20,11 @@ from swarmlet.compose.proxy_labels.traefik_rules import places_of
 from swarmlet.compose.proxy_labels.words import (
     INSTEAD,
     Changes,
+    HostAndPath,
     Label,
     LabelledRoute,
     Labels,
     NoEffect,
-    Place,
     Untold,
     Warn,
     merged,
@@ -106,7 +106,7 @@ def routes_of(labels: Sequence[Label], middlewares: Groups, warn: Warn) -> Itera
     """`labels`: of one service. `middlewares`: of the whole file, since most are declared once."""
     routers = [_Router(name, options) for name, options in grouped(labels, "routers").items()]
     services = grouped(labels, "services")
-    found: dict[Place, LabelledRoute] = {}
+    found: dict[HostAndPath, LabelledRoute] = {}
     # Where two routers have one place, the one for HTTPS says most.
     for router in sorted(routers, key=lambda each: each.is_plain_alone):
         try:
@@ -201,7 +201,7 @@ def _chained(names: Iterable[str], middlewares: Groups) -> Iterator[str]:
             left += [each.strip().lower() for each in chain.value.split(",")][::-1]
 
 
-def _meaning(name: str, middlewares: Groups, place: Place, router: _Router) -> Changes:
+def _meaning(name: str, middlewares: Groups, place: HostAndPath, router: _Router) -> Changes:
     """Raises `Untold`."""
     labels = middlewares.get(name)
     if labels is None:

@@ -7,11 +7,11 @@ A rule becomes all places for which it holds, where it speaks of hosts and paths
 import re
 from collections.abc import Iterator
 
-from swarmlet.compose.proxy_labels.words import Place, Untold, host_of
+from swarmlet.compose.proxy_labels.words import HostAndPath, Untold, host_of
 from swarmlet.compose.service.ingress import ROUTES_MAX, is_below
 from swarmlet.errors import shown
 
-ANYWHERE = Place()
+ANYWHERE = HostAndPath()
 _WORD = re.compile(r"\s*(&&|\|\||[()!,]|[A-Za-z]+|`[^`]*`|\"[^\"]*\")")
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&'()+,;=:@%/-]*")
 # The usual patterns: all names, or those below one: '{any:.+}', '^[a-z0-9-]+\.example\.org$'.
@@ -19,7 +19,7 @@ _PATTERN = re.compile(r"\^?(?:\{\w+:)?(?:\.|\[[^\]]+\])[+*]\}?(?:\\*\.(?P<parent
 _DEPTH_MAX = 20
 
 
-def places_of(rule: str) -> tuple[Place, ...]:
+def places_of(rule: str) -> tuple[HostAndPath, ...]:
     """Raises `Untold`."""
     words = list(_words(rule))
     places = _Reader(words).all_of_it()
@@ -45,13 +45,13 @@ class _Reader:
         self._words = words[::-1]
         self._depth = 0
 
-    def all_of_it(self) -> list[Place]:
+    def all_of_it(self) -> list[HostAndPath]:
         found = self._either()
         if self._words:
             raise self._unexpected()
         return found
 
-    def _either(self) -> list[Place]:
+    def _either(self) -> list[HostAndPath]:
         self._depth += 1
         if self._depth > _DEPTH_MAX:
             raise Untold("a rule has too many brackets in each other, write a simpler one")
@@ -61,7 +61,7 @@ class _Reader:
         self._depth -= 1
         return found
 
-    def _both(self) -> list[Place]:
+    def _both(self) -> list[HostAndPath]:
         found = self._one()
         while self._takes("&&"):
             others = self._one()
@@ -70,7 +70,7 @@ class _Reader:
             found = [both for one in found for other in others if (both := _together(one, other)) is not None]
         return found
 
-    def _one(self) -> list[Place]:
+    def _one(self) -> list[HostAndPath]:
         if self._takes("("):
             found = self._either()
             self._must_have(")")
@@ -105,7 +105,7 @@ class _Reader:
         return Untold(f"a rule can't be read at {there}, write one like Host(`shop.example.org`)")
 
 
-def _place(matcher: str, value: str) -> Place:
+def _place(matcher: str, value: str) -> HostAndPath:
     match matcher.lower():
         case "host":
             return ANYWHERE._replace(host=host_of(value))
@@ -123,7 +123,7 @@ def _place(matcher: str, value: str) -> Place:
     raise Untold(f"{shown(matcher)} in a rule can't be said (yet), write hosts and paths alone")
 
 
-def _together(one: Place, other: Place) -> Place | None:
+def _together(one: HostAndPath, other: HostAndPath) -> HostAndPath | None:
     """Where both hold; None: nowhere."""
     if one.host and other.host and one.host != other.host:
         return None

@@ -31,7 +31,7 @@ Labels = Mapping[str, Label]
 """By what is left of their names, in small letters."""
 
 
-class Place(NamedTuple):
+class HostAndPath(NamedTuple):
     host: str = ""
     """Empty: any."""
     path: str = "/"
@@ -55,7 +55,7 @@ class NoEffect(Untold):
 
 
 class LabelledRoute(Struct, frozen=True):
-    place: Place
+    place: HostAndPath
     policy: HttpPolicy
     node: Node
     """The label that asks for it."""

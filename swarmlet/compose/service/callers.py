@@ -4,7 +4,7 @@ import re
 from ipaddress import ip_network
 
 from swarmlet.compose.keys import Section, each, key
-from swarmlet.compose.reading import Reading, refused
+from swarmlet.compose.reading import StackReading, refused
 from swarmlet.compose.scalars import port_number, string
 from swarmlet.compose.service.network import full_network_name
 from swarmlet.compose.service.placement import service_name
@@ -27,12 +27,12 @@ def addresses(node: Node) -> str:
         raise refused(node, f"{shown(written)} are no addresses, {remedy}") from None
 
 
-def _service(node: Node, reading: Reading) -> str:
+def _service(node: Node, reading: StackReading) -> str:
     written = service_name(node)
     return written if "." in written else f"{reading.stack}.{written}"
 
 
-def caller(node: Node, reading: Reading) -> Caller:
+def caller(node: Node, reading: StackReading) -> Caller:
     """`SERVICE`, `STACK.SERVICE`, or addresses."""
     if _ADDRESSES.fullmatch(string(node)):
         return Caller(addresses=addresses(node))

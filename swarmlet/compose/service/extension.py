@@ -14,10 +14,10 @@ from itertools import pairwise
 
 from swarmlet.compose import scalars as read
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, items, key, needed, part
-from swarmlet.compose.reading import Reading, refused
+from swarmlet.compose.reading import StackReading, refused
 from swarmlet.compose.service.callers import CallerFields, caller
 from swarmlet.compose.service.health import HealthProbe, Readiness, http_path
-from swarmlet.compose.service.ingress import REQUESTS_MAX, Route
+from swarmlet.compose.service.ingress import REQUESTS_MAX, RouteFields
 from swarmlet.compose.service.placement import OurPlacement, TolerationFields
 from swarmlet.compose.tree.marks import Mapping, Node
 from swarmlet.errors import shown
@@ -109,7 +109,7 @@ class CanaryFields(Section[Canary]):
     analysis = key(AnalysisFields.read, None)
 
 
-class Rollout(Fields):
+class RolloutFields(Fields):
     blue_green = key(lambda node: read.one_of("rolling", "blue-green")(node) == "blue-green", False, name="strategy")
     canary = key(CanaryFields.read, None)
     patience_s = key(read.duration, _ROLLOUT.patience_s, name="patience")
@@ -124,16 +124,16 @@ class Rollout(Fields):
         return self.built(RolloutPolicy, update=update or _ROLLOUT.update, rollback=rollback)
 
 
-class History(Fields):
+class HistoryFields(Fields):
     succeeded = key(_number, _JOB.history_succeeded)
     failed = key(_number, _JOB.history_failed)
 
 
-def _history(node: Node, reading: Reading) -> tuple[int, int]:
+def _history(node: Node, reading: StackReading) -> tuple[int, int]:
     """One number for both kinds of runs, or one for each."""
     if not isinstance(node, Mapping):
         return _number(node), _number(node)
-    history = History(node, reading)
+    history = HistoryFields(node, reading)
     return history.succeeded, history.failed
 
 
@@ -150,7 +150,7 @@ def _time_zone(node: Node) -> str:
     return zone
 
 
-class Job(Fields):
+class JobFields(Fields):
     completions = key(read.integer(1, COMPLETIONS_MAX), None)
     parallelism = key(read.integer(1, COMPLETIONS_MAX), 0)
     retries = key(read.integer(0, RETRIES_MAX), None)
@@ -159,7 +159,7 @@ class Job(Fields):
     schedule = key(_schedule, "")
     time_zone = key(_time_zone, _JOB.time_zone)
     concurrency = key(read.one_of(*Concurrency), _JOB.concurrency)
-    history = key(_history, (_JOB.history_succeeded, _JOB.history_failed), below=History)
+    history = key(_history, (_JOB.history_succeeded, _JOB.history_failed), below=HistoryFields)
 
     def check(self) -> None:
         if not self.has("schedule"):
@@ -221,7 +221,7 @@ class Metric(Section[PrometheusMetric]):
     prometheus = needed(Prometheus.read, "{port: 9100, name: …, target_average: 10}")
 
 
-def _metrics(node: Node, reading: Reading) -> tuple[PrometheusMetric, ...]:
+def _metrics(node: Node, reading: StackReading) -> tuple[PrometheusMetric, ...]:
     if len(read.sequence(node).items) > autoscale.METRICS_MAX:
         remedy = "each of which is asked of every task: write fewer"
         raise refused(node, f"has more than {autoscale.METRICS_MAX} metrics, {remedy}")
@@ -241,7 +241,7 @@ class Policy(Section[ScalePolicy]):
         return self.built(ScalePolicy)
 
 
-def _policies(node: Node, reading: Reading) -> tuple[ScalePolicy, ...]:
+def _policies(node: Node, reading: StackReading) -> tuple[ScalePolicy, ...]:
     count, most = len(read.sequence(node).items), autoscale.POLICIES_MAX
     if not 1 <= count <= most:
         raise refused(node, f"has {count} policies, write 1 to {most}, like '- {{tasks: 4, period: 15s}}'")
@@ -304,13 +304,13 @@ class Extension(Fields):
     readiness = key(Readiness.read, None)
     max_unavailable = key(_max_unavailable, MaxUnavailable())
     exclusive = key(read.boolean, False)
-    rollout = part(Rollout)
+    rollout = part(RolloutFields)
     autoscale = key(AutoscaleFields.read, None)
-    job = part(Job)
+    job = part(JobFields)
     priority = key(read.integer(-PRIORITY_MAX, PRIORITY_MAX), 0)
     placement = part(OurPlacement)
     tolerations = items(TolerationFields.read)
-    ingress = items(Route, short="host", or_one=True)
+    ingress = items(RouteFields, short="host", or_one=True)
     scale_to_zero = key(ScaleToZero, None)
     proxy_protocol = key(each(read.port_number), ())
     balance = key(Balance.read, Balancing())

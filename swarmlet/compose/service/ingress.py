@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from swarmlet.compose import scalars as read
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, key, needed, part
-from swarmlet.compose.reading import Reading, nearest, refused
+from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.service.callers import addresses
 from swarmlet.compose.tree.marks import Mapping, Node, Sequence
 from swarmlet.errors import shown
@@ -67,7 +67,7 @@ class ExactPath(Fields):
     exact = needed(lambda node: url_path(node, read.string(node)), "/api")
 
 
-def _path(node: Node, reading: Reading) -> tuple[str, bool]:
+def _path(node: Node, reading: StackReading) -> tuple[str, bool]:
     """And whether it is meant alone."""
     if isinstance(node, Mapping):
         return ExactPath(node, reading).exact, True
@@ -124,7 +124,7 @@ def _users(node: Node) -> dict[str, str]:
     return found
 
 
-class Rate(Section[RequestRate]):
+class RateSection(Section[RequestRate]):
     requests = needed(read.integer(1, REQUESTS_MAX), "100")
     per_s = key(read.positive_duration, 1.0, name="per")
     burst = key(read.integer(1, REQUESTS_MAX), None)
@@ -133,7 +133,7 @@ class Rate(Section[RequestRate]):
         return RequestRate(requests_per_s=self.requests / self.per_s, burst=self.burst or self.requests)
 
 
-class Canary(Section[IngressCanary]):
+class CanarySection(Section[IngressCanary]):
     model = IngressCanary
     service = needed(read.string, "web-next")
     percent = needed(read.integer(1, 100), "10")
@@ -150,7 +150,7 @@ class RouteCertificate:
     node: Node = field(compare=False)
 
 
-def _secret(node: Node, reading: Reading) -> bytes:
+def _secret(node: Node, reading: StackReading) -> bytes:
     """Its content; empty where that is not here, which is reported at the secret."""
     name, declared = read.string(node), reading.contents.get("secrets", {})
     if name not in declared:
@@ -165,7 +165,7 @@ class CertificateSecrets(Fields):
     key_pem = needed(_secret, "shop-key", name="key")
 
 
-class Route(Fields):
+class RouteFields(Fields):
     hosts = key(_hosts, ("",), name="host")
     path = key(_path, ("/", False), below=ExactPath)
     port = key(read.port_number, None)
@@ -178,9 +178,9 @@ class Route(Fields):
     allow_from = key(each(addresses), ())
     body_bytes_max = key(read.size, 0, name="max_body")
     answer_within_s = key(read.at_most(read.positive_duration, TIMEOUT_S_MAX), 60.0, name="timeout")
-    rate = key(Rate.read, None, name="rate_limit")
+    rate = key(RateSection.read, None, name="rate_limit")
     is_sticky = key(read.boolean, False, name="sticky")
-    canary = key(Canary.read, None)
+    canary = key(CanarySection.read, None)
     secrets = key(CertificateSecrets, None, name="certificate")
 
     @property

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from swarmlet.compose.forms import as_list, name_of, resolved, text_of, value_at
 from swarmlet.compose.keys import Fields, Section, each_or_one, items, key, needed, part, unsupported, warned
-from swarmlet.compose.reading import VOLUME_NAME, Reading, Volume, nearest, refused
+from swarmlet.compose.reading import VOLUME_NAME, DeclaredVolume, StackReading, nearest, refused
 from swarmlet.compose.scalars import boolean, checked, integer, one_of, pairs, permissions, size, string
 from swarmlet.compose.tree.marks import Node, Scalar
 from swarmlet.errors import shown
@@ -53,16 +53,16 @@ class WrittenMount(Struct, frozen=True):
     """Its source is where the stack is deployed."""
 
 
-def _written(node: Node, kind: MountKind, source: Volume, **others: Any) -> WrittenMount:
+def _written(node: Node, kind: MountKind, source: DeclaredVolume, **others: Any) -> WrittenMount:
     options = dict(source.driver_options)
     mount = Mount(kind=kind, source=source.name, driver_options=options, **others)
     return WrittenMount(mount, node, source.is_from_here)
 
 
-def _short(node: Node, reading: Reading) -> WrittenMount:
+def _short(node: Node, reading: StackReading) -> WrittenMount:
     parts = string(node).split(":")
     if len(parts) == 1:
-        return _written(node, MountKind.VOLUME, Volume(""), target=_target(node, parts[0]))
+        return _written(node, MountKind.VOLUME, DeclaredVolume(""), target=_target(node, parts[0]))
     if len(parts) > 3:
         raise refused(node, "too many colons, write SOURCE:TARGET or SOURCE:TARGET:ro")
     source = parts[0]
@@ -79,7 +79,7 @@ def _short(node: Node, reading: Reading) -> WrittenMount:
     return _written(node, kind, volume, target=target, read_only=read_only, propagation=propagation)
 
 
-def _options(node: Node, written: str, reading: Reading) -> tuple[bool, str]:
+def _options(node: Node, written: str, reading: StackReading) -> tuple[bool, str]:
     """Whether it is read-only, and how mounts propagate."""
     read_only, propagation = False, ""
     for option in written.split(",") if written else ():
@@ -94,11 +94,11 @@ def _options(node: Node, written: str, reading: Reading) -> tuple[bool, str]:
     return read_only, propagation
 
 
-def _path(node: Node, source: str, reading: Reading) -> Volume:
-    return Volume(path_on_nodes(node, source, reading), is_from_here=not source.startswith("/"))
+def _path(node: Node, source: str, reading: StackReading) -> DeclaredVolume:
+    return DeclaredVolume(path_on_nodes(node, source, reading), is_from_here=not source.startswith("/"))
 
 
-def path_on_nodes(node: Node, source: str, reading: Reading) -> str:
+def path_on_nodes(node: Node, source: str, reading: StackReading) -> str:
     """An absolute path."""
     if source.startswith("/"):
         return source
@@ -116,11 +116,11 @@ def _target(node: Node, target: str) -> str:
     return normpath(checked(node, target, "/.*", "is no path in the container, write an absolute one like /data"))
 
 
-def _volume(node: Node, name: str, reading: Reading) -> Volume:
+def _volume(node: Node, name: str, reading: StackReading) -> DeclaredVolume:
     checked(node, name, VOLUME_NAME, "is no volume and no absolute path, write NAME:TARGET or /PATH:TARGET")
     declared = reading.volumes
     if declared is None:
-        return Volume(name)
+        return DeclaredVolume(name)
     if name not in declared:
         remedy = nearest(name, declared, f"'{name}:' below 'volumes:' at the top level")
         raise refused(node, f"the volume {shown(name)} is not declared, {remedy}")
@@ -167,7 +167,7 @@ class LongMount(Section[WrittenMount]):
 
     def meaning(self) -> WrittenMount:
         kind, node = self.kind, self.node_of("source")
-        source = Volume("")
+        source = DeclaredVolume("")
         if kind is MountKind.BIND:
             if node is None:
                 raise self.lack("has no 'source', write 'source: /path/on/the/node'")
@@ -183,7 +183,7 @@ class LongMount(Section[WrittenMount]):
         return _written(self.node, kind, source, target=self.target, read_only=self.read_only, **of_kind)
 
 
-def _tmpfs(node: Node, reading: Reading) -> WrittenMount:
+def _tmpfs(node: Node, reading: StackReading) -> WrittenMount:
     target, _, written = string(node).partition(":")
     fields: dict[str, int] = {}
     options: list[str] = []
@@ -203,7 +203,9 @@ def _tmpfs(node: Node, reading: Reading) -> WrittenMount:
         else:
             remedy = "write some of size=…, mode=…, uid=…, gid=…, ro, noexec, nosuid, nodev"
             raise refused(node, f"{shown(option)} is no option of a tmpfs, {remedy}")
-    return _written(node, MountKind.TMPFS, Volume(""), target=_target(node, target), options=tuple(options), **fields)
+    return _written(
+        node, MountKind.TMPFS, DeclaredVolume(""), target=_target(node, target), options=tuple(options), **fields
+    )
 
 
 def _told_apart(node: Node) -> str:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet.compose.forms import as_list, as_mapping, name_of, null, text_of, value_at
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, items, key, needed, warned
-from swarmlet.compose.reading import Reading, nearest, refused
+from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.scalars import PORT_MAX, address, checked, matching, one_of, port_number, sequence, string, text
 from swarmlet.compose.tree.marks import Mapping, Node, Scalar, Sequence, is_null
 from swarmlet.errors import shown
@@ -92,7 +92,7 @@ def _protocol(node: Node, written: str) -> str:
     return checked(node, written, "(?i)tcp|udp|sctp", "is no protocol, write tcp or udp").lower()
 
 
-def _check_mode(node: Node, reading: Reading) -> None:
+def _check_mode(node: Node, reading: StackReading) -> None:
     if one_of("ingress", "host")(node) == "host":
         reading.warn(node, "host has no effect, the port answers on every node and leads to all of the service's tasks")
 
@@ -120,7 +120,7 @@ def _told_apart(node: Node) -> str:
     return "\0".join((*parts[:-1], parts[-1] or "tcp"))
 
 
-def _published(written: WrittenPorts, reading: Reading) -> list[PublishedPort]:
+def _published(written: WrittenPorts, reading: StackReading) -> list[PublishedPort]:
     if written.protocol == "sctp":
         reading.warn(written.node, "sctp is not carried by swarmlet's proxies (yet): this port is left out")
         return []
@@ -137,7 +137,7 @@ def _published(written: WrittenPorts, reading: Reading) -> list[PublishedPort]:
     return [port(target=target, published=number) for number, target in pairs]
 
 
-def refuse_clashes(services: MappingOf[str, tuple[WrittenPort, ...]], reading: Reading) -> None:
+def refuse_clashes(services: MappingOf[str, tuple[WrittenPort, ...]], reading: StackReading) -> None:
     """Two services that would listen at the same place."""
     taken: dict[int | None, list[tuple[str, PublishedPort]]] = {}
     for service, ports in services.items():
@@ -152,7 +152,7 @@ def refuse_clashes(services: MappingOf[str, tuple[WrittenPort, ...]], reading: R
             others.append((service, written.port))
 
 
-def _network_mode(node: Node, reading: Reading) -> NetworkMode:
+def _network_mode(node: Node, reading: StackReading) -> NetworkMode:
     """Who shares the network of another service is in a pod with it: see `pods`."""
     written = string(node)
     if written in list(NetworkMode):
@@ -179,7 +179,7 @@ class JoinedNetwork(Fields):
     gw_priority = warned("has no effect, a container has one interface for all of its networks")
 
 
-def _networks(node: Node, reading: Reading) -> dict[str, tuple[str, ...]]:
+def _networks(node: Node, reading: StackReading) -> dict[str, tuple[str, ...]]:
     """By their full names, and what the service is called there beside its own name."""
     if isinstance(node, Mapping):
         named = [(entry.key, entry.value) for entry in node.entries]
@@ -193,7 +193,7 @@ def _networks(node: Node, reading: Reading) -> dict[str, tuple[str, ...]]:
     return found
 
 
-def full_network_name(node: Node, name: str, reading: Reading) -> str:
+def full_network_name(node: Node, name: str, reading: StackReading) -> str:
     """`name`: as the file has it."""
     declared = reading.networks
     if declared is not None and name not in declared:
@@ -263,7 +263,7 @@ def _as_hosts(node: Node) -> Node:
     return Sequence(node.place, node.path, tuple(hosts))
 
 
-class Network(Fields):
+class Networking(Fields):
     ports = items(LongPort.read, short=_short, unique=_told_apart)
     expose = key(each(text), ())
     network = key(_network_mode, NetworkMode.BRIDGE, name="network_mode")

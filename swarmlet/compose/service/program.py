@@ -14,7 +14,7 @@ from collections.abc import Mapping as MappingOf
 
 from swarmlet.compose.forms import always, as_list, as_pairs, resolved, text_of, text_or
 from swarmlet.compose.keys import EMPTY, Fields, each_or_one, items, key, long_form, needed, warned
-from swarmlet.compose.reading import Reading, refused
+from swarmlet.compose.reading import StackReading, refused
 from swarmlet.compose.scalars import any_string, boolean, matching, one_of, pairs, string, strings
 from swarmlet.compose.tree.env_file import parse_env_file, parse_raw_env_file
 from swarmlet.compose.tree.interpolation import layered
@@ -63,7 +63,7 @@ def _check_name(node: Node, name: str) -> None:
         raise refused(node, f"{shown(name)} is no image name, {_EXAMPLE}")
 
 
-def _pull_policy(node: Node, reading: Reading) -> PullPolicy:
+def _pull_policy(node: Node, reading: StackReading) -> PullPolicy:
     written = string(node)
     if written == "build":
         reading.warn(node, "images are not built here, taken as 'missing'")
@@ -84,7 +84,7 @@ class EnvFile(Fields):
     format = key(one_of("raw"), "")
 
 
-def _variables_of(files: tuple[EnvFile, ...], known: MappingOf[str, str], reading: Reading) -> dict[str, str]:
+def _variables_of(files: tuple[EnvFile, ...], known: MappingOf[str, str], reading: StackReading) -> dict[str, str]:
     values: dict[str, str] = {}
     for file in files:
         content, place, path = reading.given.files.get(file.path), file.node.place, file.node.path
@@ -106,18 +106,18 @@ def _variables_of(files: tuple[EnvFile, ...], known: MappingOf[str, str], readin
     return values
 
 
-def _environment(node: Node, reading: Reading) -> dict[str, str | None]:
+def _environment(node: Node, reading: StackReading) -> dict[str, str | None]:
     return {
         pair.name: reading.given.variables.get(pair.name) if pair.value is None else pair.value for pair in pairs(node)
     }
 
 
-def _label_file(node: Node, reading: Reading) -> EnvFile:
+def _label_file(node: Node, reading: StackReading) -> EnvFile:
     string(node)
     return EnvFile(long_form("path", node), reading)
 
 
-def _labels_of_files(node: Node, reading: Reading) -> dict[str, str]:
+def _labels_of_files(node: Node, reading: StackReading) -> dict[str, str]:
     labels = _variables_of(each_or_one(_label_file)(node, reading), reading.given.variables, reading)
     if any(name.startswith(RESERVED_LABELS) for name in labels):
         raise refused(node, f"labels of {RESERVED_LABELS}* are swarmlet's own, write other names there")

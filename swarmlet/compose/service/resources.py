@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from swarmlet.compose.forms import value_at
 from swarmlet.compose.keys import Fields, Key, Section, each, each_named, key, needed, part, unsupported, warned
-from swarmlet.compose.reading import Reading, nearest, refused
+from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.scalars import checked, decimal, integer, mapping, matching, sequence, size, string, text
-from swarmlet.compose.tree.marks import Entry, Mapping, Node, Scalar, Sequence, is_null, value_in
+from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, Scalar, Sequence, is_null, value_in
 from swarmlet.errors import shown
 from swarmlet.model.service.container import DEVICE_ID_PATTERN, UNLIMITED, Logging, Ulimit
 from swarmlet.model.spec import ALL_DEVICES, Resources, total
@@ -104,11 +104,11 @@ class GenericResource(Section[Resources]):
     discrete_resource_spec = needed(DiscreteResource.read, "{kind: gpu, value: 1}")
 
 
-def _all_of(kind: Callable[[Node, Reading], Resources]) -> Callable[[Node, Reading], Resources]:
+def _all_of(kind: Callable[[Node, StackReading], Resources]) -> Callable[[Node, StackReading], Resources]:
     return lambda node, reading: total(each(kind)(node, reading))
 
 
-def _gpus(node: Node, reading: Reading) -> Resources:
+def _gpus(node: Node, reading: StackReading) -> Resources:
     if isinstance(node, Sequence):
         return _all_of(Gpu.read)(node, reading)
     if text(node) != ALL:
@@ -141,7 +141,7 @@ class Limits(Fields):
     pids = key(_pids, 0)
 
 
-class Reservations(Fields):
+class ReservationFields(Fields):
     """Kept for a task."""
 
     cpus = key(decimal(CPUS_MAX), 0.0)
@@ -154,7 +154,7 @@ class Reservations(Fields):
 
 class DeployResources(Fields):
     limits = part(Limits)
-    reservations = part(Reservations)
+    reservations = part(ReservationFields)
 
 
 class UlimitFields(Fields):
@@ -162,8 +162,8 @@ class UlimitFields(Fields):
     hard = needed(_ULIMIT, "2048")
 
 
-def _ulimits(node: Node, reading: Reading) -> tuple[Ulimit, ...]:
-    def ulimit(entry: Entry) -> Ulimit:
+def _ulimits(node: Node, reading: StackReading) -> tuple[Ulimit, ...]:
+    def ulimit(entry: MappingEntry) -> Ulimit:
         if entry.key not in ULIMITS:
             remedy = nearest(entry.key, ULIMITS, f"one of {', '.join(sorted(ULIMITS))}")
             raise refused(entry, f"no limit of this name, {remedy}")
@@ -185,10 +185,10 @@ def _as_mappings(node: Node) -> Node:
 def _soft_and_hard(limit: Node) -> Node:
     if not isinstance(limit, Scalar) or is_null(limit):
         return limit
-    return Mapping(limit.place, limit.path, tuple(Entry(name, limit.place, limit) for name in ("soft", "hard")))
+    return Mapping(limit.place, limit.path, tuple(MappingEntry(name, limit.place, limit) for name in ("soft", "hard")))
 
 
-def _log_size(node: Node, reading: Reading) -> int:
+def _log_size(node: Node, reading: StackReading) -> int:
     limit = 0
     for entry in mapping(node).entries:
         if entry.key != "max-size":
@@ -277,7 +277,7 @@ class Bounds(Fields):
                 self.refuse(where, f"reserves more {what} than its limit allows, write at most the limit")
         return limited, reserved
 
-    def _reserved(self, deploy: Reservations) -> Resources:
+    def _reserved(self, deploy: ReservationFields) -> Resources:
         """`gpus` says what `deploy` may say, too: written twice it would count twice."""
         reserved = total((deploy.devices, deploy.generic_resources))
         if reserved.devices.keys() & self.gpus.devices.keys():

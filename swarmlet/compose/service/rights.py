@@ -6,7 +6,7 @@ from posixpath import normpath
 
 from swarmlet.compose.forms import as_list, as_pairs, name_of, text_of, value_at
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, items, key, needed, unsupported
-from swarmlet.compose.reading import Reading, nearest, refused
+from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.scalars import adjustable, boolean, checked, matching, pairs, sequence, string, text
 from swarmlet.compose.tree.marks import Mapping, Node
 from swarmlet.errors import shown
@@ -30,7 +30,7 @@ _GROUP = matching(r"[A-Za-z0-9_][A-Za-z0-9_.-]*\$?", "is no group, write its nam
 _SECURITY = ("no-new-privileges", "seccomp", "apparmor", "label", "mask", "unmask", "systempaths")
 
 
-def _distinct(reader: Callable[[Node], str]) -> Callable[[Node, Reading], tuple[str, ...]]:
+def _distinct(reader: Callable[[Node], str]) -> Callable[[Node, StackReading], tuple[str, ...]]:
     return lambda node, reading: tuple(dict.fromkeys(each(reader)(node, reading)))
 
 
@@ -114,7 +114,7 @@ def _sysctls(node: Node) -> dict[str, str]:
     return found
 
 
-def _security(node: Node, reading: Reading) -> Security:
+def _security(node: Node, reading: StackReading) -> Security:
     known = Security()
     for item in sequence(node).items:
         with reading.collecting():

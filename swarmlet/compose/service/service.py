@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from swarmlet.compose.forms import as_pairs
 from swarmlet.compose.keys import Fields, key, part, unsupported, warned
 from swarmlet.compose.proxy_labels.words import is_for_proxies
-from swarmlet.compose.reading import DEFAULT_NETWORK, Reading
+from swarmlet.compose.reading import DEFAULT_NETWORK, StackReading
 from swarmlet.compose.scalars import Pair, boolean, integer, one_of, pairs, string
 from swarmlet.compose.service.extension import Extension, RollbackConfig, UpdateConfig
 from swarmlet.compose.service.health import Healthcheck
-from swarmlet.compose.service.life import Life, RestartPolicyFields
+from swarmlet.compose.service.lifecycle import Lifecycle, RestartPolicyFields
 from swarmlet.compose.service.mounts import Mounts, WrittenMount
-from swarmlet.compose.service.network import Network, WrittenPort
+from swarmlet.compose.service.network import Networking, WrittenPort
 from swarmlet.compose.service.placement import DeployPlacement, placement_of, platform
 from swarmlet.compose.service.program import Program
 from swarmlet.compose.service.resources import Bounds, DeployResources
@@ -38,7 +38,7 @@ _JOB = "-job"
 _ONCE = RestartPolicy(condition=RestartCondition.NEVER)
 
 
-def _labels_for_proxies(node: Node, reading: Reading) -> tuple[Pair, ...]:
+def _labels_for_proxies(node: Node, reading: StackReading) -> tuple[Pair, ...]:
     found = pairs(node)
     if not all(is_for_proxies(pair.name) for pair in found):
         message = (
@@ -68,7 +68,7 @@ class Deploy(Fields):
         return self.written_mode.endswith(_JOB)
 
 
-class Service(Program, Life, Network, Mounts, Rights, Bounds):
+class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
     deploy = part(Deploy, nullable=True)
     scale = key(integer(0, REPLICAS_MAX), None)
     platform = key(platform, "")
@@ -92,7 +92,7 @@ class Service(Program, Life, Network, Mounts, Rights, Bounds):
         deploy, ours = self.deploy, self.ours
         if not self.has("image") and not self.has("build"):
             raise self.lack("has no 'image', write 'image: registry.example/name:tag'")
-        replicas = self.agreed(Service.scale, deploy.replicas, "replicas")
+        replicas = self.agreed(ServiceFields.scale, deploy.replicas, "replicas")
         restart = deploy.restart_policy or self.restart
         job = None
         if deploy.is_job or ours.has("job"):
@@ -179,7 +179,7 @@ class Service(Program, Life, Network, Mounts, Rights, Bounds):
 class WrittenService(Struct, frozen=True):
     """A service as declared, with its keys and nodes for what has to fit together, or beside other services."""
 
-    keys: Service
+    keys: ServiceFields
     spec: ServiceSpec
     """Without its dependencies."""
     replicas: int | None

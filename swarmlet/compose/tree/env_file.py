@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from types import MappingProxyType
 
-from swarmlet.compose.reading import Budget, ComposeError
+from swarmlet.compose.reading import ComposeError, ReadingBudget
 from swarmlet.compose.tree.interpolation import TemplateError, layered, parse_template, render
 from swarmlet.compose.tree.marks import Place
 from swarmlet.compose.tree.source import check_size
@@ -46,7 +46,7 @@ def parse_env_file(
     """The file's variables. Raises `ComposeError` with the place in this file."""
     values: dict[str, str] = {}
     known = layered(variables, values, earlier)
-    texts = Budget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
+    texts = ReadingBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
     for name, place, written in _assignments(text, filename):
         if written is None:
             value = variables.get(name)

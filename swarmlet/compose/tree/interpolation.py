@@ -15,7 +15,7 @@ from typing import cast
 
 from msgspec import Struct
 
-from swarmlet.compose.reading import Budget, Findings, refused
+from swarmlet.compose.reading import Findings, ReadingBudget, refused
 from swarmlet.compose.tree.marks import Node, Scalar, with_values
 from swarmlet.errors import SwarmletError, shown
 
@@ -42,7 +42,7 @@ Template = tuple[str | Variable, ...]
 
 
 def layered(*layers: Mapping[str, str]) -> Mapping[str, str]:
-    """The first that has a name counts. Nothing is copied, since `Asked` has only what it was asked for."""
+    """The first that has a name counts. Nothing is copied, since `RecordedLookups` has only what it was asked for."""
     return ChainMap(*cast(tuple[dict[str, str], ...], layers))
 
 
@@ -127,7 +127,7 @@ def _braced(content: str, depth: int) -> Variable:
     return Variable(name.group(), operator, tuple(_parts(rest[len(operator) :], depth + 1)))
 
 
-def interpolate(node: Node, variables: Mapping[str, str], findings: Findings, texts: Budget) -> Node:
+def interpolate(node: Node, variables: Mapping[str, str], findings: Findings, texts: ReadingBudget) -> Node:
     if not isinstance(node, Scalar):
         return with_values(node, lambda value, _: interpolate(value, variables, findings, texts))
     text = node.text

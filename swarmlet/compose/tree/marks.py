@@ -29,7 +29,7 @@ class Place(Struct, frozen=True):
         return f"{self.filename}:{self.line}:{self.column}"
 
 
-class Kind(StrEnum):
+class YamlKind(StrEnum):
     """What a node is, in the words of messages."""
 
     STRING = "a string"
@@ -60,16 +60,16 @@ class Scalar(Struct, frozen=True):
     tag: Tag = Tag.MERGE
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> YamlKind:
         if not self.plain:
-            return Kind.STRING
+            return YamlKind.STRING
         if self.text in NULLS:
-            return Kind.NULL
+            return YamlKind.NULL
         if self.text in BOOLEANS:
-            return Kind.BOOLEAN
+            return YamlKind.BOOLEAN
         if INTEGER.fullmatch(self.text):
-            return Kind.INTEGER
-        return Kind.NUMBER if NUMBER.fullmatch(self.text) else Kind.STRING
+            return YamlKind.INTEGER
+        return YamlKind.NUMBER if NUMBER.fullmatch(self.text) else YamlKind.STRING
 
 
 class Sequence(Struct, frozen=True):
@@ -77,10 +77,10 @@ class Sequence(Struct, frozen=True):
     path: str
     items: tuple["Node", ...]
     tag: Tag = Tag.MERGE
-    kind: ClassVar[Kind] = Kind.LIST
+    kind: ClassVar[YamlKind] = YamlKind.LIST
 
 
-class Entry(Struct, frozen=True):
+class MappingEntry(Struct, frozen=True):
     """One `key: value` of a mapping. Its place is the key's."""
 
     key: str
@@ -95,9 +95,9 @@ class Entry(Struct, frozen=True):
 class Mapping(Struct, frozen=True):
     place: Place
     path: str
-    entries: tuple[Entry, ...]
+    entries: tuple[MappingEntry, ...]
     tag: Tag = Tag.MERGE
-    kind: ClassVar[Kind] = Kind.MAPPING
+    kind: ClassVar[YamlKind] = YamlKind.MAPPING
 
 
 Node = Scalar | Sequence | Mapping
@@ -133,7 +133,7 @@ def with_values(node: Node, change: Callable[[Node, str], Node]) -> Node:
         case Sequence():
             return Sequence(node.place, node.path, tuple(change(item, "[]") for item in node.items), node.tag)
         case Mapping():
-            entries = (Entry(entry.key, entry.place, change(entry.value, entry.key)) for entry in node.entries)
+            entries = (MappingEntry(entry.key, entry.place, change(entry.value, entry.key)) for entry in node.entries)
             return Mapping(node.place, node.path, tuple(entries), node.tag)
 
 
@@ -144,7 +144,7 @@ def value_in(node: Node | None, key: str) -> Node | None:
 
 
 def is_null(node: Node) -> bool:
-    return node.kind is Kind.NULL
+    return node.kind is YamlKind.NULL
 
 
 def below(path: str, key: str) -> str:

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 
 import yaml
 
-from swarmlet.compose.reading import Budget, ComposeError
-from swarmlet.compose.tree.marks import Entry, Mapping, Node, Place, Scalar, Sequence, Tag, below
+from swarmlet.compose.reading import ComposeError, ReadingBudget
+from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, Place, Scalar, Sequence, Tag, below
 from swarmlet.errors import shown
 
 FILE_BYTES_MAX = 1024 * 1024
@@ -120,7 +120,7 @@ class _Source:
                 raise self._refused(event, f"the tag {item.tag} belongs before the value of a key, write it there")
             yield item
 
-    def _entries(self, depth: int) -> Iterator[Entry]:
+    def _entries(self, depth: int) -> Iterator[MappingEntry]:
         seen: dict[str, int] = {}
         while not isinstance(event := next(self._events), yaml.MappingEndEvent):
             key = self._node(event, depth + 1)
@@ -134,7 +134,7 @@ class _Source:
                     message = f"a second '<<' (the first is in line {first}), write one: <<: [*a, *b]"
                 raise ComposeError(place, "", message)
             seen[key.text] = place.line
-            yield Entry(key.text, place, self._node(next(self._events), depth + 1))
+            yield MappingEntry(key.text, place, self._node(next(self._events), depth + 1))
 
     def _place(self, event: yaml.Event) -> Place:
         mark = event.start_mark
@@ -171,8 +171,12 @@ class Expansion:
     """Of all files of a stack: they share the budgets."""
 
     def __init__(self) -> None:
-        self._nodes = Budget(NODES_MAX, "more than {limit} values once aliases are expanded, write fewer aliases")
-        self._texts = Budget(TEXT_LENGTH_MAX, "more than {limit} characters once aliases are expanded, write less")
+        self._nodes = ReadingBudget(
+            NODES_MAX, "more than {limit} values once aliases are expanded, write fewer aliases"
+        )
+        self._texts = ReadingBudget(
+            TEXT_LENGTH_MAX, "more than {limit} characters once aliases are expanded, write less"
+        )
 
     def file(self, root: Node) -> Node:
         return self._node(root, path="", depth=0)
@@ -194,12 +198,12 @@ class Expansion:
                 return Sequence(node.place, path, tuple(items), node.tag)
             case Mapping():
                 entries = (
-                    Entry(entry.key, entry.place, self._node(entry.value, below(path, entry.key), depth + 1))
+                    MappingEntry(entry.key, entry.place, self._node(entry.value, below(path, entry.key), depth + 1))
                     for entry in self._merged(node, path, depth).values()
                 )
                 return Mapping(node.place, path, tuple(entries), node.tag)
 
-    def _merged(self, mapping: Mapping, path: str, depth: int) -> dict[str, Entry]:
+    def _merged(self, mapping: Mapping, path: str, depth: int) -> dict[str, MappingEntry]:
         own = {entry.key: entry for entry in mapping.entries if entry.key != MERGE_KEY}
         merge = next((entry.value for entry in mapping.entries if entry.key == MERGE_KEY), None)
         if merge is None:

@@ -1,11 +1,11 @@
 """What is to be asked of an authority by ACME now, and what no longer. Pure.
 
 Rules:
-- A name has a certificate of its own, so that another name's trouble is not its own. Where many names of one domain
+- A name has a certificate of its own, so that another name's failure is not its own. Where many names of one domain
   want their first at once, they share some: authorities count certificates for each domain and week.
 - What was certified together is renewed together, so that the authority knows it for a renewal.
 - No name is in two orders. One that failed waits in an order of its own (`orders.failed`).
-- No name is asked for that has an imported certificate, or whose wildcard is asked for and gives no trouble.
+- No name is asked for that has an imported certificate, or whose wildcard is asked for and does not fail.
 """
 
 from collections.abc import Collection, Iterator

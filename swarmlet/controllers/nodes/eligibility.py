@@ -19,12 +19,12 @@ from collections.abc import Container, Mapping
 
 from swarmlet.controllers.nodes.records import NodeRecord, request_of
 from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.image_cache import volume_key
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, TaskStatus
 from swarmlet.model.service.placement import ROLE, Taint, TaintEffect
 from swarmlet.model.service.rollout import Order
 from swarmlet.model.spec import Mode, ServiceSpec
-from swarmlet.model.stock import volume_key
 from swarmlet.scheduler import Cluster, NodeView
 from swarmlet.scheduler.filters import BELONGING, DISK_FAILED
 from swarmlet.scheduler.rules import Prepared, Rules
@@ -41,7 +41,7 @@ class Belonging:
         self._found: dict[tuple[int, NodeId], tuple[ServiceSpec, str]] = {}
         """By the identity of the specification, which is kept so that it stays its own."""
 
-    def restock(self, nodes: Mapping[NodeId, NodeView]) -> None:
+    def update_caches(self, nodes: Mapping[NodeId, NodeView]) -> None:
         """Take over nodes that have other images or volumes now; they are what they were in all else."""
         self._nodes = {**self._nodes, **nodes}
 

@@ -19,11 +19,11 @@ from msgspec.structs import replace
 
 from swarmlet.controllers.outcome import ControllerSettings, Situation
 from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.image_cache import image_key, volume_key
 from swarmlet.model.objects import Node, NodeStatus, Service
 from swarmlet.model.observed import Liveness, ObservedNode, Phase
 from swarmlet.model.service.placement import Placement, Toleration, architecture
 from swarmlet.model.spec import Mode, Resources, ServiceSpec, TaskTemplate, total
-from swarmlet.model.stock import image_key, volume_key
 from swarmlet.model.transaction import Compare
 from swarmlet.scheduler import NodeView, PlacementRequest
 

@@ -33,10 +33,10 @@ from swarmlet.controllers.view.cluster import ClusterView
 from swarmlet.controllers.view.pods import PodKey, key_of
 from swarmlet.controllers.view.task import TaskView
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, TaskId
+from swarmlet.model.image_cache import volume_key
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import UnplaceableTasks
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.model.stock import volume_key
 from swarmlet.model.transaction import Compare, write
 from swarmlet.scheduler import Placed, PlacementRequest, Unplaceable
 

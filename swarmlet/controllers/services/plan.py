@@ -329,7 +329,7 @@ def _let_leave(view: ClusterView, plan: ServicePlan, course: Course) -> None:
 def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
     """New tasks that keep an old one from stopping and have a reason, not merely a little more time to go."""
     waited_for = [seat.current for seat in plan.seats.values() if seat.formers and seat.current is not None]
-    stuck = [(each, why) for each in waited_for if (why := rollout.trouble(each))]
+    stuck = [(each, why) for each in waited_for if (why := rollout.failure_reason(each))]
     if stuck:
         # Without a number: the rollout's own message counts those that have failed, which may be fewer.
         plan.report.say("the rollout waits for new tasks that do not become ready; the old ones are kept")

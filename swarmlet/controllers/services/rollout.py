@@ -13,7 +13,7 @@ Rules:
 - When a newer revision arrives midway, the unfinished tasks of the one in between stop first; of several old tasks in
   a seat the youngest ready one is kept.
 - A new task has stood its trial, is under way, or has failed. Silence is no verdict: a task on a node that does not
-  speak has neither stood nor failed. Trouble counts once a task is old enough to have had a second try (`patience_s`,
+  speak has neither stood nor failed. A failure counts once a task is old enough to have had a second try (`patience_s`,
   after its start period); slowness once its `deadline_s` is over. All of it is read off the task's record and its
   node's last word, so any leader comes to the same verdict.
 """
@@ -229,7 +229,7 @@ def has_stood(view: ClusterView, each: TaskView, trial_s: float) -> bool:
 def failure(view: ClusterView, each: TaskView, policy: RolloutPolicy, judged_from: float) -> str:
     """Why it has failed, in words; empty while it has not."""
     if each.standing is Standing.ENDED:
-        return "" if each.succeeded else trouble(each)
+        return "" if each.succeeded else failure_reason(each)
     if each.standing is not Standing.UNREADY:
         return ""
     begun_at = max(each.task.created_at, judged_from)
@@ -238,9 +238,9 @@ def failure(view: ClusterView, each: TaskView, policy: RolloutPolicy, judged_fro
         patient_until = begun_at + policy.patience_s + (check.start_period_s if check else 0.0)
         view.wake_after(patient_until)
         if view.now >= patient_until:
-            return trouble(each)
+            return failure_reason(each)
     if is_overdue(view, each, policy, judged_from):
-        return trouble(each) or f"is not ready after {policy.deadline_s:g} s"
+        return failure_reason(each) or f"is not ready after {policy.deadline_s:g} s"
     return ""
 
 
@@ -279,7 +279,7 @@ def never_served(view: ClusterView, each: TaskView, policy: RolloutPolicy) -> bo
     return is_stuck(each.status) and view.now >= each.task.created_at + policy.patience_s
 
 
-def trouble(each: TaskView) -> str:
+def failure_reason(each: TaskView) -> str:
     """Why it does not get ready; empty where it may merely need a little more time."""
     status = each.status
     if status is None:

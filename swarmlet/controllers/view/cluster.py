@@ -126,7 +126,7 @@ class ClusterView(Struct):
         records = {id_: replace(self.nodes[id_], observed=node) for id_, node in nodes.items() if id_ in self.nodes}
         self.nodes = {**self.nodes, **records}
         level = self.state.level
-        self.belonging.restock(
+        self.belonging.update_caches(
             {id_: node_view(each.node, each.observed, self.voters, self.now, level) for id_, each in records.items()}
         )
 

@@ -82,9 +82,9 @@ class RolloutPolicy(Frozen):
     blue_green: bool = False
     """All new tasks start beside all old ones; traffic switches when all of them are ready, then the old ones stop."""
     patience_s: Seconds = 10.0
-    """A new task in trouble has failed when it is so old, its start period not counted: some only need a second try."""
+    """A new task's failures count when it is so old, its start period not counted: some only need a second try."""
     deadline_s: float = Field(default=600.0, gt=0)
-    """A new task that says nothing of trouble has failed when it is not ready after so long."""
+    """A new task that reports no failure has failed when it is not ready after so long."""
 
     def paced(self, is_rollback: bool) -> UpdatePolicy:
         """What a rollout keeps to. A rollback is not rolled back."""

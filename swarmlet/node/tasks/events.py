@@ -1,7 +1,7 @@
 """What goes into a `TaskMachine` and what comes out of it: small typed values, nothing else.
 
-At most one operation (`EnsureImage` to `Remove`, `Inspect`) is out at any time; the shell answers each with its
-event or with `OperationFailed`, unless `CancelOperation` called it back. Probes go beside operations and carry
+At most one operation (`EnsureImage` to `RemoveContainer`, `Inspect`) is out at any time; the shell answers each with
+its event or with `OperationFailed`, unless `CancelOperation` called it back. Probes go beside operations and carry
 the number of the run that they belong to.
 """
 
@@ -12,7 +12,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Endpoint, TaskStatus
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck, Probe
-from swarmlet.node.tasks.health import Verdict
+from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.runtime.interface import Container, ContainerEvent, ContainerId, ContainerRuntimeError
 
 
@@ -49,7 +49,7 @@ class Created(Struct, frozen=True):
 
 
 class Returned(Struct, frozen=True):
-    """`Start`, `Stop` or `Remove` was carried out."""
+    """`StartContainer`, `StopContainer` or `RemoveContainer` was carried out."""
 
 
 class OperationFailed(Struct, frozen=True):
@@ -61,7 +61,7 @@ class OperationFailed(Struct, frozen=True):
 
 class ProbeAnswered(Struct, frozen=True):
     run: int
-    verdict: Verdict
+    verdict: ProbeVerdict
     message: str
     readiness: bool = False
     """It was the readiness probe."""
@@ -111,20 +111,20 @@ class EnsureImage(Struct, frozen=True):
     """Of the one that it has to be, if that can still be had."""
 
 
-class Create(Struct, frozen=True):
+class CreateContainer(Struct, frozen=True):
     task: Task
 
 
-class Start(Struct, frozen=True):
+class StartContainer(Struct, frozen=True):
     container: ContainerId
 
 
-class Stop(Struct, frozen=True):
+class StopContainer(Struct, frozen=True):
     container: ContainerId
     grace_s: float
 
 
-class Remove(Struct, frozen=True):
+class RemoveContainer(Struct, frozen=True):
     container: ContainerId
 
 
@@ -156,5 +156,5 @@ class Publish(Struct, frozen=True):
     status: TaskStatus | None
 
 
-OperationEffect = EnsureImage | Create | Start | Stop | Remove | Inspect
+OperationEffect = EnsureImage | CreateContainer | StartContainer | StopContainer | RemoveContainer | Inspect
 Effect = OperationEffect | CancelOperation | RunProbe | Publish

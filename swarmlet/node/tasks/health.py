@@ -31,7 +31,7 @@ _SLOWDOWN = 10
 """Of the time that a task has been starting, the next probe waits for a tenth."""
 
 
-class Verdict(StrEnum):
+class ProbeVerdict(StrEnum):
     PASSED = "passed"
     FAILED = "failed"
     INCONCLUSIVE = "inconclusive"
@@ -119,15 +119,15 @@ class HealthTracker:
     def healthy_for_s(self, now: float) -> float:
         return 0.0 if self.healthy_since is None else now - self.healthy_since
 
-    def answered(self, verdict: Verdict, message: str, now: float) -> None:
+    def answered(self, verdict: ProbeVerdict, message: str, now: float) -> None:
         assert self.check is not None
         self._attempts += 1
         match verdict:
-            case Verdict.PASSED:
+            case ProbeVerdict.PASSED:
                 self._passed(now)
-            case Verdict.FAILED:
+            case ProbeVerdict.FAILED:
                 self._failed(self.check, message, now)
-            case Verdict.INCONCLUSIVE if self.health is not Health.HEALTHY:
+            case ProbeVerdict.INCONCLUSIVE if self.health is not Health.HEALTHY:
                 self.message = f"its {self._called} can't be made: {message}"
         self.probe_at = self._next_probe_at(self.check, now)
 

@@ -20,7 +20,7 @@ from swarmlet.model.observed import Endpoint
 from swarmlet.model.spec import CommandProbe, HealthCheck
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks import events
-from swarmlet.node.tasks.health import HealthTracker, Verdict, check_of
+from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, check_of
 from swarmlet.node.tasks.restarts import CANT_BE_RUN, Restarts, end_in_words
 from swarmlet.runtime.interface import (
     LAPSED,
@@ -38,7 +38,7 @@ from swarmlet.runtime.interface import (
 )
 
 
-class Wanted(StrEnum):
+class TaskGoal(StrEnum):
     RUN = "run"
     STOP = "stop"
     GONE = "gone"
@@ -50,7 +50,7 @@ class TaskKnowledge:
         self.task_id = task_id
         self.task: Task | None = None
         """As last seen; kept when its object is gone. None: never seen, the container is an orphan."""
-        self.wanted = Wanted.GONE
+        self.wanted = TaskGoal.GONE
 
         self.container: ContainerId | None = None
         self.state: ContainerState | None = None
@@ -71,7 +71,7 @@ class TaskKnowledge:
         """The operation that is out."""
         self.retry_at: float | None = None
         """An operation failed; the next one waits until then."""
-        self.trouble = ""
+        self.failure_reason = ""
         """Why the last operation failed; empty since one succeeded."""
         self.image_here = False
         self.start_uncertain = False
@@ -114,7 +114,7 @@ class TaskKnowledge:
 
     @property
     def wants_to_run(self) -> bool:
-        return self.wanted is Wanted.RUN
+        return self.wanted is TaskGoal.RUN
 
     @property
     def is_beyond_start(self) -> bool:
@@ -141,7 +141,7 @@ class TaskKnowledge:
             case events.Found():
                 if self.busy is None and event.asked_at > self._settled_at:
                     if self._call_failures and not self._image_failures:
-                        self.retry_at, self.trouble = None, ""
+                        self.retry_at, self.failure_reason = None, ""
                     self._found(event.container, now)
             case events.Inspected():
                 self._inspected(event, now)
@@ -176,15 +176,15 @@ class TaskKnowledge:
     def _assigned(self, event: events.Assigned) -> None:
         before = self.wanted
         if event.task is None:
-            self.wanted = Wanted.GONE
+            self.wanted = TaskGoal.GONE
         else:
             assert event.task.id == self.task_id
             self._proven |= self.task is None and event.is_proven
             self.task = event.task
-            self.wanted = Wanted.RUN if event.task.desired is Desired.RUN else Wanted.STOP
+            self.wanted = TaskGoal.RUN if event.task.desired is Desired.RUN else TaskGoal.STOP
         if self.wanted is not before:
             self.retry_at = None  # the failure was one of something else
-            self.trouble = self.trouble if self.doubt else ""
+            self.failure_reason = self.failure_reason if self.doubt else ""
 
     def _probe_answered(self, event: events.ProbeAnswered, now: float) -> None:
         tracker = self.readiness if event.readiness else self.health
@@ -193,13 +193,13 @@ class TaskKnowledge:
         tracker.answered(event.verdict, event.message, now)
         check = tracker.check
         needs_address = check is not None and not isinstance(check.probe, CommandProbe)
-        if needs_address and event.verdict is Verdict.FAILED and not self.endpoints:
+        if needs_address and event.verdict is ProbeVerdict.FAILED and not self.endpoints:
             self.doubt = True
 
     def _operation_returned(self, event: events.ImageReady | events.Created | events.Returned, now: float) -> None:
         operation, self.busy = self.busy, None
         assert operation is not None, f"{event} answers nothing"
-        self.trouble = ""
+        self.failure_reason = ""
         self._call_failures = 0
         self._settled_at = now
         match event, operation:
@@ -214,13 +214,13 @@ class TaskKnowledge:
                 self.image_id = ""
                 self._starts_refused = self._lacks = 0
                 self._is_unused = True
-            case _, events.Start():
+            case _, events.StartContainer():
                 self._runs(now)
-            case _, events.Stop():
+            case _, events.StopContainer():
                 # The exit is usually known by now from its event; otherwise its code is worth a look.
                 self.stop_returned = True
                 self.doubt = self.doubt or self.state is ContainerState.RUNNING
-            case _, events.Remove():
+            case _, events.RemoveContainer():
                 self.container = None
                 self.state = None
 
@@ -228,30 +228,36 @@ class TaskKnowledge:
         operation, self.busy = self.busy, None
         assert operation is not None, f"{event} answers nothing"
         self._settled_at = now
-        self.trouble = event.message
+        self.failure_reason = event.message
         hinted, self._hinted = self._hinted, False
         if issubclass(event.kind, ImageUnavailable):
             self.image_here = False
             self._image_failures += 1
             self.retry_at = now + self._settings.image.delay_s(self._image_failures)
-        elif issubclass(event.kind, HostLacks) and isinstance(operation, events.Create | events.Start):
+        elif issubclass(event.kind, HostLacks) and isinstance(
+            operation, events.CreateContainer | events.StartContainer
+        ):
             self.start_uncertain = False
             self._lacks += 1
             self.retry_at = now + self._settings.engine.delay_s(self._lacks)
-        elif issubclass(event.kind, ContainerFailed) and isinstance(operation, events.Create | events.Start):
+        elif issubclass(event.kind, ContainerFailed) and isinstance(
+            operation, events.CreateContainer | events.StartContainer
+        ):
             self._start_refused(operation, event.message, now)
-        elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.Start):
-            self.trouble = ""
+        elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.StartContainer):
+            self.failure_reason = ""
             self._forget_container()  # it did not run: another is made at once
         else:
             self._call_failures += 1
             self.retry_at = now + self._settings.engine.delay_s(self._call_failures)
             self.doubt = self.doubt or hinted or not isinstance(operation, events.EnsureImage)
 
-    def _start_refused(self, operation: events.Create | events.Start, message: str, now: float) -> None:
+    def _start_refused(
+        self, operation: events.CreateContainer | events.StartContainer, message: str, now: float
+    ) -> None:
         self.start_uncertain = False
-        self.trouble = ""
-        if isinstance(operation, events.Create):
+        self.failure_reason = ""
+        if isinstance(operation, events.CreateContainer):
             self.doubt = True  # its name may be taken by a container that an unanswered call has made
         else:
             self.state = ContainerState.EXITED
@@ -261,7 +267,7 @@ class TaskKnowledge:
     def _inspected(self, event: events.Inspected, now: float) -> None:
         assert isinstance(self.busy, events.Inspect), f"{event} answers nothing"
         self.busy = None
-        self.trouble = ""
+        self.failure_reason = ""
         if self._hinted:  # something happened while the listing was made: it may be older than that
             self._hinted = False
         else:
@@ -293,7 +299,7 @@ class TaskKnowledge:
         elif self.stop_returned:  # the engine contradicts itself: stop it again, but not in a hot loop
             self.stop_returned = False
             self._call_failures += 1
-            self.trouble = "the engine said it was stopped, yet it runs"
+            self.failure_reason = "the engine said it was stopped, yet it runs"
             self.retry_at = now + self._settings.engine.delay_s(self._call_failures)
         self.endpoints, self.address = container.endpoints, container.address
 
@@ -308,10 +314,10 @@ class TaskKnowledge:
         if event.container_id != self.container:
             return
         self._settled_at = now
-        if isinstance(self.busy, events.Start | events.Inspect):
+        if isinstance(self.busy, events.StartContainer | events.Inspect):
             self._hinted = True
         elif self.state is ContainerState.RUNNING:
-            stopping = isinstance(self.busy, events.Stop)
+            stopping = isinstance(self.busy, events.StopContainer)
             if stopping or now - self._running_since >= self._settings.exit_doubt_s:
                 self._ended(event.exit_code, event.exit_reason, now)
             else:

@@ -22,13 +22,13 @@ Rules:
 
 from swarmlet.model.exclusive import LAPSE_GRACE_S, STOP_AHEAD_S
 from swarmlet.model.ids import TaskId
+from swarmlet.model.image_cache import image_key
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.spec import CommandProbe
-from swarmlet.model.stock import image_key
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import HealthTracker
-from swarmlet.node.tasks.knowledge import TaskKnowledge, Wanted
+from swarmlet.node.tasks.knowledge import TaskGoal, TaskKnowledge
 from swarmlet.runtime.interface import ContainerState
 
 
@@ -84,9 +84,9 @@ class TaskMachine:
             self._stop_when_let_go(now)
         elif known.wants_to_run and not runs:
             self._advance_start(now)
-        elif known.wanted is Wanted.GONE and known.container is not None:
-            self._begin(events.Remove(known.container))
-        elif known.wanted is Wanted.GONE:
+        elif known.wanted is TaskGoal.GONE and known.container is not None:
+            self._begin(events.RemoveContainer(known.container))
+        elif known.wanted is TaskGoal.GONE:
             self.finished = True
 
     def _advance_start(self, now: float) -> None:
@@ -97,17 +97,17 @@ class TaskMachine:
         if known.state is not None and (self._lapses or known.blocked_by is not None):
             return
         if known.container is not None and known.is_beyond_start:
-            self._begin(events.Remove(known.container))
+            self._begin(events.RemoveContainer(known.container))
             return
         known.restarts.begun()
         if known.state is None and not known.image_here:
             self._begin(events.EnsureImage(task.template.image, task.template.pull_policy, task.image_digest))
         elif known.state is None:
-            self._begin(events.Create(task))
+            self._begin(events.CreateContainer(task))
         else:
             assert known.container is not None
             known.start_uncertain = True
-            self._begin(events.Start(known.container))
+            self._begin(events.StartContainer(known.container))
 
     def _has_no_lease(self, now: float) -> bool:
         """It is to run and may not (any longer)."""
@@ -133,7 +133,7 @@ class TaskMachine:
         known.unwell = known.wants_to_run and not self._lapses
         grace_s = known.task.template.stop_grace_period_s if known.task else self._settings.orphan_grace_s
         grace_s = min(grace_s, LAPSE_GRACE_S) if self._lapses else grace_s
-        self._begin(events.Stop(known.container, grace_s))
+        self._begin(events.StopContainer(known.container, grace_s))
 
     def _advance_probes(self, now: float) -> None:
         known = self.known
@@ -227,13 +227,13 @@ class TaskMachine:
         known = self.known
         runs = known.state is ContainerState.RUNNING
         if not known.wants_to_run:
-            moving = runs or known.doubt or not isinstance(known.busy, events.Remove | None)
+            moving = runs or known.doubt or not isinstance(known.busy, events.RemoveContainer | None)
             return Phase.STOPPING if moving else Phase.STOPPED
         if runs:
             return Phase.RUNNING
         if isinstance(known.busy, events.EnsureImage):
             return Phase.PULLING
-        if isinstance(known.busy, events.Create | events.Start) or known.start_uncertain:
+        if isinstance(known.busy, events.CreateContainer | events.StartContainer) or known.start_uncertain:
             return Phase.STARTING
         if known.restarts.given_up:
             return Phase.EXITED
@@ -241,8 +241,8 @@ class TaskMachine:
 
     def _message(self, phase: Phase) -> str:
         known = self.known
-        if known.trouble:
-            return known.trouble
+        if known.failure_reason:
+            return known.failure_reason
         if self._lapses and phase in (Phase.PENDING, Phase.RUNNING):
             return "no leader has confirmed that it may run here: it waits for its lease"
         if known.blocked_by is not None and phase is Phase.PENDING:

@@ -14,7 +14,7 @@ import time
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, TcpProbe
 from swarmlet.node.tasks.events import ProbeAnswered, RunProbe
-from swarmlet.node.tasks.health import Verdict
+from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.runtime.interface import LOOPBACK, ContainerFailed, ContainerRuntimeError, ExecTimedOut, Runtime
 from swarmlet.transport.proxy_protocol import OWN
 
@@ -40,46 +40,49 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
                 verdict, message = await _probe_command(request, request.probe, runtime, margin_s)
             case HttpProbe() | TcpProbe():
                 verdict, message = await _probe_endpoint(request, request.probe)
-                if verdict is Verdict.PASSED and not await _answered_itself(request, runtime):
-                    verdict, message = Verdict.FAILED, f"port {request.probe.port} is another program's on this host"
+                if verdict is ProbeVerdict.PASSED and not await _answered_itself(request, runtime):
+                    verdict, message = (
+                        ProbeVerdict.FAILED,
+                        f"port {request.probe.port} is another program's on this host",
+                    )
     finally:
         timer.cancel()
-    if verdict is Verdict.FAILED and late_s and late_s[0] > LATE_S:
-        verdict, message = Verdict.INCONCLUSIVE, f"this node's agent stood still for {late_s[0]:.1f} s"
+    if verdict is ProbeVerdict.FAILED and late_s and late_s[0] > LATE_S:
+        verdict, message = ProbeVerdict.INCONCLUSIVE, f"this node's agent stood still for {late_s[0]:.1f} s"
     return ProbeAnswered(request.run, verdict, message, request.readiness)
 
 
 async def _probe_command(
     request: RunProbe, probe: CommandProbe, runtime: Runtime, margin_s: float
-) -> tuple[Verdict, str]:
+) -> tuple[ProbeVerdict, str]:
     try:
         async with asyncio.timeout(request.timeout_s + margin_s):
             result = await runtime.execute(request.container, probe.argv, request.timeout_s)
     except (ExecTimedOut, ContainerFailed) as refused:
-        return Verdict.FAILED, str(refused)
+        return ProbeVerdict.FAILED, str(refused)
     except (ContainerRuntimeError, TimeoutError) as unavailable:
-        return Verdict.INCONCLUSIVE, str(unavailable)
+        return ProbeVerdict.INCONCLUSIVE, str(unavailable)
     if result.exit_code == 0:
-        return Verdict.PASSED, ""
+        return ProbeVerdict.PASSED, ""
     said = result.output.strip().rpartition("\n")[2][:OUTPUT_CHARS_MAX]
     what = SHELLS_WORDS.get(result.exit_code) or f"{probe.argv[0]} exited with status {result.exit_code}"
-    return Verdict.FAILED, what + (f": {said}" if said else "")
+    return ProbeVerdict.FAILED, what + (f": {said}" if said else "")
 
 
-async def _probe_endpoint(request: RunProbe, probe: HttpProbe | TcpProbe) -> tuple[Verdict, str]:
+async def _probe_endpoint(request: RunProbe, probe: HttpProbe | TcpProbe) -> tuple[ProbeVerdict, str]:
     if request.endpoint is None:
-        return Verdict.FAILED, f"port {probe.port} has no address yet"
+        return ProbeVerdict.FAILED, f"port {probe.port} has no address yet"
     try:
         async with asyncio.timeout(request.timeout_s):
             if isinstance(probe, HttpProbe):
                 return await _get(request.endpoint, probe.path, OWN if request.greets else b"")
             return await _connect(request.endpoint)
     except TimeoutError:
-        return Verdict.FAILED, f"no answer on port {probe.port} within {request.timeout_s:g} s"
+        return ProbeVerdict.FAILED, f"no answer on port {probe.port} within {request.timeout_s:g} s"
     except OSError as refused:
         if refused.errno in OWN_FAULTS:
-            return Verdict.INCONCLUSIVE, f"this node can't probe: {refused.strerror}"
-        return Verdict.FAILED, f"port {probe.port}: {refused.strerror or refused}"
+            return ProbeVerdict.INCONCLUSIVE, f"this node can't probe: {refused.strerror}"
+        return ProbeVerdict.FAILED, f"port {probe.port}: {refused.strerror or refused}"
 
 
 async def _answered_itself(request: RunProbe, runtime: Runtime) -> bool:
@@ -90,26 +93,26 @@ async def _answered_itself(request: RunProbe, runtime: Runtime) -> bool:
     return await runtime.listens(request.container, endpoint.port)
 
 
-async def _connect(endpoint: Endpoint) -> tuple[Verdict, str]:
+async def _connect(endpoint: Endpoint) -> tuple[ProbeVerdict, str]:
     _, writer = await asyncio.open_connection(endpoint.host, endpoint.port)
     writer.transport.abort()
-    return Verdict.PASSED, ""
+    return ProbeVerdict.PASSED, ""
 
 
-async def _get(endpoint: Endpoint, path: str, greeting: bytes) -> tuple[Verdict, str]:
+async def _get(endpoint: Endpoint, path: str, greeting: bytes) -> tuple[ProbeVerdict, str]:
     reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, limit=STATUS_LINE_BYTES_MAX)
     try:
         head = f"GET {path} HTTP/1.1\r\nHost: {Address(endpoint.host, endpoint.port)}\r\n"
         writer.write(greeting + f"{head}User-Agent: swarmlet-probe\r\nConnection: close\r\n\r\n".encode())
         status_line = await reader.readuntil(b"\n")
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-        return Verdict.FAILED, f"no HTTP answer from port {endpoint.target_port}"
+        return ProbeVerdict.FAILED, f"no HTTP answer from port {endpoint.target_port}"
     finally:
         writer.transport.abort()
     version, _, rest = status_line.decode("latin-1").strip().partition(" ")
     status = rest[:3]
     if not version.startswith("HTTP/") or not status.isdecimal():
-        return Verdict.FAILED, f"no HTTP answer from port {endpoint.target_port}"
+        return ProbeVerdict.FAILED, f"no HTTP answer from port {endpoint.target_port}"
     if 200 <= int(status) < 400:
-        return Verdict.PASSED, ""
-    return Verdict.FAILED, f"GET {path} answered {rest[:OUTPUT_CHARS_MAX]}"
+        return ProbeVerdict.PASSED, ""
+    return ProbeVerdict.FAILED, f"GET {path} answered {rest[:OUTPUT_CHARS_MAX]}"

@@ -24,7 +24,7 @@ from swarmlet.node.devices import Devices
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.shared_answers import Images, Inventory
 from swarmlet.node.tasks import events
-from swarmlet.node.tasks.health import Verdict
+from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.knowledge import TaskKnowledge
 from swarmlet.node.tasks.machine import TaskMachine
 from swarmlet.node.tasks.probes import run_probe
@@ -50,7 +50,7 @@ PLACEHOLDERS = {
 log = structlog.get_logger()
 
 
-class Surroundings(Struct, frozen=True):
+class RunnerContext(Struct, frozen=True):
     """What all task runners of a node share."""
 
     node_id: NodeId
@@ -76,7 +76,7 @@ class Surroundings(Struct, frozen=True):
 
 
 class TaskRunner:
-    def __init__(self, task_id: TaskId, around: Surroundings, absent: bool) -> None:
+    def __init__(self, task_id: TaskId, around: RunnerContext, absent: bool) -> None:
         self.task: Task | None = None
         self._around = around
         self._machine = TaskMachine(task_id, around.settings, absent)
@@ -199,7 +199,7 @@ class TaskRunner:
         except Exception as fault:
             log.exception("probe_failed_unforeseen", task=self._machine.task_id)
             answer = events.ProbeAnswered(
-                request.run, Verdict.INCONCLUSIVE, f"{type(fault).__name__}: {fault}", request.readiness
+                request.run, ProbeVerdict.INCONCLUSIVE, f"{type(fault).__name__}: {fault}", request.readiness
             )
         if self._probes.get(request.readiness) is asyncio.current_task():
             del self._probes[request.readiness]
@@ -221,12 +221,12 @@ class TaskRunner:
                 self._around.images.doubt(failed.image)
             return events.OperationFailed(type(failed), str(failed))
         except TimeoutError:
-            name = type(operation).__name__
+            name = _call_name(operation)
             log.warning("runtime_call_timed_out", call=name, task=self._machine.task_id, timeout_s=limit_s)
             message = f"{self._around.runtime.name} did not answer within {limit_s:g} s ({name})"
         except Exception as unforeseen:
             # A defect in a runtime must not take the other tasks down with it.
-            log.exception("runtime_call_failed", call=type(operation).__name__, task=self._machine.task_id)
+            log.exception("runtime_call_failed", call=_call_name(operation), task=self._machine.task_id)
             message = f"{type(unforeseen).__name__}: {unforeseen}"
         return events.OperationFailed(ContainerRuntimeError, message)
 
@@ -238,17 +238,17 @@ class TaskRunner:
                 had = await self._around.images.ensure(image, policy, digest, revision)
                 self._image = had.name
                 return events.ImageReady(had.digest)
-            case events.Create():
+            case events.CreateContainer():
                 if (problem := self._around.unreadable(operation.task.id)) != "":
                     raise ContainerFailed(
                         f"it asks for something this version doesn't know: upgrade swarmlet ({problem})"
                     )
                 return await self._create(operation.task)
-            case events.Start():
+            case events.StartContainer():
                 await runtime.start(operation.container)
-            case events.Stop():
+            case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)
-            case events.Remove():
+            case events.RemoveContainer():
                 await runtime.remove(operation.container)
             case events.Inspect():
                 listing = await self._around.inventory.look()
@@ -290,7 +290,7 @@ class TaskRunner:
                 return settings.image_timeout_s
             case events.Inspect():
                 return 3 * settings.query_timeout_s  # the one that runs, the one it waits for, and a margin
-            case events.Stop():
+            case events.StopContainer():
                 return operation.grace_s + settings.call_timeout_s
             case _:
                 return settings.call_timeout_s
@@ -305,3 +305,7 @@ def _pod(task: Task) -> str:
     """The same for all tasks on one node that share a network; a service's name has its stack's before a dot."""
     stack = task.service.partition(".")[0]
     return f"swarmlet-pod-{stack}.{task.template.pod}-{task.slot}" if task.template.pod else ""
+
+
+def _call_name(operation: events.OperationEffect) -> str:
+    return type(operation).__name__.removesuffix("Container")

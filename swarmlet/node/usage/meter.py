@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Mapping, Set
 
 from swarmlet.model.ids import TaskId
-from swarmlet.node.usage.metric_text import Labels, Reading
+from swarmlet.node.usage.metric_text import Labels, MetricReading
 from swarmlet.runtime.interface import Used
 
 WINDOW_S = 15.0
@@ -24,7 +24,7 @@ Name = tuple[TaskId, str]
 """A task and the metric's key."""
 
 
-class Rate:
+class CounterRate:
     """How fast something grows that only its total is known of: over a window of samples, two at least."""
 
     def __init__(self, window_s: float) -> None:
@@ -53,17 +53,17 @@ class Rate:
 class UsageMeter:
     def __init__(self, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
-        self._rates: dict[TaskId, Rate] = {}
+        self._rates: dict[TaskId, CounterRate] = {}
         self._used: Mapping[TaskId, Used] = {}
         self._ready: Set[TaskId] = frozenset()
 
     def take(self, used: Mapping[TaskId, Used], ready: Set[TaskId], now: float) -> None:
         """One sample of all that runs; what is not in it is forgotten."""
-        rates: dict[TaskId, Rate] = {}
+        rates: dict[TaskId, CounterRate] = {}
         for task, each in used.items():
             before = self._used.get(task)
             goes_on = before is not None and each.cpu_s >= before.cpu_s and (task in self._ready or task not in ready)
-            rates[task] = self._rates[task] if goes_on else Rate(self._window_s)
+            rates[task] = self._rates[task] if goes_on else CounterRate(self._window_s)
             rates[task].add(now, each.cpu_s)
         self._rates, self._used, self._ready = rates, used, frozenset(ready)
 
@@ -80,17 +80,17 @@ class UsageMeter:
 class MetricMeter:
     def __init__(self, window_s: float = WINDOW_S) -> None:
         self._window_s = window_s
-        self._grown: dict[Name, Rate] = {}
+        self._grown: dict[Name, CounterRate] = {}
         """Of each counter, by how much all its series together have grown since it was first read."""
-        self._read: Mapping[Name, Reading] = {}
+        self._read: Mapping[Name, MetricReading] = {}
 
-    def take(self, readings: Mapping[Name, Reading], now: float) -> dict[Name, float]:
+    def take(self, readings: Mapping[Name, MetricReading], now: float) -> dict[Name, float]:
         """The values of what was read this time; what was not is forgotten."""
         values = {name: math.fsum(reading.series.values()) for name, reading in readings.items() if not reading.counter}
-        grown: dict[Name, Rate] = {}
+        grown: dict[Name, CounterRate] = {}
         for name, reading in readings.items():
             if reading.counter:
-                rate = grown[name] = self._grown.get(name) or Rate(self._window_s)
+                rate = grown[name] = self._grown.get(name) or CounterRate(self._window_s)
                 before = self._read[name].series if name in self._grown else reading.series
                 rate.add(now, (rate.total or 0.0) + _growth(before, reading.series))
                 if (per_s := rate.per_s()) is not None:

@@ -30,12 +30,12 @@ class MetricUnreadable(SwarmletError):
     """The page does not say what it was asked for."""
 
 
-class Reading(Struct, frozen=True):
+class MetricReading(Struct, frozen=True):
     counter: bool
     series: Mapping[Labels, float]
 
 
-def read_metric(page: str, metric: PrometheusMetric) -> Reading:
+def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
     """Raises `MetricUnreadable`."""
     lines = page.splitlines()
     own = [line for line in lines if re.match(rf"{re.escape(metric.name)}[{{ \t]", line)]
@@ -50,7 +50,7 @@ def read_metric(page: str, metric: PrometheusMetric) -> Reading:
         raise MetricUnreadable(f"there is no {metric.name}{' with these labels' if own else ''}")
     if not all(map(math.isfinite, series.values())):
         raise MetricUnreadable(f"{metric.name} is infinite")
-    return Reading(_is_counter(lines, metric.name), series)
+    return MetricReading(_is_counter(lines, metric.name), series)
 
 
 def _samples(lines: list[str], name: str) -> Iterator[tuple[dict[str, str], float]]:

@@ -13,7 +13,7 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.service.autoscale import PrometheusMetric
 from swarmlet.node.usage.meter import Name
-from swarmlet.node.usage.metric_text import MetricUnreadable, Reading, read_metric
+from swarmlet.node.usage.metric_text import MetricReading, MetricUnreadable, read_metric
 
 DEADLINE_S = 2.0
 PAGE_BYTES_MAX = 1 << 20
@@ -24,7 +24,7 @@ HEADERS = {"Accept": "text/plain;version=0.0.4", "Accept-Encoding": "identity", 
 
 
 class Scraped(Struct):
-    readings: dict[Name, Reading] = field(default_factory=dict)
+    readings: dict[Name, MetricReading] = field(default_factory=dict)
     problems: dict[TaskId, str] = field(default_factory=dict)
 
 
@@ -91,8 +91,8 @@ async def _content(response: aiohttp.ClientResponse, path: str) -> bytes:
     return bytes(content)
 
 
-def _read(page: str, metrics: Sequence[PrometheusMetric]) -> tuple[Mapping[str, Reading], str]:
-    readings: dict[str, Reading] = {}
+def _read(page: str, metrics: Sequence[PrometheusMetric]) -> tuple[Mapping[str, MetricReading], str]:
+    readings: dict[str, MetricReading] = {}
     problem = ""
     for metric in metrics:
         try:

@@ -63,7 +63,7 @@ def _without_nulls(value: object) -> object:
     return {key: _without_nulls(each) for key, each in value.items() if each is not None}
 
 
-class Answer(BaseModel):
+class EngineAnswer(BaseModel):
     model_config = ConfigDict(alias_generator=to_pascal, frozen=True, extra="ignore", populate_by_name=True)
 
     @model_validator(mode="before")
@@ -72,7 +72,7 @@ class Answer(BaseModel):
         return _without_nulls(value)
 
 
-AnswerT = TypeVar("AnswerT", bound=Answer)
+AnswerT = TypeVar("AnswerT", bound=EngineAnswer)
 
 
 def read(shape: type[AnswerT], body: bytes) -> AnswerT:
@@ -98,7 +98,7 @@ def _unclear(error: ValidationError) -> UnclearAnswer:
     return UnclearAnswer(".".join(map(str, first["loc"])) or "answer", first["msg"])
 
 
-class Run(Answer):
+class ContainerRun(EngineAnswer):
     """Where a container is in its present run, or how the last one ended."""
 
     status: str
@@ -110,11 +110,11 @@ class Run(Answer):
     finished_at: WallTime = None
 
 
-class _Network(Answer):
+class _Network(EngineAnswer):
     address: str = Field("", alias="IPAddress")
 
 
-class Row(Answer):
+class Row(EngineAnswer):
     """One container in a list."""
 
     id: str
@@ -126,9 +126,9 @@ class Row(Answer):
     image_id: str = Field("", alias="ImageID")
 
 
-class Inspection(Answer):
+class Inspection(EngineAnswer):
     id: str
-    state: Run
+    state: ContainerRun
     networks: Mapping[str, _Network] = Field({}, validation_alias=AliasPath("NetworkSettings", "Networks"))
     network_mode: str = Field("", validation_alias=AliasPath("HostConfig", "NetworkMode"))
     labels: Mapping[str, str] = Field({}, validation_alias=AliasPath("Config", "Labels"))
@@ -149,10 +149,10 @@ class Inspection(Answer):
         )
 
 
-class Mounted(Answer):
+class Mounted(EngineAnswer):
     """What a container has mounted."""
 
-    class Mount(Answer):
+    class Mount(EngineAnswer):
         name: str = ""
         """Of a volume."""
         destination: str = ""
@@ -160,19 +160,19 @@ class Mounted(Answer):
     mounts: Sequence[Mount] = ()
 
 
-class Made(Answer):
+class Made(EngineAnswer):
     id: str
 
 
-class Ended(Answer):
+class ExecEnded(EngineAnswer):
     exit_code: int
 
 
-class Image(Answer):
+class Image(EngineAnswer):
     names: Sequence[str] = ()
 
 
-class ImageDetails(Answer):
+class ImageDetails(EngineAnswer):
     id: str = ""
     entrypoint: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Entrypoint"))
     volumes: Mapping[str, object] = Field({}, validation_alias=AliasPath("Config", "Volumes"))
@@ -181,19 +181,19 @@ class ImageDetails(Answer):
     health_check: Mapping[str, object] = Field({}, validation_alias=AliasChoices("Healthcheck", "HealthCheck"))
 
 
-class PullLine(Answer):
+class PullLine(EngineAnswer):
     error: str = Field("", alias="error")
 
 
-class Volume(Answer):
+class ListedVolume(EngineAnswer):
     name: str
 
 
-class _Member(Answer):
+class _Member(EngineAnswer):
     id: str
 
 
-class Pod(Answer):
+class Pod(EngineAnswer):
     """Of one pod, and of one in a list: these name their own container differently."""
 
     id: str
@@ -202,15 +202,15 @@ class Pod(Answer):
     containers: Sequence[_Member] = ()
 
 
-class Network(Answer):
-    class Subnet(Answer):
+class ListedNetwork(EngineAnswer):
+    class Subnet(EngineAnswer):
         subnet: str = Field(alias="subnet")
 
     name: str = Field(alias="name")
     subnets: Sequence[Subnet] = Field((), alias="subnets")
 
 
-class Event(Answer):
+class Event(EngineAnswer):
     action: str = ""
     container: str = Field("", validation_alias=AliasPath("Actor", "ID"))
     attributes: Mapping[str, str] = Field({}, validation_alias=AliasPath("Actor", "Attributes"))

@@ -222,7 +222,7 @@ async def frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, b
             content = await reader.readexactly(size)
         except asyncio.IncompleteReadError:
             return
-        # Podman tells its own trouble (a command that can't be run) as kind 3.
+        # Podman tells its own failure (a command that can't be run) as kind 3.
         yield _STREAM_NAMES.get(header[0], "stderr"), content
 
 

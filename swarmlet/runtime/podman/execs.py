@@ -29,7 +29,7 @@ from swarmlet.runtime.interface import (
     RuntimeUnavailable,
     check_lacks,
 )
-from swarmlet.runtime.podman.answers import Ended, Made
+from swarmlet.runtime.podman.answers import ExecEnded, Made
 from swarmlet.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused, frames
 from swarmlet.runtime.processes import MARK, end_marked, is_process_of, processes
 
@@ -99,7 +99,7 @@ class Execs:
     async def _exit_code(self, session: str) -> int:
         """Raises `RuntimeUnavailable` where the engine hangs itself."""
         reply = await self._engine.call("GET", f"/exec/{session}/json", timeout_s=STILL_THERE_S)
-        return reply.read(Ended).exit_code
+        return reply.read(ExecEnded).exit_code
 
 
 def _engines_reason(output: str) -> str:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import structlog
 
+from swarmlet.model.image_cache import KEYS_MAX, volume_key
 from swarmlet.model.spec import NETWORK_FILE_SYSTEMS, Mount
-from swarmlet.model.stock import KEYS_MAX, volume_key
 from swarmlet.runtime.interface import ContainerFailed, check_lacks
 
 MOUNTS = Path("/proc/self/mounts")

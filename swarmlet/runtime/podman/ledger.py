@@ -22,7 +22,7 @@ from swarmlet.runtime.interface import (
     ContainerState,
     EventKind,
 )
-from swarmlet.runtime.podman.answers import Inspection, Run
+from swarmlet.runtime.podman.answers import ContainerRun, Inspection
 
 EXIT_CODES = range(256)
 """The engine says -1 of an end that it did not see."""
@@ -95,13 +95,13 @@ def look_of(inspected: Inspection, before: Look | None = None, booted_at: float 
     )
 
 
-def _tells(run: Run, before: Look | None, booted_at: float) -> bool:
+def _tells(run: ContainerRun, before: Look | None, booted_at: float) -> bool:
     """Whether its exit code says how the program did: not if it was ended, as it seems, with all of its host."""
     with_its_host = run.exit_code in OF_SHUTDOWN and not run.oom_killed and (run.finished_at or 0.0) < booted_at
     return _was_seen_to_end(run, before) and not with_its_host
 
 
-def _was_seen_to_end(run: Run, before: Look | None) -> bool:
+def _was_seen_to_end(run: ContainerRun, before: Look | None) -> bool:
     """Whether its exit code is of this run.
 
     The engine keeps an older one, or 0, for a container that ended with its host. An end that is new since the last

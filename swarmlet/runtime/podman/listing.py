@@ -22,7 +22,7 @@ ODD_MAX = 8
 log = structlog.get_logger()
 
 
-class Listing:
+class ContainerListing:
     def __init__(self, engine: Engine, labels: list[str]) -> None:
         self._engine, self._labels = engine, labels
         self._refusal = ""

@@ -43,7 +43,7 @@ SIOCGIFHWADDR, SIOCSIFHWADDR, IFREQ = 0x8927, 0x8924, struct.Struct("16s24x")
 log = structlog.get_logger()
 
 
-class Networks:
+class StackNetworks:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._refused: dict[str, str] = {}

@@ -22,7 +22,7 @@ import structlog
 
 from swarmlet.model.ids import NodeId
 from swarmlet.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState, NoSuchContainer
-from swarmlet.runtime.podman.answers import Inspection, Pod, Run
+from swarmlet.runtime.podman.answers import ContainerRun, Inspection, Pod
 from swarmlet.runtime.podman.container_spec import on_bridge
 from swarmlet.runtime.podman.engine import Engine, EngineRefused, Params
 from swarmlet.runtime.podman.ledger import Look, state_of
@@ -113,7 +113,7 @@ class Pods:
                 found += [each for each in its if await asyncio.to_thread(_is_severed, each, infra, holder)]
         return found
 
-    async def _holder(self, pod_id: str) -> tuple[str, Run] | None:
+    async def _holder(self, pod_id: str) -> tuple[str, ContainerRun] | None:
         """The container that holds its network, by its id, and how that is."""
         if (infra := self._infra.get(pod_id)) is None:
             pod = await self._inspect(pod_id)
@@ -160,7 +160,7 @@ class Pods:
         return lock
 
 
-def _is_severed(member: Look, infra: str, holder: Run) -> bool:
+def _is_severed(member: Look, infra: str, holder: ContainerRun) -> bool:
     """The kernel tells which network each is in. Blocks.
 
     Where their processes can't be seen, a member that is older than what holds the network was left in another one.

@@ -18,9 +18,9 @@ from urllib.parse import quote
 import structlog
 
 from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.image_cache import KEYS_MAX
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck, Mount
-from swarmlet.model.stock import KEYS_MAX
 from swarmlet.runtime.cgroups import Cgroups
 from swarmlet.runtime.interface import (
     CLUSTER_LABEL,
@@ -35,11 +35,11 @@ from swarmlet.runtime.interface import (
     ContainerState,
     ExecResult,
     HostLacks,
+    ImageCache,
     ImageUnavailable,
     LogLine,
     NoSuchContainer,
     RuntimeUnavailable,
-    Stock,
     Used,
     check_lacks,
     devices_in,
@@ -48,7 +48,7 @@ from swarmlet.runtime.interface import (
 from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.runtime.podman import host_paths, images
 from swarmlet.runtime.podman.anonymous_volumes import handed_on
-from swarmlet.runtime.podman.answers import Image, Inspection, Made, Row, Volume
+from swarmlet.runtime.podman.answers import Image, Inspection, ListedVolume, Made, Row
 from swarmlet.runtime.podman.container_spec import container_payload, endpoints_at, in_pod, name_resolution, on_bridge
 from swarmlet.runtime.podman.docker_names import DockerNames
 from swarmlet.runtime.podman.endings import Endings, why_not_run
@@ -58,9 +58,9 @@ from swarmlet.runtime.podman.files import TaskFiles
 from swarmlet.runtime.podman.guard import Guard
 from swarmlet.runtime.podman.host_paths import HostPaths
 from swarmlet.runtime.podman.ledger import Look, state_of
-from swarmlet.runtime.podman.listing import Listing
+from swarmlet.runtime.podman.listing import ContainerListing
 from swarmlet.runtime.podman.network_rules import NetworkRules
-from swarmlet.runtime.podman.networks import Networks
+from swarmlet.runtime.podman.networks import StackNetworks
 from swarmlet.runtime.podman.observer import Observer
 from swarmlet.runtime.podman.pods import Pods
 from swarmlet.runtime.processes import is_listening, is_process_of
@@ -93,9 +93,9 @@ class PodmanRuntime:
         self._endings = Endings(self._engine, self._cgroups)
         self._docker_names = DockerNames()
         self._observer = Observer(self._engine, self._endings, self._is_ours, cluster, self._docker_names.began)
-        self._networks = Networks(self._engine)
+        self._networks = StackNetworks(self._engine)
         self._network_rules = NetworkRules(self._engine, self._pods, self._addresses)
-        self._listing = Listing(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
+        self._listing = ContainerListing(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
 
     async def ping(self) -> None:
         """Over a connection of its own: all turns may be taken."""
@@ -312,12 +312,12 @@ class PodmanRuntime:
         found = await asyncio.to_thread(lambda: [self._cgroups.used(look.pid, look.id) for look in running])
         return {look.task: used for look, used in zip(running, found, strict=True) if used is not None}
 
-    async def stock(self) -> Stock:
+    async def image_cache(self) -> ImageCache:
         found = (await self._engine.call("GET", "/images/json")).read_all(Image)
-        volumes = (await self._engine.call("GET", "/volumes/json")).read_all(Volume)
+        volumes = (await self._engine.call("GET", "/volumes/json")).read_all(ListedVolume)
         names = (name for image in found for name in image.names)
         paths = (await asyncio.to_thread(self._paths.known))[: max(0, KEYS_MAX - len(volumes))]
-        return Stock(tuple(names), (*(volume.name for volume in volumes), *paths))
+        return ImageCache(tuple(names), (*(volume.name for volume in volumes), *paths))
 
     async def mend_network(self) -> bool:
         return await self._network_rules.mend()

@@ -33,9 +33,9 @@ from swarmlet.runtime.interface import (
     ContainerState,
     EventKind,
     ExecResult,
+    ImageCache,
     LogLine,
     NoSuchContainer,
-    Stock,
     Used,
     check_lacks,
     target_ports,
@@ -183,10 +183,10 @@ class ProcessRuntime:
         found = await asyncio.to_thread(used_by_sessions, frozenset(leaders)) if leaders else {}
         return {leaders[pid]: used for pid, used in found.items()}
 
-    async def stock(self) -> Stock:
+    async def image_cache(self) -> ImageCache:
         """The images of its processes: none is ever fetched, so no more has to be known. Processes have no volumes."""
         self._adopt()
-        return Stock(tuple(sorted({held.spec.template.image for held in self._held.values()})), ())
+        return ImageCache(tuple(sorted({held.spec.template.image for held in self._held.values()})), ())
 
     async def mend_network(self) -> bool:
         """Processes use their host's network as it is."""

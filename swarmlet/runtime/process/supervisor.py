@@ -46,17 +46,17 @@ def main(arguments: list[str]) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     stdout_read, stdout_write = os.pipe()
     stderr_read, stderr_write = os.pipe()
-    trouble_read, trouble_write = os.pipe()
+    error_read, error_write = os.pipe()
     pid = os.fork()
     if pid == 0:
-        become_task(command, working_dir, uid, gid, stdout_write, stderr_write, trouble_write, lease)
-    for fd in (stdout_write, stderr_write, trouble_write):
+        become_task(command, working_dir, uid, gid, stdout_write, stderr_write, error_write, lease)
+    for fd in (stdout_write, stderr_write, error_write):
         os.close(fd)
-    with os.fdopen(trouble_read, "rb") as said:
-        trouble = said.read()
-    if trouble:
+    with os.fdopen(error_read, "rb") as said:
+        failure = said.read()
+    if failure:
         os.waitpid(pid, 0)
-        report(trouble)
+        report(failure)
         os._exit(FAILED_TO_START)
     signal.signal(signal.SIGTERM, lambda *_: to_group(pid, signal.SIGTERM))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
@@ -76,9 +76,9 @@ def main(arguments: list[str]) -> None:
 
 
 def become_task(
-    command: list[str], working_dir: str, uid: str, gid: str, stdout: int, stderr: int, trouble: int, lease: str
+    command: list[str], working_dir: str, uid: str, gid: str, stdout: int, stderr: int, error_pipe: int, lease: str
 ) -> None:
-    """In the child: never returns. Its last words go into the trouble pipe, which a successful exec closes."""
+    """In the child: never returns. Its last words go into the error pipe, which a successful exec closes."""
     try:
         # Before the user changes: he may not be able to read Python's library, from which this loads a part.
         programs = [command[0]] if "/" in command[0] else [f"{at}/{command[0]}" for at in os.get_exec_path()]
@@ -101,9 +101,9 @@ def become_task(
         execute(programs, command)
     except OSError as error:
         about = error.filename if isinstance(error.filename, str) else command[0]
-        os.write(trouble, f"{about}: {error.strerror}".encode())
+        os.write(error_pipe, f"{about}: {error.strerror}".encode())
     except Exception as error:  # noqa: BLE001  (the child must not go on as a second supervisor)
-        os.write(trouble, repr(error).encode())
+        os.write(error_pipe, repr(error).encode())
     finally:
         os._exit(FAILED_TO_START)
 

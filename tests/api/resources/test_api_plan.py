@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from swarmlet.api.requests import PEER
 from swarmlet.api.resources import nodes, plan
 from swarmlet.cli.main import app
-from swarmlet.compose import Given, Source, Unbuilt, parse_stack
+from swarmlet.compose import ComposeSource, Given, Unbuilt, parse_stack
 from swarmlet.controllers.stacks import dry_run
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
@@ -242,7 +242,7 @@ def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
     (folder / ".env").write_text("PLEX_MEDIA_PATH=/srv/media\n")
     variables = {"HOME": "/home/me", "PLEX_MEDIA_PATH": "/srv/media"}
     given = Given(
-        sources=(Source("compose.yaml", path.read_text()),),
+        sources=(ComposeSource("compose.yaml", path.read_text()),),
         variables=variables,
         folder=str(folder),
         unbuilt=Unbuilt.EXPECT,

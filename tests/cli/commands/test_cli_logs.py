@@ -13,9 +13,9 @@ from typer.testing import CliRunner
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView
 from swarmlet.api.server import LOCAL_CONNECTIONS_MAX
-from swarmlet.cli.client import Client
+from swarmlet.cli.client import ApiClient
 from swarmlet.cli.commands import logs
-from swarmlet.cli.commands.logs import Wanted, follow_tasks
+from swarmlet.cli.commands.logs import LogOptions, follow_tasks
 from swarmlet.cli.main import app
 
 
@@ -140,7 +140,7 @@ def test_tasks_that_begin_later_are_followed_too(peer: Logs) -> None:
         return [a_task("t2")] if seen else []
 
     with pytest.raises(Enough):
-        follow_tasks(Client.from_environment(), [a_task("t1")], Wanted(follow=True), say, later)
+        follow_tasks(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), say, later)
 
     assert seen == ["t1", "t2"]
 
@@ -149,7 +149,7 @@ def test_a_log_goes_on_behind_its_last_line_when_the_node_of_its_task_is_back(pe
     peer.tasks, peer.lines, peer.restarts = [a_task("t1")], {"t1": [1, 2, 3]}, 2
     seen: list[float] = []
 
-    follow_tasks(Client.from_environment(), peer.tasks, Wanted(follow=True), lambda line: seen.append(line.at))
+    follow_tasks(ApiClient.from_environment(), peer.tasks, LogOptions(follow=True), lambda line: seen.append(line.at))
 
     assert seen == [1, 2, 3]
 
@@ -158,7 +158,9 @@ def test_a_task_that_is_started_again_is_followed_through_all_its_runs(peer: Log
     peer.lines, peer.runs = {"t1": [1]}, 3
     seen: list[float] = []
 
-    follow_tasks(Client.from_environment(), [a_task("t1")], Wanted(follow=True), lambda line: seen.append(line.at))
+    follow_tasks(
+        ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), lambda line: seen.append(line.at)
+    )
 
     assert seen == [1, 2, 3]
 
@@ -178,6 +180,6 @@ def test_a_log_that_failed_is_begun_again_behind_its_last_line(peer: Logs, monke
             raise Enough
 
     with pytest.raises(Enough):
-        follow_tasks(Client.from_environment(), [a_task("t1")], Wanted(follow=True), say, lambda: [a_task("t1")])
+        follow_tasks(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), say, lambda: [a_task("t1")])
 
     assert seen == [1, 2]

@@ -3,7 +3,7 @@
 import pytest
 from compose_builders import needs, parse, the_error
 
-from swarmlet.compose import ComposeError, Source
+from swarmlet.compose import ComposeError, ComposeSource
 
 
 def test_a_service_takes_over_the_keys_of_another() -> None:
@@ -212,7 +212,7 @@ def test_files_may_declare_the_same_word_by_word() -> None:
 
 
 def test_a_later_file_changes_what_an_earlier_one_includes() -> None:
-    changes = Source("changes.yaml", "services: {web: {ports: ['8080:80']}}")
+    changes = ComposeSource("changes.yaml", "services: {web: {ports: ['8080:80']}}")
     files = {"web.yaml": "services: {web: {image: x}}"}
 
     web = parse("include: [web.yaml]", files=files, overrides=(changes,)).spec.services["web"].template

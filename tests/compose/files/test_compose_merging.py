@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from compose_builders import a_file, merged, parse, the_error
 
-from swarmlet.compose import Source
+from swarmlet.compose import ComposeSource
 from swarmlet.model.spec import DependencyCondition, TaskTemplate
 
 PORTS_A_B = [(80, 8080), (81, 8081)]
@@ -85,7 +85,7 @@ def test_dependencies_are_merged_from_both_forms() -> None:
     )
     second = "services: {web: {depends_on: {db: {condition: service_healthy}, q: {condition: service_started}}}}"
 
-    depends_on = parse(first, overrides=(Source("b.yaml", second),)).spec.services["web"].depends_on
+    depends_on = parse(first, overrides=(ComposeSource("b.yaml", second),)).spec.services["web"].depends_on
 
     assert depends_on == {"db": DependencyCondition.HEALTHY, "q": DependencyCondition.STARTED}
 
@@ -95,7 +95,7 @@ def test_a_secret_is_replaced_by_its_target() -> None:
     first += "secrets: {a: {environment: A}, b: {environment: B}}\n"
     second = "services: {web: {secrets: [{source: b, target: a}], configs: [{source: c, target: /c, mode: '0400'}]}}"
 
-    web = parse(first, {"A": "one", "B": "two"}, overrides=(Source("b.yaml", second),)).spec.services["web"]
+    web = parse(first, {"A": "one", "B": "two"}, overrides=(ComposeSource("b.yaml", second),)).spec.services["web"]
 
     assert [(file.target, file.content, file.mode) for file in web.template.files] == [
         ("/c", b"x", 0o400),
@@ -106,7 +106,7 @@ def test_a_secret_is_replaced_by_its_target() -> None:
 def test_services_and_volumes_of_all_files_are_had() -> None:
     second = "services: {db: {image: y, volumes: ['data:/d']}}\nvolumes: {data: }\n"
 
-    services = parse(a_file(), overrides=(Source("b.yaml", second),)).spec.services
+    services = parse(a_file(), overrides=(ComposeSource("b.yaml", second),)).spec.services
 
     assert [(name, service.template.image) for name, service in services.items()] == [("web", "nginx"), ("db", "y")]
 
@@ -138,8 +138,8 @@ def test_a_reset_without_an_earlier_file_leaves_the_key_out() -> None:
     assert parse(a_file("user: !reset x")).spec.services["web"].template.user == ""
 
 
-def over(key: str) -> Source:
-    return Source("b.yaml", f"services:\n  web:\n    {key}\n")
+def over(key: str) -> ComposeSource:
+    return ComposeSource("b.yaml", f"services:\n  web:\n    {key}\n")
 
 
 def test_a_list_of_our_own_is_one_value() -> None:

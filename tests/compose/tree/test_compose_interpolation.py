@@ -5,7 +5,7 @@ from compose_builders import a_file, a_service, a_template, the_error, the_warni
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.compose import Asked
+from swarmlet.compose import RecordedLookups
 from swarmlet.compose.tree.interpolation import TemplateError, parse_template, render
 
 NAMES = st.from_regex(r"[A-Za-z_][A-Za-z0-9_]{0,8}", fullmatch=True)
@@ -116,7 +116,7 @@ def test_every_variable_that_is_mentioned_is_asked_for(parts: list[tuple[str, st
     template = parse_template("".join(f"{text}${{{name}{operator}}}" for name, operator, text in parts))
     asked: list[str] = []
 
-    render(template, Asked(asked.append), lambda name: None)
+    render(template, RecordedLookups(asked.append), lambda name: None)
 
     assert set(asked) == {name for name, _, _ in parts}
 

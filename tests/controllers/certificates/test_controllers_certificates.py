@@ -48,7 +48,7 @@ def test_no_authority_is_asked_for_what_none_certifies(host: str) -> None:
     assert not wanted(a_state(host), {host}, ACME, NOW)
 
 
-def test_hosts_below_a_wildcard_need_none_of_their_own_while_that_one_gives_no_trouble() -> None:
+def test_hosts_below_a_wildcard_need_none_of_their_own_while_that_one_does_not_fail() -> None:
     state, hosts = a_state(SHOP, PARENT), {SHOP, PARENT, "a.shop.example.org"}
     failing = an_order(PARENT, failures=1)
 

@@ -8,6 +8,7 @@ from swarmlet.controllers import Situation, reconcile
 from swarmlet.controllers.nodes import commands as nodes
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import NodeId, ServiceId, StackName
+from swarmlet.model.image_cache import image_key, volume_key
 from swarmlet.model.observed import HostPorts, Liveness, Phase
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.service.placement import (
@@ -20,7 +21,6 @@ from swarmlet.model.service.placement import (
     Toleration,
 )
 from swarmlet.model.spec import Mode, Mount, MountKind, Resources, ServiceSpec
-from swarmlet.model.stock import image_key, volume_key
 
 PLAIN = ServiceId("web.plain")
 SSD = Placement(constraints=(Constraint(attribute="node.labels.disk", value="ssd"),))

@@ -210,7 +210,7 @@ def test_one_accident_is_not_a_failure() -> None:
     assert outcomes(cluster)[2] is RevisionOutcome.HEALTHY
 
 
-def test_a_new_task_that_says_nothing_of_trouble_fails_at_its_deadline() -> None:
+def test_a_new_task_that_reports_no_failure_fails_at_its_deadline() -> None:
     policy = RolloutPolicy(deadline_s=100)
     cluster = a_cluster(1, policy)
     deploy(cluster, "2", 1, policy)

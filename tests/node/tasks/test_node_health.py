@@ -8,7 +8,7 @@ from node_builders import SETTINGS, a_task, an_http_check
 from swarmlet.model.observed import Health
 from swarmlet.model.spec import CommandProbe, HealthCheck, PublishedPort, TcpProbe
 from swarmlet.node.settings import NodeSettings
-from swarmlet.node.tasks.health import HealthTracker, Verdict, check_of
+from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, check_of
 
 
 def _tracker(port: int | None = None, check: HealthCheck | None = None) -> HealthTracker:
@@ -22,7 +22,7 @@ def _fail_until(health: HealthTracker, end: float) -> list[float]:
         now = health.probe_at
         sent.append(round(now, 3))
         health.probe_at = None
-        health.answered(Verdict.FAILED, "no answer", now)
+        health.answered(ProbeVerdict.FAILED, "no answer", now)
     return sent
 
 
@@ -47,7 +47,7 @@ def test_ports_without_a_check_are_tried_quickly_then_slower_until_one_connects(
 
     assert _fail_until(health, 1.0) == [0.0, 0.05, 0.15, 0.35, 0.6, 0.85]
     assert health.health is Health.UNKNOWN
-    health.answered(Verdict.PASSED, "", 2.0)
+    health.answered(ProbeVerdict.PASSED, "", 2.0)
 
     assert health.health is Health.HEALTHY
     assert health.probe_at is None, "readiness is no liveness"
@@ -88,16 +88,16 @@ def test_failures_within_the_start_period_do_not_count() -> None:
 
 def test_after_a_success_failures_in_a_row_count_at_each_interval() -> None:
     health = _tracker(check=an_http_check(interval_s=10, retries=3, start_period_s=60))
-    health.answered(Verdict.PASSED, "", 1.0)
+    health.answered(ProbeVerdict.PASSED, "", 1.0)
     assert health.probe_at == 11.0
 
     for now in (11.0, 21.0):
-        health.answered(Verdict.FAILED, "no answer", now)
-    health.answered(Verdict.PASSED, "", 31.0)
+        health.answered(ProbeVerdict.FAILED, "no answer", now)
+    health.answered(ProbeVerdict.PASSED, "", 31.0)
     for now in (41.0, 51.0):
-        health.answered(Verdict.FAILED, "no answer", now)
+        health.answered(ProbeVerdict.FAILED, "no answer", now)
     assert health.health is Health.HEALTHY
-    health.answered(Verdict.FAILED, "no answer", 61.0)
+    health.answered(ProbeVerdict.FAILED, "no answer", 61.0)
 
     assert health.health is Health.UNHEALTHY
     assert health.healthy_for_s(61.0) == 0.0
@@ -121,28 +121,28 @@ def test_a_command_that_passes_before_docker_would_ask_is_asked_again_then(
 ) -> None:
     health = _tracker(check=check)
 
-    health.answered(Verdict.PASSED, "", 0.25)
+    health.answered(ProbeVerdict.PASSED, "", 0.25)
     assert (health.health, health.is_early, health.probe_at) == (Health.HEALTHY, True, counts_at)
-    health.answered(Verdict.FAILED, "not yet", counts_at)
+    health.answered(ProbeVerdict.FAILED, "not yet", counts_at)
     assert (health.is_early, health.probe_at) == (True, counts_at + check.interval_s)
-    health.answered(Verdict.PASSED, "", counts_at + check.interval_s)
+    health.answered(ProbeVerdict.PASSED, "", counts_at + check.interval_s)
 
     assert not health.is_early
 
 
 def test_neither_a_probe_by_the_node_nor_a_container_that_was_met_running_is_early() -> None:
     for health in _tracker(check=an_http_check()), HealthTracker(HealthCheck(probe=PING), SETTINGS, 0.0, adopted=True):
-        health.answered(Verdict.PASSED, "", 0.25)
+        health.answered(ProbeVerdict.PASSED, "", 0.25)
 
         assert (health.health, health.is_early) == (Health.HEALTHY, False)
 
 
 def test_a_probe_that_could_not_be_carried_out_says_nothing() -> None:
     health = _tracker(check=an_http_check(interval_s=10, retries=1))
-    health.answered(Verdict.PASSED, "", 1.0)
+    health.answered(ProbeVerdict.PASSED, "", 1.0)
 
     for now in (11.0, 21.0, 31.0):
-        health.answered(Verdict.INCONCLUSIVE, "podman can't be reached", now)
+        health.answered(ProbeVerdict.INCONCLUSIVE, "podman can't be reached", now)
 
     assert health.health is Health.HEALTHY
     assert health.probe_at == 41.0

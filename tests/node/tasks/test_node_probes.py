@@ -15,7 +15,7 @@ from node_builders import a_task
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, Probe, TcpProbe
 from swarmlet.node.tasks.events import RunProbe
-from swarmlet.node.tasks.health import Verdict
+from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.probes import run_probe
 from swarmlet.runtime.interface import ContainerId, ContainerSpec, ExecResult
 from swarmlet.transport.proxy_protocol import OWN
@@ -46,7 +46,7 @@ async def a_server(answer: bytes | None) -> AsyncIterator[tuple[Endpoint, list[b
 
 async def _probe(
     probe: Probe, endpoint: Endpoint | None = None, timeout_s: float = 5.0, runtime: FakeRuntime | None = None
-) -> tuple[Verdict, str]:
+) -> tuple[ProbeVerdict, str]:
     request = RunProbe(7, probe, ContainerId("fake-1"), endpoint, timeout_s)
     answer = await run_probe(request, runtime or FakeRuntime(), margin_s=1.0)
     assert answer.run == 7
@@ -55,7 +55,7 @@ async def _probe(
 
 async def test_http_asks_for_the_path_and_reads_the_status_only() -> None:
     async with a_server(b"HTTP/1.1 204 No Content\r\n\r\n") as (endpoint, requests):
-        assert await _probe(HttpProbe(port=80, path="/ready?x=1"), endpoint) == (Verdict.PASSED, "")
+        assert await _probe(HttpProbe(port=80, path="/ready?x=1"), endpoint) == (ProbeVerdict.PASSED, "")
 
         assert requests[0].startswith(b"GET /ready?x=1 HTTP/1.1\r\nHost: 127.0.0.1:")
 
@@ -64,24 +64,24 @@ async def test_a_program_that_expects_to_hear_who_calls_hears_that_its_node_does
     async with a_server(b"HTTP/1.1 200 OK\r\n\r\n") as (endpoint, requests):
         request = RunProbe(7, HttpProbe(port=80), ContainerId("fake-1"), endpoint, 5.0, greets=True)
 
-        assert (await run_probe(request, FakeRuntime(), margin_s=1.0)).verdict is Verdict.PASSED
+        assert (await run_probe(request, FakeRuntime(), margin_s=1.0)).verdict is ProbeVerdict.PASSED
         assert requests[0].startswith(OWN + b"GET / HTTP/1.1")
 
 
 @pytest.mark.parametrize(
     ("answer", "verdict", "message"),
     [
-        (b"HTTP/1.0 200 OK\r\n", Verdict.PASSED, ""),
-        (b"HTTP/1.1 302 Found\r\n", Verdict.PASSED, ""),
-        (b"HTTP/1.1 503 Service Unavailable\r\n", Verdict.FAILED, "GET / answered 503 Service Unavailable"),
-        (b"HTTP/1.1 404\r\n", Verdict.FAILED, "GET / answered 404"),
-        (b"SSH-2.0-OpenSSH\r\n", Verdict.FAILED, "no HTTP answer from port 80"),
-        (b"x" * 10_000 + b"\n", Verdict.FAILED, "no HTTP answer from port 80"),
-        (b"", Verdict.FAILED, "no HTTP answer from port 80"),
-        (b"HTTP/1.1 \xb200 OK\r\n", Verdict.FAILED, "no HTTP answer from port 80"),
+        (b"HTTP/1.0 200 OK\r\n", ProbeVerdict.PASSED, ""),
+        (b"HTTP/1.1 302 Found\r\n", ProbeVerdict.PASSED, ""),
+        (b"HTTP/1.1 503 Service Unavailable\r\n", ProbeVerdict.FAILED, "GET / answered 503 Service Unavailable"),
+        (b"HTTP/1.1 404\r\n", ProbeVerdict.FAILED, "GET / answered 404"),
+        (b"SSH-2.0-OpenSSH\r\n", ProbeVerdict.FAILED, "no HTTP answer from port 80"),
+        (b"x" * 10_000 + b"\n", ProbeVerdict.FAILED, "no HTTP answer from port 80"),
+        (b"", ProbeVerdict.FAILED, "no HTTP answer from port 80"),
+        (b"HTTP/1.1 \xb200 OK\r\n", ProbeVerdict.FAILED, "no HTTP answer from port 80"),
     ],
 )
-async def test_http_is_healthy_from_200_to_399(answer: bytes, verdict: Verdict, message: str) -> None:
+async def test_http_is_healthy_from_200_to_399(answer: bytes, verdict: ProbeVerdict, message: str) -> None:
     async with a_server(answer) as (endpoint, _):
         assert await _probe(HttpProbe(port=80), endpoint) == (verdict, message)
 
@@ -91,19 +91,19 @@ async def test_a_server_that_hangs_is_given_up_in_time(monkeypatch: pytest.Monke
     async with a_server(None) as (endpoint, _):
         verdict, message = await _probe(HttpProbe(port=80), endpoint, timeout_s=0.05)
 
-    assert (verdict, message) == (Verdict.FAILED, "no answer on port 80 within 0.05 s")
+    assert (verdict, message) == (ProbeVerdict.FAILED, "no answer on port 80 within 0.05 s")
 
 
 async def test_tcp_is_healthy_when_the_port_accepts() -> None:
     async with a_server(b"") as (endpoint, _):
-        assert await _probe(TcpProbe(port=80), endpoint) == (Verdict.PASSED, "")
+        assert await _probe(TcpProbe(port=80), endpoint) == (ProbeVerdict.PASSED, "")
 
     verdict, message = await _probe(TcpProbe(port=80), endpoint)
-    assert verdict is Verdict.FAILED and message.startswith("port 80: ")
+    assert verdict is ProbeVerdict.FAILED and message.startswith("port 80: ")
 
 
 async def test_a_port_without_an_address_fails_in_words() -> None:
-    assert await _probe(TcpProbe(port=80)) == (Verdict.FAILED, "port 80 has no address yet")
+    assert await _probe(TcpProbe(port=80)) == (ProbeVerdict.FAILED, "port 80 has no address yet")
 
 
 async def _a_running_container() -> FakeRuntime:
@@ -116,11 +116,11 @@ async def _a_running_container() -> FakeRuntime:
 async def test_a_command_is_healthy_when_it_exits_with_0() -> None:
     runtime = await _a_running_container()
     probe = CommandProbe(argv=("check", "-x"))
-    assert await _probe(probe, runtime=runtime) == (Verdict.PASSED, "")
+    assert await _probe(probe, runtime=runtime) == (ProbeVerdict.PASSED, "")
 
     runtime.exec_handler = lambda _task, _argv: ExecResult(2, "looking\nno disk left\n")
 
-    assert await _probe(probe, runtime=runtime) == (Verdict.FAILED, "check exited with status 2: no disk left")
+    assert await _probe(probe, runtime=runtime) == (ProbeVerdict.FAILED, "check exited with status 2: no disk left")
 
 
 async def test_a_command_that_does_not_end_fails_and_an_engine_that_is_away_says_nothing() -> None:
@@ -131,11 +131,11 @@ async def test_a_command_that_does_not_end_fails_and_an_engine_that_is_away_says
         raise TimeoutError
 
     runtime.exec_handler = hang
-    assert await _probe(probe, runtime=runtime) == (Verdict.FAILED, "check did not end within 5 s")
+    assert await _probe(probe, runtime=runtime) == (ProbeVerdict.FAILED, "check did not end within 5 s")
 
     runtime.unavailable = "connection refused"
     verdict, message = await _probe(probe, runtime=runtime)
-    assert verdict is Verdict.INCONCLUSIVE and "connection refused" in message
+    assert verdict is ProbeVerdict.INCONCLUSIVE and "connection refused" in message
 
 
 async def test_what_this_node_lacks_is_no_verdict_on_the_task() -> None:
@@ -146,7 +146,7 @@ async def test_what_this_node_lacks_is_no_verdict_on_the_task() -> None:
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
-    assert (verdict, message) == (Verdict.INCONCLUSIVE, "this node can't probe: Too many open files")
+    assert (verdict, message) == (ProbeVerdict.INCONCLUSIVE, "this node can't probe: Too many open files")
 
 
 async def test_a_time_out_that_passed_while_the_agent_stood_still_is_no_verdict() -> None:
@@ -160,7 +160,7 @@ async def test_a_time_out_that_passed_while_the_agent_stood_still_is_no_verdict(
         verdict, message = await probing
 
     stood = re.fullmatch(r"this node's agent stood still for (\d+\.\d) s", message)
-    assert verdict is Verdict.INCONCLUSIVE and stood is not None
+    assert verdict is ProbeVerdict.INCONCLUSIVE and stood is not None
     assert 0.7 <= float(stood[1]) < time.monotonic() - began
 
 
@@ -170,7 +170,7 @@ async def test_a_probe_whose_program_is_missing_says_so() -> None:
 
     answer = await _probe(CommandProbe(argv=("sh", "-c", "curl localhost")), runtime=runtime)
 
-    assert answer == (Verdict.FAILED, "a program that it needs is missing: sh: curl: not found")
+    assert answer == (ProbeVerdict.FAILED, "a program that it needs is missing: sh: curl: not found")
 
 
 async def test_another_program_on_the_port_of_a_task_in_the_hosts_network_does_not_answer_for_it() -> None:
@@ -180,4 +180,4 @@ async def test_another_program_on_the_port_of_a_task_in_the_hosts_network_does_n
 
         answer = await _probe(TcpProbe(port=80), endpoint, runtime=runtime)
 
-    assert answer == (Verdict.FAILED, "port 80 is another program's on this host")
+    assert answer == (ProbeVerdict.FAILED, "port 80 is another program's on this host")

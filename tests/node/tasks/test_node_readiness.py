@@ -5,8 +5,8 @@ from node_builders import Bench, a_task, an_http_check
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase
 from swarmlet.model.spec import HealthCheck, HttpProbe, TcpProbe
-from swarmlet.node.tasks.events import RunProbe, Stop
-from swarmlet.node.tasks.health import Verdict
+from swarmlet.node.tasks.events import RunProbe, StopContainer
+from swarmlet.node.tasks.health import ProbeVerdict
 
 READINESS = HealthCheck(probe=HttpProbe(port=81, path="/ready"), interval_s=5.0, retries=2)
 
@@ -45,7 +45,7 @@ def test_a_healthy_task_gets_connections_only_when_it_is_ready() -> None:
     assert bench.status.endpoints == ()
     assert bench.status.message == "waiting for its readiness check to succeed"
 
-    bench.answer_readiness(Verdict.PASSED)
+    bench.answer_readiness(ProbeVerdict.PASSED)
 
     assert bench.status.ready
     assert bench.status.endpoints
@@ -54,28 +54,28 @@ def test_a_healthy_task_gets_connections_only_when_it_is_ready() -> None:
 
 def test_a_task_that_is_no_longer_ready_loses_its_connections_and_runs_on() -> None:
     bench = a_running_one()
-    bench.answer_readiness(Verdict.PASSED)
+    bench.answer_readiness(ProbeVerdict.PASSED)
 
     for _ in range(2):
         bench.pass_time(5.0)
-        bench.answer_readiness(Verdict.FAILED, "busy")
+        bench.answer_readiness(ProbeVerdict.FAILED, "busy")
 
     assert bench.status.endpoints == ()
     assert bench.status.message == "readiness check failed 2 times in a row: busy"
     assert bench.status.health is Health.HEALTHY
     bench.pass_time(3600.0)
-    assert not any(isinstance(effect, Stop) for effect in bench.effects)
+    assert not any(isinstance(effect, StopContainer) for effect in bench.effects)
     assert bench.status.restarts == 0
-    bench.answer_readiness(Verdict.PASSED)
+    bench.answer_readiness(ProbeVerdict.PASSED)
     assert bench.status.ready
 
 
 def test_an_unhealthy_task_is_restarted_although_it_says_that_it_is_ready() -> None:
     bench = a_running_one(an_http_check(retries=1))
-    bench.answer_readiness(Verdict.PASSED)
+    bench.answer_readiness(ProbeVerdict.PASSED)
 
     bench.pass_time(10.0)
-    bench.answer_probe(Verdict.FAILED)
+    bench.answer_probe(ProbeVerdict.FAILED)
     bench.settle(2.0)
 
     assert bench.status.restarts == 1
@@ -83,7 +83,7 @@ def test_an_unhealthy_task_is_restarted_although_it_says_that_it_is_ready() -> N
 
 def test_the_next_run_has_to_get_ready_anew() -> None:
     bench = a_running_one()
-    bench.answer_readiness(Verdict.PASSED)
+    bench.answer_readiness(ProbeVerdict.PASSED)
     bench.pass_time(5.0)
     bench.readiness_probe = None
 

@@ -10,17 +10,17 @@ from swarmlet.model.spec import RestartPolicy
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import (
     Blocked,
-    Create,
+    CreateContainer,
     EnsureImage,
     Found,
     Inspect,
     Publish,
-    Remove,
+    RemoveContainer,
     Returned,
-    Start,
-    Stop,
+    StartContainer,
+    StopContainer,
 )
-from swarmlet.node.tasks.health import Verdict
+from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.runtime.interface import (
     Container,
     ContainerFailed,
@@ -40,16 +40,16 @@ def test_a_new_task_is_pulled_created_started_and_serves_once_its_port_answers()
     bench.assign(bench.task)
     assert bench.status.phase is Phase.PULLING
     bench.answer()
-    assert bench.operation == Create(bench.task) and bench.status.phase is Phase.STARTING
+    assert bench.operation == CreateContainer(bench.task) and bench.status.phase is Phase.STARTING
     bench.answer()
     bench.answer()
     assert bench.operation == Inspect(), "its addresses are not known yet"
     assert bench.status.phase is Phase.RUNNING and bench.status.endpoints == ()
     bench.answer()
-    bench.answer_probe(Verdict.FAILED)
+    bench.answer_probe(ProbeVerdict.FAILED)
     assert bench.status.message == "waiting for port 80 to accept connections"
     bench.pass_time(0.05)
-    bench.answer_probe(Verdict.PASSED)
+    bench.answer_probe(ProbeVerdict.PASSED)
 
     assert bench.status.health is Health.HEALTHY
     assert [endpoint.target_port for endpoint in bench.status.endpoints] == [80]
@@ -60,7 +60,11 @@ def test_a_task_without_ports_needs_no_look_and_no_probe() -> None:
     bench = Bench.of(a_task()).run()
 
     assert bench.status.ready
-    assert [type(effect) for effect in bench.effects if not isinstance(effect, Publish)] == [EnsureImage, Create, Start]
+    assert [type(effect) for effect in bench.effects if not isinstance(effect, Publish)] == [
+        EnsureImage,
+        CreateContainer,
+        StartContainer,
+    ]
 
 
 def test_a_task_without_ports_is_ready_when_it_has_run_steadily_and_never_in_a_crash_loop() -> None:
@@ -139,7 +143,7 @@ def test_a_container_that_cant_be_started_again_is_replaced_at_once_and_counts_a
     bench.die(None)
     assert bench.status.message == "ended, nobody saw how; starts again after 0.1 s"
     bench.pass_time(0.1)
-    assert bench.operation == Start(ContainerId("c1"))
+    assert bench.operation == StartContainer(ContainerId("c1"))
 
     bench.held = None
     bench.refuse(NoSuchContainer)
@@ -167,7 +171,7 @@ def test_a_killed_container_is_started_again_in_place_after_100_ms() -> None:
     assert bench.status.phase is Phase.BACKOFF and bench.status.endpoints == ()
     assert bench.status.message == "exited with status 137 (SIGKILL); starts again after 0.1 s"
     bench.pass_time(0.1)
-    assert bench.operation == Start(ContainerId("c1")), "nothing is asked before"
+    assert bench.operation == StartContainer(ContainerId("c1")), "nothing is asked before"
     bench.settle()
 
     assert bench.status.ready and bench.status.endpoints
@@ -207,7 +211,7 @@ def test_an_exit_during_the_start_is_not_overlooked() -> None:
     bench.assign(bench.task)
     bench.answer()
     bench.answer()
-    assert isinstance(bench.operation, Start)
+    assert isinstance(bench.operation, StartContainer)
 
     bench.carry_out(bench.operation)
     bench.die(1)
@@ -245,7 +249,7 @@ def test_a_start_that_the_engine_refuses_counts_as_an_exit() -> None:
     assert bench.status.phase is Phase.BACKOFF
     assert bench.status.message == "exec: no-such-file: not found; starts again after 0.1 s"
     bench.pass_time(0.1)
-    assert isinstance(bench.operation, Start)
+    assert isinstance(bench.operation, StartContainer)
 
 
 @pytest.mark.parametrize(
@@ -270,7 +274,7 @@ def test_told_to_stop_leaves_the_proxies_first_drains_and_is_stopped_after() -> 
     bench.pass_time(0.9)
     assert bench.operation is None and bench.engine_runs
     bench.pass_time(0.2)
-    assert bench.operation == Stop(ContainerId("c1"), 7.0)
+    assert bench.operation == StopContainer(ContainerId("c1"), 7.0)
     bench.settle()
 
     assert (bench.status.phase, bench.status.exit_code) == (Phase.STOPPED, 143)
@@ -292,12 +296,12 @@ def test_a_task_that_is_replaced_because_it_failed_still_says_why_it_failed() ->
 
 def test_a_task_that_never_served_is_stopped_without_a_drain() -> None:
     bench = Bench.of(a_task(port=80), drain_s=1.0)
-    bench.verdict = Verdict.FAILED
+    bench.verdict = ProbeVerdict.FAILED
     bench.run()
 
     bench.assign(stopped(bench.task))
 
-    assert isinstance(bench.operation, Stop)
+    assert isinstance(bench.operation, StopContainer)
 
 
 def test_told_to_stop_while_starting_is_stopped_once_started() -> None:
@@ -307,10 +311,10 @@ def test_told_to_stop_while_starting_is_stopped_once_started() -> None:
     bench.answer()
 
     bench.assign(stopped(bench.task))
-    assert bench.status.phase is Phase.STOPPING and isinstance(bench.operation, Start)
+    assert bench.status.phase is Phase.STOPPING and isinstance(bench.operation, StartContainer)
     bench.answer()
 
-    assert isinstance(bench.operation, Stop)
+    assert isinstance(bench.operation, StopContainer)
 
 
 def test_a_task_whose_object_is_gone_is_stopped_and_removed_and_forgotten() -> None:
@@ -331,7 +335,7 @@ def test_a_stopped_task_keeps_its_container_until_its_object_is_gone() -> None:
 
     bench.assign(None)
 
-    assert isinstance(bench.operation, Remove)
+    assert isinstance(bench.operation, RemoveContainer)
     bench.settle()
     assert bench.finished
 
@@ -341,7 +345,7 @@ def test_a_container_without_a_task_object_is_stopped_and_removed_without_a_word
     bench.held = Container(ContainerId("c9"), bench.task.id, ContainerState.RUNNING, None, 1.0, (), "web:1")
 
     bench.feed(Found(bench.held, bench.now))
-    assert isinstance(bench.operation, Stop)
+    assert isinstance(bench.operation, StopContainer)
     bench.settle()
 
     assert bench.held is None and bench.finished and bench.statuses == []
@@ -355,10 +359,10 @@ def test_a_running_container_is_adopted_without_a_restart_and_probed_anew() -> N
     bench.assign(bench.task)
     bench.answer()
     assert (bench.status.phase, bench.status.health) == (Phase.RUNNING, Health.UNKNOWN)
-    bench.answer_probe(Verdict.PASSED)
+    bench.answer_probe(ProbeVerdict.PASSED)
 
     assert bench.status.ready and bench.status.endpoints and bench.status.restarts == 0
-    assert not any(isinstance(effect, Start | Stop | Create) for effect in bench.effects)
+    assert not any(isinstance(effect, StartContainer | StopContainer | CreateContainer) for effect in bench.effects)
 
 
 def test_a_container_that_ended_while_nobody_watched_counts_as_an_exit() -> None:
@@ -374,15 +378,15 @@ def test_a_container_that_ended_while_nobody_watched_counts_as_an_exit() -> None
 def test_an_unhealthy_task_leaves_the_proxies_at_once_and_is_restarted_after_the_drain() -> None:
     bench = Bench.of(a_task(port=80, check=an_http_check(interval_s=10, retries=2)), drain_s=1.0).run()
     bench.pass_time(10.0)
-    bench.answer_probe(Verdict.FAILED, "GET / answered 500")
+    bench.answer_probe(ProbeVerdict.FAILED, "GET / answered 500")
     assert bench.status.ready, "one failure is none"
     bench.pass_time(10.0)
 
-    bench.answer_probe(Verdict.FAILED, "GET / answered 500")
+    bench.answer_probe(ProbeVerdict.FAILED, "GET / answered 500")
     assert (bench.status.phase, bench.status.health) == (Phase.RUNNING, Health.UNHEALTHY)
     assert bench.status.endpoints == () and bench.operation is None
     bench.pass_time(1.0)
-    assert isinstance(bench.operation, Stop)
+    assert isinstance(bench.operation, StopContainer)
     bench.answer()
     bench.answer()
     assert bench.status.phase is Phase.BACKOFF
@@ -395,7 +399,7 @@ def test_an_unhealthy_task_leaves_the_proxies_at_once_and_is_restarted_after_the
 def test_an_unhealthy_task_that_would_not_be_restarted_is_left_running_out_of_the_proxies() -> None:
     bench = Bench.of(a_task(port=80, check=an_http_check(retries=1), restart=NEVER)).run()
     bench.pass_time(10.0)
-    bench.answer_probe(Verdict.FAILED)
+    bench.answer_probe(ProbeVerdict.FAILED)
 
     bench.pass_time(5.0)
 
@@ -408,11 +412,11 @@ def test_a_container_that_the_engine_never_starts_gives_way_to_a_new_one() -> No
     bench.answer()
     bench.answer()
     for _ in range(3):
-        assert isinstance(bench.operation, Start)
+        assert isinstance(bench.operation, StartContainer)
         bench.refuse(ContainerFailed, "container with given ID already exists")
         bench.pass_time(1.0)
 
-    assert isinstance(bench.operation, Remove)
+    assert isinstance(bench.operation, RemoveContainer)
     assert bench.status.phase is Phase.BACKOFF and "already exists" in bench.status.message
     bench.settle()
 
@@ -424,17 +428,17 @@ def test_a_container_that_has_run_is_kept_however_often_its_start_is_refused() -
     bench = Bench.of(a_task()).run()
     bench.die(1)
     for _ in range(8):
-        bench.settle_until(Start)
+        bench.settle_until(StartContainer)
         bench.refuse(ContainerFailed, "the port is taken")
-        assert not isinstance(bench.operation, Remove)
+        assert not isinstance(bench.operation, RemoveContainer)
     assert bench.status.parked and bench.made == 1
 
 
 def test_what_its_node_lacks_is_no_failure_of_a_task_and_is_not_asked_for_all_the_time() -> None:
     bench = Bench.of(a_task()).run()
     bench.die(1)
-    for lacking, kind in ((bench, Start), (Bench.of(a_task()), Create)):
-        if kind is Create:
+    for lacking, kind in ((bench, StartContainer), (Bench.of(a_task()), CreateContainer)):
+        if kind is CreateContainer:
             lacking.assign(lacking.task)
         lacking.settle_until(kind)
         began, tries = lacking.now, 0
@@ -447,7 +451,7 @@ def test_what_its_node_lacks_is_no_failure_of_a_task_and_is_not_asked_for_all_th
 
         assert tries < 12 and not lacking.status.parked
         lacking.settle()
-        assert lacking.status.ready and lacking.status.restarts == (kind is Start)
+        assert lacking.status.ready and lacking.status.restarts == (kind is StartContainer)
 
 
 def test_an_engine_that_is_away_changes_neither_health_nor_endpoints() -> None:
@@ -480,7 +484,7 @@ def test_after_an_unanswered_start_it_looks_before_it_acts(done: bool) -> None:
     assert bench.operation == Inspect()
     bench.answer()
 
-    assert isinstance(bench.operation, Start) is not done
+    assert isinstance(bench.operation, StartContainer) is not done
     bench.settle()
     assert bench.status.ready and bench.made == 1
 
@@ -521,7 +525,7 @@ def test_a_container_that_somebody_else_started_is_looked_at() -> None:
     bench.pass_time(5.0)
     bench.die(0)
     assert bench.status.phase is Phase.EXITED and bench.held is not None
-    bench.carry_out(Start(bench.held.id))
+    bench.carry_out(StartContainer(bench.held.id))
 
     bench.feed(start_of(bench.held.id))
     bench.answer()
@@ -540,7 +544,7 @@ def test_a_stop_that_the_engine_only_claims_is_repeated_without_a_hot_loop() -> 
     assert bench.operation is None and bench.status.phase is Phase.STOPPING
     bench.pass_time(0.5)
 
-    assert isinstance(bench.operation, Stop)
+    assert isinstance(bench.operation, StopContainer)
 
 
 def test_a_container_is_not_started_before_the_one_has_ended_that_it_takes_the_place_of() -> None:
@@ -573,7 +577,7 @@ def test_a_late_answer_of_a_probe_of_the_run_before_is_ignored() -> None:
     assert bench.probe is not None and bench.probe.run != late.run
 
     bench.probe = late
-    bench.answer_probe(Verdict.PASSED)
+    bench.answer_probe(ProbeVerdict.PASSED)
 
     assert bench.status.health is Health.UNKNOWN
 

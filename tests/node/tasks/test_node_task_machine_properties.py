@@ -28,10 +28,10 @@ from swarmlet.node.tasks.events import (
     Publish,
     RetryAsked,
     RunProbe,
-    Start,
-    Stop,
+    StartContainer,
+    StopContainer,
 )
-from swarmlet.node.tasks.health import Verdict
+from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.runtime.interface import (
     Container,
     ContainerEvent,
@@ -70,9 +70,9 @@ class Hostile:
         match effect:
             case Publish():
                 self._check_published(effect.status, at)
-            case Stop():
+            case StopContainer():
                 self._check_stop(at)
-            case Start():
+            case StartContainer():
                 assert not self.is_blocked, "started while another one has its port"
             case RunProbe():
                 assert self.wanted == "run" and effect.endpoint is not None
@@ -130,7 +130,7 @@ def _refuse(failure: type[ContainerRuntimeError], done: bool) -> Action:
     return act
 
 
-def _probe(verdict: Verdict) -> Action:
+def _probe(verdict: ProbeVerdict) -> Action:
     def act(world: Hostile) -> None:
         if world.bench.probe is not None:
             world.bench.answer_probe(verdict)
@@ -182,7 +182,7 @@ ACTIONS: dict[str, Action] = {
     "retry": _ask_for_a_retry,
     **{f"answer {n}": _answer for n in range(4)},
     **{f"refuse {kind.__name__} {done}": _refuse(kind, done) for kind in FAILURES for done in (True, False)},
-    **{f"probe {verdict}": _probe(verdict) for verdict in Verdict},
+    **{f"probe {verdict}": _probe(verdict) for verdict in ProbeVerdict},
     **{f"die {told}": _die(told) for told in (True, False)},
     "tell late": _tell_late,
     "list": _list,

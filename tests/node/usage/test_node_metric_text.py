@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from swarmlet.model.ids import TaskId
 from swarmlet.model.service.autoscale import PrometheusMetric
 from swarmlet.node.usage.meter import MetricMeter
-from swarmlet.node.usage.metric_text import SERIES_MAX, MetricUnreadable, Reading, read_metric
+from swarmlet.node.usage.metric_text import SERIES_MAX, MetricReading, MetricUnreadable, read_metric
 
 PAGE = """\
 # HELP http_requests_total Requests.
@@ -91,7 +91,7 @@ def test_a_counter_counts_as_its_rate_and_a_gauge_as_it_is() -> None:
     other = (TaskId("two"), "key")
 
     values = [
-        meter.take({ONE: Reading(True, {A: float(count)}), other: Reading(False, {A: 3.0, B: 4.0})}, now)
+        meter.take({ONE: MetricReading(True, {A: float(count)}), other: MetricReading(False, {A: 3.0, B: 4.0})}, now)
         for now, count in ((0, 100), (5, 110), (10, 150), (15, 150), (20, 160))
     ]
 
@@ -101,9 +101,9 @@ def test_a_counter_counts_as_its_rate_and_a_gauge_as_it_is() -> None:
 
 def test_a_counter_that_began_anew_and_a_series_that_appears() -> None:
     meter = MetricMeter()
-    meter.take({ONE: Reading(True, {A: 1000.0})}, 0)
+    meter.take({ONE: MetricReading(True, {A: 1000.0})}, 0)
 
-    assert meter.take({ONE: Reading(True, {A: 10.0})}, 5) == {ONE: 2}, "restarted, and grown to 10 since"
-    assert meter.take({ONE: Reading(True, {A: 10.0, B: 500.0})}, 10) == {ONE: 1}, "nobody knows when B began"
+    assert meter.take({ONE: MetricReading(True, {A: 10.0})}, 5) == {ONE: 2}, "restarted, and grown to 10 since"
+    assert meter.take({ONE: MetricReading(True, {A: 10.0, B: 500.0})}, 10) == {ONE: 1}, "nobody knows when B began"
     assert meter.take({}, 15) == {}
-    assert meter.take({ONE: Reading(True, {A: 10.0})}, 20) == {}, "what was missed begins anew"
+    assert meter.take({ONE: MetricReading(True, {A: 10.0})}, 20) == {}, "what was missed begins anew"

@@ -77,7 +77,7 @@ def test_what_nothing_is_scaled_by_is_told_seldom() -> None:
     assert news.worth_telling(usage(900), set(), nodes=3, now=COARSE_S)
 
 
-def test_a_metric_that_moves_or_its_trouble_is_news() -> None:
+def test_a_metric_that_moves_or_its_failure_is_news() -> None:
     news = UsageNews()
     base = {"tasks": {ONE: (500, 10_000)}}
 

@@ -2,8 +2,8 @@
 
 from fake_runtime import FakeRuntime
 
-from swarmlet.model.stock import KEYS_MAX, bounded, image_key, pinned, volume_key
-from swarmlet.node.host_news import STOCK_SLOW_S, StockKeys, StockLoop
+from swarmlet.model.image_cache import KEYS_MAX, bounded, image_key, pinned, volume_key
+from swarmlet.node.host_news import CACHE_SLOW_S, CacheKeys, ImageCacheLoop
 
 
 class Node:
@@ -11,12 +11,12 @@ class Node:
         self.now = 1_000.0
         self.runtime = FakeRuntime()
         self.changes = 0
-        self.told: list[StockKeys] = []
-        self.loop = StockLoop(self.runtime, lambda: self.changes, self.told.append, lambda: self.now)
+        self.told: list[CacheKeys] = []
+        self.loop = ImageCacheLoop(self.runtime, lambda: self.changes, self.told.append, lambda: self.now)
 
     @property
     def asked(self) -> int:
-        return sum(call == "stock" for call, _ in self.runtime.calls)
+        return sum(call == "image_cache" for call, _ in self.runtime.calls)
 
 
 async def test_what_is_there_is_told_once() -> None:
@@ -37,7 +37,7 @@ async def test_the_engine_is_left_alone_while_nothing_happens() -> None:
         await node.loop.look()
     assert node.asked == 1
 
-    node.now += STOCK_SLOW_S
+    node.now += CACHE_SLOW_S
     await node.loop.look()
 
     assert node.asked == 2

@@ -5,8 +5,8 @@ import re
 from swarmlet.compose import scalars as read
 from swarmlet.compose.forms import as_mapping, resolved, text_of, unless_both_mappings
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, each_named, elsewhere, key, needed, unsupported, warned
-from swarmlet.compose.reading import Reading, refused
-from swarmlet.compose.tree.marks import Entry, Mapping, Node, Scalar
+from swarmlet.compose.reading import StackReading, refused
+from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, Scalar
 from swarmlet.errors import shown
 from swarmlet.model.signals import signal_number
 from swarmlet.model.spec import (
@@ -32,7 +32,7 @@ class Dependency(Fields):
     restart = key(read.boolean, False)
 
 
-def _dependencies(node: Node, reading: Reading) -> dict[str, Dependency]:
+def _dependencies(node: Node, reading: StackReading) -> dict[str, Dependency]:
     """By the service's name."""
     if isinstance(node, Mapping):
         return each_named(node, lambda entry: Dependency(entry.value, reading), reading)
@@ -41,7 +41,7 @@ def _dependencies(node: Node, reading: Reading) -> dict[str, Dependency]:
 
 def _started(item: Node) -> Node:
     condition = Scalar(item.place, item.path, DependencyCondition.STARTED, plain=True)
-    return Mapping(item.place, item.path, (Entry("condition", item.place, condition),))
+    return Mapping(item.place, item.path, (MappingEntry("condition", item.place, condition),))
 
 
 class Extends(Fields):
@@ -49,7 +49,7 @@ class Extends(Fields):
     file = key(read.string, "", moved=resolved)
 
 
-def _condition(node: Node, reading: Reading) -> RestartCondition:
+def _condition(node: Node, reading: StackReading) -> RestartCondition:
     written = read.text(node)
     meant = _OF_RESTART.get(written)
     if meant is not None:
@@ -86,7 +86,7 @@ def _signal(node: Node) -> int:
     return number
 
 
-class Life(Fields):
+class Lifecycle(Fields):
     extends = elsewhere(replaces=unless_both_mappings, below=Extends)
     profiles = key(
         each(read.matching(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", "is no name for a profile, write letters, digits and _ . -")),
