@@ -14,7 +14,7 @@ from random import SystemRandom
 
 import uvloop
 
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.gossip.core import Gossip
 from swarmlet.gossip.messages import Member
 from swarmlet.gossip.settings import GossipSettings
@@ -40,7 +40,7 @@ class GossipAgent:
         self.datagrams = DatagramEndpoint(address, sealer)
         local = Member(node_id, name, address, generation=int(time.time() * 1000))
         gossip = Gossip(local, CLUSTER, GossipSettings(), SystemRandom(), time.monotonic())
-        self.membership = Membership(gossip, self.datagrams, self.network)
+        self.membership = Memberlist(gossip, self.datagrams, self.network)
         self._facts = NodeFacts(name=name, version="bench", runtime="none", cpus=1.0, memory_bytes=1)
 
     async def run(self, join: tuple[Address, ...], stop: asyncio.Event) -> None:

@@ -25,6 +25,7 @@ from swarmlet.gossip.events import (
     ExchangeFailed,
     ExchangeReply,
     ExchangeRequested,
+    GossipTick,
     Incompatible,
     Join,
     LivenessChanged,
@@ -36,13 +37,12 @@ from swarmlet.gossip.events import (
     SetRecord,
     StreamOutcome,
     StreamProbed,
-    Tick,
 )
 from swarmlet.gossip.messages import SUPPORTED, ExchangeState, Member, MemberClaim, VersionRange
 from swarmlet.gossip.settings import GossipSettings
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
-from swarmlet.transport.sockets import KNOCKS
+from swarmlet.transport.sockets import TCP_PROBES
 
 LAN_DELAY_S = (0.0002, 0.002)
 STREAM_TIMEOUT_S = 3.0
@@ -264,7 +264,7 @@ class GossipNetwork:
         core = Gossip(identity, CLUSTER, self.settings, Random(seed), self.now)
         node = SimNode(name, address, core, identity, seed, starts)
         self.nodes[name] = self._by_address[address] = node
-        self._step(node, Tick())
+        self._step(node, GossipTick())
         if join is not None:
             self._step(node, Join((self.nodes[join].address,)))
 
@@ -276,14 +276,14 @@ class GossipNetwork:
         if not node.running or node.wake_at > self.now or self.now < node.stalled_until:
             return
         node.ticks += 1
-        self._step(node, Tick())
+        self._step(node, GossipTick())
 
     def _resume(self, node: SimNode) -> None:
         if self.now < node.takes_from or not node.running:
             return
         if node.core.next_deadline(self.now) <= self.now:
             node.ticks += 1
-            self._step(node, Tick())
+            self._step(node, GossipTick())
         while node.inbox:
             self._step(node, node.inbox.popleft())
 
@@ -392,7 +392,7 @@ class GossipNetwork:
 
     def _takes_connection(self, node: SimNode, peer: SimNode) -> bool:
         """Its kernel does, whatever its agent does."""
-        return self._reachable(node, peer) and any(self._rng.random() < (1 - self.loss) ** 2 for _ in range(KNOCKS))
+        return self._reachable(node, peer) and any(self._rng.random() < (1 - self.loss) ** 2 for _ in range(TCP_PROBES))
 
     def _exchange(self, node: SimNode, address: Address, payload: bytes) -> None:
         peer = self._by_address.get(address)

@@ -11,7 +11,7 @@ import swarmlet
 from swarmlet.agent.from_config import offered
 from swarmlet.config import Config, address_now
 from swarmlet.drivers.gossip.formation import Formation
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.model.observed import FACTS_KEY, NODE_PROBLEMS_KEY, NodeFacts, NodeProblems, VipStatus
@@ -31,7 +31,7 @@ log = structlog.get_logger()
 
 
 class Facts:
-    def __init__(self, config: Config, consensus: Consensus, membership: Membership) -> None:
+    def __init__(self, config: Config, consensus: Consensus, membership: Memberlist) -> None:
         self._config, self._offered = config, offered(config)
         self._consensus, self._membership = consensus, membership
         self._cache: CacheKeys = ((), ())
@@ -84,7 +84,7 @@ class Facts:
         )
 
 
-async def keep_address(config: Config, membership: Membership, data: DataDirectory) -> None:
+async def keep_address(config: Config, membership: Memberlist, data: DataDirectory) -> None:
     """Tell the others where this node is reached, as its host's address may change while it runs (DHCP)."""
     home = known = membership.members()[data.node_id].address
     while True:
@@ -98,7 +98,7 @@ async def keep_address(config: Config, membership: Membership, data: DataDirecto
 
 
 async def tell_problems(
-    node_loop: NodeLoop, formation: Formation, traffic: Traffic, consensus: Consensus, membership: Membership
+    node_loop: NodeLoop, formation: Formation, traffic: Traffic, consensus: Consensus, membership: Memberlist
 ) -> None:
     """To the others; what is asked of this node itself is answered by the agent, and is more."""
     told, disk_failed_at = NodeProblems(), -inf

@@ -13,7 +13,7 @@ from swarmlet.controllers.certificates.wishes import Acme
 from swarmlet.drivers.certificates.acme import AcmeClient
 from swarmlet.drivers.certificates.dns import DnsRecords
 from swarmlet.drivers.certificates.ordering import Ordering
-from swarmlet.drivers.certificates.records import Records
+from swarmlet.drivers.certificates.records import CertificateRecords
 from swarmlet.gossip.settings import GossipSettings
 from swarmlet.model.ids import NodeId
 from swarmlet.model.spec import Resources
@@ -52,7 +52,9 @@ def virtual_addresses(config: Config) -> str:
     return config.proxy.virtual_addresses if config.runtime.kind == "podman" and os.geteuid() == 0 else ""
 
 
-def ordering_of(config: Config, vault: Vault, clock: Callable[[], float]) -> Callable[[Records], Ordering] | None:
+def ordering_of(
+    config: Config, vault: Vault, clock: Callable[[], float]
+) -> Callable[[CertificateRecords], Ordering] | None:
     """How a leader gets certificates by ACME; None where it is to ask no authority."""
     acme = config.ingress.acme
     if acme is None:
@@ -61,7 +63,7 @@ def ordering_of(config: Config, vault: Vault, clock: Callable[[], float]) -> Cal
     def connect(key: EllipticCurvePrivateKey, account: str) -> AcmeClient:
         return AcmeClient(acme.directory, key, account, acme.ca_file)
 
-    def made(records: Records) -> Ordering:
+    def made(records: CertificateRecords) -> Ordering:
         settings, dns = Acme(acme.directory, acme.dns_command is not None), DnsRecords(acme.dns_command)
         return Ordering(settings, acme.email, connect, dns, records, vault, clock, SystemRandom())
 

@@ -37,9 +37,9 @@ from swarmlet.drivers.certificates.imports import CertificateFilesLoop, Imports
 from swarmlet.drivers.certificates.leader import CertificateKeeper
 from swarmlet.drivers.certificates.records import AgreedRecords
 from swarmlet.drivers.exclusive_leases import ExclusiveLeases
-from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostKnocks
+from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
 from swarmlet.drivers.gossip.formation import Formation
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.gossip.twins import Twins
 from swarmlet.drivers.keyring import Keyring, KeyRotation
 from swarmlet.drivers.leadership import Leadership
@@ -125,7 +125,7 @@ class Agent:
         self.datagrams = DatagramEndpoint(config.address, self._sealer)
         local = Member(self.node_id, config.name, advertised_address(config), data.next_generation())
         gossip = Gossip(local, config.cluster, gossip_settings(config), rng, now)
-        self.membership = Membership(gossip, self.datagrams, self.network)
+        self.membership = Memberlist(gossip, self.datagrams, self.network)
         self.twins = Twins(
             self.network,
             local.address,
@@ -162,7 +162,7 @@ class Agent:
         self.state_guard = StateGuard(self.consensus, self.membership, transfer)
         self.state_refresh = StateRefresh(self.consensus, transfer)
         self.deaths = DeathQuorum(self.consensus, self.membership, self.network)
-        self.hosts = HostKnocks(self.membership, config.scheduling.agent_grace, lambda: self.consensus.votes)
+        self.hosts = HostProbes(self.membership, config.scheduling.agent_grace, lambda: self.consensus.votes)
         self.node_loop = NodeLoop(
             self.node_id,
             config.name,

@@ -11,8 +11,8 @@ from contextlib import aclosing
 import msgpack
 
 from swarmlet.drivers import exclusive_leases, keyring, voter_clocks
-from swarmlet.drivers.gossip import death_quorum, formation, membership, stream_probes, twins
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip import death_quorum, formation, memberlist, stream_probes, twins
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft import consensus, log_positions, state_transfer
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.model.ids import NodeId, TaskId
@@ -28,7 +28,7 @@ LOGS, RETRY, TRAFFIC = "node.logs", "node.retry", "node.traffic"
 CALL_TIMEOUT_S = 3.0
 
 ANYBODY_MAY = {
-    membership.EXCHANGE,  # this is how it is known
+    memberlist.EXCHANGE,  # this is how it is known
     stream_probes.PROBE,
     twins.IDENTITY,
     formation.GRANT,
@@ -52,7 +52,7 @@ MEMBERS_MAY = {
 }
 
 
-def may_ask(log: Consensus, gossip: Membership, peer: NodeId, method: str) -> bool:
+def may_ask(log: Consensus, gossip: Memberlist, peer: NodeId, method: str) -> bool:
     """A member is a node that is gossiped of, on record, or in the log's membership."""
     if method in ANYBODY_MAY:
         return True

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import listening
 from swarmlet.model.ids import Address, NodeId
@@ -24,7 +24,7 @@ class KnownPeers:
         """To be asked for the cluster: those of the configuration, and those met before."""
         return (*self._join, *self._addresses.values())
 
-    async def run(self, membership: Membership, consensus: Consensus, network: PeerNetwork) -> None:
+    async def run(self, membership: Memberlist, consensus: Consensus, network: PeerNetwork) -> None:
         with listening(membership.liveness_changed) as changed:
             while True:
                 network.inbound.member_hosts = {address.host for address in self.all()}

@@ -14,7 +14,7 @@ from swarmlet.controllers.nodes.feature_level import behind
 from swarmlet.controllers.nodes.records import node_view
 from swarmlet.controllers.view.pods import held_by_data
 from swarmlet.drivers.certificates.imports import Imports
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.keyring import KeyRotation
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.log_positions import LogPositionCalls
@@ -94,7 +94,7 @@ class Peer(Struct, frozen=True):
     cluster: str
     name: str
     consensus: Consensus
-    membership: Membership
+    membership: Memberlist
     log_positions: LogPositionCalls
     rotation: KeyRotation
     logs: Logs

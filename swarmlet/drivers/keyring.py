@@ -22,7 +22,7 @@ import structlog
 from msgspec import Meta, MsgspecError, Struct
 from msgspec.msgpack import Decoder, encode
 
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.state_machine import Replica
 from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.errors import SwarmletError
@@ -52,7 +52,7 @@ class Keyring:
         ring: KeyRing,
         path: Path,
         network: PeerNetwork,
-        membership: Membership,
+        membership: Memberlist,
         renew: Callable[[KeyRing], None],
         foreign: Callable[[], int],
     ) -> None:
@@ -176,7 +176,7 @@ class NodeKeys(Struct, frozen=True):
 
 class KeyRotation:
     def __init__(
-        self, keyring: Keyring, network: PeerNetwork, membership: Membership, replica: Callable[[], Replica]
+        self, keyring: Keyring, network: PeerNetwork, membership: Memberlist, replica: Callable[[], Replica]
     ) -> None:
         self._keyring, self._network, self._membership, self._replica = keyring, network, membership, replica
         self._changing = asyncio.Lock()

@@ -22,8 +22,8 @@ from swarmlet.controllers.nodes import feature_level
 from swarmlet.controllers.outcome import DEFAULT_SETTINGS, ControllerSettings, Situation
 from swarmlet.controllers.passes import Passes
 from swarmlet.controllers.scaling.sleep import Uses
-from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostKnocks
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.leader_calls import NoLeader, NotTaken
 from swarmlet.drivers.voter_clocks import VoterClocks
@@ -68,9 +68,9 @@ class Leadership:
     def __init__(
         self,
         consensus: Consensus,
-        membership: Membership,
+        membership: Memberlist,
         deaths: DeathQuorum,
-        hosts: HostKnocks,
+        hosts: HostProbes,
         clocks: VoterClocks,
         voter_settings: voters.VoterSettings = voters.DEFAULT_SETTINGS,
         settings: ControllerSettings = DEFAULT_SETTINGS,

@@ -26,7 +26,7 @@ from swarmlet.model.ids import NodeId, is_ip_address
 from swarmlet.model.observed import Address, Liveness
 
 
-class Kind(IntEnum):
+class MessageKind(IntEnum):
     PING = 1
     PING_REQUEST = 2
     ACK = 3
@@ -39,9 +39,9 @@ class Kind(IntEnum):
     DIGEST = 10
 
 
-JUDGED = {Kind.SUSPECT: Liveness.SUSPECT, Kind.DEAD: Liveness.DEAD, Kind.LEFT: Liveness.LEFT}
+JUDGED = {MessageKind.SUSPECT: Liveness.SUSPECT, MessageKind.DEAD: Liveness.DEAD, MessageKind.LEFT: Liveness.LEFT}
 KIND_OF_VERDICT = {liveness: kind for kind, liveness in JUDGED.items()}
-NEWS = frozenset(bytes([kind]) for kind in (Kind.ALIVE, *JUDGED, Kind.RECORD))
+NEWS = frozenset(bytes([kind]) for kind in (MessageKind.ALIVE, *JUDGED, MessageKind.RECORD))
 """Second byte of the messages that are passed on from node to node."""
 DECODED_NEWS_MAX = 512
 """News is heard again within seconds or never, and each one that is kept takes 0.7 KB."""
@@ -88,14 +88,14 @@ def _list_of(*types: Any) -> Decoder[Any]:
 
 
 _FORMS = {
-    Kind.PING: _list_of(int, Number, Id),
-    Kind.PING_REQUEST: _list_of(int, Number, Id, str, Port),
-    Kind.ACK: _list_of(int, Number),
-    Kind.NACK: _list_of(int, Number),
-    Kind.ALIVE: _list_of(int, Id, Name, str, Port, Number, Number, Number, Number),
+    MessageKind.PING: _list_of(int, Number, Id),
+    MessageKind.PING_REQUEST: _list_of(int, Number, Id, str, Port),
+    MessageKind.ACK: _list_of(int, Number),
+    MessageKind.NACK: _list_of(int, Number),
+    MessageKind.ALIVE: _list_of(int, Id, Name, str, Port, Number, Number, Number, Number),
     **dict.fromkeys(JUDGED, _list_of(int, Id, Number, Number, Id)),
-    Kind.RECORD: _list_of(int, Id, Number, Number, Key, Value),
-    Kind.DIGEST: _list_of(int, Annotated[list[DigestRow], Meta(max_length=settings.DIGEST_ENTRIES_MAX)]),
+    MessageKind.RECORD: _list_of(int, Id, Number, Number, Key, Value),
+    MessageKind.DIGEST: _list_of(int, Annotated[list[DigestRow], Meta(max_length=settings.DIGEST_ENTRIES_MAX)]),
 }
 _ANYTHING = Decoder(list[Any])
 
@@ -174,21 +174,21 @@ def digest_entry(row: DigestRow) -> messages.DigestEntry:
 def _plain(message: messages.Message) -> list[Any]:
     match message:
         case messages.Ping(sequence, target):
-            return [Kind.PING, sequence, target]
+            return [MessageKind.PING, sequence, target]
         case messages.PingRequest(sequence, target, address):
-            return [Kind.PING_REQUEST, sequence, target, *address]
+            return [MessageKind.PING_REQUEST, sequence, target, *address]
         case messages.Ack(sequence):
-            return [Kind.ACK, sequence]
+            return [MessageKind.ACK, sequence]
         case messages.Nack(sequence):
-            return [Kind.NACK, sequence]
+            return [MessageKind.NACK, sequence]
         case messages.Member(node_id, name, address, generation, incarnation, versions):
-            return [Kind.ALIVE, node_id, name, *address, generation, incarnation, *versions]
+            return [MessageKind.ALIVE, node_id, name, *address, generation, incarnation, *versions]
         case messages.Verdict(node_id, liveness, generation, incarnation, accuser):
             return [KIND_OF_VERDICT[liveness], node_id, generation, incarnation, accuser]
         case messages.Record(node_id, generation, version, key, value):
-            return [Kind.RECORD, node_id, generation, version, key, value]
+            return [MessageKind.RECORD, node_id, generation, version, key, value]
         case messages.Digest(entries):
-            return [Kind.DIGEST, [digest_row(entry) for entry in entries]]
+            return [MessageKind.DIGEST, [digest_row(entry) for entry in entries]]
 
 
 def _message(packed: object) -> messages.Message | None:
@@ -204,23 +204,23 @@ def _message(packed: object) -> messages.Message | None:
     except (MsgspecError, UnicodeDecodeError) as error:
         raise Malformed("a message of another form than its kind has") from error
     match kind:
-        case Kind.ACK:
+        case MessageKind.ACK:
             return messages.Ack(*found)
-        case Kind.PING:
+        case MessageKind.PING:
             return messages.Ping(*found)
-        case Kind.DIGEST:
+        case MessageKind.DIGEST:
             return messages.Digest(tuple([digest_entry(row) for row in found[0]]))
-        case Kind.NACK:
+        case MessageKind.NACK:
             return messages.Nack(*found)
-        case Kind.PING_REQUEST:
+        case MessageKind.PING_REQUEST:
             sequence, target, host, port = found
             return messages.PingRequest(sequence, target, _address(host, port))
-        case Kind.ALIVE:
+        case MessageKind.ALIVE:
             node_id, name, host, port, generation, incarnation, *versions = found
             return messages.Member(
                 node_id, name, _address(host, port), generation, incarnation, messages.VersionRange(*versions)
             )
-        case Kind.RECORD:
+        case MessageKind.RECORD:
             node_id, generation, version, key, value = found
             return messages.Record(node_id, generation, version, _key(key), value)
     node_id, generation, incarnation, accuser = found

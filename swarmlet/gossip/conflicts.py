@@ -16,9 +16,9 @@ from typing import TypeVar
 
 from swarmlet.gossip.codec import ForeignCluster, ForeignVersion, decode_exchange, decode_packet
 from swarmlet.gossip.events import Conflict, ConflictKind, Effect, Incompatible, Malformed, TwinSeen
-from swarmlet.gossip.members import LIVE, Entry
+from swarmlet.gossip.members import LIVE, MemberEntry
 from swarmlet.gossip.messages import ExchangeState, Member, Packet, VersionRange
-from swarmlet.gossip.shared import Part, Shared
+from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
@@ -33,7 +33,7 @@ OWN_LIVES = 3
 LIVES_WITHIN_S = 30.0
 
 
-class Reporter(Part):
+class Reporter(GossipPart):
     """A part that tells people of what they should look at: once, however often it is seen."""
 
     def __init__(self, shared: Shared) -> None:
@@ -58,7 +58,7 @@ class Conflicts(Reporter):
             for other in self._members.namesakes(member):
                 self._report(ConflictKind.NAME, *sorted((other, member), key=lambda one: one.node_id))
 
-    def check_moved(self, entry: Entry, member: Member, now: float) -> None:
+    def check_moved(self, entry: MemberEntry, member: Member, now: float) -> None:
         """A newer announcement of a peer, not taken over yet."""
         before = entry.member
         if before.address == member.address or before.generation == member.generation:
@@ -90,7 +90,7 @@ class Conflicts(Reporter):
 T = TypeVar("T")
 
 
-class Intake(Reporter):
+class PacketDecoder(Reporter):
     """The gate for bytes from outside: what does not decode is counted by its reason and dropped, never raised.
 
     A node of this cluster whose agent speaks no version of ours is reported too, once: somebody has to upgrade it.

@@ -13,15 +13,15 @@ from collections.abc import Mapping
 from random import Random
 
 from swarmlet.gossip import events, messages
-from swarmlet.gossip.conflicts import Intake
+from swarmlet.gossip.conflicts import PacketDecoder
 from swarmlet.gossip.detector import Detector
-from swarmlet.gossip.dissemination import Courier
+from swarmlet.gossip.dissemination import Broadcaster
 from swarmlet.gossip.events import Effect, Event
 from swarmlet.gossip.exchange import Digests, Exchanger
-from swarmlet.gossip.reconnect import Afterlife, Joining
+from swarmlet.gossip.reconnect import Joining, Reaper
 from swarmlet.gossip.records import RecordNews, Records
 from swarmlet.gossip.settings import GossipSettings
-from swarmlet.gossip.shared import Part, Shared
+from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.gossip.verdicts import Turn, Verdicts
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -31,7 +31,7 @@ SLEEP_S_MAX = 60.0
 """The longest that a shell is told to sleep."""
 
 
-class Gossip(Part):
+class Gossip(GossipPart):
     """One node's view of the cluster.
 
     `local` says who this node is. Its generation must be higher at each start of the agent: the wall clock in
@@ -44,16 +44,16 @@ class Gossip(Part):
         super().__init__(shared)
         self.counters = shared.counters
         self.records = records = Records(local.node_id, local.generation, shared.counters)
-        self._courier = courier = Courier(shared)
-        self._record_news = news = RecordNews(shared, records, courier)
-        self._intake = intake = Intake(shared)
-        self._verdicts = verdicts = Verdicts(shared, courier, news, intake, now)
-        self._exchanger = exchanger = Exchanger(shared, verdicts, records, news, intake, now)
+        self._broadcaster = broadcaster = Broadcaster(shared)
+        self._record_news = news = RecordNews(shared, records, broadcaster)
+        self._decoder = decoder = PacketDecoder(shared)
+        self._verdicts = verdicts = Verdicts(shared, broadcaster, news, decoder, now)
+        self._exchanger = exchanger = Exchanger(shared, verdicts, records, news, decoder, now)
         self._digests = digests = Digests(shared, records, exchanger)
-        self._detector = Detector(shared, verdicts, courier, digests, now)
+        self._detector = Detector(shared, verdicts, broadcaster, digests, now)
         self._joining = Joining(shared, exchanger)
-        afterlife = Afterlife(shared, records, news, courier, now)
-        self._timed = (self._joining, self._detector, verdicts, digests, exchanger, afterlife, courier)
+        reaper = Reaper(shared, records, news, broadcaster, now)
+        self._timed = (self._joining, self._detector, verdicts, digests, exchanger, reaper, broadcaster)
         self._due_at = now
         verdicts.announce(now)
 
@@ -66,7 +66,7 @@ class Gossip(Part):
         return self._members.view
 
     def next_deadline(self, now: float) -> float:
-        """When `Tick` is due at the latest. Any event may bring it forward."""
+        """When `GossipTick` is due at the latest. Any event may bring it forward."""
         return now + SLEEP_S_MAX if self._local.has_left else min(now + SLEEP_S_MAX, self._due_at)
 
     def step(self, event: Event, now: float) -> list[Effect]:
@@ -90,7 +90,7 @@ class Gossip(Part):
                 part.on_time(now)
             self._align_generation()
             due_at = min([part.deadline() for part in self._timed])
-        self.counters.news_dropped = self._courier.news.dropped
+        self.counters.news_dropped = self._broadcaster.news.dropped
         self._due_at = max(now, min(now + SLEEP_S_MAX, due_at))
 
     def _notice_stall(self, now: float) -> None:
@@ -102,7 +102,7 @@ class Gossip(Part):
             self._verdicts.postpone(late_s, now)
 
     def _handle(self, event: Event, now: float) -> None:
-        """A `Tick` only brings the time."""
+        """A `GossipTick` only brings the time."""
         match event:
             case events.DatagramReceived(source, payload):
                 self._receive(source, payload, now)
@@ -146,7 +146,7 @@ class Gossip(Part):
 
     def _receive(self, source: Address, payload: bytes, now: float) -> None:
         self.counters.received += 1
-        packet = self._intake.datagram(payload, source)
+        packet = self._decoder.datagram(payload, source)
         if packet is None:
             return
         if packet.sender == self._local.node_id:

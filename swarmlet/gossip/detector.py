@@ -12,12 +12,12 @@ from math import inf
 
 from msgspec import Struct, field
 
-from swarmlet.gossip.dissemination import Courier
+from swarmlet.gossip.dissemination import Broadcaster
 from swarmlet.gossip.events import ProbeStream, StreamOutcome
 from swarmlet.gossip.exchange import Digests
-from swarmlet.gossip.members import LIVE, Entry
+from swarmlet.gossip.members import LIVE, MemberEntry
 from swarmlet.gossip.messages import Ack, Nack, Ping, PingRequest
-from swarmlet.gossip.shared import Part, Shared
+from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.gossip.verdicts import Verdicts
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -69,10 +69,12 @@ class Relay(Struct):
         return min(self.nack_at, self.ends_at)
 
 
-class Detector(Part):
-    def __init__(self, shared: Shared, verdicts: Verdicts, courier: Courier, digests: Digests, now: float) -> None:
+class Detector(GossipPart):
+    def __init__(
+        self, shared: Shared, verdicts: Verdicts, broadcaster: Broadcaster, digests: Digests, now: float
+    ) -> None:
         super().__init__(shared)
-        self._verdicts, self._courier, self._digests = verdicts, courier, digests
+        self._verdicts, self._broadcaster, self._digests = verdicts, broadcaster, digests
         self._sequence = self._rng.getrandbits(24)
         self._probe_at = now + self._rng.random() * self._settings.probe_interval_s
         self._probes: dict[int, Probe] = {}
@@ -156,7 +158,7 @@ class Detector(Part):
         relay = self._relays.get(ack.sequence)
         if relay is not None and sender == relay.target:
             del self._relays[ack.sequence]
-            self._courier.send(relay.origin_address, relay.origin, [Ack(relay.origin_sequence)])
+            self._broadcaster.send(relay.origin_address, relay.origin, [Ack(relay.origin_sequence)])
 
     def on_nack(self, sender: NodeId, nack: Nack) -> None:
         probe = self._probes.get(nack.sequence)
@@ -175,7 +177,7 @@ class Detector(Part):
     def _probe_of(self, node_id: NodeId) -> Probe | None:
         return next((probe for probe in self._probes.values() if probe.target == node_id), None)
 
-    def _start(self, entry: Entry, now: float) -> Probe | None:
+    def _start(self, entry: MemberEntry, now: float) -> Probe | None:
         if self._probe_of(entry.node_id) is not None or len(self._probes) >= PROBES_MAX:
             return None
         settings, stretch = self._settings, self._awareness.multiplier
@@ -205,7 +207,7 @@ class Detector(Part):
         for peer in self._members.some_live(self._settings.indirect_probes, excluded=probe.target, alive_only=True):
             probe.relays.add(peer.node_id)
             request = PingRequest(probe.sequence, probe.target, entry.address)
-            self._courier.send(peer.address, peer.node_id, [request])
+            self._broadcaster.send(peer.address, peer.node_id, [request])
         if not probe.refused:
             self._ping(entry.address, entry.node_id, probe.sequence)
         if self._settings.stream_probes:
@@ -236,11 +238,11 @@ class Detector(Part):
 
     def on_ping(self, sender: NodeId, source: Address, ping: Ping) -> None:
         if ping.target == self._local.node_id:
-            self._courier.send(source, sender, [Ack(ping.sequence), self._digests.sample()])
+            self._broadcaster.send(source, sender, [Ack(ping.sequence), self._digests.sample()])
 
     def on_ping_request(self, sender: NodeId, source: Address, request: PingRequest, now: float) -> None:
         if request.target == self._local.node_id:
-            self._courier.send(source, sender, [Ack(request.sequence)])
+            self._broadcaster.send(source, sender, [Ack(request.sequence)])
             return
         if len(self._relays) >= RELAYS_MAX:
             return
@@ -267,10 +269,10 @@ class Detector(Part):
             return
         relay.nack_at = inf
         if self._settings.nacks:
-            self._courier.send(relay.origin_address, relay.origin, [Nack(relay.origin_sequence)])
+            self._broadcaster.send(relay.origin_address, relay.origin, [Nack(relay.origin_sequence)])
 
     def _ping(self, address: Address, target: NodeId, sequence: int) -> None:
-        self._courier.send(address, target, [Ping(sequence, target), self._digests.sample()])
+        self._broadcaster.send(address, target, [Ping(sequence, target), self._digests.sample()])
 
     def _next_sequence(self) -> int:
         self._sequence = (self._sequence + 1) % (1 << 32)

@@ -12,10 +12,10 @@ from math import inf
 
 from swarmlet.gossip.codec import LIST_HEADER_BYTES, encode_message, encode_packet, packet_prefix
 from swarmlet.gossip.events import SendDatagram
-from swarmlet.gossip.members import Entry
+from swarmlet.gossip.members import MemberEntry
 from swarmlet.gossip.messages import Message, Verdict
 from swarmlet.gossip.settings import DATAGRAM_SIZE_BYTES_MAX
-from swarmlet.gossip.shared import Part, Shared
+from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
 
@@ -97,7 +97,7 @@ VERDICT_BYTES_MAX = 192
 """Room that is left beside the largest piece of news: for what its receiver must be told of itself."""
 
 
-class Courier(Part):
+class Broadcaster(GossipPart):
     """Puts datagrams together and sends them: messages of the moment first, then as much news as fits.
 
     - News rides on every probe and answer (SWIM, section 4.1). While there is any it also travels on its own, each
@@ -146,11 +146,11 @@ class Courier(Part):
         self._urgent_at = now + self._settings.gossip_urgent_gap_s
         self._gossip_at = now + self._settings.gossip_interval_s
 
-    def _targets(self, now: float) -> list[Entry]:
-        mourned = [e for e in self._members.dead if now - e.changed_at < self._settings.gossip_to_dead_s]
+    def _targets(self, now: float) -> list[MemberEntry]:
+        recently_dead = [e for e in self._members.dead if now - e.changed_at < self._settings.gossip_to_dead_s]
         targets = self._members.some_live(self._settings.gossip_fanout)
-        if mourned:
-            targets = self._members.sample(targets + mourned, self._settings.gossip_fanout)
+        if recently_dead:
+            targets = self._members.sample(targets + recently_dead, self._settings.gossip_fanout)
         return targets
 
     # Datagrams

@@ -12,7 +12,7 @@ from swarmlet.model.observed import Address
 # Events
 
 
-class Tick(Struct, frozen=True):
+class GossipTick(Struct, frozen=True):
     """Time passed. Due no later than `Gossip.next_deadline` said; sooner does no harm."""
 
 
@@ -93,7 +93,7 @@ class StreamProbed(Struct, frozen=True):
 
 
 Event = (
-    Tick
+    GossipTick
     | Join
     | DatagramReceived
     | ExchangeRequested

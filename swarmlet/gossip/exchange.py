@@ -15,12 +15,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.gossip.codec import encode_exchange
-from swarmlet.gossip.conflicts import Intake
+from swarmlet.gossip.conflicts import PacketDecoder
 from swarmlet.gossip.events import Exchange, ExchangeReply
 from swarmlet.gossip.members import LIVE
 from swarmlet.gossip.messages import Digest, DigestEntry, ExchangeState, MemberClaim, NodeDelta, RecordEntry
 from swarmlet.gossip.records import RecordNews, Records
-from swarmlet.gossip.shared import Part, Shared
+from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.gossip.verdicts import Verdicts
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
@@ -91,12 +91,18 @@ SMALL_CLUSTER = 32
 """Beyond so many nodes there is more time between exchanges, with log2(N), as each exchange grows with N."""
 
 
-class Exchanger(Part):
+class Exchanger(GossipPart):
     def __init__(
-        self, shared: Shared, verdicts: Verdicts, records: Records, record_news: RecordNews, intake: Intake, now: float
+        self,
+        shared: Shared,
+        verdicts: Verdicts,
+        records: Records,
+        record_news: RecordNews,
+        decoder: PacketDecoder,
+        now: float,
     ) -> None:
         super().__init__(shared)
-        self._verdicts, self._records, self._record_news, self._intake = verdicts, records, record_news, intake
+        self._verdicts, self._records, self._record_news, self._decoder = verdicts, records, record_news, decoder
         self._wanted: dict[NodeId, Address] = {}
         self._prompted_at = -inf
         self._next_at = now + self._interval_s()
@@ -186,7 +192,7 @@ class Exchanger(Part):
         return encode_exchange(state, self._local.cluster, version, self._settings.compress_exchanges)
 
     def _decoded(self, payload: bytes) -> ExchangeState | None:
-        state = self._intake.exchange(payload)
+        state = self._decoder.exchange(payload)
         if state is not None and state.sender == self._local.node_id:
             self._counters.own_echoes += 1
             return None
@@ -236,7 +242,7 @@ class Difference(Struct, frozen=True):
     due_at: float
 
 
-class Digests(Part):
+class Digests(GossipPart):
     """A cheap look at whether peers hold the same records: probes and their answers carry a few nodes' digests.
 
     The sender's own is always among them. A difference that shows the peer to have what is lacking here, and that

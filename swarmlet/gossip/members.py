@@ -47,7 +47,7 @@ class RoundTrip:
 LIVE = frozenset({Liveness.ALIVE, Liveness.SUSPECT})
 
 
-class Entry(Struct):
+class MemberEntry(Struct):
     member: Member
     changed_at: float
     heard_at: float = float("-inf")
@@ -73,32 +73,32 @@ class Members:
     def __init__(self, local: NodeId, rng: Random) -> None:
         self._local = local
         self._rng = rng
-        self._entries: dict[NodeId, Entry] = {}
+        self._entries: dict[NodeId, MemberEntry] = {}
         self._found_by: dict[str | Address, tuple[NodeId, ...]] = {}
         """Who has this name, and who this address."""
         self._members: dict[NodeId, Member] = {}
-        self._live: list[Entry] | None = None
-        self._dead: list[Entry] | None = None
+        self._live: list[MemberEntry] | None = None
+        self._dead: list[MemberEntry] | None = None
         self._spoken: int | None = None
         self.probe_order = ProbeOrder(rng)
         self.view: Mapping[NodeId, Member] = MappingProxyType(self._members)
 
-    def get(self, node_id: NodeId) -> Entry | None:
+    def get(self, node_id: NodeId) -> MemberEntry | None:
         return self._entries.get(node_id)
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[MemberEntry]:
         return list(self._entries.values())
 
     @property
     def full(self) -> bool:
         return len(self._entries) >= MEMBERS_MAX
 
-    def put(self, member: Member, now: float) -> Entry:
+    def put(self, member: Member, now: float) -> MemberEntry:
         """Take over a statement that the caller found to be newer. Returns the member's entry."""
         entry = self._entries.get(member.node_id)
         if entry is None:
             assert not self.full
-            entry = self._entries[member.node_id] = Entry(member, now)
+            entry = self._entries[member.node_id] = MemberEntry(member, now)
             self._index(member)
             if member.node_id != self._local:
                 self.probe_order.add(member.node_id)
@@ -120,14 +120,14 @@ class Members:
         self._live = self._dead = self._spoken = None
 
     @property
-    def live(self) -> list[Entry]:
+    def live(self) -> list[MemberEntry]:
         """The live and the suspected peers, without this node. Not to be changed."""
         if self._live is None:
             self._live = [e for e in self._entries.values() if e.liveness in LIVE and e.node_id != self._local]
         return self._live
 
     @property
-    def dead(self) -> list[Entry]:
+    def dead(self) -> list[MemberEntry]:
         """Peers that were declared dead; not those that left. Not to be changed."""
         if self._dead is None:
             self._dead = [e for e in self._entries.values() if e.liveness is Liveness.DEAD]
@@ -145,7 +145,7 @@ class Members:
         """Live nodes, this one included: the N of every log(N)."""
         return len(self.live) + 1
 
-    def some_live(self, count: int, excluded: NodeId | None = None, alive_only: bool = False) -> list[Entry]:
+    def some_live(self, count: int, excluded: NodeId | None = None, alive_only: bool = False) -> list[MemberEntry]:
         """Up to `count` random live peers."""
         candidates = self.live
         if excluded is not None or alive_only:
@@ -154,10 +154,10 @@ class Members:
             ]
         return self.sample(candidates, count)
 
-    def sample(self, entries: list[Entry], count: int) -> list[Entry]:
+    def sample(self, entries: list[MemberEntry], count: int) -> list[MemberEntry]:
         return self._rng.sample(entries, min(count, len(entries)))
 
-    def at_address(self, address: Address) -> list[Entry]:
+    def at_address(self, address: Address) -> list[MemberEntry]:
         """Live peers there."""
         found = (self._entries[node_id] for node_id in self._found_by.get(address, ()))
         return [entry for entry in found if entry.liveness in LIVE and entry.node_id != self._local]

@@ -9,12 +9,12 @@
 
 from math import inf
 
-from swarmlet.gossip.dissemination import Courier
+from swarmlet.gossip.dissemination import Broadcaster
 from swarmlet.gossip.events import Forgotten
 from swarmlet.gossip.exchange import Exchanger
 from swarmlet.gossip.messages import Ping
 from swarmlet.gossip.records import RecordNews, Records
-from swarmlet.gossip.shared import Part, Shared
+from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
@@ -24,7 +24,7 @@ JITTER = 0.25
 """Of the delay, so that a whole cluster that starts at once does not ask in step."""
 
 
-class Joining(Part):
+class Joining(GossipPart):
     def __init__(self, shared: Shared, exchanger: Exchanger) -> None:
         super().__init__(shared)
         self._exchanger = exchanger
@@ -56,10 +56,12 @@ NO_PROBE = 0
 """The sequence of a ping whose answer is not waited for: whoever answers it refutes as well."""
 
 
-class Afterlife(Part):
-    def __init__(self, shared: Shared, records: Records, record_news: RecordNews, courier: Courier, now: float) -> None:
+class Reaper(GossipPart):
+    def __init__(
+        self, shared: Shared, records: Records, record_news: RecordNews, broadcaster: Broadcaster, now: float
+    ) -> None:
         super().__init__(shared)
-        self._records, self._record_news, self._courier = records, record_news, courier
+        self._records, self._record_news, self._broadcaster = records, record_news, broadcaster
         self._reclaim_at = now
         self._sweep_at = now + self._settings.sweep_interval_s
         self._strangers: set[NodeId] = set()
@@ -71,7 +73,7 @@ class Afterlife(Part):
         if now >= self._reclaim_at and self._members.dead:
             self._reclaim_at = now + self._settings.reclaim_interval_s
             peer = self._rng.choice(self._members.dead)
-            self._courier.send(peer.address, peer.node_id, [Ping(NO_PROBE, peer.node_id)])
+            self._broadcaster.send(peer.address, peer.node_id, [Ping(NO_PROBE, peer.node_id)])
         if now >= self._sweep_at:
             self._sweep_at = now + self._settings.sweep_interval_s
             self._sweep(now)

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from swarmlet.gossip import settings
-from swarmlet.gossip.dissemination import Courier
+from swarmlet.gossip.dissemination import Broadcaster
 from swarmlet.gossip.events import RecordChanged, RecordRefused
 from swarmlet.gossip.messages import DigestEntry, NodeDelta, Record, RecordEntry
 from swarmlet.gossip.node_records import Change, RecordCopy
-from swarmlet.gossip.shared import GossipCounters, Part, Shared
+from swarmlet.gossip.shared import GossipCounters, GossipPart, Shared
 from swarmlet.model.ids import NodeId
 
 NOTHING: Mapping[str, bytes] = MappingProxyType({})
@@ -134,12 +134,12 @@ class Records:
         return True
 
 
-class RecordNews(Part):
+class RecordNews(GossipPart):
     """How record writes travel and are reported: small ones as news at once, large ones by exchange only."""
 
-    def __init__(self, shared: Shared, records: Records, courier: Courier) -> None:
+    def __init__(self, shared: Shared, records: Records, broadcaster: Broadcaster) -> None:
         super().__init__(shared)
-        self._records, self._courier = records, courier
+        self._records, self._broadcaster = records, broadcaster
 
     def set_own(self, key: str, value: bytes, now: float) -> bool:
         """False if the write is too large to travel as news."""
@@ -151,7 +151,7 @@ class RecordNews(Part):
     def republish(self, generation: int) -> None:
         for record in self._records.raise_generation(generation):
             self._pass_on(record)
-        self._courier.hurry()
+        self._broadcaster.hurry()
 
     def hear(self, record: Record, sender: NodeId, now: float) -> None:
         changes = self._records.hear(record, sender == record.node_id, now)
@@ -178,11 +178,11 @@ class RecordNews(Part):
         if record is None:
             return True
         self._effects.append(RecordChanged(record.node_id, record.key, record.value))
-        self._courier.hurry()
+        self._broadcaster.hurry()
         return self._pass_on(record)
 
     def _pass_on(self, record: Record) -> bool:
-        return self._courier.spread(("record", record.node_id, record.key), record)
+        return self._broadcaster.spread(("record", record.node_id, record.key), record)
 
     def _report(self, node_id: NodeId, changes: list[Change]) -> None:
         if self._members.get(node_id) is not None:

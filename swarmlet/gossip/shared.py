@@ -108,7 +108,7 @@ class Shared:
         self.counters = GossipCounters()
 
 
-class Part:
+class GossipPart:
     """One of the core's parts: they all work on the same things."""
 
     def __init__(self, shared: Shared) -> None:

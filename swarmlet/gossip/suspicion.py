@@ -59,34 +59,37 @@ class Suspicion(Struct):
         self.min_s = min(self.min_s, timeout_s)
 
 
-DEAF_INTERVALS = 2
+SILENT_INTERVALS = 2
 """Of probes: with at least three peers this node is probed, and answered, several times in them."""
 PEERS_MIN = 3
 
 
-class Hearing:
+class Isolation:
     """Whether this node hears anybody at all: one that does not blames nobody, the fault is most likely its own.
 
     Rules:
     - Anything from any peer counts: a datagram, an answer over a stream, an exchange.
     - With few peers the rule is off: when all of two others are gone, silence is what is left of them.
-    - Silence does not hold verdicts up for ever: after `deafness_max_s` this node believes what it sees, and is alone.
+    - Silence does not hold verdicts up for ever: after `isolation_max_s` this node believes what it sees, and is alone.
     - Who hears again gives running suspicions the time back in which no refutation could arrive.
 
     It does for a node whose messages are held up what `Gossip._notice_stall` does for one that stands still as a whole.
     """
 
     def __init__(self, settings: GossipSettings, now: float) -> None:
-        self._deaf_s, self._deafness_max_s = DEAF_INTERVALS * settings.probe_interval_s, settings.deafness_max_s
+        self._isolated_after_s, self._isolation_max_s = (
+            SILENT_INTERVALS * settings.probe_interval_s,
+            settings.isolation_max_s,
+        )
         self._heard_at = now
 
     def heard(self, now: float) -> float:
-        """For how long nothing was heard before, where that was long enough to be deaf; else 0."""
+        """For how long nothing was heard before, where that was long enough to be isolated; else 0."""
         gap_s, self._heard_at = now - self._heard_at, now
-        return gap_s if gap_s >= self._deaf_s else 0.0
+        return gap_s if gap_s >= self._isolated_after_s else 0.0
 
-    def deaf_until(self, peers: int, now: float) -> float:
+    def isolated_until(self, peers: int, now: float) -> float:
         """Until when no verdict of this node counts; a time that is over where it hears."""
-        if peers < PEERS_MIN or now - self._heard_at < self._deaf_s:
+        if peers < PEERS_MIN or now - self._heard_at < self._isolated_after_s:
             return now
-        return self._heard_at + self._deafness_max_s
+        return self._heard_at + self._isolation_max_s

@@ -3,7 +3,7 @@
 - Only what stands above what is known changes anything (see `members`); every change is passed on as news.
 - A failed probe makes a suspect, not a dead. A suspect that does not refute in time is declared dead.
 - This node refutes whatever is said against it.
-- A node that hears nobody declares nobody dead (see `Hearing`).
+- A node that hears nobody declares nobody dead (see `Isolation`).
 - A peer that was heard from a moment ago is not dead on somebody else's word; it becomes a suspect.
 - In exchanges whole views meet, perhaps after a partition: what the other side says against a peer that is live
   here is told to that peer, who will refute if it can. Our own probes find it out if it can't.
@@ -14,14 +14,14 @@ from math import inf
 
 from msgspec.structs import replace
 
-from swarmlet.gossip.conflicts import Conflicts, Intake
-from swarmlet.gossip.dissemination import Courier
+from swarmlet.gossip.conflicts import Conflicts, PacketDecoder
+from swarmlet.gossip.dissemination import Broadcaster
 from swarmlet.gossip.events import LivenessChanged
-from swarmlet.gossip.members import LIVE, Entry, RoundTrip
+from swarmlet.gossip.members import LIVE, MemberEntry, RoundTrip
 from swarmlet.gossip.messages import Member, MemberClaim, Verdict
 from swarmlet.gossip.records import RecordNews
-from swarmlet.gossip.shared import Part, Shared
-from swarmlet.gossip.suspicion import Hearing, Suspicion
+from swarmlet.gossip.shared import GossipPart, Shared
+from swarmlet.gossip.suspicion import Isolation, Suspicion
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
 
@@ -34,12 +34,14 @@ class Turn(Enum):
     """It was dead or gone and is alive."""
 
 
-class Verdicts(Part):
-    def __init__(self, shared: Shared, courier: Courier, record_news: RecordNews, intake: Intake, now: float) -> None:
+class Verdicts(GossipPart):
+    def __init__(
+        self, shared: Shared, broadcaster: Broadcaster, record_news: RecordNews, decoder: PacketDecoder, now: float
+    ) -> None:
         super().__init__(shared)
-        self._courier, self._record_news, self._intake = courier, record_news, intake
+        self._broadcaster, self._record_news, self._decoder = broadcaster, record_news, decoder
         self._conflicts = Conflicts(shared)
-        self._hearing = Hearing(self._settings, now)
+        self._isolation = Isolation(self._settings, now)
         self._suspicions: dict[NodeId, Suspicion] = {}
         self._due_at: float | None = None
         """The first suspicion's deadline; None where it has to be found anew."""
@@ -50,14 +52,14 @@ class Verdicts(Part):
         """Tell everyone at once what this node says of itself now."""
         self._put(self._local.member, now)
         self._spread(self._local.member)
-        self._courier.hurry()
+        self._broadcaster.hurry()
 
     def leave(self, now: float) -> None:
         self._local.member = replace(self._local.member, liveness=Liveness.LEFT)
         self._put(self._local.member, now)
         goodbye = Verdict.on(self._local.member, self._local.node_id)
         for peer in self._members.some_live(self._settings.leave_fanout):
-            self._courier.send(peer.address, peer.node_id, [goodbye])
+            self._broadcaster.send(peer.address, peer.node_id, [goodbye])
 
     def _refute(self, said: Member | Verdict, now: float) -> None:
         local = self._local.member
@@ -76,7 +78,7 @@ class Verdicts(Part):
             if alive.standing > local.standing and self._conflicts.check_twin(local, alive, now):
                 self._refute(alive, now)
             return None
-        if not self._intake.welcomes(alive):
+        if not self._decoder.welcomes(alive):
             return None
         entry = self._members.get(alive.node_id)
         if entry is None:
@@ -105,7 +107,7 @@ class Verdicts(Part):
             return None
         is_evidently_alive = entry.liveness is Liveness.ALIVE and now - entry.heard_at < self._settings.evidence_s
         if verdict.liveness is Liveness.DEAD and is_evidently_alive:
-            self._courier.send(entry.address, entry.node_id, [verdict])
+            self._broadcaster.send(entry.address, entry.node_id, [verdict])
             verdict = replace(verdict, liveness=Liveness.SUSPECT)
         if verdict.liveness is Liveness.SUSPECT:
             self._suspect(entry, verdict, now)
@@ -136,7 +138,7 @@ class Verdicts(Part):
     def tell_accused(self, claim: MemberClaim, sender: NodeId) -> None:
         entry = self._members.get(claim.member.node_id)
         if entry is not None:
-            self._courier.send(entry.address, entry.node_id, [Verdict.on(claim.member, sender)])
+            self._broadcaster.send(entry.address, entry.node_id, [Verdict.on(claim.member, sender)])
 
     def accuse(self, node_id: NodeId, refused: bool, now: float) -> None:
         """Our own probe of a node failed; `refused`: because nobody listens on its port."""
@@ -159,9 +161,9 @@ class Verdicts(Part):
         return self._due_at
 
     def on_time(self, now: float) -> None:
-        deaf_until = self._hearing.deaf_until(len(self._members.live), now)
-        if deaf_until > now:
-            self._due_at = max(self.deadline(), deaf_until)
+        isolated_until = self._isolation.isolated_until(len(self._members.live), now)
+        if isolated_until > now:
+            self._due_at = max(self.deadline(), isolated_until)
             return
         for node_id in [node_id for node_id, s in self._suspicions.items() if s.deadline <= now]:
             entry = self._members.get(node_id)
@@ -170,11 +172,11 @@ class Verdicts(Part):
             verdict = Verdict.on(entry.member, self._local.node_id, Liveness.DEAD)
             self._change(entry, entry.member.judged(verdict), now)
             self._spread(verdict)
-            self._courier.hurry()
+            self._broadcaster.hurry()
 
     def heard(self, now: float) -> None:
         """Something came from a peer. After a long silence it may say more in a moment."""
-        silent_s = self._hearing.heard(now)
+        silent_s = self._isolation.heard(now)
         if silent_s:
             self.postpone(silent_s, now)
 
@@ -186,14 +188,14 @@ class Verdicts(Part):
 
     # Changes
 
-    def _put(self, member: Member, now: float) -> Entry:
+    def _put(self, member: Member, now: float) -> MemberEntry:
         before = self._members.view.get(member.node_id)
         entry = self._members.put(member, now)
         if before is None or _reported(before) != _reported(member):
             self._effects.append(LivenessChanged(member))
         return entry
 
-    def _add(self, member: Member, now: float) -> Entry | None:
+    def _add(self, member: Member, now: float) -> MemberEntry | None:
         if self._members.full:
             self._counters.members_refused += 1
             return None
@@ -202,13 +204,13 @@ class Verdicts(Part):
         self._record_news.reveal(member.node_id)
         return entry
 
-    def _change(self, entry: Entry, member: Member, now: float) -> None:
+    def _change(self, entry: MemberEntry, member: Member, now: float) -> None:
         before = entry.member
         suspicion = self._suspicions.pop(entry.node_id, None)
         if suspicion is not None:
             self._due_at = None
             for accuser in suspicion.accusers:
-                self._courier.news.drop(("suspect", entry.node_id, accuser))
+                self._broadcaster.news.drop(("suspect", entry.node_id, accuser))
         self._put(member, now)
         if before.address != member.address:
             entry.round_trip = RoundTrip()
@@ -216,9 +218,9 @@ class Verdicts(Part):
             self._conflicts.check_name(member)
 
     def _spread(self, said: Member | Verdict) -> None:
-        self._courier.spread(("member", said.node_id), said)
+        self._broadcaster.spread(("member", said.node_id), said)
 
-    def _suspect(self, entry: Entry, verdict: Verdict, now: float) -> None:
+    def _suspect(self, entry: MemberEntry, verdict: Verdict, now: float) -> None:
         self._change(entry, entry.member.judged(verdict), now)
         self._counters.suspicions += 1
         self._suspicions[entry.node_id] = Suspicion.begin(
@@ -227,15 +229,15 @@ class Verdicts(Part):
         self._due_at = None
         self._spread_suspicion(entry, verdict.accuser)
 
-    def _confirm(self, entry: Entry, accuser: NodeId) -> None:
+    def _confirm(self, entry: MemberEntry, accuser: NodeId) -> None:
         if self._suspicions[entry.node_id].confirm(accuser):
             self._due_at = None
             self._spread_suspicion(entry, accuser)
 
-    def _spread_suspicion(self, entry: Entry, accuser: NodeId) -> None:
-        self._courier.spread(("suspect", entry.node_id, accuser), Verdict.on(entry.member, accuser))
+    def _spread_suspicion(self, entry: MemberEntry, accuser: NodeId) -> None:
+        self._broadcaster.spread(("suspect", entry.node_id, accuser), Verdict.on(entry.member, accuser))
         if accuser == self._local.node_id:
-            self._courier.hurry()
+            self._broadcaster.hurry()
 
     def _merge_stranger(self, claim: MemberClaim, sender: NodeId, now: float) -> None:
         said = claim.member
@@ -243,7 +245,7 @@ class Verdicts(Part):
             self.hear_alive(replace(said, liveness=Liveness.ALIVE), now)
             self.hear_verdict(Verdict.on(said, sender), now)
             return
-        if claim.age_s < self._settings.kept_s(said.liveness) and self._intake.welcomes(said):
+        if claim.age_s < self._settings.kept_s(said.liveness) and self._decoder.welcomes(said):
             entry = self._add(said, now)
             if entry is not None:
                 entry.changed_at = now - claim.age_s

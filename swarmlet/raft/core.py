@@ -86,7 +86,7 @@ class Raft(Server):
             case events.Compact(index, data), _:
                 self.compact(index, data)
             case events.LeaderUnreachable(leader_id), _:
-                self.doubt_leader(leader_id)
+                self.suspect_leader(leader_id)
             case events.ProposeMembership(request, change), Leader() as leader:
                 leader.propose_membership(request, change)
             case events.ReadRequest(request), Leader() as leader:

@@ -29,7 +29,7 @@ from swarmlet.raft.server import Server
 class _Round(NamedTuple):
     number: int
     began_at: float
-    began_uncut_at: float
+    began_monotonic_at: float
 
 
 class HeartbeatRounds:
@@ -46,7 +46,7 @@ class HeartbeatRounds:
     def begin(self) -> int:
         self.current += 1
         self._answered[self._server.node_id] = self.current
-        self._began.append(_Round(self.current, self._server.now, self._server.uncut_now))
+        self._began.append(_Round(self.current, self._server.now, self._server.monotonic_now))
         return self.current
 
     def answered(self, node: NodeId, round_number: int) -> None:
@@ -68,7 +68,7 @@ class HeartbeatRounds:
         if not self._may_lease:
             return False
         self.confirmed()
-        return self._server.uncut_now - self._began[0].began_uncut_at < self._server.settings.lease_s
+        return self._server.monotonic_now - self._began[0].began_monotonic_at < self._server.settings.lease_s
 
     def give_up_lease(self) -> None:
         """For the rest of the term."""

@@ -2,7 +2,7 @@
 
 The clock (`now`) runs only while the server does: a gap between two steps that is longer than half of the shortest
 election timeout is cut to that. So a server that was stopped or stalled listens first, instead of blaming its peers
-for its own silence. A lease must not outlive such a stop: it is measured on the shell's own clock (`uncut_now`).
+for its own silence. A lease must not outlive such a stop: it is measured on the shell's own clock (`monotonic_now`).
 Roles read and change a server through its methods; the invariants are held here.
 """
 
@@ -50,7 +50,7 @@ class Server:
         self.settings = settings
         self.rng = rng
         self.now = 0.0
-        self.uncut_now = now
+        self.monotonic_now = now
         self.term = restored.hard_state.term
         self.voted_for = restored.hard_state.voted_for
         self.leader_id: NodeId | None = None
@@ -79,8 +79,8 @@ class Server:
             self.restart_election_timer()
 
     def advance_clock(self, shell_now: float) -> None:
-        self.now += min(max(shell_now - self.uncut_now, 0.0), self.awake_max_s)
-        self.uncut_now = shell_now
+        self.now += min(max(shell_now - self.monotonic_now, 0.0), self.awake_max_s)
+        self.monotonic_now = shell_now
 
     @property
     def awake_max_s(self) -> float:
@@ -124,7 +124,7 @@ class Server:
         self._leader_contact_at = self.now
         self.restart_election_timer()
 
-    def doubt_leader(self, leader_id: NodeId) -> None:
+    def suspect_leader(self, leader_id: NodeId) -> None:
         """Stop sticking to a leader whose process seems to be gone, and campaign soon unless it is heard again.
 
         A wrong guess is harmless: this server's pre-vote is refused by all who hear the leader (thesis §9.6). The
@@ -136,7 +136,7 @@ class Server:
         if not self.settings.lease_reads:
             self._leader_contact_at = -inf
         free_at = max(self.now, self._leader_contact_at + self.settings.election_timeout_min_s)
-        soon = free_at + self.rng.uniform(0.0, self.settings.doubted_leader_delay_max_s)
+        soon = free_at + self.rng.uniform(0.0, self.settings.suspected_leader_delay_max_s)
         self.election_deadline = min(self.election_deadline, soon)
 
     @property

@@ -13,7 +13,7 @@ class RaftSettings(Struct, frozen=True):
     the two end together. The shell ticks several times in it; time between two steps beyond half of it counts as
     this node's own sleep, not as its peers' silence."""
     election_timeout_max_s: float = 1.0
-    doubted_leader_delay_max_s: float = 0.1
+    suspected_leader_delay_max_s: float = 0.1
     """A follower with evidence that its leader's process is gone campaigns after a random part of this. Long enough for
     an election between the first two who do."""
 

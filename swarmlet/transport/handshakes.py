@@ -35,7 +35,7 @@ class Handshake(Struct, eq=False):
         return self.host if self.is_member else STRANGERS
 
 
-class Verdict(Struct, frozen=True):
+class HandshakeVerdict(Struct, frozen=True):
     begun: Handshake | None
     """None: it is refused."""
     ousted: Handshake | None = None
@@ -50,13 +50,13 @@ class Handshakes:
         self._rates: dict[str, tuple[float, float]] = {}
         """What each network may still begin, and when that was reckoned; least recently heard of first."""
 
-    def begin(self, host: str, is_member: bool, now: float, *, has_descriptor: bool = True) -> Verdict:
+    def begin(self, host: str, is_member: bool, now: float, *, has_descriptor: bool = True) -> HandshakeVerdict:
         """The shell calls `spoke` and `end` for what has begun.
 
         `has_descriptor`: whether there is one left for members, or for strangers, whichever this one is.
         """
         if not is_member and not self._has_rate(_network(host), now):
-            return Verdict(None)
+            return HandshakeVerdict(None)
         begun = Handshake(host, is_member)
         own, ousted = self._rooms.get(begun.room, {}), None
         is_full = len(own) >= (MEMBER_HANDSHAKES_MAX if is_member else self._strangers_max)
@@ -66,10 +66,10 @@ class Handshakes:
             if ousted is None and is_full and is_member:
                 ousted = next(iter(own))
             if ousted is None:
-                return Verdict(None)
+                return HandshakeVerdict(None)
             self.end(ousted)
         self._rooms.setdefault(begun.room, {})[begun] = None
-        return Verdict(begun, ousted)
+        return HandshakeVerdict(begun, ousted)
 
     def spoke(self, handshake: Handshake) -> None:
         handshake.has_spoken = True

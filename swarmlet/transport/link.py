@@ -69,9 +69,9 @@ class PeerLink:
             raise PeerUnavailable(self._target, "its address is not known")
         return self._client or self._start_dial()
 
-    def encourage(self) -> None:
+    def reset_backoff(self) -> None:
         """The peer was heard of: no need to wait any longer before the next dial."""
-        if self._redial.encouraged(self._loop.time()):
+        if self._redial.reset_backoff(self._loop.time()):
             self._restart_dial()
 
     def close(self) -> None:

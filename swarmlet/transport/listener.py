@@ -108,7 +108,7 @@ class PeerListener:
         handlers: Handlers,
         scope: TaskScope,
         on_peer: Callable[[NodeId], None],
-        unencrypted_networks: unencrypted.Networks,
+        unencrypted_networks: unencrypted.TrustedNetworks,
     ) -> None:
         """`on_peer` hears of every peer that dials."""
         self.listener: socket.socket | None = None

@@ -41,7 +41,7 @@ from swarmlet.transport.rpc.handlers import Handlers, as_remote_error
 from swarmlet.transport.rpc.requests import checked
 from swarmlet.transport.sockets import end_lost, open_listener
 from swarmlet.transport.task_scope import TaskScope
-from swarmlet.transport.unencrypted import Networks
+from swarmlet.transport.unencrypted import TrustedNetworks
 
 LINKS_MAX = 4096
 """Peers and addresses that this agent talks to; over it, the longest unused idle link is dropped."""
@@ -95,7 +95,7 @@ class PeerNetwork:
         self._handlers = Handlers()
         self._scope = TaskScope("peers")
         self._links: dict[Target, PeerLink] = {}
-        networks = Networks(unencrypted_networks)
+        networks = TrustedNetworks(unencrypted_networks)
         self._relays = RelayPool(credentials, self._scope, self._budget.relays.limit // IDLE_RELAYS_PART, networks)
         self.inbound = PeerListener(
             credentials, self._budget, self._handlers, self._scope, self._on_inbound_peer, networks
@@ -322,7 +322,7 @@ class PeerNetwork:
     def _on_inbound_peer(self, sender: NodeId) -> None:
         link = self._links.get(sender)
         if link is not None:
-            link.encourage()
+            link.reset_backoff()
 
     async def _keep_house(self) -> None:
         while True:

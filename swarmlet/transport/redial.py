@@ -27,7 +27,7 @@ class Redial:
         self._failures = 0
         self._retry_at = float("-inf")
         self._connected_at = float("-inf")
-        self._encouraged_at = float("-inf")
+        self._reset_at = float("-inf")
         self._redials_left = 0
 
     def pause_s(self, now: float) -> float:
@@ -54,11 +54,11 @@ class Redial:
         self._redials_left = REDIALS_MAX
         return True
 
-    def encouraged(self, now: float) -> bool:
+    def reset_backoff(self, now: float) -> bool:
         """The peer was heard of. Whether that ends a pause, or is a reason to begin a dial anew."""
-        if not self._failures or now - self._encouraged_at < BACKOFF_MAX_S:
+        if not self._failures or now - self._reset_at < BACKOFF_MAX_S:
             return False
-        self._encouraged_at = self._retry_at = now
+        self._reset_at = self._retry_at = now
         return True
 
     def forget(self) -> None:

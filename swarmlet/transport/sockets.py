@@ -29,7 +29,7 @@ TCP_INFO = struct.Struct("=Bx2B4x48xI")
 TCP_CLOSE = 7
 LACKING_HERE = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL})
 ACCEPT_BACKLOG = 1024
-KNOCKS = 4
+TCP_PROBES = 4
 """One is enough: at 10 % loss, one living host in a thousand seems to take none."""
 LOOKS_A_TURN = 128
 """A millisecond of the event loop's time."""
@@ -161,24 +161,26 @@ async def takes_connections(address: Address, within_s: float) -> bool:
     The kernel takes connections for a process that stands still; a host that is lost takes none. A lost packet would
     cost TCP a second, so several connections are tried within the time there is; nothing is said on any of them.
     Raises `ConnectionRefusedError` where the host says that nobody listens, and other `OSError`s where this very host
-    lacks what it takes to knock: that says nothing about the other one.
+    lacks what it takes to probe: that says nothing about the other one.
     """
-    knocks = [asyncio.ensure_future(_knock(address, number * within_s / KNOCKS)) for number in range(KNOCKS)]
+    probes = [
+        asyncio.ensure_future(_connect_after(address, number * within_s / TCP_PROBES)) for number in range(TCP_PROBES)
+    ]
     try:
-        done, _ = await asyncio.wait(knocks, timeout=within_s, return_when=asyncio.FIRST_COMPLETED)
-        return any([knock.result() for knock in done])
+        done, _ = await asyncio.wait(probes, timeout=within_s, return_when=asyncio.FIRST_COMPLETED)
+        return any([probe.result() for probe in done])
     finally:
-        for knock in knocks:
-            knock.cancel()
-        await asyncio.gather(*knocks, return_exceptions=True)
+        for probe in probes:
+            probe.cancel()
+        await asyncio.gather(*probes, return_exceptions=True)
 
 
-async def _knock(address: Address, after_s: float) -> bool:
+async def _connect_after(address: Address, after_s: float) -> bool:
     await asyncio.sleep(after_s)
-    with socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET, socket.SOCK_STREAM) as knocking:
-        knocking.setblocking(False)
+    with socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET, socket.SOCK_STREAM) as connecting:
+        connecting.setblocking(False)
         try:
-            await asyncio.get_running_loop().sock_connect(knocking, address)
+            await asyncio.get_running_loop().sock_connect(connecting, address)
         except OSError as error:
             if isinstance(error, ConnectionRefusedError) or lacks_resources(error):
                 raise

@@ -25,7 +25,7 @@ class StaysEncrypted(SwarmletError):
     """The other end is there, and relays nothing unencrypted."""
 
 
-class Networks:
+class TrustedNetworks:
     def __init__(self, written: Iterable[str] = ()) -> None:
         self._networks = tuple(map(ip_network, written))
 

@@ -13,7 +13,7 @@ from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.certificates.records import AgreedRecords
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.keyring import Keyring, KeyRotation
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.log_positions import LogPositionCalls
@@ -77,7 +77,7 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
             try:
                 # As its leader would raise it; not written, so that tests count their own revisions from 1.
                 consensus.replica.state.put(FEATURE_LEVEL, encode(FeatureLevel(level=LEVEL)), 0)
-                membership = Membership(gossip, datagrams, network)
+                membership = Memberlist(gossip, datagrams, network)
                 renew = partial(_renew, sealer)
                 keyring = Keyring(RING, directory / "cluster.key", network, membership, renew, lambda: 0)
                 yield Peer(

@@ -10,8 +10,8 @@ from typing import Any
 
 from lab.ports import a_free_address
 from swarmlet.controllers.voters import DEFAULT_SETTINGS, VoterSettings
-from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostKnocks
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.leadership import Leadership
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.state_guard import StateGuard
@@ -71,7 +71,7 @@ class Node:
         local = Member(self.id, name, address, generation=time.time_ns())
         settings = GossipSettings(probe_interval_s=0.1)
         gossip = Gossip(local, "test", settings, random.Random(name), now)
-        self.membership = Membership(gossip, self.datagrams, self.network)
+        self.membership = Memberlist(gossip, self.datagrams, self.network)
         self.datagrams.on_unreachable = lambda _: None
         self.storage = RaftStorage.open(self.path, log_size_max)
         self.consensus = Consensus(self.id, RAFT, self.storage, self.network, random.Random(name), snapshot_every)
@@ -79,7 +79,7 @@ class Node:
         self.guard = StateGuard(self.consensus, self.membership, transfer)
         self.refresh = StateRefresh(self.consensus, transfer)
         self.deaths = DeathQuorum(self.consensus, self.membership, self.network)
-        self.hosts = HostKnocks(self.membership, 1.0, lambda: self.consensus.votes)
+        self.hosts = HostProbes(self.membership, 1.0, lambda: self.consensus.votes)
         self.clock_ahead_s = 0.0
         self.clocks = VoterClocks(self.consensus, self.network, lambda: time.time() + self.clock_ahead_s)
         self.leadership = Leadership(

@@ -10,7 +10,7 @@ from random import Random
 from drivers_builders import until
 
 from lab.ports import a_free_address
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.keyring import Keyring, KeyRotation
 from swarmlet.drivers.raft.state_machine import Replica
 from swarmlet.gossip.core import Gossip
@@ -40,7 +40,7 @@ class Node:
         self.datagrams = DatagramEndpoint(self.address, self.sealer)
         local = Member(self.id, name, self.address, 1)
         gossip = Gossip(local, "test", GossipSettings(), Random(), time.monotonic())
-        self.membership = Membership(gossip, self.datagrams, self.network)
+        self.membership = Memberlist(gossip, self.datagrams, self.network)
         self.keyring = Keyring(
             ring,
             self.key_file,

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from swarmlet.gossip.codec import decode_packet, encode_message, encode_packet, packet_prefix
 from swarmlet.gossip.core import Gossip
-from swarmlet.gossip.events import DatagramReceived, Effect, LivenessChanged, SendDatagram, Tick
+from swarmlet.gossip.events import DatagramReceived, Effect, GossipTick, LivenessChanged, SendDatagram
 from swarmlet.gossip.messages import Member, Message
 from swarmlet.gossip.settings import GossipSettings
 from swarmlet.model.ids import NodeId
@@ -49,12 +49,12 @@ def hear(core: Gossip, sender: str, messages: Iterable[Message], now: float = ST
 
 
 def wait(core: Gossip, since: float, for_s: float) -> list[Effect]:
-    """Tick whenever the core asks for it."""
+    """GossipTick whenever the core asks for it."""
     effects: list[Effect] = []
     now = since
     while now < since + for_s:
         now = min(since + for_s, max(now + 1e-6, core.next_deadline(now)))
-        effects += core.step(Tick(), now)
+        effects += core.step(GossipTick(), now)
     return effects
 
 

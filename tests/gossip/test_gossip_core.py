@@ -11,6 +11,7 @@ from swarmlet.gossip.events import (
     DatagramReceived,
     Exchange,
     ExchangeFailed,
+    GossipTick,
     Join,
     Leave,
     Missed,
@@ -21,7 +22,6 @@ from swarmlet.gossip.events import (
     SetRecord,
     StreamOutcome,
     StreamProbed,
-    Tick,
     TwinSeen,
 )
 from swarmlet.gossip.messages import Ack, Member, Nack, Ping, PingRequest, Record, Verdict
@@ -53,7 +53,7 @@ def test_a_ping_meant_for_another_node_is_not_answered() -> None:
 
 def test_a_silent_peer_is_probed_by_others_then_suspected_then_dead() -> None:
     core = a_core_with("b", "c", "d", "e")
-    core.step(Tick(), START)
+    core.step(GossipTick(), START)
 
     effects = wait(core, START, 20.0)
 
@@ -70,7 +70,7 @@ def test_a_peer_reached_by_another_is_not_suspected() -> None:
     relay = "c" if ping.target == node("b") else "b"
     core = a_core_with("b", "c")
     now = START
-    while not sent(core.step(Tick(), now), PingRequest):
+    while not sent(core.step(GossipTick(), now), PingRequest):
         now = core.next_deadline(now)
 
     hear(core, relay, [Ack(request.sequence)], now)
@@ -210,7 +210,7 @@ def until_stream_probe(core: Gossip) -> tuple[ProbeStream, float]:
     """Nobody answers: until the core asks for a probe over a stream."""
     now = START
     while True:
-        for effect in core.step(Tick(), now):
+        for effect in core.step(GossipTick(), now):
             if isinstance(effect, ProbeStream):
                 return effect, now
         now = core.next_deadline(now)
@@ -269,7 +269,7 @@ def test_a_peer_that_stands_still_on_a_living_host_is_suspected_only_when_that_l
             if isinstance(effect, ProbeStream) and effect.node_id == probe.node_id:
                 core.step(StreamProbed(effect.probe, StreamOutcome.ACCEPTED), now)
         now = core.next_deadline(now)
-        effects = core.step(Tick(), now)
+        effects = core.step(GossipTick(), now)
 
     patience_s = GossipSettings().stall_patience_s
     assert seen == [Liveness.SUSPECT]
@@ -299,7 +299,7 @@ def test_an_agent_that_stood_still_gives_suspects_their_time_back() -> None:
     core = a_core_with("b", "c")
     hear(core, "c", [suspect("b", "c")])
 
-    effects = core.step(Tick(), START + 30.0)
+    effects = core.step(GossipTick(), START + 30.0)
 
     assert livenesses(effects, "b") == []
     assert core.counters.stalls == 1
@@ -342,7 +342,7 @@ def test_twins_answer_each_other_seldom() -> None:
 
     for number in range(20):
         now = START + 0.1 * number
-        core.step(Tick(), now)
+        core.step(GossipTick(), now)
         claimed = core.members()[node("a")].generation + 1
         hear(core, "b", [Member(node("a"), "a", address("z"), claimed, 0)], now)
         generations.append(core.members()[node("a")].generation)
@@ -446,7 +446,7 @@ def test_joining_is_retried_with_growing_pauses_until_a_peer_is_known() -> None:
                 asked.append(now)
                 core.step(ExchangeFailed(effect.address), now)
         now = core.next_deadline(now)
-        effects = core.step(Tick(), now)
+        effects = core.step(GossipTick(), now)
 
     pauses = [after - before for before, after in pairwise(asked)]
     assert pauses[0] < 0.7
@@ -458,7 +458,7 @@ def test_joining_is_retried_with_growing_pauses_until_a_peer_is_known() -> None:
 
 def test_a_core_alone_asks_to_be_woken_seldom() -> None:
     core = a_core()
-    core.step(Tick(), START)
+    core.step(GossipTick(), START)
 
     assert core.next_deadline(START) >= START + 5.0
 

@@ -42,11 +42,11 @@ def test_dials_that_nobody_asked_for_come_to_an_end() -> None:
 
 def test_word_from_the_peer_ends_a_pause_once_a_second() -> None:
     redial = Redial(Random(1))
-    assert not redial.encouraged(0.0)
+    assert not redial.reset_backoff(0.0)
     for _ in range(8):
         redial.failed(0.0, refused=True)
 
-    assert redial.encouraged(0.1) and redial.pause_s(0.1) == 0.0
+    assert redial.reset_backoff(0.1) and redial.pause_s(0.1) == 0.0
     redial.failed(0.1, refused=True)
-    assert not redial.encouraged(0.2) and redial.pause_s(0.2) > 0.0
-    assert redial.encouraged(1.2)
+    assert not redial.reset_backoff(0.2) and redial.pause_s(0.2) > 0.0
+    assert redial.reset_backoff(1.2)

@@ -10,13 +10,13 @@ Rules:
 
 Whether the host of an agent that does not answer is there: then its containers run on, and nothing has to move.
 - A host that refuses a connection to its agent's port is there, and its agent is not. Only silence makes a host lost.
-- Whoever is suspected is knocked at from that moment on, so that the answer is known before it is declared dead. One
-  that was declared dead by others first is undecided until the first knock ends, a moment later.
-- The latest knock counts: a host that falls silent after its agent is lost from then on. One that takes a connection
+- Whoever is suspected is probed by TCP from that moment on, so that the answer is known before it is declared dead. One
+  that was declared dead by others first is undecided until the first probe ends, a moment later.
+- The latest probe counts: a host that falls silent after its agent is lost from then on. One that takes a connection
   after it refused some has its agent back in a moment. One that only ever took them has an agent that stands still:
   nobody knows what such a host does, and it counts as lost.
 - An agent that is back is still gone in the other voters' opinions for a while; so long its host has been there.
-- Nobody is knocked at for ever: once its agent's grace period is over it makes no difference.
+- Nobody is probed by TCP for ever: once its agent's grace period is over it makes no difference.
 
 Decision records 0038 and 0094.
 """
@@ -73,14 +73,14 @@ def voters_in_reach(own: NodeId, voters: frozenset[NodeId], observed: ObservedSt
     return sum(voter == own or observed.liveness(voter) is Liveness.ALIVE for voter in voters)
 
 
-KNOCK_EVERY_S = 1.0
-KNOCK_WITHIN_S = 0.5
+TCP_PROBE_EVERY_S = 1.0
+TCP_PROBE_WITHIN_S = 0.5
 AT_ONCE_MAX = 32
-"""Hosts knocked at side by side; each takes a few descriptors for half a second."""
+"""Hosts probed by TCP side by side; each takes a few descriptors for half a second."""
 SILENT = (Liveness.SUSPECT, Liveness.DEAD)
 
 
-class Knock(Enum):
+class TcpProbe(Enum):
     """How one ended."""
 
     REFUSED = auto()
@@ -90,7 +90,7 @@ class Knock(Enum):
 
 class _Host(Struct):
     silent_since: float
-    knocked_at: float | None = None
+    probed_at: float | None = None
     refused: bool = False
     back_at: float | None = None
     """Since when its agent is heard again."""
@@ -102,28 +102,28 @@ class HostPresence:
         self._hosts: dict[NodeId, _Host] = {}
 
     def look(self, liveness: Mapping[NodeId, Liveness], now: float) -> list[NodeId]:
-        """Whom to knock at now, those who waited longest first."""
+        """Whom to probe now, those who waited longest first."""
         silent = {node for node, each in liveness.items() if each in SILENT}
         self._hosts = {node: host for node, host in self._hosts.items() if node in silent or self._lingers(host, now)}
         for node in silent:
             if node not in self._hosts or self._hosts[node].back_at is not None:
                 self._hosts[node] = _Host(now)
         due = [node for node in silent if self._is_due(self._hosts[node], now)]
-        return sorted(due, key=lambda node: (self._hosts[node].knocked_at or 0.0, node))[:AT_ONCE_MAX]
+        return sorted(due, key=lambda node: (self._hosts[node].probed_at or 0.0, node))[:AT_ONCE_MAX]
 
     @property
     def is_needed(self) -> bool:
         """Whether time may change something before anybody's liveness does."""
         return bool(self._hosts)
 
-    def heard(self, node: NodeId, knock: Knock, now: float) -> bool:
+    def heard(self, node: NodeId, probe: TcpProbe, now: float) -> bool:
         """Whether that is news."""
         host = self._hosts.get(node)
         if host is None:
             return False
-        refused = knock is Knock.REFUSED or (knock is Knock.TAKEN and host.refused)
-        is_news = host.knocked_at is None or host.refused != refused
-        host.knocked_at, host.refused = now, refused
+        refused = probe is TcpProbe.REFUSED or (probe is TcpProbe.TAKEN and host.refused)
+        is_news = host.probed_at is None or host.refused != refused
+        host.probed_at, host.refused = now, refused
         return is_news
 
     def there(self, now: float) -> frozenset[NodeId]:
@@ -135,7 +135,7 @@ class HostPresence:
         return frozenset(
             node
             for node, host in self._hosts.items()
-            if host.knocked_at is None and host.back_at is None and now - host.silent_since < 2 * KNOCK_WITHIN_S
+            if host.probed_at is None and host.back_at is None and now - host.silent_since < 2 * TCP_PROBE_WITHIN_S
         )
 
     def _lingers(self, host: _Host, now: float) -> bool:
@@ -144,7 +144,7 @@ class HostPresence:
         return host.refused and now - host.back_at < FRESH_S
 
     def _is_due(self, host: _Host, now: float) -> bool:
-        return self._matters(host, now) and (host.knocked_at is None or now - host.knocked_at >= KNOCK_EVERY_S)
+        return self._matters(host, now) and (host.probed_at is None or now - host.probed_at >= TCP_PROBE_EVERY_S)
 
     def _matters(self, host: _Host, now: float) -> bool:
-        return now - host.silent_since < self._agent_grace_s + KNOCK_EVERY_S
+        return now - host.silent_since < self._agent_grace_s + TCP_PROBE_EVERY_S

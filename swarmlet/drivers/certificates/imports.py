@@ -8,7 +8,7 @@ from typing import NamedTuple
 import structlog
 
 from swarmlet.controllers.certificates.hosts import pattern_of
-from swarmlet.drivers.certificates.records import Records
+from swarmlet.drivers.certificates.records import CertificateRecords
 from swarmlet.errors import SwarmletError
 from swarmlet.model.certificates import CERTIFICATES, Certificate, Source
 from swarmlet.model.transaction import Versioned, write
@@ -43,7 +43,7 @@ class CheckedCertificate(NamedTuple):
 
 
 class Imports:
-    def __init__(self, records: Records, vault: Vault) -> None:
+    def __init__(self, records: CertificateRecords, vault: Vault) -> None:
         self._records, self._vault = records, vault
 
     async def take(self, host: str, certificates: bytes, private_key: bytes, now: float) -> Chain:

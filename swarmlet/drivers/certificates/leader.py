@@ -7,7 +7,7 @@ import structlog
 
 from swarmlet.controllers.certificates.hosts import certificates_of, hosts_of, own_authority
 from swarmlet.drivers.certificates.ordering import AT_REST_S, Ordering
-from swarmlet.drivers.certificates.records import AgreedRecords, Records
+from swarmlet.drivers.certificates.records import AgreedRecords, CertificateRecords
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.leader_calls import NoLeader, NotTaken
 from swarmlet.drivers.waiting import Signal, listening, wait_at_most
@@ -33,7 +33,7 @@ class CertificateKeeper:
         consensus: Consensus,
         vault: Vault,
         cluster: str,
-        make_ordering: Callable[[Records], Ordering] | None,
+        make_ordering: Callable[[CertificateRecords], Ordering] | None,
         clock: Callable[[], float],
     ) -> None:
         """`make_ordering`: for each term in office; None where no authority is to be asked."""

@@ -42,7 +42,7 @@ from swarmlet.drivers.certificates.acme import (
     thumbprint_of,
 )
 from swarmlet.drivers.certificates.dns import DnsFailed, DnsRecords
-from swarmlet.drivers.certificates.records import Records
+from swarmlet.drivers.certificates.records import CertificateRecords
 from swarmlet.model.certificates import (
     ACCOUNTS,
     CERTIFICATES,
@@ -100,7 +100,7 @@ class Ordering:
         email: str,
         connect: Callable[[EllipticCurvePrivateKey, str], Authority],
         dns: DnsRecords,
-        records: Records,
+        records: CertificateRecords,
         vault: Vault,
         clock: Callable[[], float],
         rng: Random,

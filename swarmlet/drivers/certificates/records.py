@@ -7,7 +7,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 
-class Records(Protocol):
+class CertificateRecords(Protocol):
     @property
     def state(self) -> ClusterState: ...
 

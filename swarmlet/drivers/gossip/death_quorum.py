@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 import structlog
 
 from swarmlet.controllers.nodes import deaths
-from swarmlet.controllers.nodes.deaths import KNOCK_EVERY_S, KNOCK_WITHIN_S, SILENT, HostPresence, Knock
+from swarmlet.controllers.nodes.deaths import SILENT, TCP_PROBE_EVERY_S, TCP_PROBE_WITHIN_S, HostPresence, TcpProbe
 from swarmlet.controllers.outcome import DEFAULT_SETTINGS
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.id_lists import NotIds, ids_of, packed_ids
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import Signal, listening, wait_at_most
@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 
 class DeathQuorum:
-    def __init__(self, consensus: Consensus, membership: Membership, network: PeerNetwork) -> None:
+    def __init__(self, consensus: Consensus, membership: Memberlist, network: PeerNetwork) -> None:
         self.changed = Signal()
         """A voter's opinion is another than before."""
         self.malformed = 0
@@ -122,10 +122,10 @@ class DeathQuorum:
             self.changed.set()
 
 
-class HostKnocks:
-    """Knocks at the hosts of silent agents, so that whoever leads knows which are lost (`HostPresence`)."""
+class HostProbes:
+    """Probes the hosts of silent agents, so that whoever leads knows which are lost (`HostPresence`)."""
 
-    def __init__(self, membership: Membership, agent_grace_s: float, may_lead: Callable[[], bool]) -> None:
+    def __init__(self, membership: Memberlist, agent_grace_s: float, may_lead: Callable[[], bool]) -> None:
         self.changed = Signal()
         """Of a silent agent's host it is now known whether it is there, or that has changed."""
         self._membership, self._may_lead = membership, may_lead
@@ -138,24 +138,24 @@ class HostKnocks:
                 liveness = {id_: member.liveness for id_, member in self._membership.members().items()}
                 due = self.presence.look(liveness if self._may_lead() else {}, time.monotonic())
                 if due:
-                    await asyncio.gather(*map(self._knock, due))
+                    await asyncio.gather(*map(self._probe_host, due))
                 elif self.presence.is_needed or any(each in SILENT for each in liveness.values()):
-                    await wait_at_most(woken, KNOCK_EVERY_S)
+                    await wait_at_most(woken, TCP_PROBE_EVERY_S)
                 else:
                     await woken.wait()
 
-    async def _knock(self, node: NodeId) -> None:
+    async def _probe_host(self, node: NodeId) -> None:
         address = self._membership.address(node)
-        ended = Knock.UNANSWERED
+        ended = TcpProbe.UNANSWERED
         if address is not None:
             try:
-                if await takes_connections(address, KNOCK_WITHIN_S):
-                    ended = Knock.TAKEN
+                if await takes_connections(address, TCP_PROBE_WITHIN_S):
+                    ended = TcpProbe.TAKEN
             except ConnectionRefusedError:
-                ended = Knock.REFUSED
+                ended = TcpProbe.REFUSED
             except OSError as error:
                 log.warning("cannot_knock", node=node, problem=error.strerror)
-                await asyncio.sleep(KNOCK_WITHIN_S)
+                await asyncio.sleep(TCP_PROBE_WITHIN_S)
                 return
         if self.presence.heard(node, ended, time.monotonic()):
             log.info("silent_host_knocked_at", node=node, knock=ended.name.lower())

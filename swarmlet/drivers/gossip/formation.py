@@ -14,7 +14,7 @@ from collections.abc import Mapping
 
 import structlog
 
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.model.ids import NodeId
@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 class Formation:
     def __init__(
-        self, expect: int, data: DataDirectory, consensus: Consensus, membership: Membership, network: PeerNetwork
+        self, expect: int, data: DataDirectory, consensus: Consensus, membership: Memberlist, network: PeerNetwork
     ) -> None:
         self._expect, self._data = expect, data
         self._consensus, self._membership, self._network = consensus, membership, network

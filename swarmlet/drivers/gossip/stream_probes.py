@@ -1,4 +1,4 @@
-"""Probes over streams, for the gossip core: a peer that no datagram reached is asked, and its host knocked at.
+"""Probes over streams, for the gossip core: a peer that no datagram reached is asked, and its host is probed by TCP.
 
 The answer must be the agent's own: the kernel takes a connection for a process that stands still. What each of the two
 finds is told at once, since it counts only before the probe's end. A peer that this node could not even ask, for want
@@ -36,15 +36,15 @@ class StreamProbes:
             self.tasks.spawn(self._probe(probe))
 
     async def _probe(self, probe: ProbeStream) -> None:
-        knocking = asyncio.create_task(self._knock(probe))
+        connecting = asyncio.create_task(self._probe_host(probe))
         try:
             outcome = await self._ask(probe)
             self._tell(StreamProbed(probe.probe, outcome))
             if outcome is StreamOutcome.SILENT:
-                await knocking
+                await connecting
         finally:
-            knocking.cancel()
-            await asyncio.gather(knocking, return_exceptions=True)
+            connecting.cancel()
+            await asyncio.gather(connecting, return_exceptions=True)
 
     async def _ask(self, probe: ProbeStream) -> StreamOutcome:
         try:
@@ -62,7 +62,7 @@ class StreamProbes:
         log.warning("node_answers_streams_only", node=probe.node_id, address=str(probe.address))
         return StreamOutcome.ANSWERED
 
-    async def _knock(self, probe: ProbeStream) -> None:
+    async def _probe_host(self, probe: ProbeStream) -> None:
         try:
             taken = await takes_connections(probe.address, probe.timeout_s)
         except ConnectionRefusedError:

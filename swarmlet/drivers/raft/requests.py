@@ -21,7 +21,7 @@ GATHERED_MAX = 8_192
 GATHERED_BYTES_MAX = 64 * 1024 * 1024
 
 
-class Proposal(Struct):
+class PendingProposal(Struct):
     """Taken into the log it waits to be applied; it is lost when an entry of another term takes its index."""
 
     result: asyncio.Future[bytes]
@@ -35,9 +35,9 @@ class Requests:
         """`leader`: who leads, for those who have to ask again."""
         self._leader = leader
         self._last = 0
-        self._proposed: dict[int, Proposal] = {}
+        self._proposed: dict[int, PendingProposal] = {}
         """Not taken yet, by request."""
-        self._taken: dict[int, Proposal] = {}
+        self._taken: dict[int, PendingProposal] = {}
         """In the log, by index."""
         self._reading: dict[int, asyncio.Future[bytes]] = {}
         self._gathered: list[Propose] = []
@@ -46,7 +46,7 @@ class Requests:
     def propose(self, transaction: Transaction | None) -> tuple[int, asyncio.Future[bytes]]:
         """The request's number, and what its client waits for."""
         self._last += 1
-        proposal = Proposal(asyncio.get_running_loop().create_future(), transaction)
+        proposal = PendingProposal(asyncio.get_running_loop().create_future(), transaction)
         self._proposed[self._last] = proposal
         return self._last, proposal.result
 

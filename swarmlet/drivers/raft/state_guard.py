@@ -14,7 +14,7 @@ import time
 import structlog
 
 from swarmlet.backoff import Backoff
-from swarmlet.drivers.gossip.membership import Membership
+from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.state_transfer import StateNotGiven, StateTransfer
 from swarmlet.drivers.waiting import listening, wait_at_most
@@ -36,7 +36,7 @@ log = structlog.get_logger()
 
 
 class StateGuard:
-    def __init__(self, consensus: Consensus, membership: Membership, transfer: StateTransfer) -> None:
+    def __init__(self, consensus: Consensus, membership: Memberlist, transfer: StateTransfer) -> None:
         self._consensus, self._membership, self._transfer = consensus, membership, transfer
         self._comparison = Comparison()
         self._own: Disagreement | None = None

@@ -30,7 +30,7 @@ from swarmlet.transport.errors import STOPPING, PeerUnavailable, RemoteError
 from swarmlet.transport.relays.stream import RelayCarrier
 from swarmlet.transport.rpc.requests import Form, decode_refusal, encode_request
 from swarmlet.transport.task_scope import TaskScope
-from swarmlet.transport.unencrypted import Networks, StaysEncrypted
+from swarmlet.transport.unencrypted import StaysEncrypted, TrustedNetworks
 
 IDLE_PER_PEER_MAX = 16
 IDLE_S = 30.0
@@ -150,7 +150,7 @@ class RelayPool:
     """All relay connections of this agent to its peers, in use or idle."""
 
     def __init__(
-        self, credentials: PeerContexts, scope: TaskScope, idle_max: int, unencrypted_networks: Networks
+        self, credentials: PeerContexts, scope: TaskScope, idle_max: int, unencrypted_networks: TrustedNetworks
     ) -> None:
         """`scope` owns the dials."""
         self._credentials, self._scope = credentials, scope

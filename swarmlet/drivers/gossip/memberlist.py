@@ -37,7 +37,7 @@ log = structlog.get_logger()
 RecordT = TypeVar("RecordT", bound=Frozen)
 
 
-class Membership:
+class Memberlist:
     def __init__(self, gossip: Gossip, datagrams: DatagramEndpoint, network: PeerNetwork) -> None:
         self.changed = Signal()
         self.liveness_changed = Signal()
@@ -132,7 +132,7 @@ class Membership:
     async def run(self) -> None:
         try:
             while True:
-                self._step(events.Tick())
+                self._step(events.GossipTick())
                 await self._alarm.wait()
         finally:
             await asyncio.gather(self._exchanges.close(), self._stream_probes.tasks.close())

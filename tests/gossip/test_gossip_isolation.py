@@ -6,32 +6,32 @@ from gossip_sim.network import GossipNetwork
 from swarmlet.gossip.events import StreamOutcome, StreamProbed
 from swarmlet.gossip.messages import Nack
 from swarmlet.gossip.settings import GossipSettings
-from swarmlet.gossip.suspicion import DEAF_INTERVALS, PEERS_MIN, Hearing
+from swarmlet.gossip.suspicion import PEERS_MIN, SILENT_INTERVALS, Isolation
 from swarmlet.model.observed import Liveness
 
-MAX_S = GossipSettings().deafness_max_s
-DEAF_S = DEAF_INTERVALS * GossipSettings().probe_interval_s
+MAX_S = GossipSettings().isolation_max_s
+ISOLATED_AFTER_S = SILENT_INTERVALS * GossipSettings().probe_interval_s
 
 
-def test_silence_is_deafness_after_a_while_and_not_for_ever() -> None:
-    hearing = Hearing(GossipSettings(), now=0.0)
+def test_silence_is_isolation_after_a_while_and_not_for_ever() -> None:
+    isolation = Isolation(GossipSettings(), now=0.0)
 
-    assert hearing.deaf_until(PEERS_MIN, now=0.9 * DEAF_S) <= 0.9 * DEAF_S
-    assert hearing.deaf_until(PEERS_MIN, now=DEAF_S) == MAX_S
-    assert hearing.deaf_until(PEERS_MIN, now=MAX_S + 1.0) <= MAX_S + 1.0
+    assert isolation.isolated_until(PEERS_MIN, now=0.9 * ISOLATED_AFTER_S) <= 0.9 * ISOLATED_AFTER_S
+    assert isolation.isolated_until(PEERS_MIN, now=ISOLATED_AFTER_S) == MAX_S
+    assert isolation.isolated_until(PEERS_MIN, now=MAX_S + 1.0) <= MAX_S + 1.0
 
 
 def test_where_probes_are_rare_silence_is_longer() -> None:
-    hearing = Hearing(GossipSettings(probe_interval_s=3.0), now=0.0)
+    isolation = Isolation(GossipSettings(probe_interval_s=3.0), now=0.0)
 
-    assert hearing.deaf_until(PEERS_MIN, now=5.0) <= 5.0
-    assert hearing.heard(now=5.0) == 0.0
+    assert isolation.isolated_until(PEERS_MIN, now=5.0) <= 5.0
+    assert isolation.heard(now=5.0) == 0.0
 
 
 def test_with_two_peers_silence_is_what_is_left_of_the_dead() -> None:
-    hearing = Hearing(GossipSettings(), now=0.0)
+    isolation = Isolation(GossipSettings(), now=0.0)
 
-    assert hearing.deaf_until(PEERS_MIN - 1, now=5.0) <= 5.0
+    assert isolation.isolated_until(PEERS_MIN - 1, now=5.0) <= 5.0
 
 
 def test_a_node_that_hears_nobody_declares_nobody_dead_until_it_believes_its_eyes() -> None:

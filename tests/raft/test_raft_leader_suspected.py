@@ -18,7 +18,7 @@ def test_who_knows_that_its_leader_is_gone_asks_for_votes_within_a_heartbeat_or_
     follower = a_follower_of_b()
 
     follower.step(LeaderUnreachable(B))
-    effects = follower.tick(follower.settings.doubted_leader_delay_max_s + 0.05)
+    effects = follower.tick(follower.settings.suspected_leader_delay_max_s + 0.05)
 
     assert follower.raft.role is Role.PRE_CANDIDATE
     assert sent(effects, PreVoteRequest, C) == [PreVoteRequest(2, 2, 1)]
@@ -46,7 +46,7 @@ def test_where_leases_are_used_the_loyalty_to_a_leader_ends_before_its_end_is_be
     assert sent(refused, PreVoteResponse) == [PreVoteResponse(1, granted=False)]
     assert follower.raft.role is Role.FOLLOWER
 
-    follower.tick(follower.settings.doubted_leader_delay_max_s + 0.1)
+    follower.tick(follower.settings.suspected_leader_delay_max_s + 0.1)
     assert follower.raft.role is Role.PRE_CANDIDATE
 
 
