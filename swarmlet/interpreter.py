@@ -52,7 +52,7 @@ def load_libraries() -> None:
             del os.environ[name]
         else:
             os.environ[name] = value
-    gc.freeze()  # none of it is garbage, and `tune` looks at the rest in a third of the time
+    gc.freeze()  # none of it is garbage
 
 
 def do_without(*modules: str) -> None:
@@ -67,12 +67,12 @@ def do_without(*modules: str) -> None:
 def tune() -> None:
     """At the start, before threads are made and before an event loop runs.
 
-    What was loaded lives as long as the agent, and no later collection need look at it again: that would take 0.05 s.
+    What was loaded lives as long as the agent, and no collection need look at it: that would take 0.05 s, and find a
+    hundred objects.
     """
     faulthandler.enable(STANDARD_ERROR)  # a library of C that ends the process does not say who called it
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(COLLECT_AFTER, *gc.get_threshold()[1:])
-    gc.collect()
     gc.freeze()
 
 

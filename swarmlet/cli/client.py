@@ -16,11 +16,10 @@ from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from http import HTTPStatus
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 import typer
-from msgspec import Struct
 from pydantic import BaseModel, ValidationError
 
 from swarmlet.api.schema import DRY_RUNS, ROOT, Problem, WriteReply
@@ -141,7 +140,7 @@ def _notice_lost_host(connection: socket.socket) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-class _Request(Struct, frozen=True):
+class _Request(NamedTuple):
     method: str
     path: str
     query: Query | None

@@ -5,6 +5,7 @@ would be 4 MB of its memory. Whatever is more than `agent --config FILE` with se
 command tree to explain.
 """
 
+import atexit
 import gc
 import sys
 from collections.abc import Sequence
@@ -29,6 +30,8 @@ def main() -> None:
 def load_quickly() -> None:
     """Before the first import of a library."""
     gc.set_threshold(COLLECT_AFTER)
+    # Python collects all garbage once more as it ends, which would be a quarter of a short command's time.
+    atexit.register(gc.freeze)
     # Pydantic would look for its plugins among all installed packages, at each start: there are none for this.
     loader = ModuleType("pydantic.plugin._loader")
     vars(loader)["get_plugins"] = tuple

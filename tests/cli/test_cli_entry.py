@@ -37,6 +37,15 @@ def test_an_agent_carries_nothing_that_it_does_not_use_yet(tmp_path: Path) -> No
     assert done.returncode == 2 and "none.toml" in done.stderr
 
 
+def test_a_command_ends_without_a_collection_of_all_that_it_loaded() -> None:
+    last_of_all = "import atexit, gc; atexit.register(lambda: print(gc.get_freeze_count() > 0))"
+    command = f"{last_of_all}; from swarmlet.cli.entry import main; main()"
+
+    done = subprocess.run([sys.executable, "-c", command, "version"], capture_output=True, text=True, check=True)
+
+    assert done.stdout.splitlines()[-1] == "True"
+
+
 @pytest.mark.parametrize(
     ("words", "told"), [((), "--config"), (("--config",), "--config"), (("-c", "x.toml", "--sets", "a=b"), "--sets")]
 )
