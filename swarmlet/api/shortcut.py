@@ -10,10 +10,7 @@ of `PLAIN_HEADERS`, each once. It meets the same check of access and the same ha
 
 import asyncio
 import re
-import time
 from collections.abc import Callable, Mapping
-from email.utils import formatdate
-from functools import lru_cache
 from typing import cast
 
 from multidict import CIMultiDict
@@ -23,6 +20,7 @@ from swarmlet.api.connections import IDLE_S
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import answer_to
 from swarmlet.api.resources.kv import OBJECT_HANDLERS, ROOT, ObjectRequest
+from swarmlet.http_date import http_date
 from swarmlet.transport.task_scope import TaskScope
 
 HEAD_BYTES_MAX = 4096
@@ -168,10 +166,5 @@ class _PlainConnection(asyncio.Protocol):
 
 def _message(status: str, headers: Mapping[str, str], body: bytes) -> bytes:
     lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
-    head = f"HTTP/1.1 {status}\r\n{lines}Content-Length: {len(body)}\r\nDate: {_date(int(time.time()))}\r\n\r\n"
+    head = f"HTTP/1.1 {status}\r\n{lines}Content-Length: {len(body)}\r\nDate: {http_date().decode()}\r\n\r\n"
     return head.encode() + body
-
-
-@lru_cache(1)
-def _date(second: int) -> str:
-    return formatdate(second, usegmt=True)

@@ -106,6 +106,12 @@ def addresses_here() -> tuple[str, ...]:
     return (f"unix://{own[0]}",) if own else (f"127.0.0.1:{API_PORT}",)
 
 
+def _no_socket() -> str:
+    if os.geteuid() == 0:
+        return f"unix://{SYSTEM_SOCKET}: there is no such socket"
+    return f"unix://{SYSTEM_SOCKET} and ~/{USER_SOCKETS}: there is no socket that this user may use"
+
+
 class _UnixConnection(http.client.HTTPConnection):
     def __init__(self, path: str) -> None:
         super().__init__("localhost", timeout=TIMEOUT_S)
@@ -185,8 +191,11 @@ def parsed(kind: type[ModelT], text: str | bytes, address: str = "") -> ModelT:
 
 
 class ApiClient:
-    def __init__(self, addresses: tuple[str, ...], token: str | None) -> None:
-        """Raises `NoPeer` and `Failed` for addresses and a token that can be none."""
+    def __init__(self, addresses: tuple[str, ...], token: str | None, ruled_out: tuple[str, ...] = ()) -> None:
+        """`ruled_out`: where else a peer was looked for, and why in vain.
+
+        Raises `NoPeer` and `Failed` for addresses and a token that can be none.
+        """
         for address in addresses:
             _connection_to(address)
         if token is not None and (not (token.isascii() and token.isprintable()) or " " in token):
@@ -194,12 +203,15 @@ class ApiClient:
             raise Failed("BadToken", f"{TOKEN_VARIABLE} holds what can be no token: {remedy}")
         self._addresses = addresses
         self._token = token
+        self._ruled_out = ruled_out
 
     @classmethod
     def from_environment(cls) -> "ApiClient":
         """To the peers that the environment names, or to the agent on this host."""
         given = tuple(part.strip() for part in os.environ.get(ADDRESS_VARIABLE, "").split(",") if part.strip())
-        return cls(given or addresses_here(), os.environ.get(TOKEN_VARIABLE))
+        addresses = given or addresses_here()
+        lacks_socket = not given and not addresses[0].startswith("unix:")
+        return cls(addresses, os.environ.get(TOKEN_VARIABLE), (_no_socket(),) if lacks_socket else ())
 
     def get(self, path: str, kind: type[ModelT], **query: str | int | None) -> ModelT:
         return self.request("GET", path, kind, query=query)
@@ -272,7 +284,7 @@ class ApiClient:
     @contextmanager
     def _open(self, request: _Request, timeout_s: float | None) -> Iterator[tuple[str, http.client.HTTPResponse]]:
         """The answer, and whose it is. Raises `ApiError`, `NoPeer`, `OutcomeUnknown`."""
-        failures: list[str] = []
+        failures = list(self._ruled_out)
         unavailable: ApiError | None = None
         for address in self._addresses:
             is_connected = False

@@ -13,6 +13,9 @@ from swarmlet.errors import SwarmletError
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+    from swarmlet.api.schema.services import ServiceView
+    from swarmlet.api.schema.stacks import ServicePlanView
+
 ModelT = TypeVar("ModelT", bound="BaseModel")
 
 
@@ -134,6 +137,19 @@ def age(since: float) -> str:
 
 def counted(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
+
+
+def tasks_counted(count: int, service: str) -> str:
+    return f"{counted(count, 'task')} of {service}"
+
+
+def is_job(service: "ServiceView | ServicePlanView") -> bool:
+    return service.mode.endswith("-job")
+
+
+def is_scheduled(service: "ServiceView | ServicePlanView") -> bool:
+    """A job that waits for its time wants no task now."""
+    return is_job(service) and not service.wanted
 
 
 def megabytes(used_bytes: int | None) -> str:

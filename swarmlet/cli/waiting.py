@@ -21,7 +21,7 @@ import typer
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.client import ApiClient, ApiError, may_pass
-from swarmlet.cli.output import Failed, ProgressLines, counted
+from swarmlet.cli.output import Failed, ProgressLines, counted, is_scheduled, tasks_counted
 from swarmlet.cli.words import tasks_of
 from swarmlet.errors import SwarmletError
 
@@ -143,9 +143,7 @@ def _reason(service: ServiceView) -> str:
 def _progress_of(service: ServiceView, problems: bool) -> str:
     rest = f", {service.outdated} of an earlier revision" if service.outdated else ""
     problem = f" ({service.problem})" if service.problem and problems else ""
-    # A job that waits for its time wants nothing now.
-    is_due = service.wanted or not service.mode.endswith("-job")
-    count = f"{service.ready}/{service.wanted}" if is_due else "-"
+    count = "-" if is_scheduled(service) else f"{service.ready}/{service.wanted}"
     return f"{service.name} {count}{rest}{problem}"
 
 
@@ -189,7 +187,7 @@ def _wait(
             return
         grace_s = max(grace_s, *(task.stop_grace_s for task in tasks))
         counts = Counter(task.service for task in tasks)
-        what = ", ".join(f"{counted(count, 'task')} of {service}" for service, count in sorted(counts.items()))
+        what = ", ".join(tasks_counted(count, service) for service, count in sorted(counts.items()))
         progress.say(f"stopping: {what} (each has up to {grace_s:g} s to end)")
         if timeout_s is None and progress.passed_s - started_s > grace_s + STOP_PATIENCE_S:
             break

@@ -26,11 +26,17 @@ def no_such_tasks(target: str) -> Failed:
     return Failed("NoSuchTasks", told)
 
 
-def the_task(client: ApiClient, target: str) -> TaskView:
-    """Raises `Failed` unless the target names just one."""
+def some_tasks(client: ApiClient, target: str) -> list[TaskView]:
+    """Raises `Failed` where the target names none."""
     tasks = tasks_of(client, target)
     if not tasks:
         raise no_such_tasks(target)
+    return tasks
+
+
+def the_task(client: ApiClient, target: str) -> TaskView:
+    """Raises `Failed` unless the target names just one."""
+    tasks = some_tasks(client, target)
     if len(tasks) > 1:
         told = f"'{target}' has {len(tasks)} tasks: name one, such as {tasks[0].service}.{tasks[0].slot}"
         raise Failed("SeveralTasks", f"{told} or {tasks[0].id}")

@@ -17,7 +17,7 @@ from swarmlet.config.reading import ConfigError
 from swarmlet.config.rules import is_wildcard
 from swarmlet.config.settings import Config
 from swarmlet.model.observed import Address
-from swarmlet.runtime.engine_check import PodmanTooOld, described, podman_version
+from swarmlet.runtime.engine_check import PodmanSlow, PodmanTooOld, described, podman_version
 from swarmlet.runtime.interface import RuntimeUnavailable
 from swarmlet.security.keyring import KeyFileError, KeyRing, load_ring, load_token
 from swarmlet.storage.errors import DirectoryDamaged, DirectoryOwned
@@ -118,6 +118,9 @@ def check_engine(config: Config) -> str:
         return "plain processes" + (" (as root, where a service names no user)" if os.geteuid() == 0 else "")
     try:
         return described(podman_version(config.runtime.podman_socket))
+    except PodmanSlow as error:
+        remedy = "try again when this host is less busy, and see whether `podman info` answers"
+        raise config.error("runtime.podman_socket", f"is of no use yet: {error}: {remedy}") from error
     except (PodmanTooOld, RuntimeUnavailable) as error:
         user = "" if os.geteuid() == 0 else "--user "
         start = f"start it (apt-get install podman; systemctl {user}enable --now podman.socket)"

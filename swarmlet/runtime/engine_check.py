@@ -24,8 +24,15 @@ class PodmanTooOld(ContainerRuntimeError):
         )
 
 
+class PodmanSlow(ContainerRuntimeError):
+    """Somebody listens at its socket, so it is installed."""
+
+    def __init__(self, socket_url: str) -> None:
+        super().__init__(f"Podman is there, but has not answered within {ANSWER_WITHIN_S:g} s at {socket_url}")
+
+
 def podman_version(socket_url: str) -> str:
-    """As the engine says it. Blocks; raises `RuntimeUnavailable` for one that does not answer, and `PodmanTooOld`."""
+    """As the engine says it. Blocks; raises `RuntimeUnavailable`, `PodmanSlow` and `PodmanTooOld`."""
     try:
         with socket.socket(socket.AF_UNIX) as asking:
             asking.settimeout(ANSWER_WITHIN_S)
@@ -34,6 +41,8 @@ def podman_version(socket_url: str) -> str:
             with http.client.HTTPResponse(asking) as response:
                 response.begin()
                 version = str(json.loads(response.read())["Version"])
+    except (TimeoutError, BlockingIOError):  # the latter: more clients wait than its socket holds
+        raise PodmanSlow(socket_url) from None
     except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         raise RuntimeUnavailable("podman", f"{socket_url}: {reason}") from None

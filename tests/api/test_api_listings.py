@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from swarmlet.cli.client import ApiError
 from swarmlet.cli.main import app
-from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Desired, Node, NodeStatus, Task
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
@@ -40,6 +40,24 @@ async def listed(api: Client, path: str) -> list[str]:
     response = await api.get(f"/v1/{path}")
     assert response.status == 200, await response.text()
     return [item["id"] for item in (await response.json())["items"]]
+
+
+async def test_the_tasks_of_a_forgotten_node_are_not_left_for_a_removal_to_wait_for(tmp_path: Path) -> None:
+    node = Node(id=NodeId("node-2"), name="node2", status=NodeStatus.DOWN, status_since=1.0)
+    lost = OF_A_REMOVED_STACK.model_copy(update={"node": node.id})
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        await peer.consensus.submit(Transaction((), (put(lost.key, lost), put(node.key, node))))
+        assert await listed(api, "tasks?all=1") == [lost.id]
+
+        assert (await api.delete("/v1/nodes/node2")).status == 200
+
+        assert await listed(api, "tasks?all=1") == []
+
+
+async def test_a_trace_from_a_service_without_tasks_says_so(api: Client) -> None:
+    done = await asyncio.to_thread(CliRunner().invoke, app, ["trace", "shop.web", "db"], env=cli_environment(api))
+
+    assert "no task of 'shop.web' is known" in str(done.exception)
 
 
 @pytest.mark.parametrize(

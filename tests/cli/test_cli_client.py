@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.ports import a_free_port
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import VotersRequest
 from swarmlet.api.schema.stacks import DeployRequest
@@ -143,6 +144,19 @@ def test_the_agent_on_this_host_is_found_by_its_socket(monkeypatch: pytest.Monke
 
     monkeypatch.setattr("swarmlet.cli.client.SYSTEM_SOCKET", str(system))
     assert addresses_here() == (f"unix://{system}",)
+
+
+def test_where_no_agent_has_made_its_socket_yet_the_error_names_socket_and_port(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    port = a_free_port()
+    monkeypatch.setattr("swarmlet.cli.client.SYSTEM_SOCKET", str(tmp_path / "api.sock"))
+    monkeypatch.setattr("swarmlet.cli.client.API_PORT", port)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("SWARMLET_ADDR", raising=False)
+
+    with pytest.raises(NoPeer, match=rf"unix://{tmp_path}/api\.sock.*there is no .*; 127\.0\.0\.1:{port}: "):
+        ApiClient.from_environment().get("/v1/status", WriteReply)
 
 
 def test_addresses_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, peer: Callable[..., str]) -> None:

@@ -1,5 +1,6 @@
 """Nodes on three hosts with Podman: cordoned, drained under traffic, labelled, tainted, forgotten; exclusive tasks."""
 
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -71,7 +72,7 @@ def test_a_drained_node_empties_without_one_failed_request(hello: Cluster) -> No
         shown = asked.cli("node", "drain", drained.name, "--deadline", "2m")
 
     assert failures == []
-    assert f"left: {WEB}" in shown.stdout or "left: hello.counter" in shown.stdout
+    assert re.search(rf"left: \d+ tasks? of ({WEB}|hello\.counter)", shown.stdout)
     assert f"{drained.name}: drained after" in shown.stdout
     assert [task for task in hello.tasks() if task["node"] == drained.name] == []
     assert isinstance(drained.host, NamespaceHost)

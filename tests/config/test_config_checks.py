@@ -181,6 +181,20 @@ def test_without_podman_a_new_node_is_told_what_to_start_and_one_that_has_run_go
         check_engine(podman)
 
 
+def test_a_slow_podman_is_called_slow_and_not_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmlet.runtime.engine_check.ANSWER_WITHIN_S", 0.05)
+    config, path = a_local_config(tmp_path, *free_ports(2)), tmp_path / "podman.sock"
+    runtime = config.runtime.model_copy(update={"kind": "podman", "podman_socket": f"unix://{path}"})
+
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.bind(str(path))
+        silent.listen()
+        with pytest.raises(ConfigError, match=r"Podman is there, but has not answered within 0\.05 s") as refused:
+            check_host(config.model_copy(update={"runtime": runtime}))
+
+    assert "install" not in str(refused.value)
+
+
 @pytest.mark.parametrize(
     ("version", "told"),
     [

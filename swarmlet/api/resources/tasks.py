@@ -24,12 +24,15 @@ routes = ApiRoutes()
 
 @routes.shows("/v1/tasks")
 def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
-    """Tasks that are to run, and with `all=1` also those that were told to stop and are still remembered."""
+    """Tasks that are to run, and with `all=1` also those that were told to stop and are still remembered.
+
+    A node that was forgotten takes its stopped tasks along: nobody will ever report their end.
+    """
     query, everything = request.query, flag(request.query, "all")
     chosen = [
         task.value
         for task in moment.state.tasks.values()
-        if (everything or task.value.desired is Desired.RUN)
+        if (task.value.desired is Desired.RUN or (everything and moment.is_member(task.value.node)))
         and query.get("service") in (None, task.value.service)
         and query.get("stack") in (None, task.value.service.partition(".")[0])
         and query.get("node") in (None, task.value.node, moment.node_name(task.value.node))

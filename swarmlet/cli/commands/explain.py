@@ -16,7 +16,7 @@ from swarmlet.api.schema.cluster import NodeView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.client import ApiClient, ApiError, path_to
 from swarmlet.cli.output import Failed, age, counted, megabytes, report
-from swarmlet.cli.words import TASK_ID, all_names, no_such_tasks, tasks_of
+from swarmlet.cli.words import TASK_ID, all_names, some_tasks
 
 CHANGES_SHOWN_MAX = 5
 ModelT = TypeVar("ModelT", bound=BaseModel)
@@ -118,10 +118,8 @@ def trace(
 ) -> None:
     """Say step by step what becomes of a task's connection: what the name means, who lets it in, where it ends."""
     client = ApiClient.from_environment()
-    tasks = tasks_of(client, target)
-    if not tasks:
-        raise no_such_tasks(target)
-    found = client.get(path_to("tasks", tasks[0].id, "trace"), schema.TraceView, to=to)
+    task = some_tasks(client, target)[0]
+    found = client.get(path_to("tasks", task.id, "trace"), schema.TraceView, to=to)
     width = max(len(step.what) for step in found.steps)
     report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
     if not found.arrives:

@@ -10,7 +10,7 @@ from swarmlet.api.schema import Listing
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.services import TaskView
 from swarmlet.cli.client import ApiClient, DryRunOption, path_to
-from swarmlet.cli.output import Failed, ProgressLines, report, show_table, told_programs
+from swarmlet.cli.output import Failed, ProgressLines, report, show_table, tasks_counted, told_programs
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, looks
 from swarmlet.cli.words import BadWord, duration_s, node_names
 
@@ -189,7 +189,8 @@ def _wait_drained(
 
 def _left(drain: schema.DrainView) -> str:
     reasons = {service: f" ({why})" for service, why in drain.waits_for.items()}
-    return ", ".join(f"{service} {count}{reasons.get(service, '')}" for service, count in sorted(drain.left.items()))
+    left = sorted(drain.left.items())
+    return ", ".join(tasks_counted(count, service) + reasons.get(service, "") for service, count in left)
 
 
 def rebalance(

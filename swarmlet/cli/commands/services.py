@@ -14,7 +14,7 @@ import typer
 from swarmlet.api.schema import Listing, Request
 from swarmlet.api.schema import services as schema
 from swarmlet.cli.client import ApiClient, DryRunOption, path_to
-from swarmlet.cli.output import ProgressLines, age, megabytes, report, show_table, told_programs
+from swarmlet.cli.output import ProgressLines, age, is_job, is_scheduled, megabytes, report, show_table, told_programs
 from swarmlet.cli.waiting import TIMEOUT_S, AtCanaryStep, DetachOption, TimeoutOption, wait_converged, wait_scaled_down
 from swarmlet.cli.words import service_names, stack_and_service_names, tasks_of, the_task
 
@@ -49,7 +49,7 @@ def services(stack: Annotated[str | None, typer.Argument(help="Only this stack's
         ApiClient.from_environment().get("/v1/services", Listing[schema.ServiceView], stack=stack).items,
         "service=id state ready mode image ports problem",
         state=_state_text,
-        ready=lambda service: f"{service.ready}/{service.wanted}" if service.wanted or not _is_job(service) else "",
+        ready=lambda service: "" if is_scheduled(service) else f"{service.ready}/{service.wanted}",
         ports=lambda service: " ".join(map(str, service.ports)),
         problem=lambda service: "; ".join(
             [service.problem, *(f"{node}: {why}" for node, why in sorted(service.per_node.items()))]
@@ -67,14 +67,10 @@ def networks() -> None:
     )
 
 
-def _is_job(service: schema.ServiceView) -> bool:
-    return service.mode.endswith("-job")
-
-
 def _state_text(service: schema.ServiceView) -> str:
     """A job is not there to stay as it is: it has ended, or its time will come."""
-    if _is_job(service) and service.state == schema.ServiceState.CONVERGED:
-        return "done" if service.wanted else "scheduled"
+    if is_job(service) and service.state == schema.ServiceState.CONVERGED:
+        return "scheduled" if is_scheduled(service) else "done"
     if service.asleep and service.state == schema.ServiceState.CONVERGED:
         return "asleep"
     return service.state

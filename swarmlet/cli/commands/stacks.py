@@ -18,7 +18,7 @@ from swarmlet.api.schema.stacks import DeployReply, PlanView, ServicePlanView, S
 from swarmlet.cli.client import ApiClient, DryRunOption, path_to
 from swarmlet.cli.compose_files import FilesOption, ProfilesOption, chosen_files, deploy_request, read_compose_files
 from swarmlet.cli.entry import FAILURE_STATUS
-from swarmlet.cli.output import ProgressLines, age, counted, report, show_table, told_programs
+from swarmlet.cli.output import ProgressLines, age, counted, is_scheduled, report, show_table, told_programs
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_removed
 from swarmlet.cli.words import stack_names
 from swarmlet.compose import Unbuilt
@@ -133,7 +133,7 @@ def _show(view: PlanView) -> None:
 
 
 def _tasks_text(service: ServicePlanView) -> str:
-    if service.mode == "replicated-job" and not (service.wanted or service.tasks_before):
+    if is_scheduled(service) and not service.tasks_before:
         return "scheduled"
     if service.action == "add":
         return f"{service.tasks_after}/{service.wanted}"

@@ -9,10 +9,9 @@ Rules:
 """
 
 import time
-from email.utils import formatdate
-from functools import lru_cache
 from typing import TYPE_CHECKING, Protocol
 
+from swarmlet.http_date import http_date
 from swarmlet.traffic.ingress.forwarding import Asker, Forwarding, forwarding
 from swarmlet.traffic.ingress.heads import Fields, RequestHead, ResponseHead, has_body
 from swarmlet.traffic.ingress.policies import too_large
@@ -193,7 +192,7 @@ class Exchange:
 
     def take_response(self, head: ResponseHead) -> None:
         self.status = head.status
-        head.date = head.date or _date(int(time.time()))
+        head.date = head.date or http_date()
         if head.is_final:
             self._until, self.took_s = NEVER, time.monotonic() - self.begun_at
             if self.rule is not None and self._upstream is not None:
@@ -287,7 +286,7 @@ class Exchange:
             return
         route = self.rule.name if self.rule is not None else ""
         head, body = page(reply, route, self.request_id, self.request.get(b"accept"))
-        head.date = _date(int(time.time()))
+        head.date = http_date()
         self._downstream.respond(head)
         if has_body(self.request.method, head.status):
             self._downstream.write(body)
@@ -303,12 +302,6 @@ class Exchange:
         self.is_over, self._until = True, NEVER
         self._early.clear()
         self._ingress.ended(self)
-
-
-@lru_cache(maxsize=1)
-def _date(now: int) -> bytes:
-    """A second's own (RFC 9110, 6.6.1)."""
-    return formatdate(now, usegmt=True).encode()
 
 
 def _end(side: Side, is_proper: bool) -> None:

@@ -74,6 +74,17 @@ async def test_a_change_that_takes_too_many_steps_is_no_failure(
     assert "this is how it begins, the rest takes too many steps to be foreseen" in done.stdout
 
 
+async def test_a_global_job_with_a_schedule_is_called_scheduled(api: TestClient[Any, Any], tmp_path: Path) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text(
+        "services:\n  sweep: {image: 'work:1', deploy: {mode: global-job}, x-swarmlet: {job: {schedule: '@daily'}}}\n"
+    )
+
+    table = (await command(api, "plan", "shop", str(file))).stdout
+
+    assert " scheduled " in table and "0/0" not in table
+
+
 async def test_a_job_is_told_with_its_completions(api: TestClient[Any, Any], tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text(
