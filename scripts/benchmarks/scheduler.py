@@ -17,7 +17,7 @@ from benchmarks.scheduler_replay import replay_rows
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.service.placement import Placement, Strategy
 from swarmlet.model.spec import Resources
-from swarmlet.scheduler import ClusterCapacity, NodeView, Placed, PlacementRequest
+from swarmlet.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest
 from swarmlet.scheduler.preemption import Preemption, Resident
 
 TASKS = 10_000
@@ -81,7 +81,7 @@ def _placing_rows(rounds: int, seed: int) -> list[Row]:
             load, nodes = make(rng, TASKS), nodes_of(rng, NODES)
             ledger = ClusterCapacity(())
 
-            def place(nodes: list[NodeView] = nodes, load: Load = load) -> None:
+            def place(nodes: list[NodeAccount] = nodes, load: Load = load) -> None:
                 nonlocal ledger
                 ledger = ClusterCapacity(nodes)
                 placed = place_all(ledger, load)

@@ -7,7 +7,7 @@ from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import Constraint, NodePreference, Placement, ServiceAffinity, Strategy
 from swarmlet.model.spec import Resources
-from swarmlet.scheduler import NodeView, PlacementRequest
+from swarmlet.scheduler import NodeAccount, PlacementRequest
 
 MIB = 1024 * 1024
 ZONE = "node.labels.zone"
@@ -18,9 +18,9 @@ Load = list[tuple[PlacementRequest, int]]
 """Services, and how many tasks each is to have."""
 
 
-def nodes_of(rng: Random, count: int, even: bool = False) -> list[NodeView]:
+def nodes_of(rng: Random, count: int, even: bool = False) -> list[NodeAccount]:
     return [
-        NodeView(
+        NodeAccount(
             id=NodeId(f"id{number:05}"),
             name=f"n{number:05}",
             status=NodeStatus.UP,

@@ -5,7 +5,7 @@ from collections import Counter
 from pathlib import Path
 
 from benchmarks.report import Row, row
-from swarmlet.controllers.nodes.records import node_view, request_of
+from swarmlet.controllers.nodes.records import node_account, request_of
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Desired, Node
 from swarmlet.model.observed import Address, Liveness, NodeFacts, ObservedNode
@@ -30,7 +30,8 @@ def replay_rows(file: Path, capacity: Resources, rounds: int) -> list[Row]:
     for _ in range(rounds):
         before = time.process_time()
         ledger = ClusterCapacity(
-            node_view(each.value, _seen(each.value, capacity), (), time.time(), LEVEL) for each in state.nodes.values()
+            node_account(each.value, _seen(each.value, capacity), (), time.time(), LEVEL)
+            for each in state.nodes.values()
         )
         placed, wanted = _place(state, ledger)
         spent.append(time.process_time() - before)

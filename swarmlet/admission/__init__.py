@@ -6,5 +6,5 @@ Pure.
 """
 
 from swarmlet.admission.chain import Admitted, admitted
-from swarmlet.admission.change import FREE_PORTS, HTTP_PORTS, NOTHING_KNOWN, Change, Surroundings, Who
-from swarmlet.admission.refusals import Kind, Refusal, Refused, among, named_node, unknown
+from swarmlet.admission.change import FREE_PORTS, HTTP_PORTS, NOTHING_KNOWN, AdmissionContext, DesiredChange, Who
+from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind, Refused, among, named_node, unknown

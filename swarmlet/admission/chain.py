@@ -11,13 +11,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.admission import ingress, nodes, ports, services
-from swarmlet.admission.change import NOTHING_KNOWN, Change, Review, Surroundings, Who
-from swarmlet.admission.refusals import Refusal, Refused
+from swarmlet.admission.change import NOTHING_KNOWN, AdmissionContext, DesiredChange, Review, Who
+from swarmlet.admission.refusals import AdmissionRefusal, Refused
 from swarmlet.model.objects import NODES, SERVICES, STACKS, PortsTaken
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Compare, Operation, write
 
-Rule = Callable[[Review], Iterator[Refusal]]
+Rule = Callable[[Review], Iterator[AdmissionRefusal]]
 RULES: tuple[Rule, ...] = (
     services.everybody_can_read_them,
     services.numbers_can_be_set,
@@ -38,7 +38,7 @@ POLICIES: tuple[Rule, ...] = ()
 
 
 class Admitted(NamedTuple):
-    change: Change
+    change: DesiredChange
     compares: tuple[Compare, ...]
     """Of all that was read for it: it is written only where that is still so."""
     operations: tuple[Operation, ...]
@@ -46,10 +46,10 @@ class Admitted(NamedTuple):
 
 
 def admitted(
-    state: ClusterState, change: Change, who: Who = Who.PERSON, surroundings: Surroundings = NOTHING_KNOWN
+    state: ClusterState, change: DesiredChange, who: Who = Who.PERSON, context: AdmissionContext = NOTHING_KNOWN
 ) -> Admitted:
     """The change as it may be made, with what it leaves open filled in. Raises `Refused`."""
-    review = Review(state, change, who, surroundings)
+    review = Review(state, change, who, context)
     review = replace(review, change=ports.with_numbers(review))
     for judges in (RULES, POLICIES):
         if refusals := [refusal for rule in judges for refusal in rule(review)]:
@@ -69,7 +69,7 @@ def _of_others(review: Review) -> tuple[tuple[Compare, ...], tuple[Operation, ..
     return taken.compares, taken.operations if takes_any else ()
 
 
-def _read(state: ClusterState, change: Change) -> list[Compare]:
+def _read(state: ClusterState, change: DesiredChange) -> list[Compare]:
     """What changes, and beside what it was judged: the rest of a stack that is declared, and of its pods."""
     ids, stacks = {*change.services}, [change.declares] if change.declares else []
     pods = {(id_.partition(".")[0], spec.template.pod) for id_, spec in change.services.items() if spec.template.pod}

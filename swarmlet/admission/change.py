@@ -26,7 +26,7 @@ class Who(StrEnum):
     """The leader, by a rule that somebody gave it: autoscaling, a rollback, a schedule."""
 
 
-class Change(Struct, frozen=True):
+class DesiredChange(Struct, frozen=True):
     services: Mapping[ServiceId, ServiceSpec] = field(default_factory=dict)
     """As they are to be; all others stay as they are."""
     nodes: Mapping[NodeId, Node | None] = field(default_factory=dict)
@@ -43,7 +43,7 @@ class Change(Struct, frozen=True):
     """Likewise, whose tasks are to be replaced."""
 
     @classmethod
-    def of_stack(cls, spec: StackSpec) -> "Change":
+    def of_stack(cls, spec: StackSpec) -> "DesiredChange":
         name = StackName(spec.name)
         services = {service_id(name, each): service for each, service in sorted(spec.services.items())}
         return cls(services, declares=name)
@@ -57,7 +57,7 @@ class Change(Struct, frozen=True):
         ]
 
 
-class Surroundings(Struct, frozen=True):
+class AdmissionContext(Struct, frozen=True):
     """What the agreed state does not say of the nodes."""
 
     agents: Mapping[int, Sequence[str]] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class Surroundings(Struct, frozen=True):
         free: range,
         http_ports: Sequence[int] = HTTP_PORTS,
         behind: Sequence[str] = (),
-    ) -> "Surroundings":
+    ) -> "AdmissionContext":
         agents: dict[int, list[str]] = defaultdict(list)
         others: dict[int, list[str]] = defaultdict(list)
         alive = [node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE]
@@ -92,13 +92,13 @@ class Surroundings(Struct, frozen=True):
         return cls(dict(agents), dict(others), len(alive), free, http_ports, behind)
 
 
-NOTHING_KNOWN = Surroundings()
+NOTHING_KNOWN = AdmissionContext()
 
 
 class Review(Struct, frozen=True):
     """What a rule judges."""
 
     state: ClusterState
-    change: Change
+    change: DesiredChange
     who: Who
-    surroundings: Surroundings
+    context: AdmissionContext

@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 from swarmlet.admission.change import Review
 from swarmlet.admission.ports import INGRESS, held
-from swarmlet.admission.refusals import Kind, Refusal
+from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.spec import ServiceSpec
 
 
-class Place(NamedTuple):
+class IngressLocation(NamedTuple):
     host: str
     path: str
     is_exact: bool
@@ -24,12 +24,12 @@ class Place(NamedTuple):
         return f"{self.host or 'any host'}{self.path}{' (exact)' if self.is_exact else ''}"
 
 
-def places_are_free(review: Review) -> Iterator[Refusal]:
+def places_are_free(review: Review) -> Iterator[AdmissionRefusal]:
     new = new_places(review)
     if not new:
         return
     state, change = review.state, review.change
-    owners: dict[Place, tuple[ServiceId, bool]] = {}
+    owners: dict[IngressLocation, tuple[ServiceId, bool]] = {}
     for id_, spec, for_return in held(state, change.others(state)):
         for place in _places(spec):
             owners.setdefault(place, (id_, for_return))
@@ -38,10 +38,10 @@ def places_are_free(review: Review) -> Iterator[Refusal]:
         if owner != id_:
             why = f"'{owner}' keeps it until its rollout is done" if for_return else f"'{owner}' does so already"
             message = f"'{id_}' can't answer at {place}: {why}; write another host or path"
-            yield Refusal("place-taken", SERVICES + id_, message, Kind.IN_THE_WAY, key=INGRESS)
+            yield AdmissionRefusal("place-taken", SERVICES + id_, message, RefusalKind.IN_THE_WAY, key=INGRESS)
 
 
-def new_places(review: Review) -> list[tuple[ServiceId, Place]]:
+def new_places(review: Review) -> list[tuple[ServiceId, IngressLocation]]:
     """Where its services do not answer yet, nor may have to again."""
     state, wanted = review.state, review.change.services
     before = {
@@ -52,5 +52,5 @@ def new_places(review: Review) -> list[tuple[ServiceId, Place]]:
     return [(id_, place) for id_, spec in wanted.items() for place in _places(spec) if (id_, place) not in before]
 
 
-def _places(spec: ServiceSpec) -> list[Place]:
-    return [Place(route.host, route.path, policy.is_exact) for route, policy in spec.answered]
+def _places(spec: ServiceSpec) -> list[IngressLocation]:
+    return [IngressLocation(route.host, route.path, policy.is_exact) for route, policy in spec.answered]

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 
 from swarmlet.admission.change import Review
-from swarmlet.admission.refusals import Kind, Refusal
+from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NODES, Desired, Node, NodeStatus
 
@@ -19,37 +19,37 @@ _KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?")
 _VALUE = re.compile(r"([A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?)?")
 
 
-def labels_can_be_named(review: Review) -> Iterator[Refusal]:
+def labels_can_be_named(review: Review) -> Iterator[AdmissionRefusal]:
     for id_, node in _changed(review):
         stored = review.state.nodes.get(id_)
         known = _words(stored.value) if stored else []
         for key, value in _words(node):
             if (key, value) not in known and (problem := _problem(key, value)):
-                yield Refusal("bad-label", NODES + id_, f"label or taint '{key}': {problem}")
+                yield AdmissionRefusal("bad-label", NODES + id_, f"label or taint '{key}': {problem}")
 
 
-def labels_are_few(review: Review) -> Iterator[Refusal]:
+def labels_are_few(review: Review) -> Iterator[AdmissionRefusal]:
     for id_, node in _changed(review):
         stored = review.state.nodes.get(id_)
         for what, count_max in (("labels", LABELS_MAX), ("taints", TAINTS_MAX)):
             count = len(getattr(node, what))
             if count > max(count_max, len(getattr(stored.value, what)) if stored else 0):
                 message = f"{node.name} would have {count} {what}, and {count_max} are allowed: remove some first"
-                yield Refusal(f"too-many-{what}", NODES + id_, message)
+                yield AdmissionRefusal(f"too-many-{what}", NODES + id_, message)
 
 
-def only_the_gone_are_forgotten(review: Review) -> Iterator[Refusal]:
+def only_the_gone_are_forgotten(review: Review) -> Iterator[AdmissionRefusal]:
     for id_ in (id_ for id_, after in review.change.nodes.items() if after is None):
         node = review.state.nodes[id_].value
         if node.status is NodeStatus.UP:
             message = f"{node.name} is up and would be back at once: stop its agent first, or drain it"
-            yield Refusal("node-is-up", node.key, message, Kind.IN_THE_WAY)
+            yield AdmissionRefusal("node-is-up", node.key, message, RefusalKind.IN_THE_WAY)
         elif tasks := sum(task.desired is Desired.RUN for task in review.state.tasks_on(id_)):
             message = (
                 f"{tasks} {'task is' if tasks == 1 else 'tasks are'} still assigned to {node.name}: wait until the "
                 f"cluster has replaced them, see 'swarmlet tasks --node {node.name}'"
             )
-            yield Refusal("node-has-tasks", node.key, message, Kind.IN_THE_WAY)
+            yield AdmissionRefusal("node-has-tasks", node.key, message, RefusalKind.IN_THE_WAY)
 
 
 def _changed(review: Review) -> list[tuple[NodeId, Node]]:

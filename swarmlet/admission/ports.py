@@ -25,8 +25,8 @@ from itertools import chain
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.admission.change import Change, Review, Surroundings
-from swarmlet.admission.refusals import Kind, Refusal, Refused, named
+from swarmlet.admission.change import AdmissionContext, DesiredChange, Review
+from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind, Refused, named
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.revisions import RolloutState
@@ -59,14 +59,14 @@ class Claim(Struct, frozen=True):
         is_shared = (self.on_host and other.on_host) or (self.by_ingress and other.by_ingress)
         return not is_shared and self.port.clashes_with(other.port)
 
-    def refused(self, rule: str, why: str, kind: Kind = Kind.INVALID) -> Refusal:
+    def refused(self, rule: str, why: str, kind: RefusalKind = RefusalKind.INVALID) -> AdmissionRefusal:
         message, key = f"can't have port {self.number}: {why}; choose another port", f"ports.{self.number}"
         if self.by_ingress:
             message, key = f"can't have an ingress, for which nodes need port {self.number}: {why}", INGRESS
-        return Refusal(rule, SERVICES + self.service, f"'{self.service}' {message}", kind, key=key)
+        return AdmissionRefusal(rule, SERVICES + self.service, f"'{self.service}' {message}", kind, key=key)
 
 
-def ports_are_free(review: Review) -> Iterator[Refusal]:
+def ports_are_free(review: Review) -> Iterator[AdmissionRefusal]:
     new = new_claims(review)
     if not new:
         return
@@ -78,12 +78,12 @@ def ports_are_free(review: Review) -> Iterator[Refusal]:
     for claim in new:
         other = next((each for each in taken[claim.number] if claim.excludes(each)), None)
         if other is not None:
-            yield claim.refused("port-taken", _why(claim, other), Kind.IN_THE_WAY)
+            yield claim.refused("port-taken", _why(claim, other), RefusalKind.IN_THE_WAY)
         taken[claim.number].append(claim)
 
 
-def ports_are_not_the_nodes(review: Review) -> Iterator[Refusal]:
-    known = review.surroundings
+def ports_are_not_the_nodes(review: Review) -> Iterator[AdmissionRefusal]:
+    known = review.context
     for claim in new_claims(review):
         agents, others = known.agents.get(claim.number, ()), known.others.get(claim.number, ())
         if agents and not claim.on_host:
@@ -104,7 +104,7 @@ def new_claims(review: Review, *, but_returned: bool = False) -> list[Claim]:
 
 def _held(review: Review, services: Iterable[ServiceId]) -> Iterator[Claim]:
     for id_, spec, for_return in held(review.state, services):
-        yield from _claims(id_, spec, review.surroundings.http_ports, for_return=for_return)
+        yield from _claims(id_, spec, review.context.http_ports, for_return=for_return)
 
 
 def held(state: ClusterState, services: Iterable[ServiceId]) -> Iterator[tuple[ServiceId, ServiceSpec, bool]]:
@@ -119,7 +119,7 @@ def held(state: ClusterState, services: Iterable[ServiceId]) -> Iterator[tuple[S
                 yield id_, before.spec, True
 
 
-def who_answers_http(state: ClusterState, known: Surroundings, besides: StackName) -> str:
+def who_answers_http(state: ClusterState, known: AdmissionContext, besides: StackName) -> str:
     """Who has a port that nodes need for an ingress; empty where they can have them all."""
     for id_, spec, _ in held(state, [id_ for id_, each in state.services.items() if each.value.stack != besides]):
         if any(claim.number in known.http_ports and claim.port.protocol == "tcp" for claim in _claims(id_, spec, ())):
@@ -130,7 +130,7 @@ def who_answers_http(state: ClusterState, known: Surroundings, besides: StackNam
 
 def _wanted(review: Review) -> Iterator[Claim]:
     for id_, spec in review.change.services.items():
-        yield from _claims(id_, spec, review.surroundings.http_ports)
+        yield from _claims(id_, spec, review.context.http_ports)
 
 
 def _claims(
@@ -161,9 +161,9 @@ def _why(claim: Claim, other: Claim) -> str:
     return f"it is published by '{other.service}' already"
 
 
-def with_numbers(review: Review) -> Change:
+def with_numbers(review: Review) -> DesiredChange:
     """Raises `Refused`."""
-    state, change, nodes = review.state, review.change, review.surroundings
+    state, change, nodes = review.state, review.change, review.context
     if all(port.published for spec in change.services.values() for port in spec.template.ports):
         return change
     given = {claim.number for claim in _wanted(review)}
@@ -210,11 +210,11 @@ def _number(
         f"'{service}' can't publish its port {port.target}: none from {choice[0]} to {choice[-1]} is free; choose "
         f'one yourself ("8080:{port.target}")'
     )
-    raise Refused(Refusal("no-free-port", SERVICES + service, message, key=f"ports.{port.target}"))
+    raise Refused(AdmissionRefusal("no-free-port", SERVICES + service, message, key=f"ports.{port.target}"))
 
 
 def _on_record(review: Review) -> Iterator[int]:
     for id_, service in review.state.services.items():
         revisions = (each.value.spec for each in review.state.history.get(id_, {}).values())
         for spec in (service.value.spec, *revisions):
-            yield from (claim.number for claim in _claims(id_, spec, review.surroundings.http_ports))
+            yield from (claim.number for claim in _claims(id_, spec, review.context.http_ports))

@@ -17,7 +17,7 @@ REFUSALS_MAX = 100
 NAMES_SHOWN_MAX = 10
 
 
-class Kind(StrEnum):
+class RefusalKind(StrEnum):
     INVALID = "invalid"
     """It is refused for what it says."""
     IN_THE_WAY = "in-the-way"
@@ -26,14 +26,14 @@ class Kind(StrEnum):
     """What it is about is not there."""
 
 
-class Refusal(Struct, frozen=True):
+class AdmissionRefusal(Struct, frozen=True):
     rule: str
     """A word for programs: `port-taken`."""
     object: str
     """The key in the store of what would change: `services/shop.web`."""
     message: str
     """The cause, and what to write or to do instead."""
-    kind: Kind = Kind.INVALID
+    kind: RefusalKind = RefusalKind.INVALID
     key: str = ""
     """What of the object is refused, as a Compose file calls it: `ports.8080`."""
     file: str = ""
@@ -41,7 +41,7 @@ class Refusal(Struct, frozen=True):
     """And column: from 1; 0 where it is not known where somebody wrote it."""
     column: int = 0
 
-    def at(self, file: str, line: int, column: int) -> "Refusal":
+    def at(self, file: str, line: int, column: int) -> "AdmissionRefusal":
         return replace(self, file=file, line=line, column=column)
 
     def __str__(self) -> str:
@@ -51,7 +51,7 @@ class Refusal(Struct, frozen=True):
 class Refused(SwarmletError):
     """A change that can't be made as it was asked for, with all that speaks against it."""
 
-    def __init__(self, *refusals: Refusal) -> None:
+    def __init__(self, *refusals: AdmissionRefusal) -> None:
         more = f" (and {len(refusals) - 1} more)" if len(refusals) > 1 else ""
         super().__init__(f"{refusals[0]}{more}")
         self.refusals = refusals[:REFUSALS_MAX]
@@ -59,7 +59,9 @@ class Refused(SwarmletError):
 
 def unknown(what: str, key: str, name: str, known: Sequence[str]) -> Refused:
     """`what`: in the singular. `key`: of its object, if there were one."""
-    return Refused(Refusal(f"unknown-{what}", key, f"there is no {what} '{name}'; {among(known)}", Kind.UNKNOWN))
+    return Refused(
+        AdmissionRefusal(f"unknown-{what}", key, f"there is no {what} '{name}'; {among(known)}", RefusalKind.UNKNOWN)
+    )
 
 
 def named_node(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> NodeId:
@@ -72,7 +74,7 @@ def named_node(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> NodeId:
     meant = called if len(called) == 1 else [node for node in called if nodes[node][1]]
     if len(meant) != 1:
         message = f"several nodes are called '{name}': name one by its id, {' or '.join(called)}"
-        raise Refused(Refusal("ambiguous-node", NODES + name, message))
+        raise Refused(AdmissionRefusal("ambiguous-node", NODES + name, message))
     return meant[0]
 
 
@@ -93,7 +95,7 @@ def known_service(state: ClusterState, service: ServiceId) -> Versioned[Service]
         of_stack = [id_ for id_, each in sorted(state.services.items()) if each.value.stack == StackName(service)]
         if of_stack:
             message = f"'{service}' is a stack, name one of its services; {among(of_stack)}"
-            raise Refused(Refusal("unknown-service", SERVICES + service, message, Kind.UNKNOWN))
+            raise Refused(AdmissionRefusal("unknown-service", SERVICES + service, message, RefusalKind.UNKNOWN))
         raise unknown("service", SERVICES + service, service, sorted(state.services))
     return found
 
@@ -110,7 +112,7 @@ def known_run(state: ClusterState, run: RunId) -> Versioned[JobRun]:
     found = state.job_runs.get(run)
     if found is None:
         message = f"no run has the id '{run}', or it is forgotten by now; see 'swarmlet job show'"
-        raise Refused(Refusal("unknown-run", JOB_RUNS + run, message, Kind.UNKNOWN))
+        raise Refused(AdmissionRefusal("unknown-run", JOB_RUNS + run, message, RefusalKind.UNKNOWN))
     return found
 
 

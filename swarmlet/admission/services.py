@@ -6,7 +6,7 @@ And when a run of a job may begin: there is somebody to do it, and no earlier ru
 from collections.abc import Iterator
 
 from swarmlet.admission.change import Review, Who
-from swarmlet.admission.refusals import Kind, Refusal
+from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind
 from swarmlet.model.objects import SERVICES, STACKS
 from swarmlet.model.releases.features import NeedsUpgrade, at_level
 from swarmlet.model.service.bonds import circle
@@ -15,16 +15,16 @@ from swarmlet.model.service.pods import pod_faults
 from swarmlet.model.spec import REPLICAS_MAX, Mode, autoscaled
 
 
-def everybody_can_read_them(review: Review) -> Iterator[Refusal]:
+def everybody_can_read_them(review: Review) -> Iterator[AdmissionRefusal]:
     for id_, spec in review.change.services.items():
         try:
             at_level(spec, review.state.level)
         except NeedsUpgrade as needs:
-            message = f"'{id_}': {needs.naming(review.surroundings.behind)}"
-            yield Refusal("needs-upgrade", SERVICES + id_, message, Kind.IN_THE_WAY)
+            message = f"'{id_}': {needs.naming(review.context.behind)}"
+            yield AdmissionRefusal("needs-upgrade", SERVICES + id_, message, RefusalKind.IN_THE_WAY)
 
 
-def numbers_can_be_set(review: Review) -> Iterator[Refusal]:
+def numbers_can_be_set(review: Review) -> Iterator[AdmissionRefusal]:
     """Of a service that is scaled: whether it has a number that is this one's to set."""
     id_ = review.change.scales
     if id_ is None:
@@ -32,20 +32,20 @@ def numbers_can_be_set(review: Review) -> Iterator[Refusal]:
     spec = review.change.services[id_]
     if spec.job is not None:
         message = f"'{id_}' is a job, which has runs and no replicas; see 'swarmlet job run {id_}'"
-        yield Refusal("job-not-scalable", SERVICES + id_, message)
+        yield AdmissionRefusal("job-not-scalable", SERVICES + id_, message)
     elif spec.mode is Mode.GLOBAL:
         message = f"'{id_}' is a global service: it has one task on every node and can't be scaled"
-        yield Refusal("global-not-scalable", SERVICES + id_, message, key="deploy.mode")
+        yield AdmissionRefusal("global-not-scalable", SERVICES + id_, message, key="deploy.mode")
     elif (scaling := autoscaled(spec)) is not None and review.who is Who.PERSON:
         message = (
             f"'{id_}' is scaled by what its tasks use, between {scaling.replicas_min} and {scaling.replicas_max}: "
             "change 'min' and 'max' at 'x-swarmlet: autoscale:' (or remove it) and deploy again; 'swarmlet explain' "
             "says why it has as many as it has"
         )
-        yield Refusal("autoscaled", SERVICES + id_, message, key="x-swarmlet.autoscale")
+        yield AdmissionRefusal("autoscaled", SERVICES + id_, message, key="x-swarmlet.autoscale")
 
 
-def numbers_are_possible(review: Review) -> Iterator[Refusal]:
+def numbers_are_possible(review: Review) -> Iterator[AdmissionRefusal]:
     for id_, spec in review.change.services.items():
         stored = review.state.services.get(id_)
         before = stored.value.spec if stored else None
@@ -53,20 +53,20 @@ def numbers_are_possible(review: Review) -> Iterator[Refusal]:
             continue
         if not 0 <= spec.replicas <= REPLICAS_MAX:
             message = f"'{id_}' can't have {spec.replicas} replicas: give a number from 0 to {REPLICAS_MAX}"
-            yield Refusal("replicas-out-of-range", SERVICES + id_, message, key="deploy.replicas")
+            yield AdmissionRefusal("replicas-out-of-range", SERVICES + id_, message, key="deploy.replicas")
         elif spec.template.exclusive and spec.replicas > 1:
             message = f"'{id_}' is exclusive: it can have 0 or 1 tasks, not {spec.replicas}"
-            yield Refusal("exclusive", SERVICES + id_, message, key="deploy.replicas")
+            yield AdmissionRefusal("exclusive", SERVICES + id_, message, key="deploy.replicas")
 
 
-def jobs_are_not_restarted(review: Review) -> Iterator[Refusal]:
+def jobs_are_not_restarted(review: Review) -> Iterator[AdmissionRefusal]:
     id_ = review.change.restarts
     if id_ is not None and review.state.services[id_].value.spec.job is not None:
         message = f"'{id_}' is a job, which has runs: begin one with 'swarmlet job run {id_}'"
-        yield Refusal("job-not-restartable", SERVICES + id_, message)
+        yield AdmissionRefusal("job-not-restartable", SERVICES + id_, message)
 
 
-def dependencies_end(review: Review) -> Iterator[Refusal]:
+def dependencies_end(review: Review) -> Iterator[AdmissionRefusal]:
     """Asked of a whole stack only: a service that goes back to an earlier revision waits for nobody who is gone."""
     stack = review.change.declares
     if stack is None:
@@ -75,13 +75,15 @@ def dependencies_end(review: Review) -> Iterator[Refusal]:
     for name, dependencies in depends_on.items():
         for missing in (each for each in dependencies if each not in depends_on):
             message = f"service '{name}' of stack '{stack}' depends on '{missing}', which the stack has not"
-            yield Refusal("unknown-dependency", f"{SERVICES}{stack}.{name}", message, key=f"depends_on.{missing}")
+            yield AdmissionRefusal(
+                "unknown-dependency", f"{SERVICES}{stack}.{name}", message, key=f"depends_on.{missing}"
+            )
     if cycle := circle(depends_on):
         message = f"services of stack '{stack}' depend on each other in a circle: {' -> '.join(cycle)}"
-        yield Refusal("dependency-cycle", STACKS + stack, message)
+        yield AdmissionRefusal("dependency-cycle", STACKS + stack, message)
 
 
-def pods_fit(review: Review) -> Iterator[Refusal]:
+def pods_fit(review: Review) -> Iterator[AdmissionRefusal]:
     """Judged with those members that stay as they are."""
     state, change = review.state, review.change
     in_pods = (id_ for id_, spec in change.services.items() if spec.template.pod)
@@ -92,14 +94,14 @@ def pods_fit(review: Review) -> Iterator[Refusal]:
         known = set(pod_faults(before.values()))
         for fault in pod_faults([*changed, *staying]):
             if fault not in known:
-                yield Refusal("pod", f"{SERVICES}{stack}.{fault.service}", str(fault), key="x-swarmlet.pod")
+                yield AdmissionRefusal("pod", f"{SERVICES}{stack}.{fault.service}", str(fault), key="x-swarmlet.pod")
 
 
 RUNS_AT_ONCE_MAX = 10
 """Of one job whose policy allows several."""
 
 
-def runs_have_their_turn(review: Review) -> Iterator[Refusal]:
+def runs_have_their_turn(review: Review) -> Iterator[AdmissionRefusal]:
     run, beside = review.change.run, review.change.beside
     if run is None:
         return
@@ -114,4 +116,4 @@ def runs_have_their_turn(review: Review) -> Iterator[Refusal]:
     elif not run.nodes and review.state.services[job].value.spec.mode is Mode.GLOBAL:
         why, rule = f"'{job}' is to be done on every node that it may be on, and there is none", "no-node-for-run"
     if why:
-        yield Refusal(rule, SERVICES + job, why, Kind.IN_THE_WAY)
+        yield AdmissionRefusal(rule, SERVICES + job, why, RefusalKind.IN_THE_WAY)

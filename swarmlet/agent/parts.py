@@ -440,7 +440,7 @@ class Agent:
         problems += self.consensus.problems()
         problems += self.consensus.replica.problems()
         problems += feature_level.problems(self.consensus.replica.state, self.membership.observed())
-        if (filling := self.consensus.room.problem(self.consensus.store)) is not None:
+        if (filling := self.consensus.quota.problem(self.consensus.store)) is not None:
             problems.append(filling)
         if (foreign := self.network.foreign_peer()) is not None:
             problems.append(str(foreign))

@@ -42,7 +42,7 @@ class PeerCollector(Collector):
         yield _gauge("swarmlet_store_revision", "Store revision", consensus.store.revision)
         yield _gauge("swarmlet_store_objects", "Objects in the store", consensus.store.object_count)
         yield _gauge("swarmlet_store_size_bytes", "Size of all objects", consensus.store.size_bytes)
-        yield _gauge("swarmlet_store_size_bytes_max", "What is allowed of it", consensus.room.size_bytes_max)
+        yield _gauge("swarmlet_store_size_bytes_max", "What is allowed of it", consensus.quota.size_bytes_max)
         yield _gauge("swarmlet_snapshots_taken", "Snapshots taken of the store", consensus.snapshots.taken)
         longest = consensus.snapshots.longest_step_s
         yield _gauge("swarmlet_snapshot_longest_step_seconds", "Longest hold of the event loop by a snapshot", longest)

@@ -6,12 +6,12 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from swarmlet.admission import FREE_PORTS, HTTP_PORTS, Surroundings
+from swarmlet.admission import FREE_PORTS, HTTP_PORTS, AdmissionContext
 from swarmlet.api.schema.cluster import RaftRole
 from swarmlet.controllers import Situation
-from swarmlet.controllers.nodes.eligibility import Belonging
+from swarmlet.controllers.nodes.eligibility import Eligibility
 from swarmlet.controllers.nodes.feature_level import behind
-from swarmlet.controllers.nodes.records import node_view
+from swarmlet.controllers.nodes.records import node_account
 from swarmlet.controllers.view.pods import held_by_data
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.gossip.memberlist import Memberlist
@@ -72,12 +72,12 @@ class Moment(Struct, frozen=True, dict=True):
         return status is not None and status.ready and self.observed.liveness(task.node) is Liveness.ALIVE
 
     @cached_property
-    def belonging(self) -> Belonging:
+    def eligibility(self) -> Eligibility:
         """Which nodes that are up may have which tasks."""
         voters, now, level = self.voters, self.now, self.state.level
         seen = self.observed.nodes
-        return Belonging(
-            {node.id: node_view(node, seen.get(node.id), voters, now, level) for node in self.nodes_up()},
+        return Eligibility(
+            {node.id: node_account(node, seen.get(node.id), voters, now, level) for node in self.nodes_up()},
             held_by_data(self.state),
         )
 
@@ -86,7 +86,7 @@ class Moment(Struct, frozen=True, dict=True):
 
     def hosts_of(self, service: Service, has_task: Container[NodeId] = ()) -> list[NodeId]:
         """Where a global service or job is to have a task. `has_task`: where it has one."""
-        takes, spec = self.belonging.takes, service.spec
+        takes, spec = self.eligibility.takes, service.spec
         return [node.id for node in self.nodes_up() if takes(node, spec, has_task=node.id in has_task)]
 
 
@@ -114,10 +114,10 @@ class Peer(Struct, frozen=True):
     http_ports: tuple[int, ...] = HTTP_PORTS
     """Where nodes answer for services that have an ingress."""
 
-    def surroundings(self) -> Surroundings:
+    def admission_context(self) -> AdmissionContext:
         observed = self.membership.observed()
         absent = behind(self.consensus.replica.state, observed)
-        return Surroundings.of(observed, self.free_ports, self.http_ports, absent)
+        return AdmissionContext.of(observed, self.free_ports, self.http_ports, absent)
 
     @property
     def node_id(self) -> NodeId:

@@ -7,7 +7,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic import ValidationError
 
-from swarmlet.admission import Kind, Refused
+from swarmlet.admission import RefusalKind, Refused
 from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem, RefusalView
 from swarmlet.drivers.raft.leader_calls import NoLeader, NotTaken, TooManyWrites
 from swarmlet.errors import SwarmletError
@@ -43,9 +43,9 @@ class Superseded(SwarmletError):
 
 
 OF_REFUSALS = {
-    Kind.INVALID: (422, "Refused"),
-    Kind.IN_THE_WAY: (409, "In the way"),
-    Kind.UNKNOWN: (404, "Not found"),
+    RefusalKind.INVALID: (422, "Refused"),
+    RefusalKind.IN_THE_WAY: (409, "In the way"),
+    RefusalKind.UNKNOWN: (404, "Not found"),
 }
 STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (NoLeader, 503, "No leader"),

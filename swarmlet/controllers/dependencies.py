@@ -28,8 +28,8 @@ from msgspec import Struct
 
 from swarmlet.controllers.changes.clocks import changed_at
 from swarmlet.controllers.changes.steps import SERVICE_REMOVED
-from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskView
-from swarmlet.controllers.view.task import seat_key
+from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskRecord
+from swarmlet.controllers.view.task import slot_key
 from swarmlet.model.ids import ServiceId, service_id
 from swarmlet.model.objects import Desired, Service
 from swarmlet.model.observed import Health, Phase
@@ -47,7 +47,7 @@ _WORDS = {
 _EARLY = ": a health check counts after its first 'interval', or 'start_interval' if that is written"
 
 
-class Wait(Struct, frozen=True):
+class DependencyWait(Struct, frozen=True):
     """What a service's next tasks wait for, in words."""
 
     text: str
@@ -55,7 +55,7 @@ class Wait(Struct, frozen=True):
     """Nothing will come of it unless somebody acts."""
 
 
-def waits_for(view: ClusterView, service: Service) -> Wait | None:
+def waits_for(view: ClusterView, service: Service) -> DependencyWait | None:
     if not service.spec.depends_on:
         return None
     tasks = [each for each in view.tasks_of(service.id) if each.task.stop_reason != SERVICE_REMOVED]
@@ -65,10 +65,10 @@ def waits_for(view: ClusterView, service: Service) -> Wait | None:
     waits = [wait for wait in found if wait is not None]
     if not waits:
         return None
-    return Wait("waits for " + " and ".join(wait.text for wait in waits), any(wait.in_vain for wait in waits))
+    return DependencyWait("waits for " + " and ".join(wait.text for wait in waits), any(wait.in_vain for wait in waits))
 
 
-def _has_begun(view: ClusterView, service: Service, tasks: list[TaskView]) -> bool:
+def _has_begun(view: ClusterView, service: Service, tasks: list[TaskRecord]) -> bool:
     """Whether it has had a task of its present revision since that one was deployed."""
     stored = view.state.rollouts.get(service.id)
     if stored is None or stored.value.revision != service.revision:
@@ -77,11 +77,11 @@ def _has_begun(view: ClusterView, service: Service, tasks: list[TaskView]) -> bo
     return any(each.task.revision == service.revision and each.task.created_at >= since for each in reversed(tasks))
 
 
-def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Wait | None:
+def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> DependencyWait | None:
     condition, optional = service.spec.depends_on[name], name in service.spec.optional_dependencies
     found = view.state.services.get(service_id(service.stack, name))
     if found is None:
-        return Wait(f"{name}, which does not exist") if is_first and not optional else None
+        return DependencyWait(f"{name}, which does not exist") if is_first and not optional else None
     dependency = found.value
     if not is_first and not _concerns(service, dependency, condition):
         return None
@@ -95,14 +95,14 @@ def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Wai
         ended_badly = next((each for each in tasks if each.standing is Standing.ENDED and not each.succeeded), None)
         if ended_badly is not None:
             status = "an unknown status" if ended_badly.exit_code is None else f"exit status {ended_badly.exit_code}"
-            return Wait(f"{name}, which ended with {status}", in_vain=ended_badly.exit_code is not None)
+            return DependencyWait(f"{name}, which ended with {status}", in_vain=ended_badly.exit_code is not None)
     mode = dependency.spec.mode
     wanted = len(view.hosts_of(dependency)) if mode is Mode.GLOBAL else view.state.replicas_of(dependency)
-    met = len({seat_key(each.task, mode) for each in tasks if _meets(each, condition)})
+    met = len({slot_key(each.task, mode) for each in tasks if _meets(each, condition)})
     if met >= wanted:
         return None
     hint = _EARLY if condition is DependencyCondition.HEALTHY and any(map(_is_early, tasks)) else ""
-    return Wait(f"{name} ({met} of {wanted} tasks {_WORDS[condition]}{hint})")
+    return DependencyWait(f"{name} ({met} of {wanted} tasks {_WORDS[condition]}{hint})")
 
 
 def _concerns(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
@@ -113,7 +113,7 @@ def _concerns(service: Service, dependency: Service, condition: DependencyCondit
     return dependency.spec.name in service.spec.restarts_with and own == own_revision(dependency.spec.template)
 
 
-def _counts(each: TaskView, dependency: Service, service: Service) -> bool:
+def _counts(each: TaskRecord, dependency: Service, service: Service) -> bool:
     """What is to run before it, or is updated with it, has to be of its present revision."""
     if each.task.revision == dependency.revision:
         return True
@@ -121,14 +121,16 @@ def _counts(each: TaskView, dependency: Service, service: Service) -> bool:
     return not awaited and dependency.spec.name not in service.spec.restarts_with
 
 
-def _fails(each: TaskView) -> bool:
+def _fails(each: TaskRecord) -> bool:
     if each.standing is Standing.ENDED:
         return not each.succeeded
     unhealthy = each.status is not None and each.status.health is Health.UNHEALTHY
     return unhealthy or each.phase is Phase.BACKOFF
 
 
-def _wait_for_run(view: ClusterView, job: Service, policy: JobPolicy, condition: DependencyCondition) -> Wait | None:
+def _wait_for_run(
+    view: ClusterView, job: Service, policy: JobPolicy, condition: DependencyCondition
+) -> DependencyWait | None:
     """For its run to have started; or succeeded, where more is asked for. Not for a clock."""
     if policy.schedule:
         return None
@@ -140,11 +142,11 @@ def _wait_for_run(view: ClusterView, job: Service, policy: JobPolicy, condition:
     if run is not None and run.state is RunState.SUCCEEDED:
         return None
     if run is not None and not run.state.is_active:
-        return Wait(f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}", in_vain=True)
-    return Wait(f"{job.spec.name} (its run has not {missing})")
+        return DependencyWait(f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}", in_vain=True)
+    return DependencyWait(f"{job.spec.name} (its run has not {missing})")
 
 
-def _meets(view: TaskView, condition: DependencyCondition) -> bool:
+def _meets(view: TaskRecord, condition: DependencyCondition) -> bool:
     if condition is DependencyCondition.COMPLETED:
         return view.standing is Standing.ENDED and view.succeeded
     if condition is DependencyCondition.HEALTHY:
@@ -154,7 +156,7 @@ def _meets(view: TaskView, condition: DependencyCondition) -> bool:
     return view.phase is Phase.RUNNING and view.standing in (Standing.READY, Standing.UNREADY)
 
 
-def _is_early(view: TaskView) -> bool:
+def _is_early(view: TaskRecord) -> bool:
     return view.status is not None and view.status.early
 
 
@@ -178,7 +180,7 @@ UNSEEN_FOR_S = 10.0
 UNSEEN_MAX = 2
 """So often one runs again for that: hosts don't lose their power more often in a row."""
 ENDS_RECORDED_MAX = 1_000
-"""By one look; the rest follows with the next."""
+"""By one pass; the rest follows with the next."""
 
 
 def run_again(state: ClusterState, services: Iterable[Service], now: float) -> Iterator[Transaction]:
@@ -202,19 +204,19 @@ def init_ends(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
     return [change for each in islice(news, ENDS_RECORDED_MAX) if (change := _end_of(view, each)) is not None]
 
 
-def _end_of(view: ClusterView, each: TaskView) -> Transaction | None:
+def _end_of(view: ClusterView, each: TaskRecord) -> Transaction | None:
     if each.exit_code is not None:
         return each.stored.changed(ended_with=each.exit_code)
-    seat = seat_key(each.task, Mode.REPLICATED)  # of a global service's tasks, too: they have no slot
+    slot = slot_key(each.task, Mode.REPLICATED)  # of a global service's tasks, too: they have no slot
     others = (other.task for other in view.tasks_of(each.task.service) if other.task.revision == each.task.revision)
-    if sum(other.stop_reason == UNSEEN and seat_key(other, Mode.REPLICATED) == seat for other in others) >= UNSEEN_MAX:
+    if sum(other.stop_reason == UNSEEN and slot_key(other, Mode.REPLICATED) == slot for other in others) >= UNSEEN_MAX:
         return None
     if may_yet_be_seen(view, each):
         return None
     return each.stored.changed(desired=Desired.STOP, stop_reason=UNSEEN, stopped_at=view.now)
 
 
-def may_yet_be_seen(view: ClusterView, each: TaskView) -> bool:
+def may_yet_be_seen(view: ClusterView, each: TaskRecord) -> bool:
     """How a task ended a moment ago."""
     unseen_until = changed_at(view, each) + UNSEEN_FOR_S
     view.wake_after(unseen_until)

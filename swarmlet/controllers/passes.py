@@ -128,7 +128,7 @@ class Passes:
     def part(self, situation: Situation) -> Outcome | None:
         """Decides about those services of which something else may be said than before; None where that won't do."""
         situation = legible(situation)
-        dirty = self._dirty.look(situation.state, situation.observed)
+        dirty = self._dirty.take(situation.state, situation.observed)
         kept, self._kept = self._kept, None
         due = _due(kept, situation, dirty) if kept is not None and _is_alike(kept, situation, dirty) else None
         if kept is None or due is None:
@@ -187,7 +187,7 @@ def _due(kept: _Kept, situation: Situation, dirty: Dirty) -> frozenset[ServiceId
 
     view.state, view.now, view.aside = state, now, aside
     view.hear_of(heard_of)
-    view.look_at(changed, situation.observed, situation.leases)
+    view.refresh(changed, situation.observed, situation.leases)
     if not changed.isdisjoint(kept.in_pods):
         view.pods = stand_together(state, view.tasks, aside)
 
@@ -211,7 +211,7 @@ def _cache_changed(view: ClusterView, node: ObservedNode) -> bool:
 def _room(view: ClusterView, services: Iterable[ServiceId]) -> list[tuple[object, ...]]:
     """What the tasks of these services take of their nodes, and what counts of them in the spread."""
     return [
-        (each.id, each.runs, bool(each.leaves), each.standing is Standing.ENDED, takes_nothing(view, each))
+        (each.id, each.runs, bool(each.eviction_reason), each.standing is Standing.ENDED, takes_nothing(view, each))
         for id_ in sorted(services)
         for each in (*view.tasks_of(id_), *view.run_tasks_of(id_))
     ]

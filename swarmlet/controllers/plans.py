@@ -17,9 +17,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from msgspec import Struct, field
 
 from swarmlet.controllers.jobs.runs import RunPlan, plan_runs
+from swarmlet.controllers.services.eviction import DisruptionBudget, may_stop_first
 from swarmlet.controllers.services.plan import ServicePlan, plan_service
-from swarmlet.controllers.services.relocation import Budget, may_stop_first
-from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskView
+from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskRecord
 from swarmlet.controllers.view.pods import PodKey, key_of
 from swarmlet.model.ids import NO_NODE, ServiceId, StackName
 from swarmlet.model.service.job import RunId
@@ -55,7 +55,7 @@ class Plans(Struct, frozen=True):
         return any(each.vacancies for each in self.services.values()) or any(runs)
 
 
-Groups = Mapping[PodKey, Sequence[TaskView]]
+Groups = Mapping[PodKey, Sequence[TaskRecord]]
 
 
 def let_leave(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None:
@@ -77,8 +77,8 @@ def let_leave(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None
                 budgets[id_].unavailable += 1
             for each in tasks:
                 plan = plans[each.task.service]
-                plan.stop(each, each.leaves, plan.compare, each.node_compare, if_others_stay=True)
-                plan.clear_seats()
+                plan.stop(each, each.eviction_reason, plan.compare, each.node_compare, if_others_stay=True)
+                plan.clear_slots()
     for id_, count in homeless.items():
         plans[id_].stay(view, count)
     for id_, obstacles in waiting.items():
@@ -88,7 +88,7 @@ def let_leave(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None
 
 
 def _groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> Groups:
-    found: dict[PodKey, list[TaskView]] = defaultdict(list)
+    found: dict[PodKey, list[TaskRecord]] = defaultdict(list)
     for id_, plan in plans.items():
         for each in plan.leaving:
             key = key_of(each.task)
@@ -97,19 +97,19 @@ def _groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> Groups
     return found
 
 
-def _services_of(view: ClusterView, key: PodKey, tasks: Iterable[TaskView]) -> set[ServiceId]:
+def _services_of(view: ClusterView, key: PodKey, tasks: Iterable[TaskRecord]) -> set[ServiceId]:
     """The members, and services that were some when these tasks were made."""
     return {each.id for each in view.pods.members.get((key.stack, key.pod), ())} | {each.task.service for each in tasks}
 
 
-def _budget(plan: ServicePlan, groups: Groups) -> Budget:
-    budget = Budget.of(plan.service.spec.max_unavailable, plan.seats.values(), plan.wanted, plan.excused)
+def _budget(plan: ServicePlan, groups: Groups) -> DisruptionBudget:
+    budget = DisruptionBudget.of(plan.service.spec.max_unavailable, plan.slots.values(), plan.wanted, plan.excused)
     own = plan.service.stack, plan.service.spec.template.pod
-    seats = [plan.seats.get((key.slot, NO_NODE)) for key in groups if key[:2] == own and key.slot <= plan.wanted]
-    lost_till_then = sum(seat is None or not (_may_serve(seat.best) or seat.best.id in plan.excused) for seat in seats)
+    slots = [plan.slots.get((key.slot, NO_NODE)) for key in groups if key[:2] == own and key.slot <= plan.wanted]
+    lost_till_then = sum(slot is None or not (_may_serve(slot.best) or slot.best.id in plan.excused) for slot in slots)
     budget.unavailable = max(0, budget.unavailable - lost_till_then)
     return budget
 
 
-def _may_serve(task: TaskView) -> bool:
+def _may_serve(task: TaskRecord) -> bool:
     return task.standing is not Standing.UNREADY

@@ -24,20 +24,20 @@ from msgspec.structs import replace
 from swarmlet.controllers.addresses import given_addresses, given_subnets
 from swarmlet.controllers.changes.clocks import taken_back
 from swarmlet.controllers.changes.collection import collected
-from swarmlet.controllers.changes.steps import Stop, pack
+from swarmlet.controllers.changes.steps import StopDecision, pack
 from swarmlet.controllers.dependencies import init_ends
 from swarmlet.controllers.outcome import Decisions, Outcome, Situation, legible
 from swarmlet.controllers.placement.allocations import Allocations
 from swarmlet.controllers.placement.jobs import plan_job
 from swarmlet.controllers.placement.rebalance import gently
-from swarmlet.controllers.placement.reservations import Reservations
+from swarmlet.controllers.placement.reservations import ReservationLedger
 from swarmlet.controllers.placement.tasks import Placing
 from swarmlet.controllers.plans import Plans
 from swarmlet.controllers.scaling.autoscale import scale_all
 from swarmlet.controllers.scaling.sleep import put_to_sleep
 from swarmlet.controllers.services.dead_tasks import clear_removed, expire
+from swarmlet.controllers.services.eviction import request_eviction
 from swarmlet.controllers.services.plan import ServicePlan, finish
-from swarmlet.controllers.services.relocation import marked
 from swarmlet.controllers.view.cluster import ClusterView
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.observed import ServiceProblem
@@ -85,15 +85,15 @@ def decide(
         plans |= Plans.of(view, more)
     allocations.outdate(plans, view.with_tasks() if among is None else among)
     decisions = Decisions(frozenset(among or ()))
-    _place(view, Reservations(view, plans, allocations, is_whole=among is None), among, decisions)
-    _conclude(view, plans, among, decisions)
+    _place(view, ReservationLedger(view, plans, allocations, is_whole=among is None), among, decisions)
+    _finish(view, plans, among, decisions)
     return decisions
 
 
 def _place(
-    view: ClusterView, reservations: Reservations, among: Collection[ServiceId] | None, decisions: Decisions
+    view: ClusterView, reservations: ReservationLedger, among: Collection[ServiceId] | None, decisions: Decisions
 ) -> None:
-    """The important first; all empty seats before what runs beside others."""
+    """The important first; all empty slots before what runs beside others."""
     plans, placing = reservations.plans.services, Placing(view, reservations)
     declared = view.state.services
     ids = (declared.keys() if among is None else declared.keys() & among) - view.aside
@@ -124,7 +124,7 @@ def _claim(plan: ServicePlan | None) -> int:
     return 0 if any(plan.files_at(each) for each in vacancies) else 1
 
 
-def _conclude(view: ClusterView, plans: Plans, among: Collection[ServiceId] | None, decisions: Decisions) -> None:
+def _finish(view: ClusterView, plans: Plans, among: Collection[ServiceId] | None, decisions: Decisions) -> None:
     of_jobs, decisions.of_services = decisions.of_services, {}
     for id_, plan in plans.services.items():
         with view.deciding_on(id_):
@@ -185,7 +185,7 @@ def _left_alone(service: ServiceId, why: str) -> ServiceProblem:
 
 SURVIVORS_COMPARED_MAX = 1_000
 """A scale-down holds only if the tasks that are to stay still do. Of very large services not all are compared:
-one task too few of thousands is put right by the next look."""
+one task too few of thousands is put right by the next pass."""
 
 NODES_NAMED_MAX = 10
 """In a transaction's reason."""
@@ -193,7 +193,7 @@ NODES_NAMED_MAX = 10
 
 def commit_service(view: ClusterView, plan: ServicePlan, decisions: Decisions) -> None:
     joined, alone, surplus = _steps(view, plan)
-    said = _reason(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.unmarked))
+    said = _reason(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.spared))
     reason, progress, of_rollout = said, plan.progress, plan.progress.step()
     if of_rollout and not progress.rolls_back:
         # What a rollout comes to is known before its tasks move.
@@ -203,7 +203,7 @@ def commit_service(view: ClusterView, plan: ServicePlan, decisions: Decisions) -
     survivors = tuple(islice(staying, SURVIVORS_COMPARED_MAX)) if surplus else ()
     transactions = pack(alone, reason) + pack(surplus, said, survivors)
     # Tasks that are left where they are may be among the survivors: written after these were compared.
-    transactions += pack([marked(task.stored, "") for task in plan.unmarked if task.id not in plan.stops], said)
+    transactions += pack([request_eviction(task.stored, "") for task in plan.spared if task.id not in plan.stops], said)
     if of_rollout and progress.rolls_back:
         # A service changes only after what compares it.
         transactions += pack([of_rollout], progress.describe())
@@ -211,7 +211,7 @@ def commit_service(view: ClusterView, plan: ServicePlan, decisions: Decisions) -
     decisions.of_services[plan.service.id] = transactions
 
 
-def commit_removed(view: ClusterView, service: ServiceId, stops: Sequence[Stop], decisions: Decisions) -> None:
+def commit_removed(view: ClusterView, service: ServiceId, stops: Sequence[StopDecision], decisions: Decisions) -> None:
     """Tasks that are left of a service, or of a job's runs."""
     decisions.with_nodes += [stop.step(view.now) for stop in stops if stop.rests_on_change]
     alone = [stop.step(view.now) for stop in stops if not stop.rests_on_change]
@@ -239,7 +239,7 @@ def _steps(view: ClusterView, plan: ServicePlan) -> tuple[list[Transaction], lis
             successor = created.pop(successors[id_])
             step, touches = step.plus(successor.step), touches or successor.node.changes
         if stop.if_others_stay and not stop.drop:
-            if not touches:  # else it is for the next look: it rests on its node as it was and on the others, both
+            if not touches:  # else it is for the next pass: it rests on its node as it was and on the others, both
                 surplus.append(step)
         else:
             (joined if touches else alone).append(step)
@@ -248,8 +248,8 @@ def _steps(view: ClusterView, plan: ServicePlan) -> tuple[list[Transaction], lis
     return joined, alone, surplus
 
 
-def _reason(service: ServiceId, stops: Collection[Stop], created: int = 0, unmarked: int = 0) -> str:
+def _reason(service: ServiceId, stops: Collection[StopDecision], created: int = 0, spared: int = 0) -> str:
     stopped = sum(not stop.drop for stop in stops)
     forgotten = len(stops) - stopped
-    counts = {"created": created, "told to stop": stopped, "forgotten": forgotten, "left where they are": unmarked}
+    counts = {"created": created, "told to stop": stopped, "forgotten": forgotten, "left where they are": spared}
     return f"{service}: tasks " + ", ".join(f"{count} {what}" for what, count in counts.items() if count)

@@ -26,7 +26,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import Struct, field
 
-from swarmlet.admission import Refusal, Refused, named_node
+from swarmlet.admission import AdmissionRefusal, Refused, named_node
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import VOTERS, VoterList
 from swarmlet.model.observed import Liveness, ObservedState
@@ -50,7 +50,7 @@ class VoterSettings(Struct, frozen=True):
 DEFAULT_SETTINGS = VoterSettings()
 
 
-class Consensus(Struct, frozen=True):
+class ConsensusStatus(Struct, frozen=True):
     """What the leader's own consensus knows."""
 
     leader: NodeId
@@ -90,7 +90,7 @@ def voters_wanted(live: int, lasting: int, staying: int, voters: int) -> int:
 
 
 def next_change(
-    consensus: Consensus,
+    consensus: ConsensusStatus,
     members: GossipView,
     now: float,
     listed: frozenset[NodeId] | None = None,
@@ -117,8 +117,8 @@ def next_change(
     return Remove(min(departed)) if departed else None
 
 
-def next_look_s(
-    consensus: Consensus, members: GossipView, now: float, settings: VoterSettings = DEFAULT_SETTINGS
+def next_change_s(
+    consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings = DEFAULT_SETTINGS
 ) -> float | None:
     """In how many seconds the passing of time alone may change the answer; None if never."""
     limits = {Liveness.DEAD: (settings.dead_after_s,), Liveness.LEFT: (settings.dead_after_s, settings.left_after_s)}
@@ -133,7 +133,7 @@ def next_look_s(
 class _Scene:
     """Who is what, at one moment."""
 
-    def __init__(self, consensus: Consensus, members: GossipView, now: float, settings: VoterSettings) -> None:
+    def __init__(self, consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings) -> None:
         self.consensus, self.members = consensus, members
         self.live = frozenset(n for n, each in members.of.items() if each is Liveness.ALIVE) | {consensus.leader}
         known = consensus.voters | consensus.learners | self.live
@@ -255,4 +255,4 @@ def warnings(count: int) -> list[str]:
 
 
 def _refused(rule: str, message: str) -> Refused:
-    return Refused(Refusal(rule, VOTER_LIST, message))
+    return Refused(AdmissionRefusal(rule, VOTER_LIST, message))

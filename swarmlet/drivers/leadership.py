@@ -36,7 +36,7 @@ from swarmlet.model.observed import Liveness, ServiceProblem
 from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import Transaction
 
-LOOK_AGAIN_S = 5.0
+RESYNC_S = 5.0
 """Nothing urgent waits for this: every change wakes the leader, and controllers name the time they wait for."""
 SHORTEST_WAIT_S = 0.05
 REST_S_MAX = 0.1
@@ -98,8 +98,8 @@ class Leadership:
         with listening(consensus.role_changed, consensus.replica.changed, *observed) as woken:
             while True:
                 woken.clear()
-                wait_s = LOOK_AGAIN_S
-                self._sightings.look(self._liveness(), time.monotonic())
+                wait_s = RESYNC_S
+                self._sightings.observe(self._liveness(), time.monotonic())
                 if consensus.is_leader:
                     wait_s = await self._round()
                     await asyncio.sleep(min(self._pass_took_s, REST_S_MAX))
@@ -108,9 +108,9 @@ class Leadership:
                 await wait_at_most(woken, wait_s)
 
     async def _round(self) -> float:
-        """One look at everything; for how long nothing will have to be done if nothing changes, in seconds."""
+        """One round of all duties; for how long nothing will have to be done if nothing changes, in seconds."""
         self.counters["rounds"] += 1
-        waits_s, failures = [LOOK_AGAIN_S], list[Exception]()
+        waits_s, failures = [RESYNC_S], list[Exception]()
         duties: tuple[Callable[[], Awaitable[float]], ...] = (self._raise_level, self._decide, self._look_after_voters)
         for duty in duties:
             try:
@@ -181,7 +181,7 @@ class Leadership:
                 settings=self._settings,
                 listening_since=wall_now - listened_s,
                 leases=self._leases(wall_now),
-                unused_s=self._uses.look(state, observed, now),
+                unused_s=self._uses.observe(state, observed, now),
                 aside=aside,
                 leapt_at=self._clocks.leapt_at,
             )
@@ -195,7 +195,7 @@ class Leadership:
             return SHORTEST_WAIT_S  # then for all others
         refused = await self._commit(outcome)
         self._faults.keep(aside.keys() | refused)
-        waits_s = [LOOK_AGAIN_S]
+        waits_s = [RESYNC_S]
         if outcome.wake_at is not None:
             waits_s.append(outcome.wake_at - self._clocks.now())
         if (retry_in_s := self._faults.retry_in_s(time.monotonic())) is not None:
@@ -208,7 +208,7 @@ class Leadership:
         change = feature_level.raised(self._consensus.replica.state, self._membership.observed(), members)
         if change is not None and (await self._consensus.submit(change)).succeeded:
             log.info("feature_level_raised", reason=change.reason)
-        return LOOK_AGAIN_S
+        return RESYNC_S
 
     async def _commit(self, outcome: Outcome) -> set[ServiceId]:
         """Whose transactions were refused, which is noted."""
@@ -267,8 +267,8 @@ class Leadership:
         view = self._view()
         change = voters.next_change(view, members, now, listed, self._voter_settings)
         if change is None:
-            wait_s = voters.next_look_s(view, members, now, self._voter_settings)
-            return LOOK_AGAIN_S if wait_s is None else min(LOOK_AGAIN_S, max(SHORTEST_WAIT_S, wait_s))
+            wait_s = voters.next_change_s(view, members, now, self._voter_settings)
+            return RESYNC_S if wait_s is None else min(RESYNC_S, max(SHORTEST_WAIT_S, wait_s))
         await self._consensus.change_membership(change)
         log.info("membership_changed", change=str(change))
         return SHORTEST_WAIT_S
@@ -289,9 +289,9 @@ class Leadership:
     def _liveness(self) -> dict[NodeId, Liveness]:
         return {member.node_id: member.liveness for member in self._membership.members().values()}
 
-    def _view(self) -> voters.Consensus:
+    def _view(self) -> voters.ConsensusStatus:
         raft = self._consensus.raft
-        return voters.Consensus(
+        return voters.ConsensusStatus(
             leader=self._consensus.node_id,
             voters=raft.membership.voters,
             learners=raft.membership.learners,
@@ -319,7 +319,7 @@ class Sightings:
         self.listening_since: float | None = None
         """When this peer first knew of another one; None before."""
 
-    def look(self, liveness: Mapping[NodeId, Liveness], now: float) -> None:
+    def observe(self, liveness: Mapping[NodeId, Liveness], now: float) -> None:
         """To be told of every change, whether this peer leads or not."""
         gone = [node for node, each in liveness.items() if each in GONE]
         self._gone_since = {node: self._gone_since.get(node, now) for node in gone}

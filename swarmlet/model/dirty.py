@@ -1,4 +1,4 @@
-"""Dirty sets: what changed between two looks at the cluster, so that what is derived from it costs what changed.
+"""Dirty sets: what changed in the cluster between two passes, so that what is derived from it costs what changed.
 
 Rules:
 - Objects and records are never changed, only replaced: another object is a change, the same one is none. So nobody has
@@ -50,11 +50,11 @@ class DirtySets(Struct):
     _unreadable: Mapping[str, object] = field(default_factory=dict)
     _observed: Mapping[NodeId, ObservedNode] = field(default_factory=dict)
 
-    def look(self, state: ClusterState, observed: ObservedState) -> Dirty:
-        """What is another than at the last look; at the first one, all that there is."""
+    def take(self, state: ClusterState, observed: ObservedState) -> Dirty:
+        """What has changed since the last call; at the first one, everything."""
         services, nodes, cluster = set[ServiceId](), set[NodeId](), False
         if state is not self._state or state.revision != self._revision:
-            cluster = self._look_at_agreed(state, services, nodes)
+            cluster = self._compare_agreed(state, services, nodes)
         heard_of = frozenset(changed(self._observed, observed.nodes))
         for id_ in heard_of:
             known, now = self._observed.get(id_), observed.nodes.get(id_)
@@ -66,7 +66,7 @@ class DirtySets(Struct):
         self._observed = observed.nodes
         return Dirty(frozenset(services), frozenset(nodes), heard_of, cluster)
 
-    def _look_at_agreed(self, state: ClusterState, services: set[ServiceId], nodes: set[NodeId]) -> bool:
+    def _compare_agreed(self, state: ClusterState, services: set[ServiceId], nodes: set[NodeId]) -> bool:
         """Adds to the sets; whether anything changed that belongs to neither."""
         before, unreadable = self._agreed, self._unreadable
         self._state, self._revision = state, state.revision

@@ -74,10 +74,10 @@ class Task(Stored, key=TASKS + "{id}"):
     stopped_at: float = 0.0
     """Wall time at which `desired` became STOP."""
     generation: int = 0
-    """How many tasks its seat has had before; 0 where nobody counted. Leaders' clocks may differ, this does not."""
+    """How many tasks its slot has had before; 0 where nobody counted. Leaders' clocks may differ, this does not."""
     relocate: str = ""
     """Why it is to leave its node as soon as another one serves in its place; empty while it is to stay. Besides this
-    mark, a drain of its node or a taint there makes it leave (see `controllers.services.relocation`)."""
+    request, a drain of its node or a taint there makes it leave (see `controllers.services.eviction`)."""
     relocate_to: NodeId = NodeId("")
     """Where the other one is to start; empty leaves it to the scheduler."""
     ended_with: int | None = None

@@ -15,7 +15,7 @@ class NodeSettings(Struct, frozen=True):
     """So much of the delay, more or less: tasks that fail for one cause (a lost database) don't return as one."""
     park_after: int = 10
     """Failed runs in a row, within two minutes at least, after which a task is parked: nothing mends it by itself."""
-    park_hopeless_after: int = 6
+    park_unrunnable_after: int = 6
     """The same where the engine refuses the start, or the program can't be run at all (exit status 126 or 127)."""
     made_anew_after: int = 3
     """Refused starts of a container that has never run, after which another one takes its place."""

@@ -4,5 +4,5 @@ Pure. Rules: a filter refuses a node and says why; a score ranks the nodes that 
 equal nodes are told apart by name and id, so that the same question has the same answer on every peer.
 """
 
-from swarmlet.scheduler.nodes import Cluster, NodeView, PlacementRequest
+from swarmlet.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
 from swarmlet.scheduler.placement import ClusterCapacity, NodeVerdict, Placed, Unplaceable, explain

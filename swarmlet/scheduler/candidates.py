@@ -15,15 +15,15 @@ from collections.abc import Iterable, Mapping
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.placement import NODE_ID
-from swarmlet.scheduler.nodes import Cluster, NodeView
+from swarmlet.scheduler.nodes import Cluster, NodeAccount
 from swarmlet.scheduler.rules import Prepared, Rank
 
-_Entry = tuple[Rank, NodeView]
+_Entry = tuple[Rank, NodeAccount]
 """A rank ends with the node's id, so none are equal."""
 
 
 class Candidates:
-    def __init__(self, prepared: Prepared, nodes: Iterable[NodeView], cluster: Cluster) -> None:
+    def __init__(self, prepared: Prepared, nodes: Iterable[NodeAccount], cluster: Cluster) -> None:
         """`nodes`: those that no fixed filter refuses."""
         self._rankings = [ranking for _, ranking in prepared.scores]
         self._own_values = [ranking.own or ranking.value for ranking in self._rankings if NODE_ID in ranking.per]
@@ -40,7 +40,7 @@ class Candidates:
                 self._best.append((rank, number))
         heapq.heapify(self._best)
 
-    def best(self) -> NodeView | None:
+    def best(self) -> NodeAccount | None:
         while self._best:
             rank, number = self._best[0]
             current = self._rank(number)
@@ -67,17 +67,17 @@ class Candidates:
         else:
             heapq.heapreplace(self._best, (rank, number))
 
-    def _make_cells(self, nodes: Iterable[NodeView], values: list[Mapping[NodeId, str]]) -> list[list[_Entry]]:
+    def _make_cells(self, nodes: Iterable[NodeAccount], values: list[Mapping[NodeId, str]]) -> list[list[_Entry]]:
         cells: dict[tuple[str, ...], list[_Entry]] = defaultdict(list)
         for node in nodes:
             if not self._is_refused(node):
                 cells[tuple([value[node.id] for value in values])].append(self._entry(node))
         return list(cells.values())
 
-    def _is_refused(self, node: NodeView) -> bool:
+    def _is_refused(self, node: NodeAccount) -> bool:
         return any([refusal(node) is not None for refusal in self._own_refusals])
 
-    def _entry(self, node: NodeView) -> _Entry:
+    def _entry(self, node: NodeAccount) -> _Entry:
         return (*[value(node) for value in self._own_values], node.name, node.id), node
 
     def _rank(self, number: int) -> Rank | None:

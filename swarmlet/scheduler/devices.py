@@ -11,7 +11,7 @@ Decision record 0065.
 from collections.abc import Iterable, Iterator
 
 from swarmlet.model.spec import ALL_DEVICES
-from swarmlet.scheduler.nodes import Allocated, Cluster, NodeView, PlacementRequest
+from swarmlet.scheduler.nodes import Allocated, Cluster, NodeAccount, PlacementRequest
 from swarmlet.scheduler.rules import Refusing
 
 NOT_KNOWN = "its capacity is not known yet"
@@ -21,7 +21,7 @@ def devices_fit(request: PlacementRequest, cluster: Cluster) -> Iterator[Refusin
     """Enough of them are free, and those that are asked for by their ids."""
     wanted, ids = request.reservations.devices, request.reservations.device_ids
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         if node.capacity is None:
             return NOT_KNOWN
         for kind, count in wanted.items():
@@ -40,7 +40,7 @@ def devices_fit(request: PlacementRequest, cluster: Cluster) -> Iterator[Refusin
         yield Refusing(refusal)
 
 
-def _ids_refusal(node: NodeView, kind: str, wanted: Iterable[str]) -> str | None:
+def _ids_refusal(node: NodeAccount, kind: str, wanted: Iterable[str]) -> str | None:
     """Why a task can't have the devices that it asks for by their ids."""
     if kind not in node.device_ids:
         return f"does not name its {kind}" if node.devices(kind) else f"has no {kind}"
@@ -59,7 +59,7 @@ def _ids_refusal(node: NodeView, kind: str, wanted: Iterable[str]) -> str | None
     return None
 
 
-def own_devices(request: PlacementRequest, node: NodeView, cluster: Cluster) -> Allocated:
+def own_devices(request: PlacementRequest, node: NodeAccount, cluster: Cluster) -> Allocated:
     chosen = {}
     for kind, count in request.reservations.devices.items():
         ids = node.device_ids.get(kind, ())

@@ -16,7 +16,7 @@ from swarmlet.model.service.placement import (
     platform_parts,
 )
 from swarmlet.scheduler.devices import NOT_KNOWN, devices_fit
-from swarmlet.scheduler.nodes import Cluster, NodeView, PlacementRequest
+from swarmlet.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
 from swarmlet.scheduler.rules import Refusing
 
 CPU_ROUNDING = 1e-6
@@ -63,7 +63,7 @@ def taints_are_tolerated(request: PlacementRequest, cluster: Cluster) -> Refusal
     """The task puts up with every taint of the node."""
     placement = request.placement
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         for taint in node.taints:
             if not placement.tolerates(taint):
                 return f"has the taint {taint}, which is not tolerated"
@@ -81,7 +81,7 @@ def platform_matches(request: PlacementRequest, cluster: Cluster) -> Refusals:
         return
     os, wanted = platform_parts(request.placement.platform)
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         if node.os == os and wanted in ("", node.architecture):
             return None
         found = f"is {node.os}/{node.architecture}" if node.os else "has a platform that is not known yet"
@@ -94,7 +94,7 @@ def constraints_hold(request: PlacementRequest, cluster: Cluster) -> Refusals:
     """`deploy.placement.constraints`: all of them."""
     constraints = request.placement.constraints
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         for constraint in constraints:
             found = node.attribute(constraint.attribute)
             if not constraint.holds(found):
@@ -130,7 +130,7 @@ def not_repelled(request: PlacementRequest, cluster: Cluster) -> Refusals:
         yield _counting(places.count, "a task that keeps away from it", per, refused=True)
 
 
-def neighbours(wish: ServiceAffinity, cluster: Cluster) -> Callable[[NodeView], int]:
+def neighbours(wish: ServiceAffinity, cluster: Cluster) -> Callable[[NodeAccount], int]:
     """How many tasks of the other service are in a node's place."""
     service = ServiceId(wish.service)
     if wish.per == NODE_ID:
@@ -138,12 +138,12 @@ def neighbours(wish: ServiceAffinity, cluster: Cluster) -> Callable[[NodeView], 
     return cluster.tasks(wish.per, service).count
 
 
-def _counting(count: Callable[[NodeView], int], who: str, per: str, *, refused: bool) -> Refusing:
+def _counting(count: Callable[[NodeAccount], int], who: str, per: str, *, refused: bool) -> Refusing:
     """Of places, those that have such tasks are `refused`, or else those that have none."""
     return Refusing(lambda node: f"{who} is {place_text(per, node)}" if (count(node) > 0) is refused else None, per)
 
 
-def place_text(per: str, node: NodeView) -> str:
+def place_text(per: str, node: NodeAccount) -> str:
     return "there" if per == NODE_ID else f"where {per} is {node.attribute(per) or 'not set'}"
 
 
@@ -154,7 +154,7 @@ def per_node_limit(request: PlacementRequest, cluster: Cluster) -> Refusals:
     """`max_replicas_per_node`."""
     limit, service = request.placement.per_node_max, request.service
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         count = node.tasks_of.get(service, 0)
         return None if count < limit else f"has {count} of its tasks, and {limit} is the most a node may get"
 
@@ -166,7 +166,7 @@ def image_can_be_had(request: PlacementRequest, cluster: Cluster) -> Refusals:
     """The node did not fail to get the task's image of late, or has it by now."""
     image = request.image
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         return "could not get the image" if image in node.images_missed and image not in node.images else None
 
     if any(node.images_missed for node in cluster.nodes.values()):
@@ -177,7 +177,7 @@ def disk_takes_writes(request: PlacementRequest, cluster: Cluster) -> Refusals:
     """The node may not be able to start it. What belongs there goes there all the same, above all to its data."""
     volumes = frozenset(request.volumes)
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         return DISK_FAILED if node.disk_failed and volumes.isdisjoint(node.volumes) else None
 
     belongs_there = request.on_every_node or request.has_files
@@ -189,7 +189,7 @@ def host_ports_free(request: PlacementRequest, cluster: Cluster) -> Refusals:
     """A port that a task binds on the node itself (`network_mode: host`) is nobody else's."""
     ports = request.host_ports
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         taken = next((port for port in ports if node.host_ports.get(port, 0)), None)
         return None if taken is None else f"port {taken} of the node is taken"
 
@@ -203,7 +203,7 @@ def resources_fit(request: PlacementRequest, cluster: Cluster) -> Refusals:
     if not cpus and not memory_bytes:
         return
 
-    def refusal(node: NodeView) -> str | None:
+    def refusal(node: NodeAccount) -> str | None:
         capacity = node.capacity
         if capacity is None:
             return NOT_KNOWN
@@ -236,7 +236,7 @@ def size_text(size_bytes: int) -> str:
     return f"{size_bytes} bytes" if size_bytes else "0 MiB"
 
 
-BELONGING = (platform_matches, constraints_hold)
+ELIGIBILITY = (platform_matches, constraints_hold)
 """What a node has to be for a service, however full it is, whether or not it answers, whatever people said of it."""
 
 FILTERS = (
@@ -245,7 +245,7 @@ FILTERS = (
     node_is_new_enough,
     node_is_not_cordoned,
     taints_are_tolerated,
-    *BELONGING,
+    *ELIGIBILITY,
     beside_others,
     away_from_others,
     not_repelled,

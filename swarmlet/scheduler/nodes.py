@@ -1,8 +1,8 @@
 """What the rules look at: one task that wants a place, one node with what is assigned to it, and all nodes together.
 
-A `NodeView` is a running account: `book` is its only change; everything else about it stays as it is for as long as the
-view is used. A task that is `leaving` (told to stop, or about to be replaced) takes its room until
-it is gone, but is no part of the spread and keeps nobody away.
+Only `book` changes a `NodeAccount`; everything else about it stays as it is for as long as the account is used. A task
+that is `leaving` (told to stop, or about to be replaced) takes its room until it is gone, but is no part of the spread
+and keeps nobody away.
 """
 
 from collections import Counter, defaultdict
@@ -52,7 +52,7 @@ class PlacementRequest(Struct, frozen=True):
         ]
 
 
-class NodeView(Struct):
+class NodeAccount(Struct):
     id: NodeId
     name: str
     status: NodeStatus
@@ -130,7 +130,7 @@ class NodeView(Struct):
                 for place in request.repels:
                     self.repelled[place] = self.repelled.get(place, 0) + count
 
-    def with_tasks_of(self, account: "NodeView") -> Self:
+    def with_tasks_of(self, account: "NodeAccount") -> Self:
         """Count what another view of the same node does, and go on from there alone."""
         self.reserved_cpus, self.reserved_memory_bytes = account.reserved_cpus, account.reserved_memory_bytes
         self.reserved_devices, self.held = dict(account.reserved_devices), dict(account.held)
@@ -157,7 +157,7 @@ class Places(Struct, frozen=True):
     of: Mapping[NodeId, str]
     counts: Counts
 
-    def count(self, node: NodeView) -> int:
+    def count(self, node: NodeAccount) -> int:
         return self.counts.get(self.of[node.id], 0)
 
 
@@ -167,7 +167,7 @@ class Cluster:
     Counts are made when first asked for and kept up to date as tasks are booked through here.
     """
 
-    def __init__(self, nodes: Iterable[NodeView]) -> None:
+    def __init__(self, nodes: Iterable[NodeAccount]) -> None:
         self.nodes = {node.id: node for node in nodes}
         self.downs_max = max((node.downs for node in self.nodes.values()), default=0)
         self._total: Counter[ServiceId] = Counter()
@@ -203,7 +203,7 @@ class Cluster:
             return {}
         return {per: Places(self.values(per), counts) for per, counts in self._repelled[service].items()}
 
-    def book(self, node: NodeView, request: PlacementRequest, count: int, leaving: bool) -> None:
+    def book(self, node: NodeAccount, request: PlacementRequest, count: int, leaving: bool) -> None:
         node.book(request, count, leaving)
         if leaving:
             return
@@ -216,7 +216,7 @@ class Cluster:
             for per, service in request.repels:
                 self._repel(node, per, service, count)
 
-    def _repel(self, node: NodeView, per: str, service: ServiceId, count: int) -> None:
+    def _repel(self, node: NodeAccount, per: str, service: ServiceId, count: int) -> None:
         counts = self._repelled[service].setdefault(per, {})
         value = self.values(per)[node.id]
         counts[value] = counts.get(value, 0) + count

@@ -20,7 +20,7 @@ from swarmlet.model.service.placement import Constraint, Toleration
 from swarmlet.scheduler.candidates import Candidates
 from swarmlet.scheduler.devices import own_devices
 from swarmlet.scheduler.filters import FILTERS
-from swarmlet.scheduler.nodes import Cluster, NodeView, PlacementRequest
+from swarmlet.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
 from swarmlet.scheduler.rules import Prepared, Rank, Rules, name_of
 from swarmlet.scheduler.scores import SCORES
 
@@ -62,13 +62,13 @@ def explain(request: PlacementRequest, cluster: Cluster) -> list[NodeVerdict]:
     """
     prepared = Prepared.of(request, cluster, RULES)
 
-    def order(node: NodeView) -> tuple[bool, Rank]:
+    def order(node: NodeAccount) -> tuple[bool, Rank]:
         return prepared.refusal(node) is not None, prepared.rank(node)
 
     return [_verdict(prepared, node) for node in sorted(cluster.nodes.values(), key=order)]
 
 
-def _verdict(prepared: Prepared, node: NodeView) -> NodeVerdict:
+def _verdict(prepared: Prepared, node: NodeAccount) -> NodeVerdict:
     rules = []
     for rule, refusing in prepared.filters:
         reason = refusing.refusal(node)
@@ -78,7 +78,7 @@ def _verdict(prepared: Prepared, node: NodeView) -> NodeVerdict:
     return NodeVerdict(node.id, node.name, not any(rule.refused for rule in rules), tuple(rules))
 
 
-def refused_by(prepared: Prepared, nodes: Iterable[NodeView]) -> Unplaceable:
+def refused_by(prepared: Prepared, nodes: Iterable[NodeAccount]) -> Unplaceable:
     """The reason of each node that refuses the task."""
     reasons: dict[NodeId, str] = {}
     closest = -1
@@ -96,10 +96,10 @@ _Asked = tuple[tuple[Constraint, ...], str, tuple[Toleration, ...], bool]
 
 
 class ClusterCapacity:
-    def __init__(self, nodes: Iterable[NodeView], rules: Rules = RULES) -> None:
+    def __init__(self, nodes: Iterable[NodeAccount], rules: Rules = RULES) -> None:
         self.cluster = Cluster(nodes)
         self._rules = rules
-        self._open: dict[_Asked, list[NodeView]] = {}
+        self._open: dict[_Asked, list[NodeAccount]] = {}
         self._request: PlacementRequest | None = None
         self._candidates: Candidates | None = None
 
@@ -153,7 +153,7 @@ class ClusterCapacity:
         self._candidates = None
         return self._reserve(self.cluster.nodes[node], request, leaving).request
 
-    def _reserve(self, node: NodeView, request: PlacementRequest, leaving: bool = False) -> Placed:
+    def _reserve(self, node: NodeAccount, request: PlacementRequest, leaving: bool = False) -> Placed:
         """Allocate what is to be the task's own on the node that was chosen for it, and count the task there."""
         found = [allocated(request, node, self.cluster) for allocated in self._rules.allocators]
         if any(found):
@@ -165,7 +165,7 @@ class ClusterCapacity:
         """To ask many nodes, or one again after some of those that are counted now were released or came back."""
         return Prepared.of(request, self.cluster, Rules(self._rules.filters, ()))
 
-    def _first(self, request: PlacementRequest) -> NodeView | None:
+    def _first(self, request: PlacementRequest) -> NodeAccount | None:
         prepared = Prepared.of(request, self.cluster, self._rules)
         nodes = self._open_nodes(request, prepared)
         for _, refusing in prepared.filters:
@@ -187,7 +187,7 @@ class ClusterCapacity:
             self._candidates = Candidates(prepared, self._open_nodes(request, prepared), self.cluster)
         return self._candidates
 
-    def _open_nodes(self, request: PlacementRequest, prepared: Prepared) -> list[NodeView]:
+    def _open_nodes(self, request: PlacementRequest, prepared: Prepared) -> list[NodeAccount]:
         """Those that no fixed filter refuses, by name and id."""
         wanted = request.placement
         asked = (wanted.constraints, wanted.platform, wanted.tolerations, request.on_every_node)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct
 
 from swarmlet.model.ids import NodeId, TaskId
-from swarmlet.scheduler.nodes import NodeView, PlacementRequest
+from swarmlet.scheduler.nodes import NodeAccount, PlacementRequest
 from swarmlet.scheduler.placement import ClusterCapacity
 from swarmlet.scheduler.rules import Prepared
 
@@ -85,7 +85,7 @@ class _Search(Struct, frozen=True):
     """On one node. Tasks of one service are mostly alike: what one of them could not do, its equals need not try."""
 
     ledger: ClusterCapacity
-    node: NodeView
+    node: NodeAccount
     filters: Prepared
 
     def victims(self, lesser: list[Resident]) -> tuple[Resident, ...]:
@@ -153,7 +153,7 @@ class _Search(Struct, frozen=True):
             self.ledger.assign(self.node.id, each.request)
 
 
-def _orders(residents: list[Resident], node: NodeView) -> list[list[Resident]]:
+def _orders(residents: list[Resident], node: NodeAccount) -> list[list[Resident]]:
     """In which they come back: the important ones first; the small ones of these first, or the large ones."""
     small_first, large_first = (
         sorted(residents, key=lambda each, sign=sign: (-each.request.priority, sign * _size(each, node), each.task))  # type: ignore[misc]
@@ -162,12 +162,12 @@ def _orders(residents: list[Resident], node: NodeView) -> list[list[Resident]]:
     return [small_first] if small_first == large_first else [small_first, large_first]
 
 
-def _cost(victims: Sequence[Resident], node: NodeView) -> tuple[int, int, float]:
+def _cost(victims: Sequence[Resident], node: NodeAccount) -> tuple[int, int, float]:
     highest = max(each.request.priority for each in victims)
     return highest, len(victims), sum(_size(each, node) for each in victims)
 
 
-def _size(resident: Resident, node: NodeView) -> float:
+def _size(resident: Resident, node: NodeAccount) -> float:
     reserved, capacity = resident.request.reservations, node.capacity
     if capacity is None:
         return 0.0

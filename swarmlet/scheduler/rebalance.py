@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 
 from swarmlet.model.ids import NodeId, TaskId
-from swarmlet.scheduler.nodes import NodeView, PlacementRequest
+from swarmlet.scheduler.nodes import NodeAccount, PlacementRequest
 from swarmlet.scheduler.placement import RULES, ClusterCapacity
 from swarmlet.scheduler.rules import Prepared, Rules, name_of
 from swarmlet.scheduler.scores import LASTING
@@ -64,8 +64,8 @@ def _next(ledger: ClusterCapacity, request: PlacementRequest, movable: dict[Node
 
 
 def _better(
-    ledger: ClusterCapacity, request: PlacementRequest, prepared: Prepared, source: NodeView
-) -> NodeView | None:
+    ledger: ClusterCapacity, request: PlacementRequest, prepared: Prepared, source: NodeAccount
+) -> NodeAccount | None:
     """Where the task, which is nowhere at the moment, had better be; None if its old node is as good as any."""
     placed = ledger.take_best(request)
     if placed is None:
@@ -75,11 +75,11 @@ def _better(
     return target if _values(prepared, target) < _values(prepared, source) else None
 
 
-def _values(prepared: Prepared, node: NodeView) -> list[float]:
+def _values(prepared: Prepared, node: NodeAccount) -> list[float]:
     return [ranking.value(node) for _, ranking in prepared.scores]
 
 
-def _difference(prepared: Prepared, source: NodeView, target: NodeView) -> str:
+def _difference(prepared: Prepared, source: NodeAccount, target: NodeAccount) -> str:
     for score, ranking in prepared.scores:
         if ranking.value(target) < ranking.value(source):
             return f"{name_of(score)}: {ranking.explain(target)} there, {ranking.explain(source)} here without it"

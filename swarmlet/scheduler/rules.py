@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 
 from swarmlet.model.service.placement import NODE_ID
-from swarmlet.scheduler.nodes import Allocated, Cluster, NodeView, PlacementRequest
+from swarmlet.scheduler.nodes import Allocated, Cluster, NodeAccount, PlacementRequest
 
 
 class Refusing(Struct, frozen=True):
-    refusal: Callable[[NodeView], str | None]
+    refusal: Callable[[NodeAccount], str | None]
     """Why the task can't go there, in words for people; None if this rule has nothing against it."""
     per: str = NODE_ID
     fixed: bool = False
@@ -28,19 +28,19 @@ class Refusing(Struct, frozen=True):
 
 
 class Ranking(Struct, frozen=True):
-    value: Callable[[NodeView], float]
+    value: Callable[[NodeAccount], float]
     """Lower is better."""
-    explain: Callable[[NodeView], str]
+    explain: Callable[[NodeAccount], str]
     """What the number is made of, in words for people."""
     per: tuple[str, ...] = (NODE_ID,)
     """The attributes whose values make the places that it looks at."""
-    own: Callable[[NodeView], float] | None = None
+    own: Callable[[NodeAccount], float] | None = None
     """Where these are the node and wider places: the node's part. The rest is the same all over a place."""
 
 
 Filter = Callable[[PlacementRequest, Cluster], Iterable[Refusing]]
 Score = Callable[[PlacementRequest, Cluster], Iterable[Ranking]]
-Allocator = Callable[[PlacementRequest, NodeView, Cluster], Allocated]
+Allocator = Callable[[PlacementRequest, NodeAccount, Cluster], Allocated]
 """By kind, the ids of what is to be the task's own on the node; nothing where it asks for none. They are held, as
 `NodeView.is_held` says, until the task is gone."""
 
@@ -80,12 +80,12 @@ class Prepared(Struct, frozen=True):
         """What a filter says of a node may change with what happens on another one."""
         return any(refusing.per != NODE_ID for _rule, refusing in self.filters)
 
-    def refusal(self, node: NodeView) -> str | None:
+    def refusal(self, node: NodeAccount) -> str | None:
         for _rule, refusing in self.filters:
             reason = refusing.refusal(node)
             if reason is not None:
                 return reason
         return None
 
-    def rank(self, node: NodeView) -> Rank:
+    def rank(self, node: NodeAccount) -> Rank:
         return (*[ranking.value(node) for _rule, ranking in self.scores], node.name, node.id)

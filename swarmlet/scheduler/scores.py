@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from swarmlet.model.service.placement import NODE_ID, ZONE, NodePreference, ServiceAffinity, Strategy
 from swarmlet.scheduler.filters import neighbours, place_text
-from swarmlet.scheduler.nodes import Cluster, NodeView, PlacementRequest
+from swarmlet.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
 from swarmlet.scheduler.rules import Ranking
 
 FLAPPING_DOWNS = 3
@@ -19,7 +19,7 @@ Rankings = Iterator[Ranking]
 def steady_nodes(request: PlacementRequest, cluster: Cluster) -> Rankings:
     """A node that flaps is avoided: it gets tasks only when no steady one can take them."""
 
-    def explain(node: NodeView) -> str:
+    def explain(node: NodeAccount) -> str:
         times = f"went down {node.downs} times of late" if node.downs else "did not go down of late"
         return f"{times}: avoided" if node.downs >= FLAPPING_DOWNS else times
 
@@ -49,7 +49,7 @@ def _of_nodes(wish: NodePreference) -> Ranking:
     liked, weight = wish.constraint, wish.weight if wish.away else -wish.weight
     said = f"{'avoided' if wish.away else 'preferred'}: {wish.constraint}"
 
-    def is_met(node: NodeView) -> bool:
+    def is_met(node: NodeAccount) -> bool:
         return liked.holds(node.attribute(liked.attribute))
 
     return Ranking(lambda node: weight * is_met(node), lambda node: said if is_met(node) else "")
@@ -59,10 +59,10 @@ def _of_services(wish: ServiceAffinity, cluster: Cluster) -> Ranking:
     """Beside: that there is a task; away: how many there are."""
     count, how = neighbours(wish, cluster), "away" if wish.away else "beside"
 
-    def value(node: NodeView) -> float:
+    def value(node: NodeAccount) -> float:
         return wish.weight * count(node) if wish.away else -wish.weight * (count(node) > 0)
 
-    def explain(node: NodeView) -> str:
+    def explain(node: NodeAccount) -> str:
         return f"{count(node)} of {wish.service} {place_text(wish.per, node)}, to be {how}"
 
     return Ranking(value, explain, (wish.per,))
@@ -96,10 +96,10 @@ def _over(request: PlacementRequest, per: str, cluster: Cluster) -> Ranking:
     return _tasks(count, lambda node: f"of {request.service} {place_text(per, node)}", per)
 
 
-def _tasks(count: Callable[[NodeView], int], which: Callable[[NodeView], str], per: str = NODE_ID) -> Ranking:
+def _tasks(count: Callable[[NodeAccount], int], which: Callable[[NodeAccount], str], per: str = NODE_ID) -> Ranking:
     """The fewer the better."""
 
-    def explain(node: NodeView) -> str:
+    def explain(node: NodeAccount) -> str:
         number = count(node)
         return f"{number} task{'' if number == 1 else 's'} {which(node)}"
 
@@ -126,7 +126,7 @@ def data_of_single_task(request: PlacementRequest, cluster: Cluster) -> Rankings
 
 
 def _most_of(keys: Collection[str], what: str) -> Ranking:
-    def count(node: NodeView) -> int:
+    def count(node: NodeAccount) -> int:
         return sum(key in node.volumes for key in keys)
 
     return Ranking(lambda node: -count(node), lambda node: f"{count(node)} of its {len(keys)} {what}")
@@ -174,7 +174,7 @@ def least_reserved(request: PlacementRequest, cluster: Cluster) -> Rankings:
 _ALL_TASKS = _tasks(lambda node: node.tasks, lambda _: "in all")
 
 
-def _reserved(node: NodeView, unknown: float) -> tuple[float, float]:
+def _reserved(node: NodeAccount, unknown: float) -> tuple[float, float]:
     """The shares of its processors and of its memory; `unknown` where its facts have not arrived."""
     capacity = node.capacity
     if capacity is None:

@@ -6,6 +6,6 @@ The shape is etcd's (keys, revisions, transactions, compaction) and that of Kube
 
 from swarmlet.store.codec import UnreadableSnapshot, decode_transaction, encode_result, encode_transaction, other_format
 from swarmlet.store.history import Compacted
-from swarmlet.store.limits import STORE_SIZE_BYTES_MAX, Room, StoreFull, TransactionRefused, check_transaction
+from swarmlet.store.limits import STORE_SIZE_BYTES_MAX, Quota, StoreFull, TransactionRefused, check_transaction
 from swarmlet.store.objects import Change, StoredObject, TransactionResult
 from swarmlet.store.store import Restoring, Store, StoreView

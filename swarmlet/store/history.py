@@ -27,7 +27,7 @@ class Compacted(SwarmletError):
         self.floor = floor
 
 
-class History:
+class ChangeHistory:
     def __init__(self, floor: int = 0, changes_max: int = CHANGES_MAX, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         self.floor = floor
         self._changes_max, self._size_bytes_max = changes_max, size_bytes_max

@@ -101,7 +101,7 @@ class StoreFull(TransactionRefused):
         )
 
 
-class Room:
+class Quota:
     def __init__(self, size_bytes_max: int = STORE_SIZE_BYTES_MAX) -> None:
         self.size_bytes_max = size_bytes_max
         self._set_aside_bytes = 0

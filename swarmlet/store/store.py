@@ -19,7 +19,7 @@ from swarmlet.model.pieces import SnapshotData, pieces_of
 from swarmlet.model.releases.versions import SNAPSHOT_FORMAT
 from swarmlet.model.transaction import Transaction
 from swarmlet.store.codec import ClientRow, SnapshotHead, UnreadableSnapshot, encoded
-from swarmlet.store.history import History
+from swarmlet.store.history import ChangeHistory
 from swarmlet.store.objects import (
     FAILED_MAX,
     Change,
@@ -64,7 +64,7 @@ class Store:
         self._rows: dict[str, _Row] = {}
         self._sorted_keys: list[str] = []
         self._requests = RequestTable()
-        self._history = History()
+        self._history = ChangeHistory()
         self._hash = 0
 
     @property
@@ -175,7 +175,7 @@ class Store:
     def _complete(self, head: SnapshotHead, clients: Iterable[ClientRow]) -> None:
         self.revision, self.applied_index = head.revision, head.applied_index
         self._requests = RequestTable(clients)
-        self._history = History(floor=head.revision)
+        self._history = ChangeHistory(floor=head.revision)
 
     def view(self) -> StoreView:
         return StoreView(

@@ -107,7 +107,7 @@ class Routes:
 
     def look(self, state: ClusterState, observed: ObservedState, again: Collection[ServiceId] = ()) -> RouteTable:
         """The same object as before where nothing is another. `again`: derived anew, whether dirty or not."""
-        dirty, faults, is_other = self._dirty.look(state, observed), dict(self._faults), False
+        dirty, faults, is_other = self._dirty.take(state, observed), dict(self._faults), False
         gone = self._claims.keys() - state.services.keys()
         for service in {*dirty.services, *again, *faults, *gone, *self._moved(dirty.nodes, state, observed)}:
             before = self._claims.get(service)

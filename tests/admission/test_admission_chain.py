@@ -7,7 +7,7 @@ from controllers_builders import APP, FakeCluster, a_service, a_stack, a_templat
 from job_builders import WORK, a_job
 from scaling_builders import ScaledCluster, by_cpu
 
-from swarmlet.admission import Refusal, Refused, Who, chain
+from swarmlet.admission import AdmissionRefusal, Refused, Who, chain
 from swarmlet.admission.change import Review
 from swarmlet.admission.refusals import REFUSALS_MAX
 from swarmlet.controllers.jobs import begin as jobs
@@ -21,8 +21,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 
-def frozen(review: Review) -> Iterator[Refusal]:
-    yield Refusal("frozen", "", f"nothing is changed today, {review.who}")
+def frozen(review: Review) -> Iterator[AdmissionRefusal]:
+    yield AdmissionRefusal("frozen", "", f"nothing is changed today, {review.who}")
 
 
 def two_versions(*specs: StackSpec) -> FakeCluster:
@@ -88,9 +88,9 @@ def test_what_was_judged_beside_others_is_not_written_once_these_have_changed() 
 
 
 def test_autoscaling_that_is_refused_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    def at_most_one(review: Review) -> Iterator[Refusal]:
+    def at_most_one(review: Review) -> Iterator[AdmissionRefusal]:
         if review.who is Who.CLUSTER and any(each.replicas > 1 for each in review.change.services.values()):
-            yield Refusal("quota", "services/web.app", "one task is all that this stack may have")
+            yield AdmissionRefusal("quota", "services/web.app", "one task is all that this stack may have")
 
     cluster = ScaledCluster.with_service(by_cpu())
     monkeypatch.setattr(chain, "POLICIES", (at_most_one,))
@@ -109,7 +109,7 @@ def test_autoscaling_that_is_refused_is_told_once(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_refusal_is_one_line_with_its_place() -> None:
-    refusal = Refusal("port-taken", "services/web.app", "no\nport", file="compose.yaml", line=3, column=5)
+    refusal = AdmissionRefusal("port-taken", "services/web.app", "no\nport", file="compose.yaml", line=3, column=5)
 
     assert str(refusal) == r"compose.yaml:3:5: no\nport"
     assert str(Refused(refusal, refusal, refusal)).endswith("(and 2 more)")

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from controllers_builders import FakeCluster, a_service, a_stack, a_template, refused
 
-from swarmlet.admission import Surroundings
+from swarmlet.admission import AdmissionContext
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
@@ -100,7 +100,7 @@ def test_a_program_on_its_nodes_own_network_can_not_listen_where_the_node_answer
 
 
 def test_other_ports_for_http_are_configured() -> None:
-    nodes = Surroundings(http_ports=(8080,))
+    nodes = AdmissionContext(http_ports=(8080,))
 
     assert stacks.deploy(a_cluster(publishing(80)).state, answering("a.example.org"), 0.0, nodes).operations
     with refused("port-taken"):

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from msgspec.structs import replace
 
-from swarmlet.admission import FREE_PORTS, Change, Refused, Surroundings, admitted
+from swarmlet.admission import FREE_PORTS, AdmissionContext, DesiredChange, Refused, admitted
 from swarmlet.controllers.services import revision_history
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import NodeId, ServiceId, StackName
@@ -91,7 +91,7 @@ def test_what_a_service_holds_is_not_judged_again() -> None:
     state.services[SHOP] = state.services[APP]
 
     for id_ in (APP, SHOP):
-        assert admitted(state, Change({id_: state.services[APP].value.spec}))
+        assert admitted(state, DesiredChange({id_: state.services[APP].value.spec}))
 
 
 def test_ports_of_a_nodes_own_network_are_nobodys_to_publish_and_the_other_way_round() -> None:
@@ -114,7 +114,7 @@ def test_a_udp_port_is_another_one_than_the_tcp_port_of_its_number() -> None:
 
     with refused("port-taken", match=r"published by 'names.app' already"):
         stacks.deploy(cluster.state, publishing_udp(53, "others"), 0.0)
-    nodes = Surroundings(agents={8421: ["n1"]}, others={53: ["n1"]}, nodes=1)
+    nodes = AdmissionContext(agents={8421: ["n1"]}, others={53: ["n1"]}, nodes=1)
     state = a_cluster().state
     assert stacks.deploy(state, publishing_udp(53, "names"), 0.0, nodes).operations
     with refused("port-reserved", match="swarmlet's own agent"):
@@ -122,7 +122,7 @@ def test_a_udp_port_is_another_one_than_the_tcp_port_of_its_number() -> None:
 
 
 def test_the_agents_own_ports_are_refused_with_the_nodes_that_use_them() -> None:
-    nodes = Surroundings(agents={8420: ["n1", "n2"]})
+    nodes = AdmissionContext(agents={8420: ["n1", "n2"]})
 
     with refused("port-reserved", match="swarmlet's own agent listens there on n1, n2"):
         stacks.deploy(ClusterState(), publishing(8420), 0.0, nodes)
@@ -130,8 +130,8 @@ def test_the_agents_own_ports_are_refused_with_the_nodes_that_use_them() -> None
 
 def test_what_other_programs_have_on_every_node_is_refused_and_on_some_it_is_not() -> None:
     observed = {NodeId(name): replace(an_observed_node(name), ports=HostPorts(others=(22,))) for name in ("n1", "n2")}
-    everywhere = Surroundings.of(ObservedState(observed), FREE_PORTS)
-    some = Surroundings.of(ObservedState(observed | {NodeId("n3"): an_observed_node("n3")}), FREE_PORTS)
+    everywhere = AdmissionContext.of(ObservedState(observed), FREE_PORTS)
+    some = AdmissionContext.of(ObservedState(observed | {NodeId("n3"): an_observed_node("n3")}), FREE_PORTS)
 
     with refused("port-reserved", match=r"another program listens there on every node \(n1, n2\)"):
         stacks.deploy(ClusterState(), publishing(22), 0.0, everywhere)
@@ -171,7 +171,7 @@ def test_a_port_without_a_number_gets_a_free_one_and_keeps_it() -> None:
 
 def test_a_free_port_is_nobodys_now_or_on_record() -> None:
     cluster = a_cluster(publishing(9000, name="old"), publishing(9001, name="old", version="2"))
-    nodes = Surroundings(agents={9002: ["n1"]})
+    nodes = AdmissionContext(agents={9002: ["n1"]})
 
     cluster.commit(stacks.deploy(cluster.state, unnumbered(choice=(9000, 9003)), 0.0, nodes))
 

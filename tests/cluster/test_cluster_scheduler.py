@@ -120,7 +120,7 @@ def test_an_important_task_displaces_no_more_than_it_needs(three_hosts: Cluster,
     assert where(three_hosts, "vip.big") == [displaced[0]["node"]]
     assert len(where(three_hosts, "many.small")) == 5
     agent.cli("remove", "vip")
-    eventually("the displaced one's seat is filled again", lambda: len(where(three_hosts, "many.small")) == 6)
+    eventually("the displaced one's slot is filled again", lambda: len(where(three_hosts, "many.small")) == 6)
     agent.cli("remove", "many")
 
 

@@ -145,7 +145,7 @@ class FakeCluster:
     _known: tuple[Store, int, ClusterState] | None = None
     _passes: Passes = field(default_factory=Passes)
     partial_passes: int = 0
-    """How many looks needed no whole pass."""
+    """How many calls of `decide` needed no whole pass."""
 
     @classmethod
     def of(cls, *names: str, memory_mib: int = 4096) -> Self:
@@ -198,7 +198,7 @@ class FakeCluster:
         """All clocks are set anew, and the leader has noticed."""
         self.now = self.leapt_at = self.now + by_s
 
-    def look(self, listening_since: float | None = None, leases: Leases = NO_LEASES) -> Outcome:
+    def decide(self, listening_since: float | None = None, leases: Leases = NO_LEASES) -> Outcome:
         dead = {id_ for id_, node in self.nodes.items() if node.liveness is Liveness.DEAD}
         situation = Situation(
             self.state,
@@ -211,20 +211,20 @@ class FakeCluster:
             unused_s=self.unused_s,
             leapt_at=self.leapt_at,
         )
-        looks: list[Situation] = []
+        attempts: list[Situation] = []
 
-        def decide(aside: Mapping[ServiceId, str]) -> Outcome:
-            looks.append(replace(situation, aside=aside))
-            return reconcile(looks[-1])
+        def attempt(aside: Mapping[ServiceId, str]) -> Outcome:
+            attempts.append(replace(situation, aside=aside))
+            return reconcile(attempts[-1])
 
-        whole = isolated(decide)
-        self._compare(looks, whole)
+        whole = isolated(attempt)
+        self._compare(attempts, whole)
         return whole
 
-    def _compare(self, looks: Iterable[Situation], whole: Outcome) -> None:
+    def _compare(self, attempts: Iterable[Situation], whole: Outcome) -> None:
         """Passes that look only at what changed say the same, also after one that failed."""
         part = None
-        for situation in looks:
+        for situation in attempts:
             with suppress(ServiceFault):
                 part = self._passes.part(situation)
                 if part is None:
@@ -248,7 +248,7 @@ class FakeCluster:
         return result.succeeded
 
     def reconcile(self) -> Outcome:
-        outcome = self.look()
+        outcome = self.decide()
         for transaction in outcome.transactions:
             assert self.commit(transaction), f"refused: {transaction.reason}"
         return outcome

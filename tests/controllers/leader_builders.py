@@ -12,7 +12,7 @@ class InterruptedLeaders(RuleBasedStateMachine):
 
     @rule(kept=st.integers(0, 3))
     def the_leader_is_interrupted(self, kept: int) -> None:
-        for transaction in self.cluster.look().transactions[:kept]:
+        for transaction in self.cluster.decide().transactions[:kept]:
             assert self.cluster.commit(transaction)
 
 
@@ -23,7 +23,7 @@ class SlowLeaders(InterruptedLeaders):
 
     @rule()
     def a_leader_decides_but_is_slow(self) -> None:
-        self.stale = self.cluster.look().transactions
+        self.stale = self.cluster.decide().transactions
 
     @rule()
     def the_slow_leader_proposes(self) -> None:

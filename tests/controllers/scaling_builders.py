@@ -31,7 +31,7 @@ class ScaledCluster(FakeCluster):
     silent: set[TaskId] = field(default_factory=set)
     """Ready tasks whose nodes have no figure of them."""
     counts: list[int] = field(default_factory=list)
-    """The number of replicas after each look."""
+    """The number of replicas after each pass."""
 
     @classmethod
     def with_service(cls, scaling: Autoscale, replicas: int = 1, nodes: int = 3) -> "ScaledCluster":

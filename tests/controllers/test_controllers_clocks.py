@@ -34,7 +34,7 @@ def test_a_schedule_goes_on_at_its_next_moment(lead_s: float, told_as: str) -> N
         cluster.tick()
     ahead(cluster, 30, lead_s)
 
-    (told, *_) = cluster.look().transactions
+    (told, *_) = cluster.decide().transactions
     began = cluster.now
     for _ in range(45):
         cluster.tick()
@@ -52,7 +52,7 @@ def test_a_leader_whose_clock_is_behind_runs_nothing_a_second_time() -> None:
     for second in range(600):
         if second == 300:
             cluster.now -= 200
-        if problem := cluster.look().problems.get(WORK):
+        if problem := cluster.decide().problems.get(WORK):
             assert problem.message.startswith("no run begins before the leader's clock shows 1970-01-12 13:51:20 UTC")
             told.append(second)
         cluster.tick()
@@ -125,5 +125,5 @@ def test_hosts_whose_clocks_differ_a_little_are_left_alone() -> None:
     assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
     cluster.now -= AHEAD_MAX_S
 
-    assert not any("taken back" in each.reason for each in cluster.look().transactions)
+    assert not any("taken back" in each.reason for each in cluster.decide().transactions)
     assert cluster.state.nodes[NodeId("n1")].value.status_since > START

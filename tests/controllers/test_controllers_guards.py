@@ -52,9 +52,9 @@ CASES: list[Happening] = [create_tasks, scale_down, lose_a_node, gain_a_node, ro
 def test_a_second_leader_with_the_same_view_changes_nothing(happens: Happening) -> None:
     cluster = a_cluster_with(6)
     happens(cluster)
-    theirs = cluster.look().transactions
+    theirs = cluster.decide().transactions
     cluster.now += 1
-    ours = cluster.look().transactions
+    ours = cluster.decide().transactions
     assert ours
 
     assert all(cluster.commit(each) for each in ours)
@@ -65,7 +65,7 @@ def test_a_second_leader_with_the_same_view_changes_nothing(happens: Happening) 
 def test_a_decision_is_void_once_the_services_have_changed(happens: Happening) -> None:
     cluster = a_cluster_with(6)
     happens(cluster)
-    decided = cluster.look().transactions
+    decided = cluster.decide().transactions
 
     new = a_template("9")
     cluster.deploy(a_stack(a_service(template=new), a_service("agent", mode=Mode.GLOBAL, template=new)))
@@ -78,7 +78,7 @@ def test_two_leaders_that_would_stop_different_tasks_do_not_stop_both() -> None:
     cluster.commit(stacks.scale(cluster.state, APP, 2))
     other = deepcopy(cluster)
     other.publish(other.running()[0], Phase.BACKOFF)
-    ours, theirs = cluster.look().transactions, other.look().transactions
+    ours, theirs = cluster.decide().transactions, other.decide().transactions
     assert ours[-1].operations[0].key != theirs[-1].operations[0].key
 
     assert cluster.commit(ours[-1])
@@ -91,7 +91,7 @@ def test_an_interruption_after_any_transaction_leads_to_the_same_end(happens: Ha
     happens(whole)
     interrupted = deepcopy(whole)
 
-    while found := interrupted.look().transactions:
+    while found := interrupted.decide().transactions:
         assert interrupted.commit(found[0])
     whole.reconcile()
 
@@ -111,7 +111,7 @@ def test_large_decisions_are_split_and_any_part_is_right_by_itself() -> None:
     assert len(cluster.running()) == 1000
     cluster.set_liveness("n2", Liveness.DEAD)
 
-    found = cluster.look().transactions
+    found = cluster.decide().transactions
     assert [len(each.operations) <= OPERATIONS_MAX for each in found] == [True] * 6
     assert cluster.commit(found[0])
 

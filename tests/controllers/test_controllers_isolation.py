@@ -28,7 +28,7 @@ BAD, GOOD = ServiceId("web.bad"), ServiceId("web.good")
 OF_PLAN = ("reconcile.finish", lambda plan: plan.service.id)
 PLACES = [
     ("plans.plan_service", lambda _view, service: service.value.id),
-    ("view.cluster.why_it_leaves", lambda task, *_rest: task.service),
+    ("view.cluster.why_evicted", lambda task, *_rest: task.service),
     ("reconcile.expire", lambda _view, plan, *_rest: plan.service.id),
     ("placement.tasks.request_of", lambda service, *_rest: service),
     ("reconcile.commit_service", lambda _view, plan, *_rest: plan.service.id),

@@ -1,4 +1,4 @@
-"""Passes that look only at what changed: they say what a whole one would (`FakeCluster` compares at every look)."""
+"""Passes that look only at what changed: they say what a whole one would (`FakeCluster` compares at every pass)."""
 
 from importlib import import_module
 from random import Random
@@ -35,9 +35,9 @@ def test_a_change_of_one_task_needs_no_whole_pass() -> None:
     before = cluster.partial_passes
 
     cluster.publish(cluster.running(SMALL)[0], Phase.BACKOFF, Health.UNHEALTHY, message="keeps ending")
-    cluster.look()
+    cluster.decide()
     cluster.publish(cluster.running(SMALL)[0], Phase.RUNNING, Health.HEALTHY)
-    cluster.look()
+    cluster.decide()
 
     assert cluster.partial_passes == before + 2
 
@@ -76,7 +76,7 @@ def test_while_a_pod_waits_to_leave_its_node_a_change_elsewhere_needs_no_whole_p
     before = cluster.partial_passes
 
     cluster.publish(cluster.running(SMALL)[0], Phase.BACKOFF, Health.UNHEALTHY, message="keeps ending")
-    outcome = cluster.look()
+    outcome = cluster.decide()
 
     assert "waits to leave" in outcome.problems[ServiceId("pod.db")].message
     assert cluster.partial_passes == before + 1
@@ -88,13 +88,13 @@ def test_while_a_service_is_set_aside_a_change_of_another_one_needs_no_whole_pas
     cluster = a_settled_cluster("big", "small")
     faulty = {BIG}
     _break(monkeypatch, faulty)
-    cluster.look()
+    cluster.decide()
     before = cluster.partial_passes
 
     cluster.publish(cluster.running(SMALL)[0], Phase.BACKOFF, Health.UNHEALTHY, message="keeps ending")
-    assert "fails to decide about it" in cluster.look().problems[BIG].message
+    assert "fails to decide about it" in cluster.decide().problems[BIG].message
     faulty.clear()
-    assert BIG not in cluster.look().problems
+    assert BIG not in cluster.decide().problems
 
     assert cluster.partial_passes == before + 2
 
@@ -122,7 +122,7 @@ def test_whatever_happens_a_part_says_what_the_whole_would(seed: int, monkeypatc
         _something_happens(rng, cluster)
         if rng.random() < 0.1:
             faulty ^= {rng.choice([*sorted(cluster.state.services), BIG])}
-        for transaction in cluster.look().transactions[: rng.choice([1, 100, 100])]:
+        for transaction in cluster.decide().transactions[: rng.choice([1, 100, 100])]:
             cluster.commit(transaction)
         if rng.random() < 0.8:
             cluster.nodes_act(only=[task for task in sorted(cluster.state.tasks) if rng.random() < 0.7])

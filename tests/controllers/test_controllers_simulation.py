@@ -1,7 +1,7 @@
 """A hostile life: deploys, scales, losses and returns of nodes, interrupted leaders and leaders with a stale view.
 
-Checked at every step: a full look leaves nothing to do; a rollout costs no ready seat; no more tasks run than
-wanted and surge allow; no seat is filled twice. At the end: whatever happened, the cluster converges.
+Checked at every step: a full pass leaves nothing to do; a rollout costs no ready slot; no more tasks run than
+wanted and surge allow; no slot is filled twice. At the end: whatever happened, the cluster converges.
 """
 
 from collections import Counter
@@ -15,7 +15,7 @@ from leader_builders import SlowLeaders
 
 from swarmlet.controllers.changes.collection import COLLECTED
 from swarmlet.controllers.stacks import commands as stacks
-from swarmlet.controllers.view.task import SeatKey, seat_key
+from swarmlet.controllers.view.task import SlotKey, slot_key
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.objects import Desired, NodeStatus, Task
 from swarmlet.model.observed import Health, Liveness, Phase
@@ -90,26 +90,26 @@ class ClusterLife(SlowLeaders):
     # Leaders
 
     @rule()
-    def the_leader_looks(self) -> None:
-        before, up = self.ready_seats(), self.doubted_but_up()
-        takes_back = any("is taken back" in transaction.reason for transaction in self.cluster.look().transactions)
+    def the_leader_reconciles(self) -> None:
+        before, up = self.ready_slots(), self.doubted_but_up()
+        takes_back = any("is taken back" in transaction.reason for transaction in self.cluster.decide().transactions)
         self.cluster.reconcile()
         if takes_back:
-            self.cluster.reconcile()  # nothing else of a service moves by the look that takes its revision back
+            self.cluster.reconcile()  # nothing else of a service moves by the pass that takes its revision back
         assert up <= self.doubted_but_up(), "no leader's view alone makes a node down"
-        # What was owned by what has gone now follows by the next look.
-        assert {each.reason for each in self.cluster.look().transactions} <= {COLLECTED}
+        # What was owned by what has gone now follows by the next pass.
+        assert {each.reason for each in self.cluster.decide().transactions} <= {COLLECTED}
         self.check_rollout_costs_nothing(before)
         self.check_not_too_many()
 
     # What must hold
 
     @invariant()
-    def no_seat_is_filled_twice(self) -> None:
+    def no_slot_is_filled_twice(self) -> None:
         for service in self.cluster.state.services.values():
             mode, revision = service.value.spec.mode, service.value.revision
             current = [each for each in self.cluster.running(service.value.id) if each.revision == revision]
-            counts = Counter(seat_key(task, mode) for task in current)
+            counts = Counter(slot_key(task, mode) for task in current)
             assert all(count == 1 for count in counts.values()), counts
 
     @invariant()
@@ -128,14 +128,14 @@ class ClusterLife(SlowLeaders):
             and self.cluster.nodes[id_].liveness is Liveness.DEAD
         }
 
-    def ready_seats(self) -> set[SeatKey]:
+    def ready_slots(self) -> set[SlotKey]:
         lost = {id_ for id_, node in self.cluster.nodes.items() if node.liveness is not Liveness.ALIVE}
-        return {seat_key(task, Mode.REPLICATED) for task in self.cluster.ready() if task.node not in lost}
+        return {slot_key(task, Mode.REPLICATED) for task in self.cluster.ready() if task.node not in lost}
 
-    def check_rollout_costs_nothing(self, before: set[SeatKey]) -> None:
+    def check_rollout_costs_nothing(self, before: set[SlotKey]) -> None:
         service = self.cluster.state.services.get(APP)
         if service is not None:
-            assert len(self.ready_seats()) >= min(len(before), service.value.spec.replicas)
+            assert len(self.ready_slots()) >= min(len(before), service.value.spec.replicas)
 
     def check_not_too_many(self) -> None:
         for service in self.cluster.state.services.values():

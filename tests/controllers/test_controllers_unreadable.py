@@ -45,7 +45,7 @@ def test_a_service_with_a_task_that_cant_be_read_gets_no_other_in_its_place() ->
     task = cluster.tasks(WEB)[0]
     rewrite(cluster, task.key, newer(task, slot="first"))
 
-    assert not cluster.look().transactions
+    assert not cluster.decide().transactions
     assert not cluster.refused
 
 
@@ -54,7 +54,7 @@ def test_the_tasks_of_a_node_that_cant_be_read_are_not_taken_for_lost() -> None:
     node = cluster.state.nodes[NodeId("n2")].value
     rewrite(cluster, node.key, newer(node, status=5))
 
-    assert not cluster.look().transactions
+    assert not cluster.decide().transactions
 
 
 def test_the_level_rises_when_the_last_known_node_is_upgraded_and_never_sinks() -> None:

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from swarmlet.controllers.certificates.hosts import served
-from swarmlet.controllers.certificates.orders import Offer, Question, Standing
+from swarmlet.controllers.certificates.orders import Offer, OrderStatus, Question
 from swarmlet.controllers.certificates.wishes import Acme
 from swarmlet.drivers.certificates.acme import AuthorityRefuses, AuthorityUnreachable, Renewal, thumbprint_of
 from swarmlet.drivers.certificates.dns import DnsRecords
@@ -231,10 +231,10 @@ class Client:
     async def register(self, email: str) -> str:
         return await self._leader.effect(self._register())
 
-    async def order(self, names: Sequence[str], replaces: str) -> Standing:
+    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus:
         return await self._leader.effect(self._order(names))
 
-    async def look(self, url: str) -> Standing:
+    async def look(self, url: str) -> OrderStatus:
         return await self._leader.effect(self._look(url))
 
     async def prove(self, url: str) -> None:
@@ -259,17 +259,17 @@ class Client:
         self._account = self._authority.accounts.setdefault(key_pem(self._key), made)
         return self._account
 
-    async def _order(self, names: Sequence[str]) -> Standing:
+    async def _order(self, names: Sequence[str]) -> OrderStatus:
         self._authority.reached()
         if self._account not in self._authority.accounts.values():
             raise AuthorityRefuses("accountDoesNotExist", "who is that", {}, 0.0)
-        return Standing(self._authority.order(self._account, names).url, "pending")
+        return OrderStatus(self._authority.order(self._account, names).url, "pending")
 
-    async def _look(self, url: str) -> Standing:
+    async def _look(self, url: str) -> OrderStatus:
         self._authority.reached()
         order = self._authority.orders[url]
         self._authority.look(order, thumbprint_of(self._key))
-        return Standing(
+        return OrderStatus(
             url, order.status, tuple(self._question(order, name) for name in order.names), url, url, look_again_s=1.0
         )
 

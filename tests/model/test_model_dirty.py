@@ -54,7 +54,7 @@ def a_cluster() -> tuple[ClusterState, ObservedState, DirtySets]:
     for revision, each in enumerate([*objects, Node(id=N1, name="n1", status=NodeStatus.UP, status_since=0)], 1):
         state.put(each.key, encode(each), revision)
     observed = says(("t1", WEB, Phase.RUNNING), ("t2", API, Phase.RUNNING))
-    first = sets.look(state, observed)
+    first = sets.take(state, observed)
     assert (first.services, first.nodes) == ({WEB, API}, {N1})
     return state, observed, sets
 
@@ -62,8 +62,8 @@ def a_cluster() -> tuple[ClusterState, ObservedState, DirtySets]:
 def test_nothing_is_dirty_where_nothing_changed() -> None:
     state, observed, sets = a_cluster()
 
-    assert sets.look(state, observed) == Dirty(NONE, NONE, NONE, cluster=False)
-    assert sets.look(state.copy(), observed) == Dirty(NONE, NONE, NONE, cluster=False), "a copy has the same objects"
+    assert sets.take(state, observed) == Dirty(NONE, NONE, NONE, cluster=False)
+    assert sets.take(state.copy(), observed) == Dirty(NONE, NONE, NONE, cluster=False), "a copy has the same objects"
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_what_changed_of_a_service_makes_that_one_dirty(change: Callable[[Cluste
 
     change(state)
 
-    assert sets.look(state, observed) == Dirty(frozenset({WEB}), NONE, NONE, cluster=False)
+    assert sets.take(state, observed) == Dirty(frozenset({WEB}), NONE, NONE, cluster=False)
 
 
 def test_a_status_makes_its_service_dirty_and_no_node() -> None:
@@ -91,7 +91,7 @@ def test_a_status_makes_its_service_dirty_and_no_node() -> None:
 
     after = ObservedState({N1: replace(observed.nodes[N1], tasks={**tasks, TaskId("t2"): ended})})
 
-    assert sets.look(state, after) == Dirty(frozenset({API}), NONE, frozenset({N1}), cluster=False)
+    assert sets.take(state, after) == Dirty(frozenset({API}), NONE, frozenset({N1}), cluster=False)
 
 
 def test_a_node_is_dirty_for_what_it_is_and_not_for_what_it_has_in_store() -> None:
@@ -99,12 +99,12 @@ def test_a_node_is_dirty_for_what_it_is_and_not_for_what_it_has_in_store() -> No
     node = observed.nodes[N1]
 
     with_image = replace(node, facts=FACTS.model_copy(update={"images": ("web:1",)}))
-    assert sets.look(state, ObservedState({N1: with_image})) == Dirty(NONE, NONE, frozenset({N1}), cluster=False)
+    assert sets.take(state, ObservedState({N1: with_image})) == Dirty(NONE, NONE, frozenset({N1}), cluster=False)
 
     suspected = replace(with_image, liveness=Liveness.SUSPECT)
-    assert sets.look(state, ObservedState({N1: suspected})).nodes == {N1}
+    assert sets.take(state, ObservedState({N1: suspected})).nodes == {N1}
 
     told = replace(suspected, own_problems=NodeProblems(messages=("podman does not answer",)))
-    assert sets.look(state, ObservedState({N1: told})).nodes == NONE
+    assert sets.take(state, ObservedState({N1: told})).nodes == NONE
     full = replace(told, own_problems=NodeProblems(disk_failed=True))
-    assert sets.look(state, ObservedState({N1: full})).nodes == {N1}
+    assert sets.take(state, ObservedState({N1: full})).nodes == {N1}

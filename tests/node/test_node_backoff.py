@@ -102,7 +102,7 @@ def test_a_task_that_fails_ten_times_in_a_row_is_parked_with_a_reason() -> None:
 def test_a_program_that_cant_be_run_at_all_is_parked_sooner() -> None:
     restarts = Restarts(SETTINGS, TASK)
     for attempt in range(1, 7):
-        restarts.ended(ALWAYS, True, 0.0, "exec: no-such-file: not found", now=50.0, hopeless=True)
+        restarts.ended(ALWAYS, True, 0.0, "exec: no-such-file: not found", now=50.0, unrunnable=True)
         restarts.begun()
         assert restarts.parked is (attempt == 6)
 

@@ -8,7 +8,7 @@ from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import Constraint, Placement, ServiceAffinity, Taint
 from swarmlet.model.spec import Resources
-from swarmlet.scheduler import Cluster, ClusterCapacity, NodeView, Placed, PlacementRequest, Unplaceable
+from swarmlet.scheduler import Cluster, ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
 from swarmlet.scheduler.placement import RULES, refused_by
 from swarmlet.scheduler.rules import Prepared
 
@@ -25,8 +25,8 @@ def a_node(
     taints: tuple[Taint, ...] = (),
     devices: dict[str, int] | None = None,
     **more: Any,
-) -> NodeView:
-    return NodeView(
+) -> NodeAccount:
+    return NodeAccount(
         id=NodeId(name),
         name=name,
         status=status,
@@ -66,7 +66,7 @@ def beside(service: str, per: str = "node.id", required: bool = True) -> Service
     return ServiceAffinity(service=service, per=per, required=required)
 
 
-def place(request: PlacementRequest, nodes: Sequence[NodeView]) -> Placed | Unplaceable:
+def place(request: PlacementRequest, nodes: Sequence[NodeAccount]) -> Placed | Unplaceable:
     """One task by the rules alone, without any of the short cuts of `ClusterCapacity`. Changes nothing."""
     cluster = Cluster(nodes)
     prepared = Prepared.of(request, cluster, RULES)
@@ -81,7 +81,7 @@ def refusal(ledger: ClusterCapacity, node: NodeId, request: PlacementRequest) ->
     return ledger.filters(request).refusal(ledger.cluster.nodes[node])
 
 
-def nodes_of(ledger: ClusterCapacity) -> list[NodeView]:
+def nodes_of(ledger: ClusterCapacity) -> list[NodeAccount]:
     return list(ledger.cluster.nodes.values())
 
 

@@ -8,7 +8,7 @@ from scheduler_builders import MIB, a_constraint, a_node, a_request, away_from, 
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.placement import Placement, Strategy
-from swarmlet.scheduler import ClusterCapacity, NodeView, Placed, PlacementRequest, Unplaceable
+from swarmlet.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
 from swarmlet.scheduler.rules import Refusing, Rules
 from swarmlet.scheduler.scores import SCORES
 
@@ -55,7 +55,7 @@ sizes = st.tuples(
 )
 
 
-def a_cluster(drawn: list[tuple[int, int, str, str, frozenset[str]]]) -> list[NodeView]:
+def a_cluster(drawn: list[tuple[int, int, str, str, frozenset[str]]]) -> list[NodeAccount]:
     return [
         a_node(f"n{i}", cpus, memory, labels={"zone": zone, "disk": disk}, devices={"gpu": i}, images=images)
         for i, (cpus, memory, zone, disk, images) in enumerate(drawn)
@@ -67,7 +67,7 @@ clusters = st.lists(sizes, min_size=1, max_size=7).map(a_cluster)
 
 @settings(max_examples=300)
 @given(nodes=clusters, wanted=rows)
-def test_the_ledger_decides_as_single_placements_do(nodes: list[NodeView], wanted: list[PlacementRequest]) -> None:
+def test_the_ledger_decides_as_single_placements_do(nodes: list[NodeAccount], wanted: list[PlacementRequest]) -> None:
     one_by_one = copy.deepcopy(nodes)
     ledger = ClusterCapacity(nodes)
 
@@ -107,7 +107,7 @@ def test_over_domains_too_the_spread_is_never_more_than_one_off_even(zones: list
 
 @settings(max_examples=50)
 @given(nodes=clusters, wanted=rows)
-def test_no_node_is_promised_more_than_it_has(nodes: list[NodeView], wanted: list[PlacementRequest]) -> None:
+def test_no_node_is_promised_more_than_it_has(nodes: list[NodeAccount], wanted: list[PlacementRequest]) -> None:
     ledger = ClusterCapacity(nodes)
 
     for request in wanted:
@@ -151,7 +151,7 @@ def test_ten_thousand_tasks_of_a_hundred_services_visit_each_node_twice_per_serv
     """The cost is counted, not timed: rules are asked about 2·N + T nodes per service, not N·T."""
     asked = 0
 
-    def counting(node: NodeView) -> str | None:
+    def counting(node: NodeAccount) -> str | None:
         nonlocal asked
         asked += 1
         return None

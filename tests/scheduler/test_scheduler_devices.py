@@ -7,14 +7,14 @@ from scheduler_builders import a_node, nodes_of, place, refusal
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.spec import ALL_DEVICES, Resources
-from swarmlet.scheduler import ClusterCapacity, NodeView, Placed, PlacementRequest, Unplaceable
+from swarmlet.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
 from swarmlet.scheduler.nodes import Allocated
 from swarmlet.scheduler.preemption import Preemption, Resident
 
 GPUS = ("nvidia.com/gpu=0", "nvidia.com/gpu=1", "nvidia.com/gpu=2")
 
 
-def named(name: str = "n1", gpus: tuple[str, ...] = GPUS, **more: object) -> NodeView:
+def named(name: str = "n1", gpus: tuple[str, ...] = GPUS, **more: object) -> NodeAccount:
     return a_node(name, devices={"gpu": len(gpus), "licence": 2}, device_ids={"gpu": gpus}, **more)
 
 
@@ -27,12 +27,12 @@ def held(request: PlacementRequest, *ids: str) -> PlacementRequest:
     return PlacementRequest(request.service, request.reservations, allocated={"gpu": ids}, priority=request.priority)
 
 
-def why(request: PlacementRequest, node: NodeView) -> str:
+def why(request: PlacementRequest, node: NodeAccount) -> str:
     answer = place(request, [node])
     return answer.reasons[node.id] if isinstance(answer, Unplaceable) else ""
 
 
-def given_to(node: NodeView, request: PlacementRequest) -> Allocated:
+def given_to(node: NodeAccount, request: PlacementRequest) -> Allocated:
     answer = ClusterCapacity([node]).place(request)
     assert isinstance(answer, Placed), str(answer)
     return answer.request.allocated
@@ -128,7 +128,7 @@ def test_whatever_comes_and_goes_no_two_hold_the_same_and_all_that_fit_are_given
     wishes: list[PlacementRequest], leave: list[int]
 ) -> None:
     ledger = ClusterCapacity([named("n1"), named("n2", GPUS[:2])])
-    there: list[tuple[NodeView, PlacementRequest]] = []
+    there: list[tuple[NodeAccount, PlacementRequest]] = []
     for turn, wish in enumerate(wishes):
         answer = ledger.place(wish)
         if isinstance(answer, Placed) and (node := ledger.cluster.nodes.get(answer.node)):

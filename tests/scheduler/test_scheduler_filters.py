@@ -5,7 +5,7 @@ from scheduler_builders import a_constraint, a_node, a_request, away_from, besid
 
 from swarmlet.model.service.placement import Placement, Taint, TaintEffect, Toleration
 from swarmlet.model.spec import ALL_DEVICES
-from swarmlet.scheduler import Cluster, ClusterCapacity, NodeView, Placed, PlacementRequest, Unplaceable
+from swarmlet.scheduler import Cluster, ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
 
 GPU = Taint(key="gpu", value="yes")
 NO_EXECUTE = Taint(key="gpu", effect=TaintEffect.NO_EXECUTE)
@@ -16,7 +16,7 @@ def wants(*constraints: str, **more: object) -> PlacementRequest:
     return a_request(placement=Placement(constraints=tuple(a_constraint(each) for each in constraints), **more))
 
 
-def why(request: PlacementRequest, node: NodeView, *others: NodeView) -> str:
+def why(request: PlacementRequest, node: NodeAccount, *others: NodeAccount) -> str:
     """Empty where the node takes the task."""
     answer = place(request, [node, *others])
     return answer.reasons.get(node.id, "") if isinstance(answer, Unplaceable) else ""

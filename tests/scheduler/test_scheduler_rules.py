@@ -6,7 +6,7 @@ from scheduler_builders import a_node, a_request, place
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
-from swarmlet.scheduler import Cluster, NodeView, Placed, Unplaceable, explain
+from swarmlet.scheduler import Cluster, NodeAccount, Placed, Unplaceable, explain
 
 
 def chosen(answer: Placed | Unplaceable) -> str:
@@ -25,10 +25,10 @@ def chosen(answer: Placed | Unplaceable) -> str:
         (a_node("n1", memory_mib=200), "needs 512 MiB of memory, 200 MiB free"),
         (a_node("n1", cpus=0.5), "needs 1 CPU, 0.5 free"),
         (a_node("n1", cpus=0, memory_mib=0), "needs 1 CPU, 0 free and needs 512 MiB of memory, 0 MiB free"),
-        (NodeView(NodeId("n1"), "n1", NodeStatus.UP, Liveness.ALIVE, None), "its capacity is not known yet"),
+        (NodeAccount(NodeId("n1"), "n1", NodeStatus.UP, Liveness.ALIVE, None), "its capacity is not known yet"),
     ],
 )
-def test_a_node_is_refused_with_a_reason(node: NodeView, reason: str) -> None:
+def test_a_node_is_refused_with_a_reason(node: NodeAccount, reason: str) -> None:
     answer = place(a_request(cpus=1, memory_mib=512), [node])
 
     assert isinstance(answer, Unplaceable)
@@ -40,7 +40,7 @@ def test_without_nodes_there_is_nothing_to_give_reasons_for() -> None:
 
 
 def test_a_task_that_reserves_nothing_fits_where_capacity_is_unknown() -> None:
-    node = NodeView(NodeId("n1"), "n1", NodeStatus.UP, Liveness.ALIVE, None)
+    node = NodeAccount(NodeId("n1"), "n1", NodeStatus.UP, Liveness.ALIVE, None)
 
     assert chosen(place(a_request(), [node])) == "n1"
 

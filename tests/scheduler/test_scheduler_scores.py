@@ -5,13 +5,13 @@ import copy
 from scheduler_builders import a_constraint, a_node, a_request, away_from, beside, nodes_of, place
 
 from swarmlet.model.service.placement import NodePreference, Placement, Strategy
-from swarmlet.scheduler import Cluster, ClusterCapacity, NodeView, Placed, PlacementRequest, explain
+from swarmlet.scheduler import Cluster, ClusterCapacity, NodeAccount, Placed, PlacementRequest, explain
 
 ZONE = "node.labels.zone"
 BINPACK = Placement(strategy=Strategy.BINPACK)
 
 
-def chosen(request: PlacementRequest, *nodes: NodeView) -> str:
+def chosen(request: PlacementRequest, *nodes: NodeAccount) -> str:
     answer = place(request, nodes)
     assert isinstance(answer, Placed), str(answer)
     assert ClusterCapacity(copy.deepcopy(nodes)).place(request) == answer

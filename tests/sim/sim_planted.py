@@ -29,7 +29,7 @@ from swarmlet.raft.rounds import HeartbeatRounds, PendingReads
 from swarmlet.raft.server import Server
 from swarmlet.raft.settings import RaftSettings
 from swarmlet.store import Store
-from swarmlet.store.history import History
+from swarmlet.store.history import ChangeHistory
 from swarmlet.store.requests import RequestTable
 
 SCHEDULES_MAX = 2_000
@@ -211,12 +211,12 @@ def leave_the_requests_out_of_snapshots(patch: Patch) -> None:
 
 
 def hide_that_changes_are_compacted(patch: Patch) -> None:
-    original = History.since
+    original = ChangeHistory.since
 
-    def since(history: History, revision: int) -> Any:
+    def since(history: ChangeHistory, revision: int) -> Any:
         return original(history, max(revision, history.floor))
 
-    patch.set(History, "since", since)
+    patch.set(ChangeHistory, "since", since)
 
 
 BUGS = (

@@ -2,7 +2,7 @@ import pytest
 from store_builders import a_put, a_transaction
 
 from swarmlet.store import Change, Compacted, Store
-from swarmlet.store.history import CHANGE_OVERHEAD_BYTES, CHANGES_MAX, History
+from swarmlet.store.history import CHANGE_OVERHEAD_BYTES, CHANGES_MAX, ChangeHistory
 
 
 def changes_of(revision: int, count: int, value: bytes = b"") -> list[Change]:
@@ -25,7 +25,7 @@ def test_a_replica_that_lags_behind_the_revision_asked_for_has_nothing_yet() -> 
 
 
 def test_the_oldest_transactions_are_dropped_whole_beyond_the_number_of_changes_kept() -> None:
-    history = History(changes_max=5)
+    history = ChangeHistory(changes_max=5)
     for revision in (1, 2, 3):
         history.record(changes_of(revision, 2))
 
@@ -34,7 +34,7 @@ def test_the_oldest_transactions_are_dropped_whole_beyond_the_number_of_changes_
 
 
 def test_the_oldest_transactions_are_dropped_beyond_the_size_kept() -> None:
-    history = History(size_bytes_max=2 * (CHANGE_OVERHEAD_BYTES + 2 + 1_000))
+    history = ChangeHistory(size_bytes_max=2 * (CHANGE_OVERHEAD_BYTES + 2 + 1_000))
     for revision in (1, 2, 3):
         history.record(changes_of(revision, 1, value=b"x" * 1_000))
 
@@ -43,7 +43,7 @@ def test_the_oldest_transactions_are_dropped_beyond_the_size_kept() -> None:
 
 
 def test_asking_for_what_was_dropped_says_where_the_history_begins() -> None:
-    history = History(changes_max=1)
+    history = ChangeHistory(changes_max=1)
     history.record(changes_of(1, 1))
     history.record(changes_of(2, 1))
 

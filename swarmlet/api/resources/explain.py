@@ -27,7 +27,7 @@ def explain_one_task(moment: Moment, request: web.Request) -> PlacementExplanati
         shown,
         task=task.id,
         state=f"{told}; {shown.phase}, {shown.health}{f': {shown.message}' if shown.message else ''}",
-        leaves=verdicts.leaves,
+        leaves=verdicts.eviction_reason,
         priority=service.value.spec.priority if service else 0,
         nodes=_nodes(verdicts),
     )
@@ -68,7 +68,7 @@ def explain_scaling(moment: Moment, request: web.Request) -> ScalingView:
         autoscaled=True,
         replicas_min=scaling.replicas_min,
         replicas_max=scaling.replicas_max,
-        changes_at=found.look_at,
+        changes_at=found.wake_at,
         recommendations=[RecommendationView(since=level.since, replicas=level.high) for level in found.record.levels],
         changes=found.record.changes[::-1],
     )

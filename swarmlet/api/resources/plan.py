@@ -12,8 +12,8 @@ from swarmlet.api.resources.services import job_progress, mode_text, port_views
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, ServicePlanView, TaskPlanView
 from swarmlet.controllers.stacks.commands import services_of
 from swarmlet.controllers.stacks.differences import ServiceChange, service_changes
-from swarmlet.controllers.stacks.dry_run import Foresight, foresee
-from swarmlet.controllers.view.task import SeatKey, seat_key
+from swarmlet.controllers.stacks.dry_run import DryRun, simulate
+from swarmlet.controllers.view.task import SlotKey, slot_key
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import SERVICES, Desired, Service, Task
 from swarmlet.model.observed import Phase
@@ -42,45 +42,45 @@ def _plan(moment: Moment, transaction: Transaction, parsed: "ParsedStack | None"
     # A change of services is one of a single stack.
     stack = StackName(parsed.spec.name if parsed else min(written, default="").partition(".")[0])
     own = written | services_of(state, stack).keys()
-    seen = foresee(state, moment.observed, transaction, own, moment.now, moment.voters)
-    is_wider = bool(seen.problems) or any(each.service not in own for each in seen.moved.values())
-    anyway = foresee(state, moment.observed, None, (), moment.now, moment.voters) if is_wider else None
-    settled = seen.settled
+    played = simulate(state, moment.observed, transaction, own, moment.now, moment.voters)
+    is_wider = bool(played.problems) or any(each.service not in own for each in played.moved.values())
+    anyway = simulate(state, moment.observed, None, (), moment.now, moment.voters) if is_wider else None
+    settled = played.settled
     if not stack:
-        own = _concerned(seen, anyway)
-        settled = settled and not own & seen.problems.keys()
-    before, after = ({id_: each.services[id_] for id_ in own if id_ in each.services} for each in (state, seen.after))
+        own = _concerned(played, anyway)
+        settled = settled and not own & played.problems.keys()
+    before, after = ({id_: each.services[id_] for id_ in own if id_ in each.services} for each in (state, played.after))
     return PlanView(
         stack=stack,
         revision=state.revision,
         changes=bool(keys),
         settled=settled,
-        cut_short=seen.cut_short,
-        services=[_service(seen, each) for each in service_changes(before, after)],
-        tasks=_tasks(moment, seen, own),
-        elsewhere=_elsewhere(moment, seen, anyway, own),
+        cut_short=played.cut_short,
+        services=[_service(played, each) for each in service_changes(before, after)],
+        tasks=_tasks(moment, played, own),
+        elsewhere=_elsewhere(moment, played, anyway, own),
         images=_images(
             moment,
-            [each for each in seen.staying.values() if each.service in own],
+            [each for each in played.staying.values() if each.service in own],
             parsed.unbuilt.values() if parsed else (),
         ),
         warnings=[str(warning) for warning in parsed.warnings] if parsed else [],
     )
 
 
-def _concerned(seen: Foresight, anyway: Foresight | None) -> set[ServiceId]:
+def _concerned(played: DryRun, anyway: DryRun | None) -> set[ServiceId]:
     """The services of which tasks start or stop, or that get a problem, by the change alone."""
     usual, known = (anyway.moved, anyway.problems) if anyway else ({}, {})
-    moved = {task.service for id_, task in seen.moved.items() if id_ not in usual}
-    return moved | (seen.problems.keys() - known.keys())
+    moved = {task.service for id_, task in played.moved.items() if id_ not in usual}
+    return moved | (played.problems.keys() - known.keys())
 
 
-def _service(seen: Foresight, change: ServiceChange) -> ServicePlanView:
+def _service(played: DryRun, change: ServiceChange) -> ServicePlanView:
     shown = change.after or change.before
     assert shown is not None, "a change is about a service that was or will be"
-    problem = seen.problems.get(change.service)
-    before, _ = _standing(seen.before, change.before)
-    after, wanted = _standing(seen.after, change.after)
+    problem = played.problems.get(change.service)
+    before, _ = _standing(played.before, change.before)
+    after, wanted = _standing(played.after, change.after)
     return ServicePlanView.of(
         change,
         shown.spec,
@@ -107,33 +107,37 @@ def _standing(state: ClusterState, service: Service | None) -> tuple[int, int]:
     return running, running if service.spec.mode is Mode.GLOBAL else state.replicas_of(service)
 
 
-def _tasks(moment: Moment, seen: Foresight, own: Collection[ServiceId]) -> list[TaskPlanView]:
+def _tasks(moment: Moment, played: DryRun, own: Collection[ServiceId]) -> list[TaskPlanView]:
     """Every task that stops, and every one that starts and stays; a new one beside the one that it replaces."""
-    stopped = [each for each in seen.stopped.values() if each.service in own]
-    leaving = {(each.service, _seat(seen, each)): each for each in stopped}
+    stopped = [each for each in played.stopped.values() if each.service in own]
+    leaving = {(each.service, _slot(played, each)): each for each in stopped}
     views: list[TaskPlanView] = []
     paired: set[TaskId] = set()
-    for task in seen.staying.values():
+    for task in played.staying.values():
         if task.service in own:
-            former = leaving.get((task.service, _seat(seen, task)))
-            paired |= {former.id} if former else set()
-            views.append(_starting(moment, task, former))
+            outdated = leaving.get((task.service, _slot(played, task)))
+            paired |= {outdated.id} if outdated else set()
+            views.append(_starting(moment, task, outdated))
     views += [_stopping(moment, task) for task in stopped if task.id not in paired]
     return sorted(views, key=lambda view: (view.service, view.slot, view.node, view.action))
 
 
-def _seat(seen: Foresight, task: Task) -> SeatKey:
+def _slot(played: DryRun, task: Task) -> SlotKey:
     service: Service | None = next(
-        (state.services[task.service].value for state in (seen.after, seen.before) if task.service in state.services),
+        (
+            state.services[task.service].value
+            for state in (played.after, played.before)
+            if task.service in state.services
+        ),
         None,
     )
-    return seat_key(task, service.spec.mode if service else Mode.REPLICATED)
+    return slot_key(task, service.spec.mode if service else Mode.REPLICATED)
 
 
-def _starting(moment: Moment, task: Task, former: Task | None) -> TaskPlanView:
-    if former is None:
+def _starting(moment: Moment, task: Task, outdated: Task | None) -> TaskPlanView:
+    if outdated is None:
         return _move(moment, task, action="create")
-    return _move(moment, task, action="replace", replaces=former.id, reason=former.stop_reason)
+    return _move(moment, task, action="replace", replaces=outdated.id, reason=outdated.stop_reason)
 
 
 def _stopping(moment: Moment, task: Task) -> TaskPlanView:
@@ -144,13 +148,11 @@ def _move(moment: Moment, moved: Task, **told: str) -> TaskPlanView:
     return TaskPlanView.of(moved, node=moment.node_name(moved.node), image=moved.template.image, **told)
 
 
-def _elsewhere(
-    moment: Moment, seen: Foresight, anyway: Foresight | None, own: Collection[ServiceId]
-) -> list[TaskPlanView]:
+def _elsewhere(moment: Moment, played: DryRun, anyway: DryRun | None, own: Collection[ServiceId]) -> list[TaskPlanView]:
     """What moves of other stacks, less what would have moved without the deploy, too."""
     usual = anyway.moved if anyway else {}
-    stopping = [task for id_, task in seen.stopped.items() if task.service not in own and id_ not in usual]
-    starting = [task for id_, task in seen.staying.items() if task.service not in own and id_ not in usual]
+    stopping = [task for id_, task in played.stopped.items() if task.service not in own and id_ not in usual]
+    starting = [task for id_, task in played.staying.items() if task.service not in own and id_ not in usual]
     return [_stopping(moment, task) for task in stopping] + [_starting(moment, task, None) for task in starting]
 
 

@@ -22,7 +22,7 @@ from swarmlet.controllers.services import revision_history
 from swarmlet.controllers.services.rollout import is_stuck
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.stacks.differences import declared
-from swarmlet.controllers.view.task import seat_key
+from swarmlet.controllers.view.task import slot_key
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
@@ -121,8 +121,8 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
     wanted = job.wanted if job else _wanted(moment, service, running)
     fulfilled = [task for task in running if moment.is_ready(task) or _ended_as_declared(moment, task)]
     # Beside a task that goes, its successor may serve already: together they are one of those that are wanted.
-    seats = {seat_key(task, service.spec.mode) for task in fulfilled}
-    ready = job.ready if job else min(wanted, len(seats))
+    slots = {slot_key(task, service.spec.mode) for task in fulfilled}
+    ready = job.ready if job else min(wanted, len(slots))
     updated = sum(task.revision == service.revision for task in fulfilled)
     outdated = len(running) - len(current)
     placement = moment.problem(service.id)
@@ -140,7 +140,7 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
     ):
         state, problem = ServiceState.CONVERGED, ""
     else:
-        state = ServiceState.STUCK if problem and _hopeless(moment, current, placement) else ServiceState.PROGRESSING
+        state = ServiceState.STUCK if problem and _is_failing(moment, current, placement) else ServiceState.PROGRESSING
     template = service.spec.template
     told = (
         differences(moment.observed, service, current, moment.http_ports),
@@ -188,9 +188,9 @@ def kept_by_data(moment: Moment, service: Service) -> str:
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return ""
     running = {each.value.node for each in moment.state.tasks_of(service.id) if each.value.desired is Desired.RUN}
-    belonging, spec = moment.belonging, service.spec
-    excluded = [node for node in running if belonging.why_not(spec, node)]
-    stays = [moment.node_name(node) for node in excluded if not belonging.why_misplaced(service.id, spec, node)]
+    eligibility, spec = moment.eligibility, service.spec
+    excluded = [node for node in running if eligibility.ineligible_because(spec, node)]
+    stays = [moment.node_name(node) for node in excluded if not eligibility.why_misplaced(service.id, spec, node)]
     return f"stays on {', '.join(sorted(stays))}, which its placement excludes: its data is there" if stays else ""
 
 
@@ -210,7 +210,7 @@ def _moves(moment: Moment, service: Service, tasks: list[Task]) -> bool:
     """Whether tasks may not stay where they are, as the service is declared now: the leader may not have seen it."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return False
-    return any(moment.belonging.why_misplaced(service.id, service.spec, task.node) for task in tasks)
+    return any(moment.eligibility.why_misplaced(service.id, service.spec, task.node) for task in tasks)
 
 
 def _still_runs(moment: Moment, task: Task) -> bool:
@@ -232,7 +232,7 @@ def _failure_reason(moment: Moment, tasks: list[Task]) -> str:
     return said.most_common(1)[0][0] if said else ""
 
 
-def _hopeless(moment: Moment, tasks: list[Task], placement: ServiceProblem) -> bool:
+def _is_failing(moment: Moment, tasks: list[Task], placement: ServiceProblem) -> bool:
     if placement.unplaceable or placement.per_node:
         return True
     statuses = [moment.status(task) for task in tasks]

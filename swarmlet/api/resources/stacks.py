@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import structlog
 from aiohttp import web
 
-from swarmlet.admission import Refusal, Refused
+from swarmlet.admission import AdmissionRefusal, Refused
 from swarmlet.admission.ports import who_answers_http
 from swarmlet.admission.refusals import known_stack
 from swarmlet.api.peer import Moment, Peer
@@ -57,7 +57,7 @@ async def deploy_stack(request: web.Request) -> web.Response:
     def make(state: ClusterState) -> Transaction:
         nonlocal revisions
         try:
-            made = stacks.deploy(state, parsed.spec, time.time(), peer.surroundings(), salt)
+            made = stacks.deploy(state, parsed.spec, time.time(), peer.admission_context(), salt)
         except Refused as refused:
             found = (_placed(each, parsed) for each in refused.refusals)
             raise Refused(*sorted(found, key=lambda each: (each.file, each.line))) from refused
@@ -130,7 +130,7 @@ async def wanted_stack(request: web.Request) -> "ParsedStack":
     else:
         wanted = await body(request, DeployRequest)
     stack, peer = StackName(request.match_info["stack"]), request.app[PEER]
-    proxy = who_answers_http(peer.consensus.replica.state, peer.surroundings(), besides=stack)
+    proxy = who_answers_http(peer.consensus.replica.state, peer.admission_context(), besides=stack)
     # A large file takes its time; nothing else of this agent shall wait for it.
     return await asyncio.to_thread(_parsed, stack, wanted, request.app[PEER].name, proxy)
 
@@ -159,13 +159,13 @@ def _parsed(stack: str, wanted: DeployRequest, own_name: str, proxy: str) -> "Pa
         raise Refused(*(_of_file(stack, each) for each in (error, *error.others))) from error
 
 
-def _of_file(stack: str, error: "ComposeError") -> Refusal:
+def _of_file(stack: str, error: "ComposeError") -> AdmissionRefusal:
     message = f"{error.key_path}: {error.message}" if error.key_path else error.message
-    found = Refusal("compose-file", STACKS + stack, message, key=error.key_path)
+    found = AdmissionRefusal("compose-file", STACKS + stack, message, key=error.key_path)
     return found.at(error.place.filename, error.place.line, error.place.column)
 
 
-def _placed(refusal: Refusal, parsed: "ParsedStack") -> Refusal:
+def _placed(refusal: AdmissionRefusal, parsed: "ParsedStack") -> AdmissionRefusal:
     """With where in the stack's files somebody wrote what is refused."""
     place = parsed.place_of(refusal.object.removeprefix(f"{SERVICES}{parsed.spec.name}."), refusal.key)
     return refusal.at(place.filename, place.line, place.column) if place else refusal

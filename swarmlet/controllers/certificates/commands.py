@@ -3,7 +3,7 @@
 from functools import reduce
 
 from swarmlet.admission import Refused
-from swarmlet.admission.refusals import Refusal, unknown
+from swarmlet.admission.refusals import AdmissionRefusal, unknown
 from swarmlet.controllers.certificates.hosts import certificates_of, hosts_of
 from swarmlet.model.certificates import CERTIFICATES, ORDERS, Source
 from swarmlet.model.state import ClusterState
@@ -25,7 +25,7 @@ def renewed(state: ClusterState, host: str) -> Transaction:
         if host not in hosts_of(state):
             raise unknown("host", CERTIFICATES + host, host, sorted(hosts_of(state)))
         message = f"{host} has no certificate that could be renewed: see `swarmlet cert list`, and docs/ingress.md"
-        raise Refused(Refusal("no-renewal", CERTIFICATES + host, message))
+        raise Refused(AdmissionRefusal("no-renewal", CERTIFICATES + host, message))
     return reduce(Transaction.plus, steps)
 
 

@@ -52,7 +52,7 @@ class Question(Struct, frozen=True):
     problem: str = ""
 
 
-class Standing(Struct, frozen=True):
+class OrderStatus(Struct, frozen=True):
     """How an order stands, as its authority says."""
 
     url: str
@@ -65,7 +65,7 @@ class Standing(Struct, frozen=True):
     """How long it asks not to be asked again."""
 
 
-class Answer(Struct, frozen=True):
+class PublishChallenges(Struct, frozen=True):
     """Put down what nodes answer the authority."""
 
     challenges: tuple[Challenge, ...]
@@ -97,11 +97,11 @@ class Wait(Struct, frozen=True):
     """For the authority."""
 
 
-Step = Answer | Prove | Finish | Take | GiveUp | Wait
+Step = PublishChallenges | Prove | Finish | Take | GiveUp | Wait
 
 
 def next_step(
-    order: CertificateOrder, standing: Standing, thumbprint: str, by_dns: bool, proved: Collection[str], now: float
+    order: CertificateOrder, standing: OrderStatus, thumbprint: str, by_dns: bool, proved: Collection[str], now: float
 ) -> Step:
     """`thumbprint`: of the account. `proved`: offers of which this leader has told the authority."""
     match standing.status:
@@ -125,7 +125,7 @@ def next_step(
         for name, each in offers.items()
     )
     if not set(challenges) <= set(order.challenges):
-        return Answer(challenges)
+        return PublishChallenges(challenges)
     unproved = tuple(each.url for each in offers.values() if each.is_open and each.url not in proved)
     return Prove(unproved) if unproved else Wait()
 

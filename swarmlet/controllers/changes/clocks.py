@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import Any
 
 from swarmlet.controllers.changes.steps import pack
-from swarmlet.controllers.view.cluster import ClusterView, TaskView
+from swarmlet.controllers.view.cluster import ClusterView, TaskRecord
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Node
 from swarmlet.model.service.job import Job
@@ -34,7 +34,7 @@ def is_ahead(moment: float, now: float) -> bool:
     return moment > now + AHEAD_MAX_S
 
 
-def changed_at(view: ClusterView, each: TaskView) -> float:
+def changed_at(view: ClusterView, each: TaskRecord) -> float:
     """By its node's clock, unless that one is ahead."""
     said = each.status.changed_at if each.status else 0.0
     return each.task.created_at if is_ahead(said, view.now) else max(said, each.task.created_at)

@@ -1,7 +1,7 @@
 """What time a leader decides by: the one that most voters' clocks show. Pure.
 
 Rules:
-- Deadlines, trials and schedules are judged by wall time. To a clock that leaps ahead every task is overdue, and what
+- Deadlines, monitoring and schedules go by wall time. To a clock that leaps ahead every task is overdue, and what
   is given up for that stays given up when the clock is right again.
 - So a leader compares its clock with the other voters' when it begins to lead, every `COMPARED_EVERY_S`, and at once
   when its own has leapt. Differences of up to `TOLERANCE_S` are none. While it goes by other clocks than

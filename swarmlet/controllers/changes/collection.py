@@ -1,7 +1,7 @@
 """Garbage collection: what has lost its owner is deleted, as the table of kinds says who owns what. What others share
 (`model.references`) is deleted when nothing refers to it.
 
-Rules: nothing goes before what it owns itself, and nothing that the same look writes. An owner that can't be read is
+Rules: nothing goes before what it owns itself, and nothing that the same pass writes. An owner that can't be read is
 none that is gone. Tasks are stopped first (`services.dead_tasks`, `jobs.runs`), so they are left to that.
 """
 
@@ -17,7 +17,7 @@ COLLECTED = "forget what belongs to nothing any more"
 
 
 def collected(state: ClusterState, written: Collection[str]) -> list[Transaction]:
-    """`written`: the keys that others of this look's transactions write."""
+    """`written`: the keys that others of this pass's transactions write."""
     steps = [
         step
         for table in state.tables.values()

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from swarmlet.controllers.view.cluster import TaskView
+from swarmlet.controllers.view.cluster import TaskRecord
 from swarmlet.model.objects import Desired
 from swarmlet.model.service.job import TaskOutcome
 from swarmlet.model.transaction import Compare, Put, Transaction
@@ -50,8 +50,8 @@ def _chunks(steps: Iterable[Transaction]) -> Iterator[list[Transaction]]:
 SERVICE_REMOVED = "service removed"
 
 
-class Stop(Struct):
-    view: TaskView
+class StopDecision(Struct):
+    view: TaskRecord
     reason: str
     because: tuple[Compare, ...]
     drop: bool = False

@@ -15,7 +15,7 @@ it still runs. A deploy runs a job again that failed at the last one, even if no
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmlet.admission import Change, Kind, Refusal, Refused, Who, admitted
+from swarmlet.admission import AdmissionRefusal, DesiredChange, RefusalKind, Refused, Who, admitted
 from swarmlet.admission.refusals import known_job, known_run
 from swarmlet.controllers.dependencies import deployed_run
 from swarmlet.controllers.jobs.runs import RunPlan
@@ -114,7 +114,7 @@ def _scheduled(view: ClusterView, service: Service, job: Job, runs: Iterable[Run
         return job, None
     started, run = new_run(service, job, Cause.SCHEDULE, f"{latest:.3f}", view.now, hosts(view, service) or (), latest)
     try:
-        admitted(view.state, Change(run=run, beside=[plan.run.id for plan in runs if plan.busy]), Who.CLUSTER)
+        admitted(view.state, DesiredChange(run=run, beside=[plan.run.id for plan in runs if plan.busy]), Who.CLUSTER)
     except Refused:
         return job.model_copy(update={"skipped": job.skipped + 1, "skipped_last": latest}), None
     return (job, None) if run.id in view.state.job_runs else (started, run)
@@ -140,7 +140,7 @@ def run_now(state: ClusterState, service: ServiceId, token: str, hosts: Sequence
     nodes = tuple(hosts) if declared.value.spec.mode is Mode.GLOBAL else ()
     job, run = new_run(declared.value, before, Cause.REQUEST, token, now, nodes)
     active = [each.value.id for each in state.runs_of(service) if each.value.state.is_active]
-    admitted(state, Change(run=run, beside=active))
+    admitted(state, DesiredChange(run=run, beside=active))
     begun = write(job, stored, f"{service} run {run.number}: asked for").plus(write(run, None))
     return begun.given(declared.compare)
 
@@ -151,7 +151,7 @@ def cancel(state: ClusterState, run: RunId, now: float) -> Transaction:
     if not stored.value.state.is_active:
         verb = "was" if stored.value.state is RunState.CANCELLED else "has"
         message = f"run {run} is over: it {verb} {stored.value.state}"
-        raise Refused(Refusal("run-is-over", stored.value.key, message, Kind.IN_THE_WAY))
+        raise Refused(AdmissionRefusal("run-is-over", stored.value.key, message, RefusalKind.IN_THE_WAY))
     reason = "cancelled on request"
     said = f"{stored.value.service} run {stored.value.number}: {reason}"
     return stored.changed(said, state=RunState.CANCELLED, ended_at=now, reason=reason)

@@ -13,7 +13,7 @@ Rules, in this order:
   the node is lost, drained, or no longer one for the job; with all the others reached, the run has succeeded.
 - Never more tasks at once than its parallelism, those that are still stopping included. The lowest completions first;
   one that failed waits for its back-off, counted from when the failure was written down.
-- Every look at a run writes it once, together with its tasks: two leaders can't both start some.
+- A pass writes a run once, together with its tasks: two leaders can't both start some.
 
 How long runs are kept, with their result, their tasks and with those their logs:
 - of a job's finished runs the youngest are kept, so many that succeeded and so many that did not (`JobPolicy`). Of
@@ -27,12 +27,12 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from swarmlet.controllers.changes.steps import Stop, pack
+from swarmlet.controllers.changes.steps import StopDecision, pack
 from swarmlet.controllers.dependencies import UNSEEN, UNSEEN_MAX, may_yet_be_seen
 from swarmlet.controllers.nodes.eligibility import repelled_by
+from swarmlet.controllers.services.eviction import is_overdue
 from swarmlet.controllers.services.plan import Plan, Vacancy
-from swarmlet.controllers.services.relocation import is_overdue
-from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskView
+from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskRecord
 from swarmlet.model.ids import NO_NODE, ServiceId
 from swarmlet.model.objects import Service
 from swarmlet.model.service.job import Cause, Concurrency, JobRun, RunId, RunState, TaskOutcome
@@ -43,22 +43,22 @@ GIVEN_UP = (TaskOutcome.LOST, TaskOutcome.STOPPED)
 """How tasks end that may still run on their nodes when it is written down."""
 
 
-def _ending(view: TaskView, outcome: TaskOutcome, reason: str, *because: Compare) -> Stop:
+def _ending(view: TaskRecord, outcome: TaskOutcome, reason: str, *because: Compare) -> StopDecision:
     """What is written down of a task that ended or has to."""
     if view.on_lost_node:
         because += (view.node_compare,)
-    return Stop(view, reason, because, outcome=outcome)
+    return StopDecision(view, reason, because, outcome=outcome)
 
 
 class RunPlan(Plan, kw_only=True):
     before: Versioned[JobRun]
     run: JobRun
     """As it will be."""
-    tasks: list[TaskView]
+    tasks: list[TaskRecord]
     busy: bool = False
     """Something of it is still to run, or may still be running somewhere."""
 
-    def displace(self, view: TaskView, reason: str, compare: Compare) -> None:
+    def displace(self, view: TaskRecord, reason: str, compare: Compare) -> None:
         """One of its tasks gives way to the service of `compare`."""
         self.stops[view.id] = _ending(view, TaskOutcome.LOST, reason, compare)
         self.run = self.run.model_copy(update={"lost": self.run.lost + 1})
@@ -67,7 +67,7 @@ class RunPlan(Plan, kw_only=True):
         self.run = self.run.model_copy(update={"state": state, "ended_at": now, "reason": reason})
 
 
-class _Slot(Struct):
+class _Completion(Struct):
     done: bool = False
     failures: int = 0
     failed_at: float = 0.0
@@ -75,16 +75,16 @@ class _Slot(Struct):
     lost: int = 0
     running: int = 0
     """Tasks that may run. More than one only after a mishap."""
-    newest: TaskView | None = None
+    newest: TaskRecord | None = None
 
 
 def plan_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, RunPlan]:
     """Of one job, in their order."""
     stored = view.state.runs_of(service.value.id)
     deployed = [run.value.id for run in stored if run.value.cause is Cause.DEPLOY]
-    former = frozenset(deployed[:-1])
+    superseded = frozenset(deployed[:-1])
     return {
-        run.value.id: plan_run(view, service, run, is_latest=run is stored[-1], redeployed=run.value.id in former)
+        run.value.id: plan_run(view, service, run, is_latest=run is stored[-1], redeployed=run.value.id in superseded)
         for run in stored
     }
 
@@ -134,7 +134,7 @@ def open_slots(view: ClusterView, plan: RunPlan) -> None:
         free -= 1
 
 
-def _observed_endings(view: ClusterView, plan: RunPlan) -> Iterable[Stop]:
+def _observed_endings(view: ClusterView, plan: RunPlan) -> Iterable[StopDecision]:
     for each in plan.tasks:
         if each.task.outcome is not TaskOutcome.NONE:
             continue
@@ -147,21 +147,21 @@ def _observed_endings(view: ClusterView, plan: RunPlan) -> Iterable[Stop]:
         elif each.standing is Standing.LOST:
             yield _ending(each, TaskOutcome.LOST, "node lost")
         elif is_overdue(view, each):
-            yield _ending(each, TaskOutcome.LOST, f"{each.leaves}, past its deadline")
+            yield _ending(each, TaskOutcome.LOST, f"{each.eviction_reason}, past its deadline")
         elif _has_to_go(each, plan.service):
-            yield _ending(each, TaskOutcome.LOST, each.leaves)
+            yield _ending(each, TaskOutcome.LOST, each.eviction_reason)
 
 
-def _has_to_go(each: TaskView, job: Service) -> bool:
+def _has_to_go(each: TaskRecord, job: Service) -> bool:
     """At once: its node can't start it, and another one may; or it does not tolerate the node."""
     node, status = each.node, each.status
     if node is None:
         return False
-    is_stranded = each.leaves != "" and node.disk_failed and status is not None and status.waits
+    is_stranded = each.eviction_reason != "" and node.disk_failed and status is not None and status.waits
     return is_stranded or repelled_by(node.node, job.spec) is not None
 
 
-def _bad_end(view: ClusterView, plan: RunPlan, each: TaskView) -> Iterable[Stop]:
+def _bad_end(view: ClusterView, plan: RunPlan, each: TaskRecord) -> Iterable[StopDecision]:
     status = each.status
     assert status is not None, "ended, as its node says"
     unseen_before = sum(one.task.slot == each.task.slot and one.task.stop_reason == UNSEEN for one in plan.tasks)
@@ -173,10 +173,10 @@ def _bad_end(view: ClusterView, plan: RunPlan, each: TaskView) -> Iterable[Stop]
         yield _ending(each, TaskOutcome.LOST, UNSEEN)
 
 
-def _slots(view: ClusterView, plan: RunPlan) -> dict[int, _Slot]:
-    slots = {number: _Slot() for number in range(1, plan.run.completions + 1)}
+def _slots(view: ClusterView, plan: RunPlan) -> dict[int, _Completion]:
+    slots = {number: _Completion() for number in range(1, plan.run.completions + 1)}
     for each in plan.tasks:
-        slot = slots.setdefault(each.task.slot, _Slot())
+        slot = slots.setdefault(each.task.slot, _Completion())
         ending = plan.stops.get(each.id)
         outcome = ending.outcome if ending else each.task.outcome
         slot.newest = each
@@ -191,7 +191,7 @@ def _slots(view: ClusterView, plan: RunPlan) -> dict[int, _Slot]:
     return slots
 
 
-def _may_run(view: ClusterView, each: TaskView, outcome: TaskOutcome) -> bool:
+def _may_run(view: ClusterView, each: TaskRecord, outcome: TaskOutcome) -> bool:
     if outcome is TaskOutcome.NONE:
         return True
     if outcome not in GIVEN_UP or each.on_lost_node or each.standing is Standing.ENDED:
@@ -199,10 +199,10 @@ def _may_run(view: ClusterView, each: TaskView, outcome: TaskOutcome) -> bool:
     return each.runs or not view.is_dead(each)
 
 
-def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Slot], is_latest: bool, redeployed: bool) -> None:
+def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Completion], is_latest: bool, redeployed: bool) -> None:
     run, policy, now = plan.run, plan.run.policy, view.now
     open_ = [number for number, slot in slots.items() if not slot.done and not _is_given_up(view, plan, number, slot)]
-    hopeless = [number for number, slot in sorted(slots.items()) if not slot.done and slot.failures > policy.retries]
+    exhausted = [number for number, slot in sorted(slots.items()) if not slot.done and slot.failures > policy.retries]
     deadline_at = max(run.created_at, view.leapt_at) + policy.deadline_s
     if policy.deadline_s:
         view.wake_after(deadline_at)
@@ -216,22 +216,22 @@ def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Slot], is_latest:
         plan.end(RunState.CANCELLED, now, "the job was deployed anew")
     elif policy.concurrency is Concurrency.REPLACE and not is_latest:
         plan.end(RunState.CANCELLED, now, "replaced by a later run")
-    elif hopeless:
-        slot = slots[hopeless[0]]
+    elif exhausted:
+        slot = slots[exhausted[0]]
         times = "" if slot.failures == 1 else f" {slot.failures} times, at last"
-        plan.end(RunState.FAILED, now, f"completion {hopeless[0]} failed{times}: {slot.why}")
+        plan.end(RunState.FAILED, now, f"completion {exhausted[0]} failed{times}: {slot.why}")
     elif policy.deadline_s and now >= deadline_at:
         plan.end(RunState.FAILED, now, f"deadline: not over after {policy.deadline_s:g} s")
 
 
-def _is_given_up(view: ClusterView, plan: RunPlan, number: int, slot: _Slot) -> bool:
+def _is_given_up(view: ClusterView, plan: RunPlan, number: int, slot: _Completion) -> bool:
     """Of a global job: its node will not do it, and nobody else can. What has failed for good stays a failure."""
     if not plan.run.nodes or slot.running or slot.failures > plan.run.policy.retries:
         return False
     record = view.nodes.get(plan.run.nodes[number - 1])
     if record is None or record.gone:
         return True
-    return not view.belonging.takes(record.node, plan.service.spec)
+    return not view.eligibility.takes(record.node, plan.service.spec)
 
 
 TASKS_KEPT_MAX = 20

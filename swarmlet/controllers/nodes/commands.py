@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from msgspec import Struct
 
-from swarmlet.admission import Change, admitted, named_node
+from swarmlet.admission import DesiredChange, admitted, named_node
 from swarmlet.model.objects import Drain, Node, NodeStatus
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.model.state import ClusterState, Versioned
@@ -63,7 +63,7 @@ def drain(state: ClusterState, name: str, now: float, deadline_s: float | None) 
 def forget(state: ClusterState, name: str) -> Transaction:
     """Delete the object of a node that is gone and has no tasks. If it does return, it is a new member."""
     node = find(state, name).value
-    compares = admitted(state, Change(nodes={node.id: None})).compares
+    compares = admitted(state, DesiredChange(nodes={node.id: None})).compares
     return Transaction(compares, (Delete(node.key),), reason=f"node {node.name}: forgotten")
 
 
@@ -75,7 +75,7 @@ def find(state: ClusterState, name: str) -> Versioned[Node]:
 def _write(state: ClusterState, stored: Versioned[Node], after: Node, reason: str) -> Transaction:
     if after == stored.value:
         return Transaction((), (), reason=f"{reason} (already so)")
-    compares = admitted(state, Change(nodes={after.id: after})).compares
+    compares = admitted(state, DesiredChange(nodes={after.id: after})).compares
     return Transaction(compares, (put(after.key, after),), reason=reason)
 
 

@@ -101,7 +101,7 @@ class HostPresence:
         self._agent_grace_s = agent_grace_s
         self._hosts: dict[NodeId, _Host] = {}
 
-    def look(self, liveness: Mapping[NodeId, Liveness], now: float) -> list[NodeId]:
+    def observe(self, liveness: Mapping[NodeId, Liveness], now: float) -> list[NodeId]:
         """Whom to probe now, those who waited longest first."""
         silent = {node for node, each in liveness.items() if each in SILENT}
         self._hosts = {node: host for node, host in self._hosts.items() if node in silent or self._lingers(host, now)}

@@ -25,27 +25,27 @@ from swarmlet.model.observed import Liveness, TaskStatus
 from swarmlet.model.service.placement import ROLE, Taint, TaintEffect
 from swarmlet.model.service.rollout import Order
 from swarmlet.model.spec import Mode, ServiceSpec
-from swarmlet.scheduler import Cluster, NodeView
-from swarmlet.scheduler.filters import BELONGING, DISK_FAILED
+from swarmlet.scheduler import Cluster, NodeAccount
+from swarmlet.scheduler.filters import DISK_FAILED, ELIGIBILITY
 from swarmlet.scheduler.rules import Prepared, Rules
 
-_RULES = Rules(BELONGING, ())
+_RULES = Rules(ELIGIBILITY, ())
 _NO_CLUSTER = Cluster(())
 _NOBODY = ServiceId("")
 
 
-class Belonging:
-    def __init__(self, nodes: Mapping[NodeId, NodeView], held: Container[ServiceId] = ()) -> None:
+class Eligibility:
+    def __init__(self, nodes: Mapping[NodeId, NodeAccount], held: Container[ServiceId] = ()) -> None:
         """`held`: services whose tasks stay where their data is (`view.pods.held_by_data`)."""
         self._nodes, self._held = nodes, held
         self._found: dict[tuple[int, NodeId], tuple[ServiceSpec, str]] = {}
         """By the identity of the specification, which is kept so that it stays its own."""
 
-    def update_caches(self, nodes: Mapping[NodeId, NodeView]) -> None:
+    def update_caches(self, nodes: Mapping[NodeId, NodeAccount]) -> None:
         """Take over nodes that have other images or volumes now; they are what they were in all else."""
         self._nodes = {**self._nodes, **nodes}
 
-    def why_not(self, spec: ServiceSpec, node: NodeId) -> str:
+    def ineligible_because(self, spec: ServiceSpec, node: NodeId) -> str:
         """Empty where the node is one for the service."""
         if not spec.placement.constraints and not spec.placement.platform:
             return ""
@@ -54,24 +54,24 @@ class Belonging:
             return ""
         key = (id(spec), node)
         if key not in self._found:
-            self._found[key] = spec, _why_not(spec, view)
+            self._found[key] = spec, _ineligible_because(spec, view)
         return self._found[key][1]
 
     def takes(self, node: Node, spec: ServiceSpec, *, has_task: bool = False) -> bool:
         """Whether a service belongs there that has a task on every node, or any other may go there, while it is up."""
         is_open = has_task or not any(_repels(taint, spec) for taint in node.taints)
-        return is_open and not must_leave(node, spec) and not self.why_not(spec, node.id)
+        return is_open and not must_leave(node, spec) and not self.ineligible_because(spec, node.id)
 
     def why_misplaced(self, service: ServiceId, spec: ServiceSpec, node: NodeId) -> str:
         """Why a task that is there has to leave it; empty where it may stay."""
-        return "" if service in self._held else self.why_not(spec, node)
+        return "" if service in self._held else self.ineligible_because(spec, node)
 
     def is_open(self, node: NodeId, spec: ServiceSpec) -> bool:
         """Whether it takes new tasks of the service, however full it is."""
         view = self._nodes[node]
         is_alive = view.status is NodeStatus.UP and view.liveness is Liveness.ALIVE
         is_closed = view.cordoned or view.disk_failed or any(_repels(taint, spec) for taint in view.taints)
-        return is_alive and not is_closed and not self.why_not(spec, node)
+        return is_alive and not is_closed and not self.ineligible_because(spec, node)
 
     def why_stranded(self, task: Task, spec: ServiceSpec | None, status: TaskStatus | None) -> str:
         """Why a task has to leave a node that can't start it; empty where no other one is known to do better, or where
@@ -100,7 +100,7 @@ def _has_written(task: Task, spec: ServiceSpec, status: TaskStatus) -> bool:
     return spec.job is None and spec.keeps_writes and not is_first
 
 
-def _why_not(spec: ServiceSpec, node: NodeView) -> str:
+def _ineligible_because(spec: ServiceSpec, node: NodeAccount) -> str:
     lasting = tuple(each for each in spec.placement.constraints if each.attribute != ROLE)
     placement = spec.placement.model_copy(update={"constraints": lasting})
     request = request_of(_NOBODY, spec.template, spec.model_copy(update={"placement": placement}))
@@ -108,7 +108,7 @@ def _why_not(spec: ServiceSpec, node: NodeView) -> str:
     return f"{node.name}: {refusal}" if refusal else ""
 
 
-def why_it_leaves(task: Task, record: NodeRecord | None, service: Service | None, belonging: Belonging) -> str:
+def why_evicted(task: Task, record: NodeRecord | None, service: Service | None, eligibility: Eligibility) -> str:
     """Empty for a task that may stay where it is."""
     spec = service.spec if service else None
     if record is not None:
@@ -119,7 +119,7 @@ def why_it_leaves(task: Task, record: NodeRecord | None, service: Service | None
             return f"{node.name} has the taint {taint.key}"
         is_current = service is not None and task.revision == service.revision
         if service is not None and (is_current or service.spec.mode is Mode.GLOBAL or task.template.pod):
-            return belonging.why_misplaced(service.id, service.spec, node.id) or task.relocate
+            return eligibility.why_misplaced(service.id, service.spec, node.id) or task.relocate
     return task.relocate
 
 
@@ -129,7 +129,7 @@ def keeps_data(spec: ServiceSpec) -> bool:
 
 
 def runs_alone(spec: ServiceSpec) -> bool:
-    """Whether no two tasks of one seat may run at once: a successor starts when its predecessor is gone."""
+    """Whether no two tasks of one slot may run at once: a successor starts when its predecessor is gone."""
     stop_first = spec.rollout.update.order is Order.STOP_FIRST and not spec.rollout.blue_green
     return stop_first or spec.template.exclusive or keeps_data(spec)
 

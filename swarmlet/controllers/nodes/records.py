@@ -25,7 +25,7 @@ from swarmlet.model.observed import Liveness, ObservedNode, Phase
 from swarmlet.model.service.placement import Placement, Toleration, architecture
 from swarmlet.model.spec import Mode, Resources, ServiceSpec, TaskTemplate, total
 from swarmlet.model.transaction import Compare
-from swarmlet.scheduler import NodeView, PlacementRequest
+from swarmlet.scheduler import NodeAccount, PlacementRequest
 
 DOWNS_KEPT_MAX = 5
 """Of a node's falls, for the scheduler: so few tell whether it flaps."""
@@ -124,11 +124,13 @@ LINUX = "linux"
 """What every agent runs on."""
 
 
-def node_view(node: Node, seen: ObservedNode | None, voters: Container[NodeId], now: float, level: int) -> NodeView:
+def node_account(
+    node: Node, seen: ObservedNode | None, voters: Container[NodeId], now: float, level: int
+) -> NodeAccount:
     """The node without any task. `level`: the cluster's feature level."""
     facts = seen.facts if seen else None
     capacity = Resources(cpus=facts.cpus, memory_bytes=facts.memory_bytes, devices=facts.devices) if facts else None
-    return NodeView(
+    return NodeAccount(
         id=node.id,
         name=node.name,
         status=node.status,

@@ -8,7 +8,7 @@ The account of a node is booked anew, always in the same order, when anything on
 what it would be if nothing had been kept.
 
 They also tell people where a task would go if it were placed now, rule by rule and node by node. That is no second
-truth: nodes, tasks and rules are what the leader's next look would see. A task that is there is looked at as if it were
+truth: nodes, tasks and rules are what the leader's next pass would see. A task that is there is looked at as if it were
 not, so that its own node is judged like any other.
 """
 
@@ -19,18 +19,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.controllers.isolation import isolated
-from swarmlet.controllers.nodes.records import NodeRecord, node_view, request_of
+from swarmlet.controllers.nodes.records import NodeRecord, node_account, request_of
 from swarmlet.controllers.outcome import Situation
 from swarmlet.controllers.plans import Plans
 from swarmlet.controllers.services.plan import ServicePlan
-from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskView
+from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskRecord
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.scheduler import ClusterCapacity, NodeVerdict, NodeView, PlacementRequest, explain
+from swarmlet.scheduler import ClusterCapacity, NodeAccount, NodeVerdict, PlacementRequest, explain
 
 
 class Allocation(Struct, frozen=True):
-    task: TaskView
+    task: TaskRecord
     request: PlacementRequest
     leaving: bool
     is_planned: bool
@@ -45,7 +45,7 @@ class Allocations:
     def __init__(self) -> None:
         self._of: dict[ServiceId, list[Allocation]] = {}
         self._on_node: dict[NodeId, dict[ServiceId, list[Allocation]]] = defaultdict(dict)
-        self._accounts: dict[NodeId, NodeView] = {}
+        self._accounts: dict[NodeId, NodeAccount] = {}
         self._outdated: dict[ServiceId, ServicePlan | None] = {}
 
     def outdate(self, plans: Plans, services: Iterable[ServiceId]) -> None:
@@ -82,8 +82,8 @@ class Allocations:
                 if there:
                     self._on_node[node][id_] = there
 
-    def _account(self, view: ClusterView, record: NodeRecord, without: Collection[int] | None) -> NodeView:
-        id_, empty = record.node.id, node_view(record.node, record.observed, view.voters, view.now, view.state.level)
+    def _account(self, view: ClusterView, record: NodeRecord, without: Collection[int] | None) -> NodeAccount:
+        id_, empty = record.node.id, node_account(record.node, record.observed, view.voters, view.now, view.state.level)
         if without or id_ not in self._accounts:
             account = replace(empty).with_tasks_of(empty)
             for _, found in sorted(self._on_node[id_].items()):
@@ -117,7 +117,7 @@ def _of_service(view: ClusterView, service: ServiceId, plan: ServicePlan | None)
             if each.task.revision not in requests:
                 requests[each.task.revision] = request_of(service, each.task.template, spec if declared else None)
             request = _with_its_own(each, requests[each.task.revision])
-        stays = each.task.revision == revision and each.runs and not each.leaves and each.id not in stopping
+        stays = each.task.revision == revision and each.runs and not each.eviction_reason and each.id not in stopping
         yield Allocation(each, request, not stays, declared is not None and not is_aside)
     for each in view.run_tasks_of(service):
         # One that has ended is no part of the spread: the next may well run in its place.
@@ -127,11 +127,11 @@ def _of_service(view: ClusterView, service: ServiceId, plan: ServicePlan | None)
             yield Allocation(each, request, not each.runs, is_planned and not is_aside)
 
 
-def takes_nothing(view: ClusterView, each: TaskView) -> bool:
+def takes_nothing(view: ClusterView, each: TaskRecord) -> bool:
     return each.is_gone or view.is_dead(each) or (not each.runs and each.standing is Standing.ENDED)
 
 
-def _with_its_own(each: TaskView, request: PlacementRequest) -> PlacementRequest:
+def _with_its_own(each: TaskRecord, request: PlacementRequest) -> PlacementRequest:
     """Of a revision's tasks each has its own."""
     return replace(request, allocated=each.task.devices) if each.task.devices else request
 
@@ -146,7 +146,7 @@ def allocations_of(view: ClusterView, plans: Plans) -> Allocations:
 class PlacementVerdicts(Struct, frozen=True):
     nodes: list[NodeVerdict]
     """The best first, those that refuse last."""
-    leaves: str = ""
+    eviction_reason: str = ""
     """Of a task: why it is to leave its node."""
 
 
@@ -157,12 +157,12 @@ def explain_place(
     stored = situation.state.services.get(service)
     request = request_of(service, template, stored.value.spec if stored else None)
 
-    def look(aside: Mapping[ServiceId, str]) -> tuple[ClusterView, list[Allocation], Allocations]:
+    def allocate(aside: Mapping[ServiceId, str]) -> tuple[ClusterView, list[Allocation], Allocations]:
         view = ClusterView.of(replace(situation, aside=aside))
         allocations = allocations_of(view, Plans.of(view))
         return view, allocations.all(view), allocations
 
-    view, there, allocations = isolated(look)
+    view, there, allocations = isolated(allocate)
     own = next((each for each in there if each.task.id == task), None)
     ledger = allocations.ledger(view, without=[own] if own else [])
-    return PlacementVerdicts(explain(request, ledger.cluster), own.task.leaves if own else "")
+    return PlacementVerdicts(explain(request, ledger.cluster), own.task.eviction_reason if own else "")

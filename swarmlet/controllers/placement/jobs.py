@@ -1,9 +1,9 @@
-"""All jobs in one look: which runs begin, what becomes of each, where their tasks go, which are forgotten.
+"""All jobs in one pass: which runs begin, what becomes of each, where their tasks go, which are forgotten.
 
 Rules: a run's task is placed by the scheduler like any other, in the same ledger. A run starts tasks only when nothing
 of an earlier run of its job is in its way (unless its policy allows several) and when what its service depends on is
-there. Per look a run is written at most once, with at most `TASKS_PER_LOOK_MAX` of its tasks; what is left follows with
-the next look, which that change brings about.
+there. Per pass a run is written at most once, with at most `TASKS_PER_PASS_MAX` of its tasks; what is left follows with
+the next pass, which that change brings about.
 """
 
 from swarmlet.controllers.changes.clocks import schedule_held_up
@@ -21,7 +21,7 @@ from swarmlet.model.service.schedule import BadSchedule
 from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import Transaction, write
 
-TASKS_PER_LOOK_MAX = 100
+TASKS_PER_PASS_MAX = 100
 """Of one run: so many tasks fit into one transaction."""
 
 
@@ -71,14 +71,14 @@ def _is_held(view: ClusterView, plan: RunPlan, in_the_way: bool) -> bool:
 def _start(plan: RunPlan, placing: Placing) -> None:
     if plan.vacancies:
         size_bytes = len(encode(plan.service.spec.template))
-        room = min(TASKS_PER_LOOK_MAX - len(plan.stops), max(BYTES_MAX // size_bytes, 1))
+        room = min(TASKS_PER_PASS_MAX - len(plan.stops), max(BYTES_MAX // size_bytes, 1))
         of = f"{plan.run.completions} tasks of run {plan.run.number}"
         placing.place(plan, plan.vacancies[: max(room, 0)], of)
 
 
 def _step(view: ClusterView, plan: RunPlan) -> tuple[Transaction | None, bool]:
-    """All that is written of a run in this look, and whether it rests on a node that changes in the same one."""
-    endings, created = list(plan.stops.values())[:TASKS_PER_LOOK_MAX], plan.creations
+    """All that is written of a run in this pass, and whether it rests on a node that changes in the same one."""
+    endings, created = list(plan.stops.values())[:TASKS_PER_PASS_MAX], plan.creations
     if len(endings) < len(plan.stops) and plan.run.state is not plan.before.value.state:
         # Not all that it rests on fits: it is judged again when the rest is written down.
         plan.run = plan.run.model_copy(update={"state": plan.before.value.state, "ended_at": 0.0, "reason": ""})

@@ -1,11 +1,11 @@
-"""Rebalancing: which tasks are to leave their nodes so that the cluster is even again, as marks for `relocation`.
+"""Rebalancing: which tasks are to leave their nodes so that the cluster is even again, as requests for `eviction`.
 
 Rules:
 - Only tasks that serve, of services that are as declared, are moved; the youngest of a node first. Left alone are
   global services and members of pods (their tasks have no other place), bin-packed ones, those that can't run beside
   their successor (`runs_alone`: their data would stay behind), and whatever is moving already.
-- A move is a mark on the task and nothing else: its successor starts first, within the service's disruption budget and
-  surge. What the target refuses by then stays where it is.
+- A move is a request for eviction and nothing else: the successor starts first, within the service's disruption budget
+  and surge. What the target refuses by then stays where it is.
 - By itself (`ControllerSettings.rebalance`) the leader moves one task at a time, and only in a cluster at rest: nothing
   else to do, no problem, no task made or told to stop for a while. Nothing is remembered: the successor's age is the
   pause.
@@ -23,8 +23,8 @@ from swarmlet.controllers.nodes.records import request_of
 from swarmlet.controllers.outcome import Situation
 from swarmlet.controllers.placement.allocations import allocations_of
 from swarmlet.controllers.plans import Plans
+from swarmlet.controllers.services.eviction import request_eviction
 from swarmlet.controllers.services.plan import ServicePlan
-from swarmlet.controllers.services.relocation import marked
 from swarmlet.controllers.view.cluster import ClusterView, Standing
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.service.placement import Strategy
@@ -36,9 +36,9 @@ MOVES_MAX = 50
 CALM_S = 60.0
 """So long nothing may have happened before the leader moves a task by itself."""
 REASON = "rebalanced"
-LOOK_S = 5.0
+INTERVAL_S = 5.0
 SERVICES_MAX = 20
-"""In a look by itself; the next ones have their turn `LOOK_S` later. Nobody waits for it, and others wait meanwhile."""
+"""So many the leader examines unasked in one pass, since other work waits meanwhile; the next `INTERVAL_S` later."""
 
 
 class Rebalancing(Struct, frozen=True):
@@ -59,11 +59,11 @@ def gently(view: ClusterView) -> list[Transaction]:
     if view.now < last + CALM_S:
         view.wake_after(last + CALM_S)
         return []
-    if any(each.leaves for each in everyone if each.runs):
+    if any(each.eviction_reason for each in everyone if each.runs):
         return []
-    turn = int(view.now / LOOK_S) * SERVICES_MAX
+    turn = int(view.now / INTERVAL_S) * SERVICES_MAX
     found = _rebalance(view, 1, turn)
-    view.wake_after(view.now + LOOK_S)
+    view.wake_after(view.now + INTERVAL_S)
     return [found.transaction] if found.moves else []
 
 
@@ -76,7 +76,7 @@ def _rebalance(view: ClusterView, moves_max: int, turn: int | None = None) -> Re
         if _may_move(plan)
     ]
     found = moves(ledger, services, moves_max)
-    steps = [marked(view.state.tasks[move.task], f"{REASON} ({move.why})", move.target) for move in found]
+    steps = [request_eviction(view.state.tasks[move.task], f"{REASON} ({move.why})", move.target) for move in found]
     reason = f"rebalance: {len(found)} tasks are to move"
     transactions = pack(steps, reason)
     return Rebalancing(found, transactions[0] if transactions else Transaction((), (), reason="the cluster is even"))
@@ -102,6 +102,6 @@ def _movable(view: ClusterView, plan: ServicePlan) -> Movable:
     """By node, the oldest first."""
     found: dict[NodeId, list[TaskId]] = {}
     for each in view.tasks_of(plan.service.id):
-        if each.runs and not each.leaves and each.standing is Standing.READY:
+        if each.runs and not each.eviction_reason and each.standing is Standing.READY:
             found.setdefault(each.task.node, []).append(each.id)
     return found

@@ -4,10 +4,10 @@ Rules:
 - Services and jobs are filled in the order of their priority, so nobody takes what a more important one could have.
 - A task that is told to stop takes its room until it is gone. Until then its room is reserved: whoever waits for it is
   counted as if it were there already (so nobody lesser moves in), and nobody else is displaced for it.
-- Whom that costs its place is placed anew by its own service, where there is room. A rollout's extra tasks displace
-  nobody. Nothing is remembered: the next look finds the same ones stopping and makes the same reservations.
-- A look displaces so many at most, since the agent stands still for it; whoever has had no turn yet has one in the next
-  look, which what was done in this one brings about. Until then nobody lesser takes what is left, either.
+- The service of a displaced task places a new one where there is room. A rollout's extra tasks displace
+  nobody. Nothing is remembered: the next pass finds the same ones stopping and makes the same reservations.
+- A pass displaces a limited number of tasks, since the agent stands still for it. Its writes bring about the next pass,
+  in which the remaining services have their turn. Until then no lesser service takes what is left, either.
 - A displaced task of a job has lost its work: its run starts it again where there is room, and counts no failure.
 - Members of pods neither displace nor are displaced: a pod is placed as a whole, and a part of it is no use. The room
   that is kept for those of them which are still to come is nobody else's, however important: else both would wait for
@@ -30,10 +30,10 @@ from swarmlet.model.state import ClusterState
 from swarmlet.scheduler import ClusterCapacity, Placed, PlacementRequest
 from swarmlet.scheduler.preemption import Displacement, Preemption, Resident
 
-SlotKey = tuple[ServiceId, int]
+ServiceSlot = tuple[ServiceId, int]
 
 SEARCHED_AGAIN_MAX = 32
-"""Nodes that one look may search for tasks to displace, beyond as many as there are: one search of all of them, and
+"""Nodes that one pass may search for tasks to displace, beyond as many as there are: one search of all of them, and
 some more for further tasks like the first. A node takes a quarter of a millisecond, and meanwhile the agent does
 nothing else."""
 
@@ -45,7 +45,7 @@ def lowest_priority(state: ClusterState, aside: Container[ServiceId] = ()) -> in
     return min(priorities, default=0)
 
 
-class Reservations(Struct):
+class ReservationLedger(Struct):
     """The ledger in which a pass places all tasks, and who waits for what others leave."""
 
     view: ClusterView
@@ -58,7 +58,7 @@ class Reservations(Struct):
     _searched: int = 0
     """Nodes, for those who made somebody give way."""
     _placed: list[Placed] = field(default_factory=list)
-    _kept: dict[SlotKey, Placed] = field(default_factory=dict)
+    _kept: dict[ServiceSlot, Placed] = field(default_factory=dict)
 
     @property
     def ledger(self) -> ClusterCapacity:
@@ -69,7 +69,7 @@ class Reservations(Struct):
 
     @property
     def used_up(self) -> bool:
-        """This look has displaced what it may: nobody else has a turn in it."""
+        """This pass has displaced what it may: nobody else has a turn in it."""
         return self._searched > len(self.view.nodes) + SEARCHED_AGAIN_MAX
 
     def note(self, placed: Placed) -> None:
@@ -78,13 +78,13 @@ class Reservations(Struct):
         if self._future is not None:
             self._future.ledger.assign(placed.node, placed.request)
 
-    def keep(self, slot: SlotKey, node: NodeId, room: PlacementRequest) -> None:
+    def keep(self, slot: ServiceSlot, node: NodeId, room: PlacementRequest) -> None:
         """Now and in the future, for a task that is to come there."""
         kept = self._kept[slot] = Placed(node, self.ledger.reserve(node, room, leaving=True))
         if self._future is not None:
             self._future.ledger.assign(node, kept.request, leaving=True)
 
-    def keep_no_longer(self, slot: SlotKey) -> None:
+    def keep_no_longer(self, slot: ServiceSlot) -> None:
         if kept := self._kept.pop(slot, None):
             for ledger in [self.ledger, *([self._future.ledger] if self._future else [])]:
                 ledger.release(kept.node, kept.request, leaving=True)
@@ -95,7 +95,7 @@ class Reservations(Struct):
             return False
         if not self.is_whole:
             raise NeedsWholePass  # whoever is to give way may be of a service that this one does not look at
-        future = self._foresee()
+        future = self._projected()
         placed = future.place(request, only)
         if placed is None:
             searched = future.preemption.searched
@@ -112,7 +112,7 @@ class Reservations(Struct):
         """Whether a task that finds no room now fits once those that are stopping have left. Nothing is kept for it."""
         if all(each.task.runs for each in self.allocations.all(self.view)):
             return False
-        future = self._foresee()
+        future = self._projected()
         placed = future.place(request, only)
         if placed is not None:
             future.ledger.release(placed.node, placed.request)
@@ -131,7 +131,7 @@ class Reservations(Struct):
             self.ledger.release(found.node, victim.request)
             self.ledger.assign(found.node, victim.request, leaving=True)
 
-    def _foresee(self) -> "_Future":
+    def _projected(self) -> "_Future":
         if self._future is not None:
             return self._future
         plans = (*self.plans.services.values(), *self.plans.runs.values())

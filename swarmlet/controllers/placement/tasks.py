@@ -1,6 +1,6 @@
 """Placing: what wants a task finds a node through the scheduler, in one ledger for all services and jobs.
 
-Rules: empty seats of all services (and jobs) come before anyone's rollout, those of the more important ones first; for
+Rules: empty slots of all services (and jobs) come before anyone's rollout, those of the more important ones first; for
 what finds no room some may be reserved (see `reservations`). Every creation is guarded by the service it was read from,
 the node it goes to, and the absence of its key.
 
@@ -25,13 +25,13 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmlet.controllers.nodes.records import NodeRecord, request_of, together
-from swarmlet.controllers.placement.reservations import Reservations
-from swarmlet.controllers.services import relocation, revision_history
+from swarmlet.controllers.placement.reservations import ReservationLedger
+from swarmlet.controllers.services import eviction, revision_history
 from swarmlet.controllers.services.plan import Creation, Plan, ServicePlan, Vacancy
 from swarmlet.controllers.services.revision_history import INSTANT_S
 from swarmlet.controllers.view.cluster import ClusterView
 from swarmlet.controllers.view.pods import PodKey, key_of
-from swarmlet.controllers.view.task import TaskView
+from swarmlet.controllers.view.task import TaskRecord
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, TaskId
 from swarmlet.model.image_cache import volume_key
 from swarmlet.model.objects import Service, Task
@@ -57,7 +57,7 @@ class _Answers(Struct):
 class Placing:
     """The tasks of one pass."""
 
-    def __init__(self, view: ClusterView, reservations: Reservations) -> None:
+    def __init__(self, view: ClusterView, reservations: ReservationLedger) -> None:
         self.view, self.reservations = view, reservations
         self._pods: dict[PodKey, NodeId] = {}
         """Where each is, or will be."""
@@ -68,12 +68,12 @@ class Placing:
             members = view.pods.members.get((key.stack, key.pod), ())
             if any(member.id not in plans for member in members):
                 continue  # nobody is placed in this pass, else they would be there
-            there = (each for member in members for each in plans[member.id].seats.get((key.slot, NO_NODE), ()))
+            there = (each for member in members for each in plans[member.id].slots.get((key.slot, NO_NODE), ()))
             staying = [each for each in there if key_of(each.task) == key and each.task.node == anchor.task.node]
             if staying:
                 self._pods[key], self._witnesses[key] = anchor.task.node, staying[0].compare
                 for member in members:
-                    if (key.slot, NO_NODE) not in plans[member.id].seats and key.slot <= member.spec.replicas:
+                    if (key.slot, NO_NODE) not in plans[member.id].slots and key.slot <= member.spec.replicas:
                         self._keep_room(key, member)
 
     def fill(self, plan: ServicePlan, *, beside: bool) -> None:
@@ -116,7 +116,7 @@ class Placing:
                 self.reservations.note(answer)
                 found.placed.append((each, answer))
             elif each.leaving is not None and each.leaving.task.relocate_to:
-                plan.unmarked.append(each.leaving)
+                plan.spared.append(each.leaving)
             elif not each.beside and not each.pod and self.reservations.reserve(plan, request, each.node):
                 found.reserved += 1
                 no_room = no_room if each.node else answer
@@ -161,7 +161,7 @@ class Placing:
         plan.waits_because = "there is no room for new tasks"
         if last.beside:
             assert isinstance(plan, ServicePlan)
-            leaving = any(relocation.leaving(seat) for seat in plan.seats.values())
+            leaving = any(eviction.leaving(slot) for slot in plan.slots.values())
             moving = "the relocation" if leaving else "the rollout"
             report.say(f"{moving} waits: no room for new tasks beside the old ones")
         elif not self.view.nodes:
@@ -174,10 +174,10 @@ class Placing:
 
     def _creation(self, plan: Plan, vacancy: Vacancy, placed: Placed) -> Creation:
         service, node, predecessor = vacancy.service, self.view.nodes[placed.node], plan.newest.get(vacancy.key)
-        last, seat = predecessor.id if predecessor else None, self._seat(plan, vacancy)
+        last, slot = predecessor.id if predecessor else None, self._slot(plan, vacancy)
         follows_at = predecessor.task.created_at + INSTANT_S if predecessor else 0.0
         task = Task(
-            id=derived_task_id(service.id, plan.compare.revision, seat, last, self.view.state.tasks),
+            id=derived_task_id(service.id, plan.compare.revision, slot, last, self.view.state.tasks),
             service=service.id,
             slot=vacancy.key[0],
             node=placed.node,
@@ -195,7 +195,7 @@ class Placing:
         step = write(task, None).given(plan.compare, node.compare, *([witness] if witness else []))
         return Creation(vacancy, task, step, node)
 
-    def _seat(self, plan: Plan, vacancy: Vacancy) -> str:
+    def _slot(self, plan: Plan, vacancy: Vacancy) -> str:
         slot, node = vacancy.key
         if plan.run_id:
             return f"run {plan.run_id} completion {slot}"
@@ -209,7 +209,7 @@ def _image_digest(view: ClusterView, service: Service, node: NodeRecord) -> str:
     return digests.get(facts.architecture, "") if facts else ""
 
 
-def _data_left_on(service: Service, node: NodeRecord, predecessor: TaskView | None) -> NodeId:
+def _data_left_on(service: Service, node: NodeRecord, predecessor: TaskRecord | None) -> NodeId:
     """The lost node that has data for the new task, whose own node has none."""
     if predecessor is None or not predecessor.on_lost_node:
         return NO_NODE
@@ -226,12 +226,12 @@ def _own_volumes(template: TaskTemplate) -> set[str]:
 
 
 def derived_task_id(
-    service: ServiceId, service_revision: int, seat: str, predecessor: TaskId | None, taken: Container[TaskId]
+    service: ServiceId, service_revision: int, slot: str, predecessor: TaskId | None, taken: Container[TaskId]
 ) -> TaskId:
-    """`seat` tells apart what the predecessor alone does not: the slot, or the node and since when it is up."""
+    """`slot` tells apart what the predecessor alone does not: the slot, or the node and since when it is up."""
     for attempt in range(COLLISIONS_MAX):
-        basis = "\n".join((service, str(service_revision), seat, predecessor or "", str(attempt)))
+        basis = "\n".join((service, str(service_revision), slot, predecessor or "", str(attempt)))
         derived = TaskId(hashlib.sha256(basis.encode()).hexdigest()[:12])
         if derived not in taken:
             return derived
-    raise AssertionError(f"no free task id for {service} {seat} in {COLLISIONS_MAX} attempts")
+    raise AssertionError(f"no free task id for {service} {slot} in {COLLISIONS_MAX} attempts")

@@ -1,10 +1,10 @@
 """Horizontal autoscaling: how many replicas a service has, by what its tasks use. Level-triggered and pure.
 
-Each look goes: metrics -> proposals (`proposals`) -> the largest of them -> windows and policies
+Each pass goes: metrics -> proposals (`proposals`) -> the largest of them -> windows and policies
 (`pacing`). `assess` says the outcome with every reason on the way; any peer can ask it, the leader acts on it.
 Rules:
 - The chosen number is the service's `replicas`; a deploy keeps it (`kept_replicas`). What windows and policies need to
-  know of earlier looks is the object `autoscaling/SERVICE`, so a new leader goes on where the last one was.
+  know of earlier passes is the object `autoscaling/SERVICE`, so a new leader goes on where the last one was.
 - Outside of its bounds a service is brought to the nearest at once, whatever its metrics.
 - While a metric can't be had nothing is scaled down; while none can be had, what there is counts as recommended, so
   that the window of scaling down begins anew.
@@ -17,11 +17,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
-from swarmlet.admission import Change, Refused, Who, admitted
+from swarmlet.admission import DesiredChange, Refused, Who, admitted
 from swarmlet.controllers.isolation import deciding_on
 from swarmlet.controllers.outcome import Situation
 from swarmlet.controllers.scaling.pacing import limited, recent_moves, stabilized, with_level
-from swarmlet.controllers.scaling.proposals import Proposal, ScaledTask, proposals
+from swarmlet.controllers.scaling.proposals import ReplicaProposal, ScaledTask, proposals
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.observed import ObservedState, Phase
@@ -44,7 +44,7 @@ class Assessment(Struct, frozen=True):
     """What the metrics, windows and policies of one service come to now."""
 
     current: int
-    proposals: tuple[Proposal, ...]
+    proposals: tuple[ReplicaProposal, ...]
     recommended: int
     """By the metrics alone, within the bounds."""
     wanted: int
@@ -54,7 +54,7 @@ class Assessment(Struct, frozen=True):
     record: Autoscaling
     """As it is to be."""
     worth_writing: bool
-    look_at: float | None
+    wake_at: float | None
     """When time alone may change it."""
 
     @property
@@ -104,8 +104,8 @@ def assess(
         waits += [moment for moment in (at, later) if moment is not None]
     after = before.model_copy(update={"levels": levels, "seen_at": now})
     due_at = now if record is None or wanted != current else _due_at(scaling, before, after, recommended < current)
-    look_at = min((moment for moment in (*waits, due_at) if now < moment < math.inf), default=None)
-    return Assessment(current, tuple(found), recommended, wanted, tuple(reasons), after, now >= due_at, look_at)
+    wake_at = min((moment for moment in (*waits, due_at) if now < moment < math.inf), default=None)
+    return Assessment(current, tuple(found), recommended, wanted, tuple(reasons), after, now >= due_at, wake_at)
 
 
 def _due_at(scaling: Autoscale, before: Autoscaling, after: Autoscaling, fewer_wanted: bool) -> float:
@@ -122,7 +122,7 @@ def _level(since: float, replicas: int) -> Level:
     return Level(since=since, low=replicas, high=replicas)
 
 
-def _recommended(scaling: Autoscale, found: Sequence[Proposal], current: int) -> tuple[int, list[str]]:
+def _recommended(scaling: Autoscale, found: Sequence[ReplicaProposal], current: int) -> tuple[int, list[str]]:
     """The largest of the proposals, within the bounds, and why it is not."""
     numbers = [proposal.replicas for proposal in found if proposal.replicas is not None]
     unknown = [proposal.why for proposal in found if proposal.replicas is None]
@@ -149,7 +149,7 @@ def _scaled(tasks: Iterable[Task], observed: ObservedState) -> Iterator[ScaledTa
 def scale_all(
     situation: Situation, tasks_of: Callable[[ServiceId], Iterable[Task]], written: Collection[str]
 ) -> tuple[list[Transaction], list[float]]:
-    """And when to look again. What others of the look's transactions write (`written`) is left for the next one."""
+    """And when to look again. What others of the pass's transactions write (`written`) is left for the next one."""
     state, now = situation.state, situation.now
     transactions, moments = list[Transaction](), list[float]()
     for id_, versioned in sorted(state.services.items()):
@@ -159,7 +159,7 @@ def scale_all(
         with deciding_on(id_):
             found = assess(versioned.value, tasks_of(id_), stored.value if stored else None, situation.observed, now)
             transactions += _transaction(state, versioned, stored, found, now)
-        moments += [] if found.look_at is None else [found.look_at]
+        moments += [] if found.wake_at is None else [found.wake_at]
     return transactions, moments
 
 
@@ -179,7 +179,7 @@ def _transaction(
         return
     scaling, id_ = autoscaled(spec), service.value.id
     assert scaling is not None
-    change = Change({id_: spec.model_copy(update={"replicas": found.wanted})}, scales=id_)
+    change = DesiredChange({id_: spec.model_copy(update={"replicas": found.wanted})}, scales=id_)
     what = f"autoscaling of {id_} from {found.current} to {found.wanted}"
     try:
         services = admitted(state, change, Who.CLUSTER).change.services

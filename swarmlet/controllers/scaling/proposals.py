@@ -34,7 +34,7 @@ class ScaledTask(Struct, frozen=True):
     """None where its node has said nothing that counts now."""
 
 
-class Proposal(Struct, frozen=True):
+class ReplicaProposal(Struct, frozen=True):
     metric: str
     replicas: int | None
     """None: nothing can be said."""
@@ -51,11 +51,13 @@ class _Part(Struct, frozen=True):
     """What it uses at least, where it has no figure and fewer tasks would be proposed."""
 
 
-def proposals(scaling: Autoscale, current: int, template: TaskTemplate, tasks: Sequence[ScaledTask]) -> list[Proposal]:
-    """One for each metric, in the order declared. A seat without a task counts as a task that isn't ready."""
+def proposals(
+    scaling: Autoscale, current: int, template: TaskTemplate, tasks: Sequence[ScaledTask]
+) -> list[ReplicaProposal]:
+    """One for each metric, in the order declared. A slot without a task counts as a task that isn't ready."""
     unplaced = max(0, current - len(tasks))
     everyone = [*tasks, *(ScaledTask(template, ready=False, usage=None) for _ in range(unplaced))]
-    found: list[Proposal] = []
+    found: list[ReplicaProposal] = []
     for name, percent, base, used in (
         ("cpu", scaling.cpu_percent, _cpu_base_milli, attrgetter("cpu_milli")),
         ("memory", scaling.memory_percent, _memory_base_bytes, attrgetter("memory_bytes")),
@@ -88,17 +90,17 @@ def _memory_base_bytes(template: TaskTemplate) -> float:
 
 def _propose(
     metric: str, target: float, unit: str, parts: list[_Part], current: int, tolerance: float, problem: str = ""
-) -> Proposal:
+) -> ReplicaProposal:
     """`problem`: why tasks have no figure, where that was said."""
     ready = [part for part in parts if part.ready]
     measured = [part for part in ready if part.value is not None]
     missing = [part for part in ready if part.value is None]
     unready = [part for part in parts if not part.ready]
     if not ready:
-        return Proposal(metric, None, f"{metric}: no task is ready")
+        return ReplicaProposal(metric, None, f"{metric}: no task is ready")
     if not measured:
         why = f": {problem}" if problem else " yet"
-        return Proposal(metric, None, f"{metric}: no figure of any of {_count(len(ready), 'ready task')}{why}")
+        return ReplicaProposal(metric, None, f"{metric}: no figure of any of {_count(len(ready), 'ready task')}{why}")
     ratio = _ratio([part.value or 0.0 for part in measured], measured)
     replicas = _dampened(ratio, measured, missing, unready, current, tolerance)
     average = f"{ratio * target:.4g}{unit}"
@@ -106,7 +108,7 @@ def _propose(
     others = [f"{len(missing)} without a figure"] * bool(missing) + [f"{len(unready)} not ready"] * bool(unready)
     if others:
         text += f" ({', '.join(others)})"
-    return Proposal(metric, replicas, f"{text} -> {_count(replicas, 'replica')}")
+    return ReplicaProposal(metric, replicas, f"{text} -> {_count(replicas, 'replica')}")
 
 
 def _dampened(

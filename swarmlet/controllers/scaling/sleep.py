@@ -31,7 +31,7 @@ class Uses:
         self._ready: frozenset[TaskId] = frozenset()
         self._last: dict[ServiceId, float] = {}
 
-    def look(self, state: ClusterState, observed: ObservedState, now: float) -> dict[ServiceId, float]:
+    def observe(self, state: ClusterState, observed: ObservedState, now: float) -> dict[ServiceId, float]:
         """For how long nobody has used each service that may sleep, in seconds."""
         sleepers = [id_ for id_, each in state.services.items() if each.value.spec.idle_s]
         if not sleepers:
@@ -59,7 +59,7 @@ def _is_ready(observed: ObservedState, task: Task) -> bool:
 
 
 def put_to_sleep(situation: Situation, written: Collection[str]) -> tuple[list[Transaction], list[float]]:
-    """And when to look again. What others of the look's transactions write (`written`) is left for the next one."""
+    """And when to look again. What others of the pass's transactions write (`written`) is left for the next one."""
     state, transactions, moments = situation.state, list[Transaction](), list[float]()
     awake = [each for id_, each in state.asleep.items() if id_ in state.services and not state.is_asleep(id_)]
     transactions += pack([each.deleted() for each in awake], "they are others than those that fell asleep")
@@ -92,7 +92,7 @@ def _is_rolled_out(state: ClusterState, service: ServiceId, revision: RevisionHa
 
 
 def is_woken(state: ClusterState, task: Task) -> bool:
-    """Whether a new task runs what has served before, for a client who waits: it needs no trial.
+    """Whether a new task runs what has served before, for a client who waits: it is not monitored.
 
     One with ports has to stand it all the same: whoever calls those may not learn that nobody listens yet.
     """

@@ -38,7 +38,7 @@ class LeaseBook:
 
     def grant(self, node: NodeId, asked: Collection[TaskId], tasks: Tasks, now: float) -> list[TaskId]:
         """Which of the tasks may go on; `tasks` is what is on record now that this peer's leadership is confirmed."""
-        exclusive, wanted = self._look(tasks, now), defaultdict[ServiceId, set[TaskId]](set)
+        exclusive, wanted = self._observe(tasks, now), defaultdict[ServiceId, set[TaskId]](set)
         for id_, task in exclusive.items():
             if task.desired is Desired.RUN:
                 wanted[task.service].add(id_)  # one at most, unless it has just become exclusive
@@ -49,11 +49,11 @@ class LeaseBook:
 
     def leases(self, tasks: Tasks, now: float, wall_now: float) -> Leases:
         """Until when each may still run. Those that are told to stop and are over by now get no more."""
-        ends = {id_: self._end(id_) for id_ in self._look(tasks, now)}
+        ends = {id_: self._end(id_) for id_ in self._observe(tasks, now)}
         self._closed |= {id_ for id_ in self._stopping if ends[id_] <= now}
         return Leases({id_: wall_now + end - now for id_, end in ends.items()}, wall_now + self._last_of_before() - now)
 
-    def _look(self, tasks: Tasks, now: float) -> dict[TaskId, Task]:
+    def _observe(self, tasks: Tasks, now: float) -> dict[TaskId, Task]:
         """Those that are exclusive."""
         exclusive = {id_: task.value for id_, task in tasks.items() if task.value.template.exclusive}
         stopping = {id_ for id_, task in exclusive.items() if task.desired is Desired.STOP}

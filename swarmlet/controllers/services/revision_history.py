@@ -6,7 +6,7 @@ whatever its age: without it nothing could be rolled back to. All of it goes whe
 
 What people may do with a rollout: pause it, let it go on, take it back; and go back to any revision on record.
 Each is a transaction on what was read, refused with a reason where it makes no sense. A word from somebody never
-touches a task: the controllers do, at their next look.
+touches a task: the controllers do, at their next pass.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from swarmlet.admission import Change, Refusal, Refused, Who, admitted
+from swarmlet.admission import AdmissionRefusal, DesiredChange, Refused, Who, admitted
 from swarmlet.admission.refusals import known_service
 from swarmlet.controllers.scaling.autoscale import kept_replicas
 from swarmlet.controllers.view.pods import members
@@ -46,7 +46,7 @@ def history_of(state: ClusterState, service: ServiceId) -> History:
 
 
 def before(state: ClusterState, service: Service) -> Service | None:
-    """The service as its last healthy revision, where a task of that one could sit in a seat of the present one."""
+    """The service as its last healthy revision, where a task of that one could sit in a slot of the present one."""
     return _as(service, state.last_healthy(service.id, service.revision))
 
 
@@ -141,7 +141,7 @@ def going_back(
     may_stop = spec.max_unavailable.of(spec.replicas) > 0
     if spec.keeps_writes and may_stop and before.spec.rollout.update.order is Order.STOP_FIRST:
         spec = spec.model_copy(update={"rollout": spec.rollout.stop_first()})  # written when that was no rule yet
-    found = admitted(state, Change({before.id: spec}), who)
+    found = admitted(state, DesiredChange({before.id: spec}), who)
     spec = found.change.services[before.id]
     after = before.model_copy(update={"spec": spec, "revision": target.value.revision})
     reason = f"back to revision {to}: {why}"[:REASON_CHARS_MAX]
@@ -246,4 +246,4 @@ def _nothing_to(service: ServiceId, what: str) -> Refused:
 
 
 def _refused(rule: str, service: ServiceId, why: str) -> Refused:
-    return Refused(Refusal(rule, SERVICES + service, f"'{service}' {why}"))
+    return Refused(AdmissionRefusal(rule, SERVICES + service, f"'{service}' {why}"))

@@ -1,21 +1,21 @@
-"""The moves of a rollout: which old tasks stop, and whose turn it is. `plan` makes room, and opens seats, by them.
+"""The moves of a rollout: which old tasks stop, and whose turn it is. `plan` makes room, and opens slots, by them.
 
 Rules:
-- Start-first: a new task starts beside the old one of its seat, which stops when the new one has stood its trial (or
-  has ended, where the old one serves nobody either). So a rollout never costs a ready seat. At most `surge` seats hold
+- Start-first: a new task starts beside the old one of its slot, which stops when the new one is available (or
+  has ended, where the old one serves nobody either). So a rollout never costs a ready slot. At most `surge` slots hold
   more than one task.
-- Stop-first: a seat's old task stops, within the disruption budget, then its seat is empty and gets a new one.
-- Blue-green: every seat gets its new task; when all have stood their trial, all old ones stop.
-- Who follows a task that leaves its node (see `relocation`) is none of the rollout's extra tasks, and has room of its
+- Stop-first: a slot's old task stops, within the disruption budget, then its slot is empty and gets a new one.
+- Blue-green: every slot gets its new task; when all are available, all old ones stop.
+- Who follows a task that leaves its node (see `eviction`) is none of the rollout's extra tasks, and has room of its
   own: a rollout that is stuck holds up no drain.
-- No more than `at_once` seats are in transition: their new task is not there yet, or has not stood its trial and the
-  delay after it. So a new task that does not become ready holds the rollout up, and the old ones serve on.
+- No more than `at_once` slots are in transition: their new task is not there yet, or is not yet available and past the
+  delay after that. So a new task that does not become ready holds the rollout up, and the old ones serve on.
 - When a newer revision arrives midway, the unfinished tasks of the one in between stop first; of several old tasks in
-  a seat the youngest ready one is kept.
-- A new task has stood its trial, is under way, or has failed. Silence is no verdict: a task on a node that does not
-  speak has neither stood nor failed. A failure counts once a task is old enough to have had a second try (`patience_s`,
-  after its start period); slowness once its `deadline_s` is over. All of it is read off the task's record and its
-  node's last word, so any leader comes to the same verdict.
+  a slot the youngest ready one is kept.
+- A new task is available (ready for all of the monitor period), under way, or failed. Silence is no verdict: a task on
+  a node that does not speak is under way. Failures count once a task is old enough to have had a second try
+  (`patience_s`, after its start period); slowness once its `deadline_s` is over. All of it is read off the task's
+  record and its node's last word, so any leader comes to the same verdict.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -23,9 +23,9 @@ from collections.abc import Collection, Iterable, Iterator
 from msgspec import Struct
 
 from swarmlet.controllers.changes.clocks import changed_at, is_ahead
-from swarmlet.controllers.changes.steps import Stop
-from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskView
-from swarmlet.controllers.view.task import Seat
+from swarmlet.controllers.changes.steps import StopDecision
+from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskRecord
+from swarmlet.controllers.view.task import Slot
 from swarmlet.model.ids import RevisionHash, TaskId
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import Health, Phase, TaskStatus
@@ -34,7 +34,7 @@ from swarmlet.model.service.rollout import Order, RolloutPolicy, UpdatePolicy
 from swarmlet.model.transaction import Compare
 
 
-class Course(Struct, frozen=True):
+class RolloutContext(Struct, frozen=True):
     """How the rollout goes on from here: its policy, and what is stored of it, made one."""
 
     revision: RevisionHash
@@ -45,7 +45,7 @@ class Course(Struct, frozen=True):
     held: bool = False
     """Nothing new is begun."""
     new_max: int | None = None
-    """So many seats may have a task of the new revision for now."""
+    """So many slots may have a task of the new revision for now."""
     blue_green: bool = False
     serving: RevisionHash = NOBODY
     """Blue-green: whose tasks have the traffic."""
@@ -65,7 +65,7 @@ class Course(Struct, frozen=True):
 
     @property
     def earlier(self) -> Service | None:
-        """What goes missing is replaced as this, where the rollout may not have every seat yet; None where it may."""
+        """What goes missing is replaced as this, where the rollout may not have every slot yet; None where it may."""
         partial = self.held or self.new_max is not None or self.awaits_switch
         return self.before if partial else None
 
@@ -74,159 +74,161 @@ class Course(Struct, frozen=True):
         return self.policy.order is Order.STOP_FIRST and not self.blue_green
 
 
-def no_longer_needed(view: ClusterView, seats: Collection[Seat], course: Course, service: Compare) -> list[Stop]:
-    """The tasks that the rollout no longer needs. Seats are left as they are; the caller takes the tasks out."""
-    stops: list[Stop] = []
-    beside: list[TaskView] = []
-    following: list[TaskView] = []
-    for seat in seats:
-        seat_stops = list(_stops_in(view, seat, course, service))
-        stopped = {stop.view.id for stop in seat_stops}
-        stops += seat_stops
-        kept = _holder(seat, [each for each in seat.formers if each.id not in stopped], course)
-        next_one = follower(seat, course)
-        for each in seat:
+def no_longer_needed(
+    view: ClusterView, slots: Collection[Slot], context: RolloutContext, service: Compare
+) -> list[StopDecision]:
+    """The tasks that the rollout no longer needs. Slots are left as they are; the caller takes the tasks out."""
+    stops: list[StopDecision] = []
+    beside: list[TaskRecord] = []
+    following: list[TaskRecord] = []
+    for slot in slots:
+        slot_stops = list(_stops_in(view, slot, context, service))
+        stopped = {stop.view.id for stop in slot_stops}
+        stops += slot_stops
+        kept = _holder(slot, [each for each in slot.outdated if each.id not in stopped], context)
+        next_one = follower(slot, context)
+        for each in slot:
             if each.id not in stopped and each is not kept:
                 (following if each is next_one else beside).append(each)
-    stops += _above_surge(following, len(following) - course.at_once, service)
-    return stops + _above_surge(beside, len(beside) - course.surge, service)
+    stops += _above_surge(following, len(following) - context.at_once, service)
+    return stops + _above_surge(beside, len(beside) - context.surge, service)
 
 
-def _stops_in(view: ClusterView, seat: Seat, course: Course, service: Compare) -> Iterator[Stop]:
-    current, formers = seat.current, seat.formers
-    if course.blue_green:
-        outdated = [former for former in formers if former.task.revision != course.revision]
-        formers = [former for former in formers if former not in outdated]
-        for former in outdated if course.switched else ():
-            yield Stop(former, "replaced by a new revision", (service,))
-    if current is not None and any(replaces(view, current, former, course) for former in formers):
-        for former in formers:
-            reason = former.leaves or "replaced by a new revision"
-            yield Stop(former, reason, (service, current.compare))
+def _stops_in(view: ClusterView, slot: Slot, context: RolloutContext, service: Compare) -> Iterator[StopDecision]:
+    new_task, outdated = slot.new_task, slot.outdated
+    if context.blue_green:
+        replaced = [old for old in outdated if old.task.revision != context.revision]
+        outdated = [old for old in outdated if old not in replaced]
+        for old in replaced if context.switched else ():
+            yield StopDecision(old, "replaced by a new revision", (service,))
+    if new_task is not None and any(replaces(view, new_task, old, context) for old in outdated):
+        for old in outdated:
+            reason = old.eviction_reason or "replaced by a new revision"
+            yield StopDecision(old, reason, (service, new_task.compare))
         return
-    if course.blue_green and course.switched:
+    if context.blue_green and context.switched:
         return
-    keeper = _keeper(seat.formers, course)
-    for former in seat.formers:
-        if keeper is None or former is keeper:
+    keeper = _keeper(slot.outdated, context)
+    for old in slot.outdated:
+        if keeper is None or old is keeper:
             continue
-        if former.standing is Standing.UNKNOWN and keeper.standing is not Standing.READY:
+        if old.standing is Standing.UNKNOWN and keeper.standing is not Standing.READY:
             continue  # its node has not spoken yet: it may be the one that serves
-        if keeper.leaves and not former.leaves and _is_as_before(former, keeper, course):
+        if keeper.eviction_reason and not old.eviction_reason and _is_as_before(old, keeper, context):
             continue  # it is to follow the keeper, and will be ready
-        reason = former.leaves or "superseded by a newer revision"
-        yield Stop(former, reason, (service, keeper.compare))
+        reason = old.eviction_reason or "superseded by a newer revision"
+        yield StopDecision(old, reason, (service, keeper.compare))
 
 
-def _is_as_before(former: TaskView, keeper: TaskView, course: Course) -> bool:
-    earlier = course.earlier.revision if course.earlier else keeper.task.revision
-    return former.task.revision in (keeper.task.revision, earlier)
+def _is_as_before(old: TaskRecord, keeper: TaskRecord, context: RolloutContext) -> bool:
+    earlier = context.earlier.revision if context.earlier else keeper.task.revision
+    return old.task.revision in (keeper.task.revision, earlier)
 
 
-def follower(seat: Seat, course: Course) -> TaskView | None:
+def follower(slot: Slot, context: RolloutContext) -> TaskRecord | None:
     """Who is to take over from a task that leaves its node; None where nobody will, or nobody leaves."""
-    if not any(former.leaves for former in seat.formers):
+    if not any(old.eviction_reason for old in slot.outdated):
         return None
-    sitting = seat.formers if course.awaits_switch else seat
-    return next((each for each in sitting if not each.leaves and each.id not in course.failed), None)
+    tasks = slot.outdated if context.awaits_switch else slot
+    return next((each for each in tasks if not each.eviction_reason and each.id not in context.failed), None)
 
 
-def is_freed_by_switch(seat: Seat, course: Course) -> bool:
-    """Blue-green, and nothing is in the way of the switch there: the seat's old tasks go with all others."""
-    fails = seat.current is not None and seat.current.id in course.failed
-    return course.awaits_switch and not course.held and not fails
+def is_freed_by_switch(slot: Slot, context: RolloutContext) -> bool:
+    """Blue-green, and nothing is in the way of the switch there: the slot's old tasks go with all others."""
+    fails = slot.new_task is not None and slot.new_task.id in context.failed
+    return context.awaits_switch and not context.held and not fails
 
 
-def replaces(view: ClusterView, current: TaskView, former: TaskView, course: Course) -> bool:
-    if has_stood(view, current, course.policy.monitor_s):
+def replaces(view: ClusterView, new_task: TaskRecord, old: TaskRecord, context: RolloutContext) -> bool:
+    if is_available(view, new_task, context.policy.monitor_s):
         return True
-    if current.standing is not Standing.ENDED:
+    if new_task.standing is not Standing.ENDED:
         return False
     # One that has ended serves nobody: it takes over from one that has ended too, or that is no use anyway.
-    return former.standing is Standing.ENDED or (current.succeeded and former.standing is Standing.UNREADY)
+    return old.standing is Standing.ENDED or (new_task.succeeded and old.standing is Standing.UNREADY)
 
 
-def _keeper(formers: list[TaskView], course: Course) -> TaskView | None:
+def _keeper(outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
     """One that has the traffic; else the youngest that is ready and may stay; else the oldest, which once served."""
-    if course.blue_green:
-        formers = [former for former in formers if former.task.revision == course.serving] or formers
-    ready = [former for former in formers if former.standing is Standing.READY]
+    if context.blue_green:
+        outdated = [old for old in outdated if old.task.revision == context.serving] or outdated
+    ready = [old for old in outdated if old.standing is Standing.READY]
     if ready:
-        return ([former for former in ready if not former.leaves] or ready)[-1]
-    return formers[0] if formers else None
+        return ([old for old in ready if not old.eviction_reason] or ready)[-1]
+    return outdated[0] if outdated else None
 
 
-def _holder(seat: Seat, formers: list[TaskView], course: Course) -> TaskView | None:
-    """Whose seat it is, for now: all others are beside it. Never one that does not serve where another one does."""
-    keeper, current = _keeper(formers, course), seat.current
+def _holder(slot: Slot, outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
+    """Whose slot it is, for now: all others are beside it. Never one that does not serve where another one does."""
+    keeper, new_task = _keeper(outdated, context), slot.new_task
     if keeper is None:
-        return current
-    serves = current is not None and not course.blue_green and current.standing is Standing.READY
-    return current if serves and keeper.standing is not Standing.READY else keeper
+        return new_task
+    serves = new_task is not None and not context.blue_green and new_task.standing is Standing.READY
+    return new_task if serves and keeper.standing is not Standing.READY else keeper
 
 
-def _above_surge(beside: list[TaskView], excess: int, service: Compare) -> list[Stop]:
+def _above_surge(beside: list[TaskRecord], excess: int, service: Compare) -> list[StopDecision]:
     """After a scale-down fewer tasks may run beside others: the least worthy give way, the youngest first."""
     beside = sorted(beside, key=lambda view: (view.standing, -view.task.created_at, view.id))
     reason = "held back: fewer tasks may be replaced at a time"
-    return [Stop(view, reason, (service,)) for view in beside[: max(excess, 0)]]
+    return [StopDecision(view, reason, (service,)) for view in beside[: max(excess, 0)]]
 
 
-def room(seats: Collection[Seat], course: Course) -> int:
+def room(slots: Collection[Slot], context: RolloutContext) -> int:
     """How many more tasks may start beside others."""
-    return course.surge - sum(len(seat) - 1 for seat in seats) + following(seats, course)
+    return context.surge - sum(len(slot) - 1 for slot in slots) + following(slots, context)
 
 
-def following(seats: Collection[Seat], course: Course) -> int:
+def following(slots: Collection[Slot], context: RolloutContext) -> int:
     """How many tasks are to take over from such as leave their nodes: `at_once` at most."""
-    return sum(len(seat) > 1 and follower(seat, course) is not None for seat in seats)
+    return sum(len(slot) > 1 and follower(slot, context) is not None for slot in slots)
 
 
-def turns(view: ClusterView, seats: Collection[Seat], course: Course, among: Collection[Seat]) -> list[Seat]:
-    """The seats whose turn it is: those that serve least first, then in order."""
-    free = course.wanted
-    if not course.blue_green:
-        ready = settled(view, seats, course.policy.monitor_s + course.policy.delay_s)
-        free = course.at_once + len(ready) - sum(seat.current is not None for seat in seats)
-    free = free - missing(seats, course) if course.stop_first else min(free, room(seats, course))
-    if course.new_max is not None:
-        free = min(free, share(seats, course) - missing(seats, course))
-    waiting = sorted((seat for seat in among if not seat.currents), key=lambda seat: (seat.best.standing, seat.key))
+def turns(view: ClusterView, slots: Collection[Slot], context: RolloutContext, among: Collection[Slot]) -> list[Slot]:
+    """The slots whose turn it is: those that serve least first, then in order."""
+    free = context.wanted
+    if not context.blue_green:
+        ready = settled(view, slots, context.policy.monitor_s + context.policy.delay_s)
+        free = context.at_once + len(ready) - sum(slot.new_task is not None for slot in slots)
+    free = free - missing(slots, context) if context.stop_first else min(free, room(slots, context))
+    if context.new_max is not None:
+        free = min(free, share(slots, context) - missing(slots, context))
+    waiting = sorted((slot for slot in among if not slot.updated), key=lambda slot: (slot.best.standing, slot.key))
     return waiting[: max(free, 0)]
 
 
-def share(seats: Collection[Seat], course: Course) -> int:
-    """How many more seats may have a task of the new revision for now."""
-    if course.held or course.awaits_switch:
+def share(slots: Collection[Slot], context: RolloutContext) -> int:
+    """How many more slots may have a task of the new revision for now."""
+    if context.held or context.awaits_switch:
         return 0
-    having = sum(any(each.task.revision == course.revision for each in seat) for seat in seats)
-    return (course.wanted if course.new_max is None else course.new_max) - having
+    having = sum(any(each.task.revision == context.revision for each in slot) for slot in slots)
+    return (context.wanted if context.new_max is None else context.new_max) - having
 
 
-def missing(seats: Collection[Seat], course: Course) -> int:
-    return max(0, course.wanted - len(seats))
+def missing(slots: Collection[Slot], context: RolloutContext) -> int:
+    return max(0, context.wanted - len(slots))
 
 
-HOPELESS_RESTARTS = 3
+FAILING_RESTARTS = 3
 """So many restarts without getting ready are no accident."""
 
 
-def settled(view: ClusterView, seats: Iterable[Seat], trial_s: float) -> list[TaskView]:
-    """The new tasks that have stood their trial, or have done their work."""
-    currents = [seat.current for seat in seats if seat.current is not None]
-    return [each for each in currents if each.succeeded or has_stood(view, each, trial_s)]
+def settled(view: ClusterView, slots: Iterable[Slot], monitor_s: float) -> list[TaskRecord]:
+    """The new tasks that are available, or have done their work."""
+    updated = [slot.new_task for slot in slots if slot.new_task is not None]
+    return [each for each in updated if each.succeeded or is_available(view, each, monitor_s)]
 
 
-def has_stood(view: ClusterView, each: TaskView, trial_s: float) -> bool:
+def is_available(view: ClusterView, each: TaskRecord, monitor_s: float) -> bool:
     """It has been ready for so long without a break, by its node's clock."""
     if each.standing is not Standing.READY:
         return False
-    stood_at = changed_at(view, each) + trial_s
-    view.wake_after(stood_at)
-    return trial_s <= 0 or view.now >= stood_at
+    available_at = changed_at(view, each) + monitor_s
+    view.wake_after(available_at)
+    return monitor_s <= 0 or view.now >= available_at
 
 
-def failure(view: ClusterView, each: TaskView, policy: RolloutPolicy, judged_from: float) -> str:
+def failure(view: ClusterView, each: TaskRecord, policy: RolloutPolicy, judged_from: float) -> str:
     """Why it has failed, in words; empty while it has not."""
     if each.standing is Standing.ENDED:
         return "" if each.succeeded else failure_reason(each)
@@ -234,7 +236,7 @@ def failure(view: ClusterView, each: TaskView, policy: RolloutPolicy, judged_fro
         return ""
     begun_at = max(each.task.created_at, judged_from)
     check = each.task.template.health_check
-    if is_hopeless(each.status):
+    if is_failing(each.status):
         patient_until = begun_at + policy.patience_s + (check.start_period_s if check else 0.0)
         view.wake_after(patient_until)
         if view.now >= patient_until:
@@ -244,12 +246,12 @@ def failure(view: ClusterView, each: TaskView, policy: RolloutPolicy, judged_fro
     return ""
 
 
-def is_overdue(view: ClusterView, each: TaskView, policy: RolloutPolicy, judged_from: float) -> bool:
+def is_overdue(view: ClusterView, each: TaskRecord, policy: RolloutPolicy, judged_from: float) -> bool:
     """Its time is over. One that was ready before, and has only now stopped being so, gets it anew."""
     if each.standing is not Standing.UNREADY:
         return False
     since = max(each.task.created_at, judged_from)
-    if each.status is not None and not each.status.never_served and not is_hopeless(each.status):
+    if each.status is not None and not each.status.never_served and not is_failing(each.status):
         if is_ahead(each.status.changed_at, view.now):
             return False  # it has served, and when it stopped to its node's clock can't say
         since = max(since, changed_at(view, each))
@@ -257,29 +259,29 @@ def is_overdue(view: ClusterView, each: TaskView, policy: RolloutPolicy, judged_
     return view.now >= since + policy.deadline_s
 
 
-def is_hopeless(status: TaskStatus | None) -> bool:
+def is_failing(status: TaskStatus | None) -> bool:
     """A task that won't get ready unless something changes about its service; it is still tried again."""
     if status is None or status.ready or status.out_of_sight:
         return False
     is_lacking = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.lacks_image)
-    return status.parked or status.restarts >= HOPELESS_RESTARTS or status.health is Health.UNHEALTHY or is_lacking
+    return status.parked or status.restarts >= FAILING_RESTARTS or status.health is Health.UNHEALTHY or is_lacking
 
 
 def is_stuck(status: TaskStatus | None) -> bool:
     """It, or its node, which can't start anything now: another one might."""
     if status is None or status.out_of_sight:
         return False
-    return is_hopeless(status) or (status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.message))
+    return is_failing(status) or (status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.message))
 
 
-def never_served(view: ClusterView, each: TaskView, policy: RolloutPolicy) -> bool:
-    """It is the first task of its seat, has failed from the beginning, and is old enough for a second try."""
+def never_served(view: ClusterView, each: TaskRecord, policy: RolloutPolicy) -> bool:
+    """It is the first task of its slot, has failed from the beginning, and is old enough for a second try."""
     if each.status is None or not each.status.never_served or each.task.generation:
         return False
     return is_stuck(each.status) and view.now >= each.task.created_at + policy.patience_s
 
 
-def failure_reason(each: TaskView) -> str:
+def failure_reason(each: TaskRecord) -> str:
     """Why it does not get ready; empty where it may merely need a little more time."""
     status = each.status
     if status is None:

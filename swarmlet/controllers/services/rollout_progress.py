@@ -5,11 +5,11 @@ Rules:
 - It fails when a larger share of its new tasks has failed than the policy puts up with, or one of them is overdue, or
   nothing moves for as long. Then the whole service goes back to its last healthy revision, or the rollout pauses, as
   the policy says; a rollback is not rolled back. While it is paused nothing is judged.
-- Canary: no more seats get the new revision than the present step allows; when all of them have stood their trial the
+- Canary: no more slots get the new revision than the present step allows; when all of them are available the
   step is reached, and when they have been ready for all of its hold (or by a word from somebody) the next one begins.
-  With an analysis (`canary_analysis`) a step also has to pass that, even where it has every seat.
-- Blue-green: the traffic stays with the revision that had it until every new task has stood its trial.
-- It is done when every seat is held by a new task that has stood its trial, and by nobody else.
+  With an analysis (`canary_analysis`) a step also has to pass that, even where it has every slot.
+- Blue-green: the traffic stays with the revision that had it until every new task is available.
+- It is done when every slot is held by a new task that is available, and by nobody else.
 
 Decision records 0047 to 0049.
 """
@@ -24,9 +24,9 @@ from swarmlet.admission import Refused, Who
 from swarmlet.controllers.changes.clocks import changed_at
 from swarmlet.controllers.services import revision_history, rollout
 from swarmlet.controllers.services.canary_analysis import AnalysisRun, CanaryVerdict
-from swarmlet.controllers.services.rollout import Course, failure, is_overdue
+from swarmlet.controllers.services.rollout import RolloutContext, failure, is_overdue
 from swarmlet.controllers.view.cluster import ClusterView, Standing
-from swarmlet.controllers.view.task import Seat
+from swarmlet.controllers.view.task import Slot
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import NOBODY, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import FailureAction, UpdatePolicy, surge
@@ -36,8 +36,8 @@ from swarmlet.model.transaction import Transaction, write
 FAILURES_SHOWN_MAX = 3
 
 
-class Progress(Struct):
-    """Of one service, within one look."""
+class RolloutProgress(Struct):
+    """Of one service, within one pass."""
 
     view: ClusterView
     service: Versioned[Service]
@@ -45,14 +45,14 @@ class Progress(Struct):
     rollout: Rollout
     """As it will be, once the change is applied."""
     rolls_back: Transaction | None = None
-    """The rollout has failed: the service goes back, and nothing else of it moves by this look."""
+    """The rollout has failed: the service goes back, and nothing else of it moves by this pass."""
     message: str = ""
     """What holds the rollout up, for people."""
     is_proven: bool = False
-    """A task of the revision has stood its trial: one that is rolled out to no seats has yet to show that it works."""
+    """A task of the revision is available: one that is rolled out to no slots has yet to show that it works."""
 
     @classmethod
-    def of(cls, view: ClusterView, service: Versioned[Service], wanted: int) -> "Progress":
+    def of(cls, view: ClusterView, service: Versioned[Service], wanted: int) -> "RolloutProgress":
         stored = view.state.rollouts.get(service.value.id)
         if stored is None or stored.value.revision != service.value.revision:
             return cls(view, service, wanted, revision_history.new_rollout(view.state, service.value, view.now))
@@ -81,13 +81,13 @@ class Progress(Struct):
             return CanaryVerdict()
         return analysis.verdict(node.observed for node in self.view.nodes.values() if node.observed is not None)
 
-    def course(self, seats: Collection[Seat]) -> Course:
+    def context(self, slots: Collection[Slot]) -> RolloutContext:
         """How the rollout goes on; its canary step and its switch are looked after on the way."""
         declared, is_done = self.service.value.spec.rollout, self.rollout.state is RolloutState.DONE
         # A rollback is the way back, and what it takes back is no help.
         no_way_back = is_done or self.rollout.rollback
-        failed = (seat.current.id for seat in seats if seat.current is not None and self._failure(seat))
-        course = Course(
+        failed = (slot.new_task.id for slot in slots if slot.new_task is not None and self._failure(slot))
+        context = RolloutContext(
             revision=self.service.value.revision,
             policy=self.policy,
             wanted=self.wanted,
@@ -99,53 +99,53 @@ class Progress(Struct):
             before=None if no_way_back else revision_history.before(self.view.state, self.service.value),
             failed=frozenset(() if is_done else failed),
         )
-        if course.held:
+        if context.held:
             self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
-            return course
-        if course.blue_green and not course.switched:
-            settled = rollout.settled(self.view, seats, course.policy.monitor_s)
-            if len(settled) == len(seats) >= self.wanted:
-                self._change(serving=course.revision)
-                return self.course(seats)
-        return self._with_canary(course, seats)
+            return context
+        if context.blue_green and not context.switched:
+            settled = rollout.settled(self.view, slots, context.policy.monitor_s)
+            if len(settled) == len(slots) >= self.wanted:
+                self._change(serving=context.revision)
+                return self.context(slots)
+        return self._with_canary(context, slots)
 
-    def _with_canary(self, course: Course, seats: Collection[Seat]) -> Course:
+    def _with_canary(self, context: RolloutContext, slots: Collection[Slot]) -> RolloutContext:
         canary = self.service.value.spec.rollout.canary
         if canary is None or self.rollout.rollback or self.rollout.state is RolloutState.DONE:
-            return course
+            return context
         while self.rollout.step < len(canary.steps):
             percent = canary.steps[self.rollout.step]
             new_max = math.ceil(self.wanted * percent / 100)
-            settled = rollout.settled(self.view, seats, course.policy.monitor_s)
+            settled = rollout.settled(self.view, slots, context.policy.monitor_s)
             ready_since = [changed_at(self.view, each) for each in settled]
             if len(ready_since) < new_max:
                 if self.rollout.step_reached_at:
                     self._change(step_reached_at=0.0)
-                return replace(course, new_max=new_max)
+                return replace(context, new_max=new_max)
             if not self.rollout.step_reached_at:
                 self._change(step_reached_at=self.view.now)
             if canary.hold_s is None:
-                if self._analysis or any(seat.formers for seat in seats):
+                if self._analysis or any(slot.outdated for slot in slots):
                     self.message = f"the rollout waits at {percent} % until it is resumed"
-                return replace(course, new_max=new_max)
+                return replace(context, new_max=new_max)
             hold_until = max([self.rollout.step_reached_at, *ready_since]) + canary.hold_s
             self.view.wake_after(hold_until)
             if self.view.now < hold_until:
-                return replace(course, new_max=new_max)
+                return replace(context, new_max=new_max)
             if objection := self._canary_verdict().objection:
                 self.message = f"the rollout waits at {percent} %: {objection}"
-                return replace(course, new_max=new_max)
+                return replace(context, new_max=new_max)
             self._change(step=self.rollout.step + 1, step_reached_at=0.0, judged_from=self.view.now)
-        return course
+        return context
 
     # Failure
 
-    def judge(self, seats: Collection[Seat]) -> None:
+    def judge(self, slots: Collection[Slot]) -> None:
         """Before anything moves: has it failed?"""
         if not self._judges:
             return
         declared = self.service.value.spec.rollout
-        failed = [(seat.current, why) for seat in seats if seat.current is not None and (why := self._failure(seat))]
+        failed = [(slot.new_task, why) for slot in slots if slot.new_task is not None and (why := self._failure(slot))]
         too_many = len(failed) > self.policy.failure_ratio_max * self.wanted
         overdue = any(is_overdue(self.view, each, declared, self.rollout.judged_from) for each, _ in failed)
         if failed and (too_many or overdue):
@@ -158,15 +158,15 @@ class Progress(Struct):
         elif (verdict := self._canary_verdict()).has_failed:
             self._fail(verdict.objection)
 
-    def _failure(self, seat: Seat) -> str:
-        current, declared = seat.current, self.service.value.spec.rollout
-        assert current is not None
-        if current.succeeded and any(former.standing is Standing.READY for former in seat.formers):
-            patient_until = max(current.task.created_at, self.rollout.judged_from) + declared.patience_s
+    def _failure(self, slot: Slot) -> str:
+        new_task, declared = slot.new_task, self.service.value.spec.rollout
+        assert new_task is not None
+        if new_task.succeeded and any(old.standing is Standing.READY for old in slot.outdated):
+            patient_until = max(new_task.task.created_at, self.rollout.judged_from) + declared.patience_s
             self.view.wake_after(patient_until)
             if self.view.now >= patient_until:
                 return "has ended, where the one that it was to replace serves"
-        return failure(self.view, current, declared, self.rollout.judged_from)
+        return failure(self.view, new_task, declared, self.rollout.judged_from)
 
     def judge_waiting(self, why: str) -> None:
         """It is somebody's turn, and nothing has moved for as long as a single task may take."""
@@ -214,11 +214,11 @@ class Progress(Struct):
 
     # The end, and what is written
 
-    def finish(self, seats: Collection[Seat], course: Course) -> None:
-        """It is done when every seat is held by a new task that has stood its trial, and by nobody else."""
-        settled = rollout.settled(self.view, seats, course.policy.monitor_s)
+    def finish(self, slots: Collection[Slot], context: RolloutContext) -> None:
+        """It is done when every slot is held by a new task that is available, and by nobody else."""
+        settled = rollout.settled(self.view, slots, context.policy.monitor_s)
         self.is_proven = bool(settled)
-        is_complete = len(settled) == len(seats) >= self.wanted and not any(seat.formers for seat in seats)
+        is_complete = len(settled) == len(slots) >= self.wanted and not any(slot.outdated for slot in slots)
         if self.rollout.state is not RolloutState.DONE and is_complete and self._analysis is None:
             self._change(state=RolloutState.DONE, serving=NOBODY)
             self.message = ""

@@ -8,7 +8,7 @@ took a port meanwhile, where this one takes any.
 
 from collections.abc import Mapping
 
-from swarmlet.admission import NOTHING_KNOWN, Change, Surroundings, Who, admitted
+from swarmlet.admission import NOTHING_KNOWN, AdmissionContext, DesiredChange, Who, admitted
 from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.controllers import dependencies
 from swarmlet.controllers.jobs import begin as jobs
@@ -26,11 +26,11 @@ from swarmlet.model.transaction import Compare, Delete, Operation, Put, Transact
 
 
 def deploy(
-    state: ClusterState, spec: StackSpec, now: float, surroundings: Surroundings = NOTHING_KNOWN, salt: str = ""
+    state: ClusterState, spec: StackSpec, now: float, context: AdmissionContext = NOTHING_KNOWN, salt: str = ""
 ) -> Transaction:
     """Make the stack what the file says. `salt`: random, for the revisions that are new. Raises `Refused`."""
     name = StackName(spec.name)
-    found = admitted(state, Change.of_stack(spec), Who.PERSON, surroundings)
+    found = admitted(state, DesiredChange.of_stack(spec), Who.PERSON, context)
     salted = {each.name: _salted(state, id_, each, salt) for id_, each in found.change.services.items()}
     spec = as_stored(at_level(spec.model_copy(update={"services": salted}), state.level))
     before = services_of(state, name)
@@ -92,7 +92,7 @@ def remove(state: ClusterState, stack: StackName) -> Transaction:
     services = services_of(state, stack)
     if not services:
         known_stack(state, stack)
-    compares = admitted(state, Change(declares=stack)).compares
+    compares = admitted(state, DesiredChange(declares=stack)).compares
     operations: list[Operation] = [Delete(SERVICES + id_) for id_ in services]
     # Deployed anew, a job is another one that has not run yet.
     operations += [Delete(JOBS + id_) for id_ in services if id_ in state.jobs]
@@ -106,7 +106,7 @@ def scale(state: ClusterState, service: ServiceId, replicas: int) -> Transaction
     before = stored.spec.replicas
     together = pods.members(state).get((stored.stack, stored.spec.template.pod), [stored])
     wanted = {each.id: each.spec.model_copy(update={"replicas": replicas}) for each in together}
-    found = admitted(state, Change(wanted, scales=service))
+    found = admitted(state, DesiredChange(wanted, scales=service))
     woken = tuple(Delete(ASLEEP + each.id) for each in together if each.id in state.asleep)
     if replicas == before:
         return Transaction(found.compares, woken, reason=f"scale {service}: it has {replicas} replicas already")
@@ -128,7 +128,7 @@ def restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
     wanted = {id_: each for id_, each in wanted.items() if each != before[id_].value.spec}
     changed = [
         before[id_].value.model_copy(update={"spec": spec, "revision": spec.template.revision()})
-        for id_, spec in admitted(state, Change(wanted, restarts=service)).change.services.items()
+        for id_, spec in admitted(state, DesiredChange(wanted, restarts=service)).change.services.items()
     ]
     compares = tuple(Compare(SERVICES + id_, each.revision) for id_, each in before.items())
     return Transaction(compares, tuple(put(each.key, each) for each in changed), reason=f"restart {service}")

@@ -1,13 +1,13 @@
-"""Foresight: what would become of a transaction, played to its end on a copy of the agreed state. Nothing is done.
+"""A dry run: what would become of a transaction, played to its end on a copy of the agreed state. Nothing is done.
 
 Rules:
-- No second truth: the transaction is the one that would be committed, and the leader's own `reconcile` decides, look by
-  look, as it would. Only the nodes are imagined, as one would wish them: each task that they are given is ready at the
-  next look, each that is to stop is gone, and one that others wait for ends well. What has ended stays ended; who is
+- No second truth: the transaction is the one that would be committed, and the leader's own `reconcile` decides, pass by
+  pass, as it would. Only the nodes are imagined, as one would wish them: each task that they are given is ready at the
+  next pass, each that is to stop is gone, and one that others wait for ends well. What has ended stays ended; who is
   dead does nothing.
 - Time jumps to the moment for which a controller waits (a delay, a canary's step), never further than `HORIZON_S`.
 - It ends when the watched services are as declared, or when nothing moves any more, or when the leader would take the
-  deploy back; then the controllers' own problems say what is in the way. Both looks and time are bounded.
+  deploy back; then the controllers' own problems say what is in the way. Both passes and time are bounded.
 
 Decision record 0060.
 """
@@ -31,14 +31,14 @@ from swarmlet.model.spec import Mode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Put, Transaction
 
-LOOKS_MAX = 500
+PASSES_MAX = 500
 """A rollout of a thousand tasks one by one is seen to its middle; more would take too long to wait for."""
 HORIZON_S = 24 * 3_600.0
-LOOK_S = 1.0
-"""How much time is taken to pass between two looks: ages of tasks decide some things."""
+PASS_S = 1.0
+"""How much time is taken to pass between two passes: ages of tasks decide some things."""
 
 
-class Foresight(Struct):
+class DryRun(Struct):
     before: ClusterState
     after: ClusterState
     created: dict[TaskId, Task] = field(default_factory=dict)
@@ -52,7 +52,7 @@ class Foresight(Struct):
     """The watched services are as declared; else they wait for something, or the play was too long."""
     cut_short: bool = False
     """It was too long, and nothing is in the watched services' way as far as it went."""
-    looks: int = 0
+    passes: int = 0
 
     def apply(self, transaction: Transaction) -> None:
         """What the store would do, all of whose comparisons hold here: nobody else writes to the copy."""
@@ -90,84 +90,84 @@ class Foresight(Struct):
         return {each.id: each for each in found if each.desired is Desired.RUN or each.outcome is done}
 
 
-def foresee(
+def simulate(
     state: ClusterState,
     observed: ObservedState,
     transaction: Transaction | None,
     watched: Collection[ServiceId],
     now: float,
     voters: Collection[NodeId] = (),
-) -> Foresight:
+) -> DryRun:
     """Play `transaction` (None: no change) until the watched services are as declared. `state` stays as it is."""
-    seen = Foresight(before=state, after=state.copy())
+    played = DryRun(before=state, after=state.copy())
     if transaction is not None:
-        seen.apply(transaction)
+        played.apply(transaction)
     end = now + HORIZON_S
-    for seen.looks in range(1, LOOKS_MAX + 1):
-        outcome = _look(seen.after, observed, now, voters)
-        failed = _taken_back(seen, outcome.transactions, watched)
+    for played.passes in range(1, PASSES_MAX + 1):
+        outcome = _reconcile(played.after, observed, now, voters)
+        failed = _taken_back(played, outcome.transactions, watched)
         if failed:
-            seen.problems = {**seen.problems, **failed}
+            played.problems = {**played.problems, **failed}
             break
         for each in outcome.transactions:
-            seen.apply(each)
-        seen.problems = outcome.problems
-        jobs = {id_ for id_, each in seen.after.services.items() if each.value.spec.job is not None}
-        imagined = obey(seen.after, observed, jobs | init_services(seen.after), now)
+            played.apply(each)
+        played.problems = outcome.problems
+        jobs = {id_ for id_, each in played.after.services.items() if each.value.spec.job is not None}
+        imagined = obey(played.after, observed, jobs | init_services(played.after), now)
         is_quiet = not outcome.transactions and imagined == observed
         observed = imagined
-        seen.settled = is_quiet and all(_as_declared(seen, service) for service in watched)
-        if seen.settled:
+        played.settled = is_quiet and all(_as_declared(played, service) for service in watched)
+        if played.settled:
             break
         if not is_quiet:
-            now += LOOK_S
+            now += PASS_S
         elif outcome.wake_at is None or outcome.wake_at > end:
             break
         else:
             now = outcome.wake_at
     else:
-        seen.cut_short = seen.problems.keys().isdisjoint(watched)
-    return seen
+        played.cut_short = played.problems.keys().isdisjoint(watched)
+    return played
 
 
-def _look(state: ClusterState, observed: ObservedState, now: float, voters: Collection[NodeId]) -> Outcome:
+def _reconcile(state: ClusterState, observed: ObservedState, now: float, voters: Collection[NodeId]) -> Outcome:
     down = frozenset(id_ for id_, node in state.nodes.items() if node.value.status is NodeStatus.DOWN)
     situation = Situation(state, observed, now, gone=down, voters=frozenset(voters))
     return isolated(lambda aside: reconcile(replace(situation, aside=aside)))
 
 
 def _taken_back(
-    seen: Foresight, transactions: Iterable[Transaction], watched: Collection[ServiceId]
+    played: DryRun, transactions: Iterable[Transaction], watched: Collection[ServiceId]
 ) -> dict[ServiceId, ServiceProblem]:
     """Of the watched services those that the controllers would make another revision again: what was in the way."""
     puts = {each.key: each.value for done in transactions for each in done.operations if isinstance(each, Put)}
     failed = {}
     for service in watched:
-        known = seen.after.services.get(service)
+        known = played.after.services.get(service)
         key, rollout = SERVICES + service, ROLLOUTS + service
         if known and key in puts and decode(Service, puts[key]).revision != known.value.revision:
             why = decode(Rollout, puts[rollout]).reason if rollout in puts else ""
-            problem = seen.problems.get(service) or ServiceProblem(service=service, message="")
+            problem = played.problems.get(service) or ServiceProblem(service=service, message="")
             message = f"{problem.message}; then it would be rolled back: {why}".removeprefix("; ").removesuffix(": ")
             failed[service] = problem.model_copy(update={"message": message})
     return failed
 
 
-def _as_declared(seen: Foresight, service: ServiceId) -> bool:
+def _as_declared(played: DryRun, service: ServiceId) -> bool:
     """As many tasks of the service's revision as wanted are to run, and no others. Of a global one, the controller
     says what is missing."""
-    found = seen.after.services.get(service)
-    running = [each.value for each in seen.after.tasks_of(service) if each.value.desired is Desired.RUN]
+    found = played.after.services.get(service)
+    running = [each.value for each in played.after.tasks_of(service) if each.value.desired is Desired.RUN]
     if found is None:
         return not running
     spec = found.value.spec
     if spec.job is not None:
-        run = deployed_run(seen.after, found.value)
+        run = deployed_run(played.after, found.value)
         return bool(spec.job.schedule) or (run is not None and run.state is RunState.SUCCEEDED)
     is_complete = (
-        service not in seen.problems
+        service not in played.problems
         if spec.mode is Mode.GLOBAL
-        else len(running) == seen.after.replicas_of(found.value)
+        else len(running) == played.after.replicas_of(found.value)
     )
     return is_complete and all(task.revision == found.value.revision for task in running)
 

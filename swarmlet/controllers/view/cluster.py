@@ -1,4 +1,4 @@
-"""One look at the cluster, indexed: all tasks with what their nodes say of them (see `view.task`), and the nodes."""
+"""The cluster as a pass sees it, indexed: the nodes, and all tasks with what their nodes say of them (`view.task`)."""
 
 import math
 from collections import defaultdict
@@ -9,11 +9,11 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmlet.controllers.isolation import ServiceFault, deciding_on
-from swarmlet.controllers.nodes.eligibility import Belonging, why_it_leaves
-from swarmlet.controllers.nodes.records import NodeRecord, node_records, node_view, unseen_until
+from swarmlet.controllers.nodes.eligibility import Eligibility, why_evicted
+from swarmlet.controllers.nodes.records import NodeRecord, node_account, node_records, unseen_until
 from swarmlet.controllers.outcome import ControllerSettings, Situation
 from swarmlet.controllers.view.pods import PodTasks, held_by_data, key_of, sharing_with, stand_together
-from swarmlet.controllers.view.task import Standing, TaskView, standing_of
+from swarmlet.controllers.view.task import Standing, TaskRecord, standing_of
 from swarmlet.model.exclusive import Leases
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Desired, NodeStatus, Service, Task
@@ -22,7 +22,7 @@ from swarmlet.model.service.job import RunId
 from swarmlet.model.spec import Mode
 from swarmlet.model.state import ClusterState, Versioned
 
-__all__ = ["ClusterView", "Standing", "TaskView"]
+__all__ = ["ClusterView", "Standing", "TaskRecord"]
 
 
 NO_RUN = RunId("")
@@ -34,14 +34,14 @@ class ClusterView(Struct):
     state: ClusterState
     nodes: Mapping[NodeId, NodeRecord]
     voters: Container[NodeId]
-    belonging: Belonging
+    eligibility: Eligibility
     aside: frozenset[ServiceId] = frozenset()
     """Services about which nothing is decided in this pass (see `isolation`)."""
     leapt_at: float = 0.0
     """As in the `Situation`."""
-    tasks: dict[ServiceId, list[TaskView]] = field(default_factory=dict)
+    tasks: dict[ServiceId, list[TaskRecord]] = field(default_factory=dict)
     """Of services; sorted by age, the oldest first."""
-    run_tasks: dict[RunId, list[TaskView]] = field(default_factory=dict)
+    run_tasks: dict[RunId, list[TaskRecord]] = field(default_factory=dict)
     """Of jobs' runs, likewise."""
     pods: PodTasks = field(default_factory=PodTasks)
     alarms: dict[ServiceId | None, float] = field(default_factory=dict)
@@ -63,10 +63,10 @@ class ClusterView(Struct):
         state, observed, now, since = situation.state, situation.observed, situation.now, situation.listening_since
         nodes, aside = node_records(situation), sharing_with(state, situation.aside)
         voters, level = situation.voters, state.level
-        scheduled = {id_: node_view(each.node, each.observed, voters, now, level) for id_, each in nodes.items()}
-        view = cls(now, situation.settings, state, nodes, voters, Belonging(scheduled, held_by_data(state)), aside)
+        scheduled = {id_: node_account(each.node, each.observed, voters, now, level) for id_, each in nodes.items()}
+        view = cls(now, situation.settings, state, nodes, voters, Eligibility(scheduled, held_by_data(state)), aside)
         view.node_names, view.leapt_at = _names(nodes), situation.leapt_at
-        view.look_at({task.value.service for task in state.tasks.values()}, observed, situation.leases)
+        view.refresh({task.value.service for task in state.tasks.values()}, observed, situation.leases)
         view.pods = stand_together(state, view.tasks, aside)
         view.unfinished_drains = frozenset(view.drained_from())
         for each in (each for siblings in view.tasks.values() for each in siblings if each.lease_end):
@@ -81,13 +81,13 @@ class ClusterView(Struct):
                 view.wake_after(unseen_until(record.node, since, situation.settings))
         return view
 
-    def look_at(self, services: Iterable[ServiceId], observed: ObservedState, leases: Leases) -> None:
+    def refresh(self, services: Iterable[ServiceId], observed: ObservedState, leases: Leases) -> None:
         """Take the tasks of these services as they are now. Those that share pods have to be told so afterwards."""
         for id_ in sorted(services):
             for run in self._runs.pop(id_, ()):
                 del self.run_tasks[run]
             self.tasks.pop(id_, None)
-            found: dict[RunId, list[TaskView]] = defaultdict(list)
+            found: dict[RunId, list[TaskRecord]] = defaultdict(list)
             for task in self.state.tasks_of(id_):
                 found[task.value.run].append(self._seen(task, observed, leases))
             for siblings in found.values():
@@ -104,30 +104,32 @@ class ClusterView(Struct):
                 self.run_tasks |= found
                 self._runs[id_] = set(found)
 
-    def _seen(self, versioned: Versioned[Task], observed: ObservedState, leases: Leases) -> TaskView:
+    def _seen(self, versioned: Versioned[Task], observed: ObservedState, leases: Leases) -> TaskRecord:
         task, record = versioned.value, self.nodes.get(versioned.value.node)
         status = observed.status(task.node, task.id)
         stored = self.state.services.get(task.service)
         service = stored.value if stored else None
         end = leases.end_of(task.id) if task.template.exclusive else 0.0
-        standing, leaves = standing_of(task, record, status, end <= self.now), ""
+        standing, eviction_reason = standing_of(task, record, status, end <= self.now), ""
         # One that has ended does nothing there any more: to do its work again elsewhere would be once too often.
         if standing is not Standing.ENDED and task.service not in self.aside:
             try:
-                leaves = why_it_leaves(task, record, service, self.belonging)
-                leaves = leaves or self.belonging.why_stranded(task, service.spec if service else None, status)
+                eviction_reason = why_evicted(task, record, service, self.eligibility)
+                eviction_reason = eviction_reason or self.eligibility.why_stranded(
+                    task, service.spec if service else None, status
+                )
             except Exception as error:
                 raise ServiceFault(task.service, error) from error
         over = task.desired is Desired.STOP and end <= self.now
-        return TaskView(task, versioned, status, standing, record, leaves, end, over)
+        return TaskRecord(task, versioned, status, standing, record, eviction_reason, end, over)
 
     def hear_of(self, nodes: Mapping[NodeId, ObservedNode]) -> None:
         """Take over what they say now of themselves: others than before are at most their images and volumes."""
         records = {id_: replace(self.nodes[id_], observed=node) for id_, node in nodes.items() if id_ in self.nodes}
         self.nodes = {**self.nodes, **records}
         level = self.state.level
-        self.belonging.update_caches(
-            {id_: node_view(each.node, each.observed, self.voters, self.now, level) for id_, each in records.items()}
+        self.eligibility.update_caches(
+            {id_: node_account(each.node, each.observed, self.voters, self.now, level) for id_, each in records.items()}
         )
 
     def drained_from(self) -> Iterator[NodeId]:
@@ -152,7 +154,7 @@ class ClusterView(Struct):
             self._subject = before
 
     def wake_after(self, moment: float) -> None:
-        """Ask to be looked at again when `moment` comes, if it is still ahead."""
+        """Ask for another pass when `moment` comes, if it is still ahead."""
         if moment > self.now and moment < self.alarms.get(self._subject, math.inf):
             self.alarms[self._subject] = moment
 
@@ -161,11 +163,11 @@ class ClusterView(Struct):
         for id_ in services:
             self.alarms.pop(id_, None)
 
-    def is_dead(self, task: TaskView) -> bool:
+    def is_dead(self, task: TaskRecord) -> bool:
         """It was told to stop, and nothing of it runs any more: its node says so, is lost, or does not know it."""
         return not task.runs and (task.is_gone or self._is_unknown_there(task))
 
-    def _is_unknown_there(self, task: TaskView) -> bool:
+    def _is_unknown_there(self, task: TaskRecord) -> bool:
         """Its node's records have arrived and do not mention it, long after it could have stopped."""
         if task.status is not None or task.node is None or task.node.liveness is not Liveness.ALIVE:
             return False
@@ -177,10 +179,10 @@ class ClusterView(Struct):
         self.wake_after(unknown_at)
         return self.now >= unknown_at
 
-    def tasks_of(self, service: ServiceId) -> list[TaskView]:
+    def tasks_of(self, service: ServiceId) -> list[TaskRecord]:
         return self.tasks.get(service, [])
 
-    def run_tasks_of(self, job: ServiceId) -> Iterator[TaskView]:
+    def run_tasks_of(self, job: ServiceId) -> Iterator[TaskRecord]:
         for run in sorted(self._runs.get(job, ())):
             yield from self.run_tasks[run]
 
@@ -197,7 +199,7 @@ class ClusterView(Struct):
     def hosts_of(self, service: Service) -> list[NodeRecord]:
         """Where a global service is to have a task each."""
         has_task = {each.task.node for each in self.tasks_of(service.id) if each.runs}
-        takes, spec = self.belonging.takes, service.spec
+        takes, spec = self.eligibility.takes, service.spec
         return [each for each in self.up_nodes() if takes(each.node, spec, has_task=each.node.id in has_task)]
 
 

@@ -16,7 +16,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmlet.controllers.nodes.eligibility import keeps_data
-from swarmlet.controllers.view.task import Standing, TaskView
+from swarmlet.controllers.view.task import Standing, TaskRecord
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.spec import Mode, ServiceSpec
@@ -67,13 +67,13 @@ class PodTasks(Struct, frozen=True):
     """All pod instances, at one moment."""
 
     members: Mapping[tuple[StackName, str], list[Service]] = field(default_factory=dict)
-    anchors: Mapping[PodKey, TaskView] = field(default_factory=dict)
+    anchors: Mapping[PodKey, TaskRecord] = field(default_factory=dict)
     """The task that says where the instance is."""
     leaving: frozenset[PodKey] = frozenset()
 
 
 def stand_together(
-    state: ClusterState, tasks: Mapping[ServiceId, list[TaskView]], aside: frozenset[ServiceId] = frozenset()
+    state: ClusterState, tasks: Mapping[ServiceId, list[TaskRecord]], aside: frozenset[ServiceId] = frozenset()
 ) -> PodTasks:
     """Looks at all tasks. Those in `tasks` that go with others of their pod are replaced by ones that say so.
 
@@ -83,7 +83,7 @@ def stand_together(
     if not sharing:
         return PodTasks()
     ids = {service.id for services in sharing.values() for service in services}
-    instances: dict[PodKey, list[TaskView]] = defaultdict(list)
+    instances: dict[PodKey, list[TaskRecord]] = defaultdict(list)
     for id_ in sorted(ids):
         for each in tasks.get(id_, ()):
             key = key_of(each.task)
@@ -92,7 +92,11 @@ def stand_together(
     anchors = {key: min(found, key=lambda each: (each.task.created_at, each.id)) for key, found in instances.items()}
     leaving: dict[PodKey, str] = {}
     for key, anchor in anchors.items():
-        reasons = [each.leaves for each in instances[key] if each.leaves and each.task.node == anchor.task.node]
+        reasons = [
+            each.eviction_reason
+            for each in instances[key]
+            if each.eviction_reason and each.task.node == anchor.task.node
+        ]
         if reasons:
             leaving[key] = reasons[0]
     for id_ in ids & tasks.keys():
@@ -100,15 +104,15 @@ def stand_together(
     return PodTasks(sharing, anchors, frozenset(leaving))
 
 
-def _holds(each: TaskView) -> bool:
+def _holds(each: TaskRecord) -> bool:
     return each.runs and each.standing not in (Standing.LOST, Standing.ENDED)
 
 
-def _with_its_pod(each: TaskView, anchors: Mapping[PodKey, TaskView], leaving: Mapping[PodKey, str]) -> TaskView:
+def _with_its_pod(each: TaskRecord, anchors: Mapping[PodKey, TaskRecord], leaving: Mapping[PodKey, str]) -> TaskRecord:
     key = key_of(each.task)
-    if key is None or not _holds(each) or each.leaves:
+    if key is None or not _holds(each) or each.eviction_reason:
         return each
     anchor = anchors[key]
     if each.task.node != anchor.task.node:
-        return replace(each, leaves=f"its pod {key.pod} is on another node")
-    return replace(each, leaves=leaving[key]) if key in leaving else each
+        return replace(each, eviction_reason=f"its pod {key.pod} is on another node")
+    return replace(each, eviction_reason=leaving[key]) if key in leaving else each

@@ -4,11 +4,11 @@ Rules: silence is no verdict. A task without a status on a living node is presum
 a node that is suspected, or that left a moment ago, is out of date and counts as silence. What has ended for
 good (EXITED) stays ended, even when its node is lost.
 
-Seats: the places a service has to fill, and who sits in each.
+Slots: the places a service has to fill, and the tasks in each.
 
-A replicated service has N seats, told apart by slot number; which numbers they carry does not matter. A global
-service has one seat per node. A seat holds one task, and for the length of a rollout or a relocation two: the former,
-of an old revision or on a node that it is to leave, beside the current one.
+A replicated service has N slots, told apart by number; which numbers they carry does not matter. A global
+service has one slot per node. A slot holds one task, and for the length of a rollout or an eviction two: the outdated
+one, of an old revision or on a node that it is to leave, beside the updated one.
 """
 
 from collections.abc import Iterable, Iterator
@@ -36,14 +36,14 @@ class Standing(IntEnum):
     READY = 4
 
 
-class TaskView(Struct, frozen=True):
+class TaskRecord(Struct, frozen=True):
     task: Task
     stored: Versioned[Task]
     """The same, as it was read."""
     status: TaskStatus | None
     standing: Standing
     node: NodeRecord | None
-    leaves: str = ""
+    eviction_reason: str = ""
     """Why it is to leave its node; empty while it may stay, and for one that has ended."""
     lease_end: float = 0.0
     """Of an exclusive task: until when (wall time) it may still run, whatever its node says or does not say."""
@@ -106,52 +106,52 @@ def standing_of(task: Task, node: NodeRecord | None, status: TaskStatus | None, 
     return Standing.READY if status.ready else Standing.UNREADY
 
 
-SeatKey = tuple[int, NodeId]
+SlotKey = tuple[int, NodeId]
 """The slot and no node, or slot 0 and the node."""
 
 
-def seat_key(task: Task, mode: Mode) -> SeatKey:
-    """A service that changed its mode keeps its tasks: a global one's are seats of their own in a replicated one."""
+def slot_key(task: Task, mode: Mode) -> SlotKey:
+    """A service that changed its mode keeps its tasks: a global one's are slots of their own in a replicated one."""
     if mode is Mode.GLOBAL or task.slot == 0:
         return 0, task.node
     return task.slot, NO_NODE
 
 
-class Seat(Struct):
-    key: SeatKey
-    currents: list[TaskView] = field(default_factory=list)
+class Slot(Struct):
+    key: SlotKey
+    updated: list[TaskRecord] = field(default_factory=list)
     """Tasks of the wanted revision. More than one only after a mishap."""
-    formers: list[TaskView] = field(default_factory=list)
+    outdated: list[TaskRecord] = field(default_factory=list)
     """Tasks of older revisions, and those that are to leave their node: both serve until another one does. The oldest
     first."""
 
     @property
-    def current(self) -> TaskView | None:
-        return self.currents[0] if len(self.currents) == 1 else max(self.currents, key=worth, default=None)
+    def new_task(self) -> TaskRecord | None:
+        return self.updated[0] if len(self.updated) == 1 else max(self.updated, key=worth, default=None)
 
     @property
-    def best(self) -> TaskView:
-        sitting = [*self.currents, *self.formers]
-        return sitting[0] if len(sitting) == 1 else max(sitting, key=worth)
+    def best(self) -> TaskRecord:
+        tasks = [*self.updated, *self.outdated]
+        return tasks[0] if len(tasks) == 1 else max(tasks, key=worth)
 
-    def __iter__(self) -> Iterator[TaskView]:
-        yield from self.formers
-        yield from self.currents
+    def __iter__(self) -> Iterator[TaskRecord]:
+        yield from self.outdated
+        yield from self.updated
 
     def __len__(self) -> int:
-        return len(self.formers) + len(self.currents)
+        return len(self.outdated) + len(self.updated)
 
 
-def worth(view: TaskView) -> tuple[Standing, float, str]:
+def worth(view: TaskRecord) -> tuple[Standing, float, str]:
     """The better standing, then the older, then the smaller id: the same on every peer."""
     return view.standing, -view.task.created_at, view.id
 
 
-def seats_of(tasks: Iterable[TaskView], mode: Mode, revision: RevisionHash) -> dict[SeatKey, Seat]:
-    seats: dict[SeatKey, Seat] = {}
+def slots_of(tasks: Iterable[TaskRecord], mode: Mode, revision: RevisionHash) -> dict[SlotKey, Slot]:
+    slots: dict[SlotKey, Slot] = {}
     for view in tasks:
-        key = seat_key(view.task, mode)
-        seat = seats.setdefault(key, Seat(key))
-        stays = view.task.revision == revision and not view.leaves
-        (seat.currents if stays else seat.formers).append(view)
-    return dict(sorted(seats.items()))
+        key = slot_key(view.task, mode)
+        slot = slots.setdefault(key, Slot(key))
+        stays = view.task.revision == revision and not view.eviction_reason
+        (slot.updated if stays else slot.outdated).append(view)
+    return dict(sorted(slots.items()))

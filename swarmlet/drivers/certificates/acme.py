@@ -25,7 +25,7 @@ from msgspec import MsgspecError, Struct
 from msgspec.json import decode
 
 import swarmlet
-from swarmlet.controllers.certificates.orders import Offer, Question, Standing
+from swarmlet.controllers.certificates.orders import Offer, OrderStatus, Question
 from swarmlet.errors import SwarmletError, one_line
 from swarmlet.security.host_certificates import base64_url
 
@@ -164,7 +164,7 @@ class AcmeClient:
         self.account = reply.headers.get("Location", "")
         return self.account
 
-    async def order(self, names: Sequence[str], replaces: str) -> Standing:
+    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus:
         """`replaces`: the certificate that it renews (RFC 9773, 5); empty where there is none."""
         paths = await self._paths()
         wanted: dict[str, Any] = {"identifiers": [{"type": "dns", "value": name} for name in names]}
@@ -176,7 +176,7 @@ class AcmeClient:
                 raise
         return _standing(await self._ask(paths.new_order, wanted))
 
-    async def look(self, url: str) -> Standing:
+    async def look(self, url: str) -> OrderStatus:
         order = await self._ask(url)
         asked = await asyncio.gather(*(self._ask(each) for each in order.read(_Order).authorizations))
         return _standing(order, url, [_question(each.read(_Authorization)) for each in asked])
@@ -261,9 +261,9 @@ def _refusal(reply: _Reply) -> SwarmletError:
     return AuthorityRefuses(problem.type.removeprefix(PROBLEMS), detail, names, reply.not_before_s)
 
 
-def _standing(order: _Reply, url: str = "", questions: Sequence[Question] = ()) -> Standing:
+def _standing(order: _Reply, url: str = "", questions: Sequence[Question] = ()) -> OrderStatus:
     told = order.read(_Order)
-    return Standing(
+    return OrderStatus(
         url=url or order.headers.get("Location", ""),
         status=told.status,
         questions=tuple(questions),

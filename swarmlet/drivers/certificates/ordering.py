@@ -21,11 +21,11 @@ from swarmlet.backoff import Backoff
 from swarmlet.controllers.certificates import wishes
 from swarmlet.controllers.certificates.hosts import certificates_of, hosts_of
 from swarmlet.controllers.certificates.orders import (
-    Answer,
     Finish,
     GiveUp,
+    OrderStatus,
     Prove,
-    Standing,
+    PublishChallenges,
     Step,
     Take,
     failed,
@@ -84,8 +84,8 @@ class Authority(Protocol):
     """`acme.AcmeClient`."""
 
     async def register(self, email: str) -> str: ...
-    async def order(self, names: Sequence[str], replaces: str) -> Standing: ...
-    async def look(self, url: str) -> Standing: ...
+    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus: ...
+    async def look(self, url: str) -> OrderStatus: ...
     async def prove(self, url: str) -> None: ...
     async def finish(self, url: str, signing_request: bytes) -> None: ...
     async def take(self, url: str) -> bytes: ...
@@ -262,7 +262,7 @@ class Ordering:
         """How long to wait then, in seconds."""
         order = stored.value
         match step:
-            case Answer(challenges):
+            case PublishChallenges(challenges):
                 await self._records.commit(stored.changed("a certificate authority is answered", challenges=challenges))
                 return SPREAD_S
             case Prove(urls):

@@ -136,7 +136,7 @@ class HostProbes:
             while True:
                 woken.clear()
                 liveness = {id_: member.liveness for id_, member in self._membership.members().items()}
-                due = self.presence.look(liveness if self._may_lead() else {}, time.monotonic())
+                due = self.presence.observe(liveness if self._may_lead() else {}, time.monotonic())
                 if due:
                     await asyncio.gather(*map(self._probe_host, due))
                 elif self.presence.is_needed or any(each in SILENT for each in liveness.values()):

@@ -38,7 +38,7 @@ from swarmlet.raft.messages import Heartbeat, HeartbeatAnswer
 from swarmlet.raft.settings import RaftSettings
 from swarmlet.storage import NO_LINEAGE, RaftStorage, StorageFailed, new_lineage
 from swarmlet.storage.raft_storage import OnDone
-from swarmlet.store import STORE_SIZE_BYTES_MAX, Room, Store, TransactionResult, check_transaction
+from swarmlet.store import STORE_SIZE_BYTES_MAX, Quota, Store, TransactionResult, check_transaction
 from swarmlet.store.codec import decode_result, decode_transaction, encode_transaction
 from swarmlet.transport import PeerNetwork, RemoteError
 
@@ -66,7 +66,7 @@ class Consensus:
         self.role_changed = Signal()
         self.on_silent: Callable[[NodeId], object] = lambda _: None
         """Is called with a follower that has just stopped answering this leader."""
-        self.room = Room(store_size_bytes_max)
+        self.quota = Quota(store_size_bytes_max)
         self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
         self._failure: BaseException | None = None
         """Why there is no core at present, or soon won't be."""
@@ -305,10 +305,10 @@ class Consensus:
         Raises what the store has no room for.
         """
         self._check_takes_part()
-        growth_bytes = self.room.take(self.store, transaction)
+        growth_bytes = self.quota.take(self.store, transaction)
         request, result = self._requests.propose(transaction)
         if growth_bytes:
-            result.add_done_callback(lambda _: self.room.release(growth_bytes))
+            result.add_done_callback(lambda _: self.quota.release(growth_bytes))
         # Under load this makes fewer and larger steps, writes and messages; a lone write waits for nothing.
         offer = self._requests.gather if self._writes_under_way else self._post
         offer(events.Propose(request, body))

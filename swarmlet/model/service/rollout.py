@@ -36,9 +36,9 @@ class FailureAction(StrEnum):
 class UpdatePolicy(Frozen):
     order: Order = Order.START_FIRST
     parallelism: int | None = Field(default=None, ge=0)
-    """How many seats at a time; None: a third, at least one; 0: all."""
+    """How many slots at a time; None: a third, at least one; 0: all."""
     delay_s: Seconds = 0.0
-    """After a seat was taken over, before the next one's turn."""
+    """After a slot was taken over, before the next one's turn."""
     monitor_s: Seconds = 0.0
     """A new task takes over when it has been ready for so long without a break."""
     failure_ratio_max: float = Field(default=0.0, ge=0, le=1)
@@ -46,7 +46,7 @@ class UpdatePolicy(Frozen):
     failure_action: FailureAction = FailureAction.ROLLBACK
 
     def at_once(self, wanted: int) -> int:
-        """How many seats may be in transition at a time."""
+        """How many slots may be in transition at a time."""
         if self.parallelism is None:
             return max(1, math.ceil(wanted / 3))
         return self.parallelism or max(1, wanted)

@@ -357,7 +357,7 @@ class TaskKnowledge:
             self.lapsing = self.task is not None and self.task.template.exclusive
         why = self.health.message if self.unwell and self.health is not None else end_in_words(exit_code, reason)
         cant_be_run = exit_code in CANT_BE_RUN
-        self._count_end(failed=self.unwell or exit_code != 0, why=why, now=now, hopeless=cant_be_run)
+        self._count_end(failed=self.unwell or exit_code != 0, why=why, now=now, unrunnable=cant_be_run)
 
     def _vanished(self, now: float) -> None:
         had_run = self.state is ContainerState.RUNNING or self.start_uncertain
@@ -371,7 +371,9 @@ class TaskKnowledge:
         self.image_here = False
         self.start_uncertain = False
 
-    def _count_end(self, failed: bool, why: str, now: float, *, hopeless: bool = False, refused: bool = False) -> None:
+    def _count_end(
+        self, failed: bool, why: str, now: float, *, unrunnable: bool = False, refused: bool = False
+    ) -> None:
         healthy_for_s = self.health.healthy_for_s(now) if self.health else 0.0
         self._proven = self.health is not None and now - self._running_since >= self._settings.steady_s
         self.health = None
@@ -382,4 +384,4 @@ class TaskKnowledge:
         # One without a lease did not fail, whatever its restart policy: it goes on when it has one again.
         if self.wants_to_run and self.task is not None and not lapsed:
             policy = self.task.template.restart
-            self.restarts.ended(policy, failed, healthy_for_s, why, now, hopeless=hopeless, refused=refused)
+            self.restarts.ended(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)

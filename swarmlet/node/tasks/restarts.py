@@ -48,7 +48,7 @@ class Restarts:
         self._task = task
         self._in_a_row = 0
         self._failed_in_a_row = 0
-        self._hopeless_in_a_row = 0
+        self._unrunnable_in_a_row = 0
         self._parked_in_a_row = 0
         self._has_run = False
         """What ended last was a run, not a start that was refused."""
@@ -67,16 +67,16 @@ class Restarts:
         why: str,
         now: float,
         *,
-        hopeless: bool = False,
+        unrunnable: bool = False,
         refused: bool = False,
     ) -> None:
-        """A run ended, or its start was `refused`; `why` says so in words. `hopeless`: the program can't be run."""
+        """A run ended, or its start was `refused`; `why` says so in words. `unrunnable`: the program can't be run."""
         self._has_run = not refused
         if healthy_for_s >= self._settings.restart_reset_after_s:
             self._forget_failures()
         self._failed_in_a_row = self._failed_in_a_row + 1 if failed else 0
         self.failure = why if failed else ""
-        self._hopeless_in_a_row = self._hopeless_in_a_row + 1 if hopeless or refused else 0
+        self._unrunnable_in_a_row = self._unrunnable_in_a_row + 1 if unrunnable or refused else 0
         if policy.condition is RestartCondition.NEVER:
             self._give_up(f"{why}; its restart policy is 'no'")
         elif policy.condition is RestartCondition.ON_FAILURE and not failed:
@@ -91,7 +91,7 @@ class Restarts:
         settings = self._settings
         factor = 1 + settings.restart_jitter * (2 * self._spread() - 1)
         self.parked = (
-            self._failed_in_a_row >= settings.park_after or self._hopeless_in_a_row >= settings.park_hopeless_after
+            self._failed_in_a_row >= settings.park_after or self._unrunnable_in_a_row >= settings.park_unrunnable_after
         )
         if self.parked:
             self._parked_in_a_row += 1
@@ -130,7 +130,7 @@ class Restarts:
 
     def _forget_failures(self) -> None:
         self.failure = ""
-        self._in_a_row = self._failed_in_a_row = self._hopeless_in_a_row = self._parked_in_a_row = 0
+        self._in_a_row = self._failed_in_a_row = self._unrunnable_in_a_row = self._parked_in_a_row = 0
 
     def _give_up(self, message: str) -> None:
         self.given_up = True

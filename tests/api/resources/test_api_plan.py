@@ -64,7 +64,7 @@ async def test_a_new_stack_is_told_with_its_tasks_and_images(api: TestClient[Any
 async def test_a_change_that_takes_too_many_steps_is_no_failure(
     api: TestClient[Any, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dry_run, "LOOKS_MAX", 1)
+    monkeypatch.setattr(dry_run, "PASSES_MAX", 1)
     file = tmp_path / "compose.yaml"
     file.write_text(WEB)
 

@@ -6,7 +6,7 @@ from certificates_builders import AUTHORITY, NOW, a_certificate, a_state, an_ord
 from swarmlet.admission import Refused
 from swarmlet.controllers.certificates.commands import removed, renewed
 from swarmlet.controllers.certificates.hosts import ANY, hosts_of, served, why_not_public
-from swarmlet.controllers.certificates.orders import Offer, Question, Standing, next_step
+from swarmlet.controllers.certificates.orders import Offer, OrderStatus, Question, next_step
 from swarmlet.controllers.certificates.problems import problems_of_certificates
 from swarmlet.controllers.certificates.wishes import DAY_S, Acme, due, given_up, wanted
 from swarmlet.model.certificates import Source
@@ -82,7 +82,7 @@ def test_another_authority_is_asked_anew_while_the_certificate_of_the_first_is_s
 
 def test_how_a_name_is_proved_changes_with_each_failure() -> None:
     offers = tuple(Offer(method, method, "token", True) for method in ("dns-01", "http-01", "tls-alpn-01"))
-    standing = Standing("order", "pending", (Question(SHOP, "pending", offers),))
+    standing = OrderStatus("order", "pending", (Question(SHOP, "pending", offers),))
 
     def methods(acme: Acme) -> list[str]:
         steps = (next_step(an_order(SHOP, failures=n), standing, "key", acme.by_dns, (), NOW) for n in range(4))

@@ -34,7 +34,7 @@ def test_without_a_history_the_run_that_others_wait_for_is_remembered_without_it
     cluster.deploy(a_stack(job, app))
     cluster.settle()
     assert [run.state for run in cluster.runs()] == [RunState.FAILED]
-    assert "whose run 1 failed" in cluster.look().problems[APP].message
+    assert "whose run 1 failed" in cluster.decide().problems[APP].message
 
     cluster.deploy(a_stack(job, app))
     cluster.settle()
@@ -141,7 +141,7 @@ def test_a_job_that_was_a_service_for_a_moment_goes_on() -> None:
     for _ in range(4):
         cluster.tick()
     cluster.deploy(a_stack(a_service("work", template=a_job().services["work"].template)))
-    clearing = next(each for each in cluster.look().transactions if "told to stop" in each.reason)
+    clearing = next(each for each in cluster.decide().transactions if "told to stop" in each.reason)
     # As in the first of several such transactions: its task is stopped, its object still there.
     stops = tuple(each for each in clearing.operations if not each.key.startswith(JOBS))
     assert cluster.commit(Transaction(clearing.compares, stops))

@@ -111,7 +111,7 @@ def test_the_leader_asks_to_be_woken_for_the_deadline_and_for_the_end_of_a_back_
         cluster.tick()
 
     (failed,) = cluster.outcomes(TaskOutcome.FAILED)
-    assert cluster.look().wake_at == failed.stopped_at + 25
+    assert cluster.decide().wake_at == failed.stopped_at + 25
 
 
 def test_a_lost_nodes_tasks_are_retried_elsewhere_without_counting_as_failures() -> None:
@@ -238,7 +238,7 @@ def test_another_revision_cancels_what_runs_and_runs_when_nothing_of_it_is_left(
     old, new = cluster.runs()
     assert (old.state, new.state) == (RunState.CANCELLED, RunState.PENDING)
     assert old.reason == "a new revision was deployed"
-    assert "waits until nothing of an earlier run is left" in cluster.look().problems[WORK].message
+    assert "waits until nothing of an earlier run is left" in cluster.decide().problems[WORK].message
     for _ in range(5):
         cluster.tick()
     assert cluster.run().state is RunState.RUNNING
@@ -323,7 +323,7 @@ def test_an_earlier_revision_deployed_again_has_not_run_until_it_has_again() -> 
 
     cluster.deploy(a_stack(a_job("1").services["work"], app))
 
-    assert cluster.look().problems[APP].message == "waits for work (its run has not started)"
+    assert cluster.decide().problems[APP].message == "waits for work (its run has not started)"
     cluster.settle()
     assert len(cluster.runs()) == 3
     assert cluster.tasks()[0].created_at >= cluster.run().started_at
@@ -338,10 +338,10 @@ def test_what_depends_on_a_job_goes_by_its_latest_run() -> None:
     with_app = a_stack(a_job(retries=0).services["work"], app)
 
     cluster.deploy(with_app)
-    assert cluster.look().problems[APP].message == "waits for work (its run has not succeeded)"
+    assert cluster.decide().problems[APP].message == "waits for work (its run has not succeeded)"
     cluster.failures = {1: 1}
     cluster.until_over()
-    assert f"waits for work, whose run 2 failed: {cluster.run().reason}" in cluster.look().problems[APP].message
+    assert f"waits for work, whose run 2 failed: {cluster.run().reason}" in cluster.decide().problems[APP].message
     ask_for_a_run(cluster)
     cluster.until_over()
     cluster.settle()
@@ -373,21 +373,21 @@ def test_two_leaders_cannot_both_start_tasks() -> None:
     cluster = a_cluster()
     cluster.deploy(a_job(completions=4, parallelism=2))
     cluster.reconcile()
-    slow = cluster.look().transactions
+    slow = cluster.decide().transactions
     cluster.reconcile()
 
     assert [cluster.commit(each) for each in slow] == [False]
     assert len(cluster.tasks(WORK)) == 2
 
 
-def test_nothing_is_left_to_do_after_a_look() -> None:
+def test_nothing_is_left_to_do_after_a_pass() -> None:
     cluster = a_cluster()
     cluster.failures = {1: 2}
     cluster.deploy(a_job(completions=5, parallelism=2, backoff_s=3))
     cluster.reconcile()
     while not cluster.runs() or cluster.run().state.is_active:
         cluster.reconcile()
-        assert cluster.look().transactions == []
+        assert cluster.decide().transactions == []
         cluster.nodes_act()
         cluster.now += 1
 

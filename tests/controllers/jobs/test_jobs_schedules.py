@@ -39,7 +39,7 @@ def job(cluster: JobCluster) -> tuple[int, int]:
 def test_a_scheduled_job_runs_at_its_moments_and_not_when_it_is_deployed() -> None:
     cluster = a_cluster()
     assert cluster.runs() == []
-    assert cluster.look().wake_at == MINUTE
+    assert cluster.decide().wake_at == MINUTE
 
     at(cluster, MINUTE)
     assert cluster.run().moment == MINUTE
@@ -53,7 +53,7 @@ def test_a_scheduled_job_runs_at_its_moments_and_not_when_it_is_deployed() -> No
 def test_a_moment_is_run_once_even_by_a_leader_that_looked_before_it_was_decided() -> None:
     cluster = a_cluster()
     cluster.now = MINUTE + 0.5
-    slow = cluster.look().transactions
+    slow = cluster.decide().transactions
     cluster.reconcile()
 
     assert [cluster.commit(each) for each in slow] == [False]
@@ -130,7 +130,7 @@ def test_a_changed_schedule_counts_from_its_deployment() -> None:
     cluster.reconcile()
 
     assert cluster.runs() == [] and job(cluster) == (0, 0)
-    assert cluster.look().wake_at == 60 * (cluster.now // 60 + 1)
+    assert cluster.decide().wake_at == 60 * (cluster.now // 60 + 1)
 
 
 def test_finished_runs_of_a_schedule_are_forgotten_beyond_the_history() -> None:

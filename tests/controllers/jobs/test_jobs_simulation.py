@@ -78,7 +78,7 @@ class JobLife(SlowLeaders):
 
     @rule(as_service=st.booleans(), looks=st.lists(st.integers(0, 4), max_size=3), version=st.sampled_from("12"))
     def the_job_is_away_for_a_while(self, as_service: bool, looks: list[int], version: str) -> None:
-        """Removed, or a service; of each look meanwhile so many transactions are committed."""
+        """Removed, or a service; of each pass meanwhile so many transactions are committed."""
         if as_service:
             self.cluster.deploy(a_stack(a_service("work")))
         else:
@@ -168,12 +168,12 @@ class JobLife(SlowLeaders):
             self.cluster.tick()
 
     @rule()
-    def the_leader_looks(self) -> None:
-        """A run is begun, started and forgotten in looks of their own: a few, and nothing is left to do."""
+    def the_leader_reconciles(self) -> None:
+        """A run is begun, started and forgotten in passes of their own: a few, and nothing is left to do."""
         for _ in range(LOOKS_MAX):
             if not self.cluster.reconcile().transactions:
                 return
-        assert self.cluster.look().transactions == []
+        assert self.cluster.decide().transactions == []
 
     # What must hold
 
@@ -254,10 +254,10 @@ TestJobLife = JobLife.TestCase
 def life_of(cluster: JobCluster, change_leader: bool) -> tuple[object, ...]:
     """The run's end, with every transaction followed by a new leader's look where wanted."""
     for _ in range(300):
-        transactions = cluster.look().transactions
+        transactions = cluster.decide().transactions
         while transactions:
             assert cluster.commit(transactions[0])
-            transactions = cluster.look().transactions if change_leader else transactions[1:]
+            transactions = cluster.decide().transactions if change_leader else transactions[1:]
         if cluster.runs() and not cluster.run().state.is_active:
             break
         cluster.nodes_act()

@@ -12,16 +12,16 @@ def test_only_silent_agents_hosts_are_probed_and_not_all_the_time() -> None:
     presence = HostPresence(GRACE_S)
     liveness = {N1: Liveness.SUSPECT, N2: Liveness.ALIVE, NodeId("n3"): Liveness.LEFT}
 
-    assert presence.look(liveness, 0.0) == [N1]
+    assert presence.observe(liveness, 0.0) == [N1]
     presence.heard(N1, TcpProbe.REFUSED, now=0.1)
 
-    assert presence.look(liveness, 0.2) == []
-    assert presence.look(liveness, 0.1 + TCP_PROBE_EVERY_S) == [N1]
+    assert presence.observe(liveness, 0.2) == []
+    assert presence.observe(liveness, 0.1 + TCP_PROBE_EVERY_S) == [N1]
 
 
 def test_a_host_that_refuses_is_there_until_it_falls_silent() -> None:
     presence = HostPresence(GRACE_S)
-    presence.look({N1: Liveness.DEAD}, 0.0)
+    presence.observe({N1: Liveness.DEAD}, 0.0)
 
     assert presence.heard(N1, TcpProbe.REFUSED, now=0.1)
     assert presence.there(0.1) == {N1}
@@ -33,7 +33,7 @@ def test_a_host_that_refuses_is_there_until_it_falls_silent() -> None:
 
 def test_a_host_is_undecided_for_the_moment_that_the_first_probe_takes() -> None:
     presence = HostPresence(GRACE_S)
-    presence.look({N1: Liveness.DEAD, N2: Liveness.DEAD}, 0.0)
+    presence.observe({N1: Liveness.DEAD, N2: Liveness.DEAD}, 0.0)
     presence.heard(N1, TcpProbe.UNANSWERED, now=0.1)
 
     assert presence.undecided(0.1) == {N2}
@@ -42,16 +42,16 @@ def test_a_host_is_undecided_for_the_moment_that_the_first_probe_takes() -> None
 
 def test_after_the_agents_grace_period_a_host_is_left_alone() -> None:
     presence = HostPresence(GRACE_S)
-    presence.look({N1: Liveness.DEAD}, 0.0)
+    presence.observe({N1: Liveness.DEAD}, 0.0)
     presence.heard(N1, TcpProbe.REFUSED, now=0.1)
 
-    assert presence.look({N1: Liveness.DEAD}, 2 * GRACE_S) == []
+    assert presence.observe({N1: Liveness.DEAD}, 2 * GRACE_S) == []
     assert presence.there(2 * GRACE_S) == frozenset()
 
 
 def test_an_agent_that_is_coming_back_is_not_taken_for_one_that_stands_still() -> None:
     presence = HostPresence(GRACE_S)
-    presence.look({N1: Liveness.DEAD, N2: Liveness.DEAD}, 0.0)
+    presence.observe({N1: Liveness.DEAD, N2: Liveness.DEAD}, 0.0)
     presence.heard(N1, TcpProbe.REFUSED, now=0.1)
 
     assert not presence.heard(N1, TcpProbe.TAKEN, now=1.1), "its port is open before gossip knows it"
@@ -62,12 +62,12 @@ def test_an_agent_that_is_coming_back_is_not_taken_for_one_that_stands_still() -
 
 def test_the_host_of_an_agent_that_is_back_has_been_there_until_all_voters_know_it() -> None:
     presence = HostPresence(GRACE_S)
-    presence.look({N1: Liveness.DEAD}, 0.0)
+    presence.observe({N1: Liveness.DEAD}, 0.0)
     presence.heard(N1, TcpProbe.REFUSED, now=0.1)
 
-    assert presence.look({N1: Liveness.ALIVE}, 1.0) == []
+    assert presence.observe({N1: Liveness.ALIVE}, 1.0) == []
     assert presence.there(1.0) == {N1}
-    presence.look({N1: Liveness.ALIVE}, 1.0 + FRESH_S)
+    presence.observe({N1: Liveness.ALIVE}, 1.0 + FRESH_S)
     assert presence.there(1.0 + FRESH_S) == frozenset()
 
-    assert presence.look({N1: Liveness.SUSPECT}, 100.0) == [N1], "and begins anew when it is missed again"
+    assert presence.observe({N1: Liveness.SUSPECT}, 100.0) == [N1], "and begins anew when it is missed again"

@@ -28,7 +28,7 @@ def test_a_member_that_was_never_alive_gets_none() -> None:
     cluster = FakeCluster.of("n1")
     cluster.set_liveness("n1", Liveness.DEAD)
 
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_nothing_is_written_when_nothing_differs() -> None:
     cluster.reconcile()
 
     cluster.now += 100
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
 
 
 def test_silence_about_a_node_is_no_verdict_until_the_leader_has_listened_long_enough() -> None:
@@ -73,14 +73,14 @@ def test_silence_about_a_node_is_no_verdict_until_the_leader_has_listened_long_e
     cluster.reconcile()
     del cluster.nodes[N1]
 
-    early = cluster.look(listening_since=cluster.now)
+    early = cluster.decide(listening_since=cluster.now)
     assert early.transactions == []
     assert early.wake_at == cluster.now + 30
 
     since, cluster.now = cluster.now, cluster.now + 30
-    assert cluster.look(listening_since=since).transactions == [], "and not without the other voters"
+    assert cluster.decide(listening_since=since).transactions == [], "and not without the other voters"
     cluster.gone.add(N1)
-    for transaction in cluster.look(listening_since=since).transactions:
+    for transaction in cluster.decide(listening_since=since).transactions:
         assert cluster.commit(transaction)
     assert status(cluster) is NodeStatus.DOWN
 
@@ -127,7 +127,7 @@ def test_a_node_that_is_down_stays_down_until_it_is_seen_alive() -> None:
 
 def test_two_leaders_do_not_write_the_same_node_twice() -> None:
     cluster = FakeCluster.of("n1")
-    ours, theirs = cluster.look().transactions, cluster.look().transactions
+    ours, theirs = cluster.decide().transactions, cluster.decide().transactions
 
     assert all(cluster.commit(each) for each in ours)
     assert not any(cluster.commit(each) for each in theirs)
@@ -140,7 +140,7 @@ def test_a_leader_that_has_listened_since_before_it_led_waits_for_nothing() -> N
     del cluster.nodes[N1]
     cluster.gone.add(N1)
 
-    for transaction in cluster.look(listening_since=cluster.now - 50).transactions:
+    for transaction in cluster.decide(listening_since=cluster.now - 50).transactions:
         assert cluster.commit(transaction)
 
     assert status(cluster) is NodeStatus.DOWN
@@ -151,7 +151,7 @@ def test_a_node_that_has_just_come_up_elsewhere_is_on_its_way_here() -> None:
     cluster.reconcile()
     del cluster.nodes[N1]
 
-    early = cluster.look(listening_since=cluster.now - 1_000)
+    early = cluster.decide(listening_since=cluster.now - 1_000)
 
     assert early.transactions == []
     assert early.wake_at == cluster.now + 30
@@ -198,5 +198,5 @@ def test_a_host_that_was_lost_and_boots_again_does_not_take_its_tasks_back_befor
 
     cluster.hosts_there.add(N1)
 
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
     assert status(cluster) is NodeStatus.DOWN

@@ -10,7 +10,7 @@ from swarmlet.controllers.placement import allocations
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.service.placement import OS
-from swarmlet.scheduler import Cluster, ClusterCapacity, NodeView, PlacementRequest
+from swarmlet.scheduler import Cluster, ClusterCapacity, NodeAccount, PlacementRequest
 from swarmlet.scheduler.nodes import Allocated
 from swarmlet.scheduler.placement import RULES
 from swarmlet.scheduler.rules import Refusing, Rules
@@ -23,7 +23,7 @@ def address_left(request: PlacementRequest, cluster: Cluster) -> Iterable[Refusi
     yield Refusing(lambda node: None if _free(cluster) else "there is no address left", per=OS)
 
 
-def an_address(request: PlacementRequest, node: NodeView, cluster: Cluster) -> Allocated:
+def an_address(request: PlacementRequest, node: NodeAccount, cluster: Cluster) -> Allocated:
     return {"address": (_free(cluster)[0],)}
 
 

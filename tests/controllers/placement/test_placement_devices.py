@@ -214,7 +214,7 @@ class DeviceLife(InterruptedLeaders):
     @rule(seconds=st.sampled_from([1.0, 31.0]), rounds=st.integers(1, 8))
     def life_goes_on(self, seconds: float, rounds: int) -> None:
         for _ in range(rounds):
-            for transaction in self.cluster.look().transactions:
+            for transaction in self.cluster.decide().transactions:
                 assert self.cluster.commit(transaction)
                 self.no_device_is_shared()
             self.cluster.nodes_act()

@@ -39,7 +39,7 @@ def test_a_task_that_can_not_be_started_there_is_started_elsewhere() -> None:
     cluster.publish(stuck, Phase.PENDING, message="no space left on device", never_served=True)
 
     cluster.fill_disks("n1", "n2")
-    assert cluster.look().transactions == [], "no other node would do better"
+    assert cluster.decide().transactions == [], "no other node would do better"
 
     cluster.fill_disks(stuck.node)
     cluster.settle()
@@ -56,7 +56,7 @@ def test_a_task_stays_with_its_files_whatever_becomes_of_it(mount: Mount) -> Non
     cluster.fill_disks(before.node)
 
     cluster.publish(before, Phase.PENDING, message="no space left on device")
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
 
     cluster.deploy(a_stack(with_files("2", mount)))
     cluster.settle()

@@ -94,7 +94,7 @@ def test_what_stopping_tasks_still_hold_is_waited_for_and_nobody_is_blamed(three
     three.reconcile()
 
     three.deploy(a_stack(a_service(template=on_host)))
-    problem = three.look().problems[APP]
+    problem = three.decide().problems[APP]
 
     assert (problem.message, problem.per_node) == ("1 of 1 tasks wait until others that are stopping have left", {})
     assert three.settle().problems == {}
@@ -117,7 +117,7 @@ def test_a_node_that_cant_get_the_image_is_left_for_one_that_has_it(three: FakeC
     three.reconcile()
     (stuck,) = three.running()
     three.publish(stuck, Phase.PENDING, message="no such image", lacks_image=image)
-    assert three.look().transactions == [], "nobody else is known to have it"
+    assert three.decide().transactions == [], "nobody else is known to have it"
 
     other = next(name for name in ("n1", "n2", "n3") if name != stuck.node)
     with_facts(three, other, images=(image,))
@@ -179,7 +179,7 @@ def test_facts_that_have_not_arrived_move_nothing(three: FakeCluster) -> None:
     three.settle()
     three.nodes[NodeId("n1")] = replace(three.nodes[NodeId("n1")], facts=None)
 
-    assert three.look().transactions == []
+    assert three.decide().transactions == []
 
 
 def test_who_votes_decides_where_a_task_goes_and_moves_none(three: FakeCluster) -> None:

@@ -296,7 +296,7 @@ def test_whatever_happens_a_pod_is_whole_and_on_one_node_in_the_end(
 
 
 def _assert_nothing_new_is_apart(cluster: FakeCluster) -> None:
-    """Tasks that were created by the last look are where their pod is."""
+    """Tasks that were created by the last pass are where their pod is."""
     pods: dict[int, list[Task]] = defaultdict(list)
     for task in (*cluster.running(WEB), *cluster.running(SIDE)):
         pods[task.slot].append(task)

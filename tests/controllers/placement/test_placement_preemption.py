@@ -100,11 +100,11 @@ def test_who_waits_is_looked_at_again_when_the_last_lesser_service_is_removed(fu
 
 
 def test_a_new_leader_goes_on_where_the_old_one_stopped(full: FakeCluster) -> None:
-    """Every look starts from nothing but what is agreed and observed, so one transaction at a time is enough."""
+    """Every pass starts from nothing but what is agreed and observed, so one transaction at a time is enough."""
     full.deploy(a_stack(sized(900, replicas=2, priority=10), name="vip"))
 
     for _ in range(60):
-        outcome = full.look()
+        outcome = full.decide()
         if outcome.transactions:
             assert full.commit(outcome.transactions[0])
         full.nodes_act()
@@ -115,7 +115,7 @@ def test_a_new_leader_goes_on_where_the_old_one_stopped(full: FakeCluster) -> No
     assert sum(task.stop_reason.startswith("displaced") for task in full.tasks()) == 4
 
 
-def test_a_look_displaces_so_many_at_most_and_the_next_ones_go_on_before_others_have_their_turn() -> None:
+def test_a_pass_displaces_so_many_at_most_and_the_next_ones_go_on_before_others_have_their_turn() -> None:
     cluster = FakeCluster.of("n1", "n2", memory_mib=1000)
     cluster.settle()
     cluster.deploy(a_stack(sized(10, replicas=200)))

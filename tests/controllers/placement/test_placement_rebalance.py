@@ -147,7 +147,7 @@ def test_the_leader_says_when_it_will_look_again() -> None:
 
 
 def test_it_is_off_unless_somebody_turned_it_on() -> None:
-    assert lopsided().look().transactions == []
+    assert lopsided().decide().transactions == []
 
 
 def test_nothing_is_moved_while_anything_is_amiss() -> None:

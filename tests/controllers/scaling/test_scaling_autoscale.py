@@ -270,7 +270,7 @@ def test_a_new_leader_after_every_transaction_chooses_the_same_numbers(loads: li
             troubled.measure(lambda ready: load / max(ready, 1))  # noqa: B023
             for _ in range(4):
                 moved = False
-                while transactions := troubled.look().transactions:
+                while transactions := troubled.decide().transactions:
                     assert troubled.commit(transactions[0])
                     moved = True
                 if not troubled.nodes_act() and not moved:

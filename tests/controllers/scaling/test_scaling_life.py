@@ -50,7 +50,7 @@ class AutoscaledLife(RuleBasedStateMachine):
     @rule()
     def a_leader_looks_and_is_gone_before_it_commits(self) -> None:
         self.cluster.measure(lambda ready: 200 / max(ready, 1))
-        self.stale += self.cluster.look().transactions
+        self.stale += self.cluster.decide().transactions
 
     @precondition(lambda self: self.stale)
     @rule()

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.controllers.scaling.proposals import Proposal, ScaledTask, proposals
+from swarmlet.controllers.scaling.proposals import ReplicaProposal, ScaledTask, proposals
 from swarmlet.model.observed import TaskUsage
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric
 from swarmlet.model.spec import Resources, TaskTemplate
@@ -23,7 +23,7 @@ def waiting(value: float | None, problem: str = "") -> ScaledTask:
     return ScaledTask(TEMPLATE, True, TaskUsage(0, 0, {} if value is None else {QUEUE.key: value}, problem))
 
 
-def the_proposal(scaling: Autoscale, tasks: list[ScaledTask], current: int | None = None) -> Proposal:
+def the_proposal(scaling: Autoscale, tasks: list[ScaledTask], current: int | None = None) -> ReplicaProposal:
     (found,) = proposals(scaling, len(tasks) if current is None else current, TEMPLATE, tasks)
     return found
 
@@ -67,7 +67,7 @@ def test_a_task_that_is_not_ready_is_assumed_idle_where_more_would_be_and_has_no
     assert the_proposal(OF_CPU, [a_task(10), a_task(10), a_task(999, ready=False)]).replicas == 1
 
 
-def test_a_seat_without_a_task_is_like_a_task_that_is_not_ready() -> None:
+def test_a_slot_without_a_task_is_like_a_task_that_is_not_ready() -> None:
     assert the_proposal(OF_CPU, [a_task(100)], current=2).replicas == 2, "the second is on its way"
     assert the_proposal(OF_CPU, [a_task(100)], current=1).replicas == 2
 
@@ -86,7 +86,9 @@ def test_a_share_is_of_each_tasks_own_reservation_or_limit() -> None:
 
 
 def test_without_any_figure_nothing_is_proposed_and_why_is_said() -> None:
-    assert the_proposal(OF_CPU, [a_task(None)]) == Proposal("cpu", None, "cpu: no figure of any of 1 ready task yet")
+    assert the_proposal(OF_CPU, [a_task(None)]) == ReplicaProposal(
+        "cpu", None, "cpu: no figure of any of 1 ready task yet"
+    )
     assert the_proposal(OF_CPU, [a_task(5, ready=False)]).why == "cpu: no task is ready"
     troubled = the_proposal(OF_QUEUE, [waiting(None, "GET /metrics answered 404")])
     assert troubled.why == "waiting: no figure of any of 1 ready task: GET /metrics answered 404"

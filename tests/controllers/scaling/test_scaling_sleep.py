@@ -114,10 +114,10 @@ def test_the_leader_goes_by_when_it_saw_a_count_change_and_a_task_get_ready() ->
 
     def unused_s(now: float, count: int) -> float:
         observed = replace(cluster.observed, uses={node: NodeUses(counts={APP: count})})
-        return uses.look(cluster.state, observed, now)[APP]
+        return uses.observe(cluster.state, observed, now)[APP]
 
     alone = replace(cluster.observed, nodes={})
-    assert Uses(5.0).look(cluster.state, alone, 8.0) == {APP: 3.0}, "a new leader waits as long as the one before it"
+    assert Uses(5.0).observe(cluster.state, alone, 8.0) == {APP: 3.0}, "a new leader waits as long as the one before it"
     assert [unused_s(10.0, 7), unused_s(20.0, 7), unused_s(30.0, 8), unused_s(35.0, 1)] == [0.0, 10.0, 0.0, 0.0]
     unused(cluster)
     assert unused_s(40.0, 1) == 5.0

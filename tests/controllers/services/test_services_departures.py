@@ -5,7 +5,7 @@ import pytest
 from controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import rule
-from test_services_relocation import LifeWithDrains
+from test_services_eviction import LifeWithDrains
 
 from swarmlet.controllers.nodes import commands as nodes
 from swarmlet.model.ids import NodeId, ServiceId
@@ -122,7 +122,7 @@ class LifeOfPods(LifeWithDrains):
         app, side = self.budgets
         self.cluster.deploy(a_pod(replicas, version, f"s{agent}", app, side))
 
-    def ready_seats(self) -> set:  # type: ignore[type-arg]
+    def ready_slots(self) -> set:  # type: ignore[type-arg]
         """Of both members."""
         alive = {id_ for id_, node in self.cluster.nodes.items() if node.liveness is Liveness.ALIVE}
         return {
@@ -133,14 +133,14 @@ class LifeOfPods(LifeWithDrains):
         }
 
     def check_rollout_costs_nothing(self, before: set) -> None:  # type: ignore[type-arg]
-        """No look makes more tasks of a member unavailable than its budget allows."""
+        """No pass makes more tasks of a member unavailable than its budget allows."""
         services = self.cluster.state.services
         if APP not in services or self.overdue():
             return
-        after = self.ready_seats()
+        after = self.ready_slots()
         for service, other in ((APP, SIDE), (SIDE, APP)):
             spec = services[service].value.spec
-            served, serves = ({slot for id_, slot in seats if id_ == service} for seats in (before, after))
+            served, serves = ({slot for id_, slot in slots if id_ == service} for slots in (before, after))
             wanted = {slot for slot in served if slot <= spec.replicas}
             broken = {each.slot for each in self.cluster.tasks(other)} - served
             allowed = spec.max_unavailable.of(spec.replicas)

@@ -51,7 +51,7 @@ def the_task(cluster: FakeCluster) -> Task:
 
 def look(cluster: FakeCluster, leases: Leases) -> list[str]:
     """Commits what the leader decides; the reasons."""
-    outcome = cluster.look(leases=leases)
+    outcome = cluster.decide(leases=leases)
     for transaction in outcome.transactions:
         assert cluster.commit(transaction)
     return [problem.message for problem in outcome.problems.values()]
@@ -161,7 +161,7 @@ def test_a_task_whose_agent_alone_is_gone_is_replaced_when_its_guard_has_killed_
 
     assert look(cluster, Leases({before.id: cluster.now + 5})) == []
     assert the_task(cluster).id == before.id, "its agent may be back in time"
-    outcome = cluster.look(leases=Leases({before.id: cluster.now + 5}))
+    outcome = cluster.decide(leases=Leases({before.id: cluster.now + 5}))
     assert outcome.wake_at == cluster.now + 5
 
     cluster.now += 5
@@ -171,7 +171,7 @@ def test_a_task_whose_agent_alone_is_gone_is_replaced_when_its_guard_has_killed_
     assert the_task(cluster).node != before.node
 
 
-def test_the_leader_looks_again_when_the_lease_is_over() -> None:
+def test_the_leader_reconciles_again_when_the_lease_is_over() -> None:
     cluster = a_cluster()
     lost = the_task(cluster)
     cluster.set_liveness(lost.node, Liveness.DEAD)

@@ -43,7 +43,7 @@ def test_an_old_task_stops_only_when_its_successor_is_ready() -> None:
     deploy(cluster, "2", 3)
     cluster.reconcile()
     cluster.nodes_act()
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
 
     cluster.nodes_act()
     cluster.reconcile()
@@ -203,7 +203,7 @@ def test_a_new_leader_without_statuses_stops_nothing_in_mid_rollout() -> None:
 
     cluster.forget_statuses()
 
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
     assert cluster.tasks() == before
 
 
@@ -220,7 +220,7 @@ def test_the_first_start_waits_until_the_dependency_is_healthy() -> None:
     cluster.deploy(dependent_stack(DependencyCondition.HEALTHY))
 
     cluster.reconcile()
-    outcome = cluster.look()
+    outcome = cluster.decide()
     assert cluster.tasks() == []
     assert outcome.problems[APP].message == "waits for db (0 of 2 tasks ready)"
 

@@ -1,7 +1,7 @@
 """Rollouts in a hostile life: whatever comes between, no healthy task is lost to one, none runs too many, each ends.
 
 Deploys under every kind of policy, scales, rollbacks and other words from people, nodes lost, drained and come back,
-versions that fail. Checked at every look of a leader: what it takes away and what it adds. At the end: with what is
+versions that fail. Checked at every pass of a leader: what it takes away and what it adds. At the end: with what is
 broken still broken every rollout comes to its end, and with all mended the service is whole and of one revision.
 
 And a leader that is replaced after every single transaction comes to the same end as one that stays.
@@ -69,7 +69,7 @@ def asked(cluster: FakeCluster, make: Callable[[ClusterState], Transaction]) -> 
         assert cluster.commit(transaction)
 
 
-def serving_seats(cluster: FakeCluster) -> int:
+def serving_slots(cluster: FakeCluster) -> int:
     return len({task.slot for task in cluster.ready()})
 
 
@@ -156,13 +156,13 @@ class RolloutLife(InterruptedLeaders):
     # Leaders
 
     @rule()
-    def the_leader_looks(self) -> None:
-        self.look()
+    def the_leader_reconciles(self) -> None:
+        self.decide()
 
-    def look(self) -> bool:
-        """One look, and all that must hold of what it did."""
+    def decide(self) -> bool:
+        """One pass, and all that must hold of what it did."""
         cluster = self.cluster
-        before, with_new, had_new = serving_seats(cluster), new_slots(cluster.running(), cluster), self.had_new()
+        before, with_new, had_new = serving_slots(cluster), new_slots(cluster.running(), cluster), self.had_new()
         stopping, running = self.stopping(), {task.id for task in cluster.running()}
         outcome = cluster.reconcile()
         spec, rollout = spec_of(cluster), rollout_of(cluster)
@@ -171,14 +171,14 @@ class RolloutLife(InterruptedLeaders):
             self.keeps_its_share(rollout, new_slots(cluster.running(), cluster), with_new, had_new)
 
         floor = wanted - spec.max_unavailable.of(wanted)
-        assert serving_seats(cluster) >= min(before, floor), "by its own doing"
+        assert serving_slots(cluster) >= min(before, floor), "by its own doing"
         orders = {spec.rollout.update.order, spec.rollout.paced(rollout.rollback).order}
         if orders == {Order.START_FIRST}:
-            assert serving_seats(cluster) >= min(before, wanted), "start-first costs nothing"
+            assert serving_slots(cluster) >= min(before, wanted), "start-first costs nothing"
         made = {task.slot for task in cluster.running() if task.id not in running}
         if orders == {Order.STOP_FIRST} and made:
             assert not made & stopping, "stop-first starts nothing beside another task"
-            assert len({task.slot for task in cluster.running()} | stopping) <= wanted, "nor of more seats than wanted"
+            assert len({task.slot for task in cluster.running()} | stopping) <= wanted, "nor of more slots than wanted"
         limit = wanted + surge(spec.rollout, wanted, is_rollback=rollout.rollback)
         if any(node.value.drain for node in cluster.state.nodes.values()):
             limit += spec.rollout.paced(rollout.rollback).at_once(wanted)
@@ -213,7 +213,7 @@ class RolloutLife(InterruptedLeaders):
 
     def until_quiet(self) -> None:
         for _ in range(END_ROUNDS_MAX):
-            moved = self.look()
+            moved = self.decide()
             if not (self.cluster.nodes_act() or moved):
                 return
             self.cluster.now += 1
@@ -259,7 +259,7 @@ class RolloutLife(InterruptedLeaders):
         assert rollout_of(cluster).state is RolloutState.DONE
         assert len(cluster.ready()) == len(cluster.running()) == spec_of(cluster).replicas
         assert {task.revision for task in cluster.running()} <= {cluster.state.services[APP].value.revision}
-        assert cluster.look().problems == {}
+        assert cluster.decide().problems == {}
 
 
 RolloutLife.TestCase.settings = settings(
@@ -277,15 +277,15 @@ def a_policy(order: Order = Order.START_FIRST, monitor_s: float = 0.0, *, blue_g
 
 
 def test_going_back_before_a_new_task_serves_keeps_the_old_one() -> None:
-    """The old task's revision is wanted again, and the new one of its seat, which does not serve yet, has to go."""
+    """The old task's revision is wanted again, and the new one of its slot, which does not serve yet, has to go."""
     life, one = RolloutLife(), MaxUnavailable(count=1)
     life.start(2, a_policy(blue_green=True), one)
     life.deploy("2", 1, a_policy(Order.STOP_FIRST, blue_green=True), one)
-    life.look()
+    life.decide()
     serving = {task.id for task in life.cluster.ready()}
 
     life.deploy("1", 3, a_policy(Order.STOP_FIRST, monitor_s=5.0), one)
-    life.look()
+    life.decide()
 
     assert serving == {task.id for task in life.cluster.ready()} != set()
     life.teardown()
@@ -295,7 +295,7 @@ def test_a_rollout_whose_policy_is_no_longer_blue_green_ends_as_any_other() -> N
     life, one = RolloutLife(), MaxUnavailable(count=1)
     life.start(2, a_policy(), one)
     life.deploy("2", 2, a_policy(blue_green=True), one)
-    life.look()
+    life.decide()
 
     life.deploy("2", 2, a_policy(), one)
     life.come_to_an_end()
@@ -365,7 +365,7 @@ def live(steps: list[Step], *, is_replaced: bool) -> FakeCluster:
         for _ in range(60):
             moved = False
             for _ in range(500):
-                found = cluster.look().transactions
+                found = cluster.decide().transactions
                 if not found:
                     break
                 moved = True

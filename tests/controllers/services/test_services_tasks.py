@@ -35,14 +35,14 @@ def test_a_hundred_tasks_take_a_few_transactions_and_spread_evenly() -> None:
     assert sorted(task.slot for task in cluster.running()) == list(range(1, 101))
 
 
-def test_tasks_are_created_on_a_node_in_the_same_look_in_which_it_is_first_seen() -> None:
+def test_tasks_are_created_on_a_node_in_the_same_pass_in_which_it_is_first_seen() -> None:
     cluster = FakeCluster.of("n1")
     cluster.deploy(a_stack(a_service(replicas=2)))
 
     cluster.reconcile()
 
     assert per_node(cluster) == {"n1": 2}
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
 
 
 def test_a_task_without_a_status_on_a_living_node_is_presumed_starting() -> None:
@@ -52,7 +52,7 @@ def test_a_task_without_a_status_on_a_living_node_is_presumed_starting() -> None
     cluster.forget_statuses()
     cluster.now += 10_000
 
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
     assert cluster.tasks() == before
 
 
@@ -61,15 +61,15 @@ def test_a_task_that_crashes_is_left_to_its_node() -> None:
 
     cluster.publish(cluster.running()[0], Phase.BACKOFF, message="exit 1")
 
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
 
 
-def test_a_task_that_ended_for_good_keeps_its_seat() -> None:
+def test_a_task_that_ended_for_good_keeps_its_slot() -> None:
     cluster = a_cluster_with(2)
     ended = cluster.running()[0]
     cluster.publish(ended, Phase.EXITED, exit_code=0)
 
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
     cluster.set_liveness(ended.node, Liveness.DEAD)
     cluster.settle()
 
@@ -140,7 +140,7 @@ def test_tasks_of_a_lost_node_are_replaced_in_one_transaction_with_its_death() -
 def test_a_suspected_node_keeps_its_tasks_and_gets_no_new_ones() -> None:
     cluster = a_cluster_with(3)
     cluster.set_liveness("n2", Liveness.SUSPECT)
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
 
     assert cluster.commit(stacks.scale(cluster.state, APP, 9))
     cluster.settle()
@@ -246,8 +246,8 @@ def test_a_stopped_task_that_its_node_does_not_know_is_forgotten_after_a_while()
     cluster.reconcile()
     cluster.forget_statuses()
 
-    assert cluster.look().transactions == []
-    assert cluster.look().wake_at == cluster.now + 30
+    assert cluster.decide().transactions == []
+    assert cluster.decide().wake_at == cluster.now + 30
     cluster.now += 30
     cluster.reconcile()
 
@@ -262,8 +262,8 @@ def test_dead_tasks_of_a_living_service_are_kept_for_a_quarter_of_an_hour() -> N
     assert len(cluster.tasks()) == 2
 
     cluster.now = stopped_at + 899
-    assert cluster.look().transactions == []
-    assert cluster.look().wake_at == stopped_at + 900
+    assert cluster.decide().transactions == []
+    assert cluster.decide().wake_at == stopped_at + 900
     cluster.now = stopped_at + 900
     cluster.reconcile()
 
@@ -324,7 +324,7 @@ def test_a_task_that_is_stopping_still_takes_its_room() -> None:
     assert len(cluster.ready(ServiceId("web.other"))) == 1
 
 
-def test_two_tasks_in_one_seat_are_one_too_many() -> None:
+def test_two_tasks_in_one_slot_are_one_too_many() -> None:
     cluster = a_cluster_with(2)
     twin = cluster.running()[0].model_copy(update={"id": "twin", "created_at": cluster.now})
     cluster.commit(Transaction((), (put(twin.key, twin),)))

@@ -90,7 +90,7 @@ def test_stop_first_of_a_global_service_goes_node_by_node() -> None:
     assert {task.node for task in cluster.running()} == {"n1", "n2", "n3"}
 
 
-def test_stop_first_stops_no_serving_task_while_another_seat_serves_nobody() -> None:
+def test_stop_first_stops_no_serving_task_while_another_slot_serves_nobody() -> None:
     cluster = a_cluster(3, STOP_FIRST)
     cluster.bad_images.add("web:2")
     deploy(cluster, "2", 3, RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST, parallelism=1,
@@ -142,7 +142,7 @@ def test_after_the_delay_it_is_the_next_ones_turn() -> None:
     cluster.reconcile()
     assert images(cluster) == ["web:1", "web:2"]
     cluster.now += 29
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
     cluster.now += 1
     cluster.reconcile()
     assert images(cluster) == ["web:1", "web:2", "web:2"]
@@ -219,7 +219,7 @@ def test_a_new_task_that_reports_no_failure_fails_at_its_deadline() -> None:
     cluster.publish(new, Phase.RUNNING)
 
     cluster.now += 99
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []
     cluster.now += 1
     cluster.reconcile()
 
@@ -436,7 +436,7 @@ def test_blue_green_switches_when_all_new_tasks_are_ready_and_only_then_stops_th
     assert images(cluster).count("web:1") == 3
 
     cluster.publish(new[2], Phase.RUNNING, Health.HEALTHY)
-    first = cluster.look().transactions[0]
+    first = cluster.decide().transactions[0]
     assert cluster.commit(first)
     assert cluster.state.rollouts[APP].value.serving in (green, "")
     cluster.settle()
@@ -669,4 +669,4 @@ def test_a_silent_node_fails_no_rollout() -> None:
     cluster.forget_statuses()
     cluster.now += 5_000
 
-    assert cluster.look().transactions == []
+    assert cluster.decide().transactions == []

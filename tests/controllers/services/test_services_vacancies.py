@@ -1,4 +1,4 @@
-"""Which seats open, and as which revision: also where the rollout may not have them all yet."""
+"""Which slots open, and as which revision: also where the rollout may not have them all yet."""
 
 from collections import Counter
 
@@ -7,7 +7,7 @@ from controllers_builders import APP, FakeCluster, a_service, a_stack, a_templat
 
 from swarmlet.controllers.changes.steps import pack
 from swarmlet.controllers.nodes import commands as nodes
-from swarmlet.controllers.services import relocation, revision_history
+from swarmlet.controllers.services import eviction, revision_history
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness, Phase
@@ -73,7 +73,7 @@ def test_a_node_that_refuses_marked_tasks_of_two_revisions_is_no_lack_of_room() 
     cluster.settle()
     cluster.set_liveness("n1", Liveness.SUSPECT)
     marked = [next(task for task in cluster.running() if task.template.image == each) for each in ("web:1", "web:2")]
-    steps = [relocation.marked(cluster.state.tasks[task.id], "test", NodeId("n1")) for task in marked]
+    steps = [eviction.request_eviction(cluster.state.tasks[task.id], "test", NodeId("n1")) for task in marked]
     assert cluster.commit(pack(steps, "mark")[0])
 
     outcome = cluster.reconcile()
@@ -94,7 +94,7 @@ def test_a_drained_task_serves_until_its_successor_of_the_old_revision_does() ->
     assert reason
 
 
-def test_a_paused_rollout_gets_no_more_seats_and_none_is_left_to_a_hopeless_task() -> None:
+def test_a_paused_rollout_gets_no_more_slots_and_none_is_left_to_a_failing_task() -> None:
     cluster = a_cluster(PAUSING, 6)
     cluster.bad_images.add("web:2")
     deploy(cluster, "2", PAUSING, 6)

@@ -13,7 +13,7 @@ from controllers_builders import (
     refused,
 )
 
-from swarmlet.admission import Refusal, Refused
+from swarmlet.admission import AdmissionRefusal, Refused
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.service.container import FileMount
@@ -28,7 +28,7 @@ def deployed(*specs: StackSpec) -> FakeCluster:
     return cluster
 
 
-def refusal(state: ClusterState, spec: StackSpec) -> Refusal:
+def refusal(state: ClusterState, spec: StackSpec) -> AdmissionRefusal:
     with pytest.raises(Refused) as caught:
         stacks.deploy(state, spec, START)
     (found,) = caught.value.refusals

@@ -1,4 +1,4 @@
-"""Foresight: what is foreseen is what then happens, and nothing is done by foreseeing it."""
+"""Dry runs: what they predict is what then happens, and they change nothing."""
 
 import pytest
 from controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.stacks import dry_run
-from swarmlet.controllers.stacks.dry_run import LOOKS_MAX, Foresight, foresee
+from swarmlet.controllers.stacks.dry_run import PASSES_MAX, DryRun, simulate
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Desired
 from swarmlet.model.observed import Liveness
@@ -16,13 +16,13 @@ from swarmlet.model.service.rollout import Canary, Order, RolloutPolicy, UpdateP
 from swarmlet.model.spec import DependencyCondition, Mode, RestartCondition, RestartPolicy, StackSpec
 
 
-def a_foresight(cluster: FakeCluster, spec: StackSpec) -> Foresight:
+def a_foresight(cluster: FakeCluster, spec: StackSpec) -> DryRun:
     state = cluster.state
     watched = {
         *stacks.services_of(state, StackName(spec.name)),
         *(ServiceId(f"{spec.name}.{n}") for n in spec.services),
     }
-    return foresee(state, cluster.observed, stacks.deploy(state, spec, cluster.now), watched, cluster.now)
+    return simulate(state, cluster.observed, stacks.deploy(state, spec, cluster.now), watched, cluster.now)
 
 
 def test_a_new_stack_is_foreseen_as_it_is_then_placed() -> None:
@@ -33,14 +33,14 @@ def test_a_new_stack_is_foreseen_as_it_is_then_placed() -> None:
         a_service("each", mode=Mode.GLOBAL),
     )
 
-    seen = a_foresight(cluster, spec)
+    played = a_foresight(cluster, spec)
     cluster.deploy(spec)
     cluster.settle()
 
-    assert seen.settled
+    assert played.settled
     for name in spec.services:
         service = ServiceId(f"web.{name}")
-        foreseen = {(task.slot, task.node) for task in seen.staying.values() if task.service == service}
+        foreseen = {(task.slot, task.node) for task in played.staying.values() if task.service == service}
         assert foreseen == {(task.slot, task.node) for task in cluster.running(service)}
 
 
@@ -51,11 +51,11 @@ def test_a_changed_constraint_is_foreseen_to_move_tasks_whose_template_stays() -
     cluster.settle()
     here = Placement(constraints=(Constraint(attribute="node.hostname", value="n1"),))
 
-    seen = a_foresight(cluster, a_stack(spec.model_copy(update={"placement": here})))
+    played = a_foresight(cluster, a_stack(spec.model_copy(update={"placement": here})))
 
-    assert seen.settled
-    assert [task.node for task in seen.staying.values()] == ["n1"] * 2
-    assert {task.stop_reason for task in seen.stopped.values()} == {
+    assert played.settled
+    assert [task.node for task in played.staying.values()] == ["n1"] * 2
+    assert {task.stop_reason for task in played.stopped.values()} == {
         f"{name}: node.hostname==n1 is not so: it is {name}" for name in ("n2", "n3")
     }
 
@@ -78,9 +78,9 @@ def test_a_state_that_is_watched_does_not_change_with_its_copy() -> None:
     cluster.settle()
     state = cluster.state
 
-    seen = foresee(state, cluster.observed, stacks.remove(state, StackName("web")), [APP], cluster.now)
+    played = simulate(state, cluster.observed, stacks.remove(state, StackName("web")), [APP], cluster.now)
 
-    assert APP in state.services and APP not in seen.after.services
+    assert APP in state.services and APP not in played.after.services
     assert state == cluster.state
 
 
@@ -90,22 +90,22 @@ def test_a_rollout_is_foreseen_to_its_end() -> None:
     cluster.settle()
     old = {task.id for task in cluster.running()}
 
-    seen = a_foresight(cluster, a_stack(a_service(replicas=6, template=a_template("2"))))
+    played = a_foresight(cluster, a_stack(a_service(replicas=6, template=a_template("2"))))
 
-    assert seen.settled
-    assert seen.stopped.keys() == old
-    assert {task.stop_reason for task in seen.stopped.values()} == {"replaced by a new revision"}
-    assert len(seen.staying) == 6
+    assert played.settled
+    assert played.stopped.keys() == old
+    assert {task.stop_reason for task in played.stopped.values()} == {"replaced by a new revision"}
+    assert len(played.staying) == 6
 
 
 def test_what_cant_be_placed_is_told_with_every_nodes_reason() -> None:
     cluster = FakeCluster.of("n1", "n2", memory_mib=1024)
 
-    seen = a_foresight(cluster, a_stack(a_service(replicas=3, template=a_template(memory_mib=800))))
+    played = a_foresight(cluster, a_stack(a_service(replicas=3, template=a_template(memory_mib=800))))
 
-    assert not seen.settled
-    assert len(seen.staying) == 2
-    problem = seen.problems[APP]
+    assert not played.settled
+    assert len(played.staying) == 2
+    problem = played.problems[APP]
     assert "1 of 3 tasks" in problem.message
     assert problem.per_node == {name: "needs 800 MiB of memory, 224 MiB free" for name in ("n1", "n2")}
 
@@ -115,13 +115,13 @@ def test_an_update_without_room_is_foreseen_to_be_taken_back() -> None:
     cluster.deploy(a_stack(a_service(replicas=2)))
     cluster.settle()
 
-    seen = a_foresight(cluster, a_stack(a_service(replicas=2, template=a_template("2", memory_mib=9_000))))
+    played = a_foresight(cluster, a_stack(a_service(replicas=2, template=a_template("2", memory_mib=9_000))))
 
-    problem = seen.problems[APP]
-    assert not seen.settled and not seen.staying and not seen.stopped
+    problem = played.problems[APP]
+    assert not played.settled and not played.staying and not played.stopped
     assert "no room" in problem.message and "then it would be rolled back: back to revision 1" in problem.message
     assert problem.per_node.keys() == {"n1", "n2"}
-    assert seen.after.services[APP].value.spec.template.image == "web:2", "told is the deploy, not what undoes it"
+    assert played.after.services[APP].value.spec.template.image == "web:2", "told is the deploy, not what undoes it"
 
 
 def test_a_canary_that_waits_for_people_is_foreseen_up_to_there() -> None:
@@ -147,9 +147,9 @@ def test_init_services_are_foreseen_to_end_well() -> None:
     )
     app = a_service("app", 2, depends_on={"init": DependencyCondition.COMPLETED})
 
-    seen = a_foresight(FakeCluster.of("n1"), a_stack(init, app))
+    played = a_foresight(FakeCluster.of("n1"), a_stack(init, app))
 
-    assert seen.settled and len(seen.staying) == 3
+    assert played.settled and len(played.staying) == 3
 
 
 def test_nothing_is_foreseen_where_nothing_changes() -> None:
@@ -158,16 +158,16 @@ def test_nothing_is_foreseen_where_nothing_changes() -> None:
     cluster.deploy(spec)
     cluster.settle()
 
-    seen = a_foresight(cluster, spec)
+    played = a_foresight(cluster, spec)
 
-    assert (seen.settled, seen.created, seen.stopped, seen.looks) == (True, {}, {}, 1)
+    assert (played.settled, played.created, played.stopped, played.passes) == (True, {}, {}, 1)
 
 
 def test_a_cluster_without_a_node_is_told() -> None:
-    seen = a_foresight(FakeCluster(), a_stack(a_service(replicas=3)))
+    played = a_foresight(FakeCluster(), a_stack(a_service(replicas=3)))
 
-    assert not seen.settled
-    assert "no node" in seen.problems[APP].message
+    assert not played.settled
+    assert "no node" in played.problems[APP].message
 
 
 def test_nodes_that_do_not_live_get_nothing() -> None:
@@ -176,9 +176,9 @@ def test_nodes_that_do_not_live_get_nothing() -> None:
     cluster.settle()
     cluster.set_liveness("n2", Liveness.SUSPECT)
 
-    seen = a_foresight(cluster, a_stack(a_service(replicas=4)))
+    played = a_foresight(cluster, a_stack(a_service(replicas=4)))
 
-    assert {task.node for task in seen.staying.values()} == {"n1"}
+    assert {task.node for task in played.staying.values()} == {"n1"}
 
 
 def test_a_scale_down_is_foreseen_with_the_tasks_that_go() -> None:
@@ -186,11 +186,11 @@ def test_a_scale_down_is_foreseen_with_the_tasks_that_go() -> None:
     cluster.deploy(a_stack(a_service(replicas=6)))
     cluster.settle()
 
-    seen = a_foresight(cluster, a_stack(a_service(replicas=3)))
+    played = a_foresight(cluster, a_stack(a_service(replicas=3)))
     cluster.deploy(a_stack(a_service(replicas=3)))
     cluster.settle()
 
-    assert seen.stopped.keys() == {task.id for task in cluster.tasks() if task.desired is Desired.STOP}
+    assert played.stopped.keys() == {task.id for task in cluster.tasks() if task.desired is Desired.STOP}
 
 
 def test_a_play_is_bounded() -> None:
@@ -199,14 +199,14 @@ def test_a_play_is_bounded() -> None:
     cluster.settle()
     cluster.nodes = {id_: replace(node, liveness=Liveness.DEAD) for id_, node in cluster.nodes.items()}
 
-    seen = a_foresight(cluster, a_stack(a_service(replicas=2)))
+    played = a_foresight(cluster, a_stack(a_service(replicas=2)))
 
-    assert not seen.settled
-    assert seen.looks < LOOKS_MAX
+    assert not played.settled
+    assert played.passes < PASSES_MAX
 
 
 def test_a_rollout_too_long_to_be_foreseen_is_told_from_one_that_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dry_run, "LOOKS_MAX", 8)
+    monkeypatch.setattr(dry_run, "PASSES_MAX", 8)
     cluster, one_by_one = FakeCluster.of("n1", "n2"), RolloutPolicy(update=UpdatePolicy(parallelism=1))
     cluster.deploy(a_stack(a_service(replicas=20)))
     cluster.settle()
@@ -215,7 +215,7 @@ def test_a_rollout_too_long_to_be_foreseen_is_told_from_one_that_waits(monkeypat
     healthy = a_foresight(cluster, a_stack(a_service(replicas=20, template=new, rollout=one_by_one)))
     without_room = a_foresight(cluster, a_stack(a_service(replicas=20, template=too_large, rollout=one_by_one)))
 
-    assert (healthy.settled, healthy.cut_short, healthy.looks) == (False, True, 8)
+    assert (healthy.settled, healthy.cut_short, healthy.passes) == (False, True, 8)
     assert 0 < len(healthy.stopped) < 20
     assert (without_room.settled, without_room.cut_short) == (False, False)
 
@@ -223,8 +223,8 @@ def test_a_rollout_too_long_to_be_foreseen_is_told_from_one_that_waits(monkeypat
 def test_a_job_is_foreseen_to_its_end() -> None:
     cluster = FakeCluster.of("n1", "n2")
 
-    seen = a_foresight(cluster, a_job(completions=4, parallelism=2))
+    played = a_foresight(cluster, a_job(completions=4, parallelism=2))
 
-    assert seen.settled and seen.problems == {}
-    assert sorted(task.slot for task in seen.staying.values()) == [1, 2, 3, 4]
+    assert played.settled and played.problems == {}
+    assert sorted(task.slot for task in played.staying.values()) == [1, 2, 3, 4]
     assert a_foresight(cluster, a_job(schedule="@daily")).staying == {}

@@ -6,11 +6,11 @@ from hypothesis import given, settings
 from msgspec.structs import replace
 
 from swarmlet.controllers.voters import (
-    Consensus,
+    ConsensusStatus,
     GossipView,
     VoterSettings,
     next_change,
-    next_look_s,
+    next_change_s,
     voters_wanted,
 )
 from swarmlet.model.ids import NodeId
@@ -38,12 +38,12 @@ def scene(
     behind: str = "",
     gone_for_s: float = 60,
     zones: str = "",
-) -> tuple[Consensus, GossipView]:
+) -> tuple[ConsensusStatus, GossipView]:
     """Node `a` leads; all that are named live unless said otherwise, and have caught up unless `behind`.
 
     `zones` names nodes by zone: "ab c" are a and b in one zone, and c in another.
     """
-    consensus = Consensus(
+    consensus = ConsensusStatus(
         leader=NodeId("a"),
         voters=ids(voters),
         learners=ids(learners),
@@ -172,8 +172,8 @@ def test_how_long_is_a_setting() -> None:
     consensus, members = scene("abc", learners="d", dead="c", gone_for_s=60)
 
     assert next_change(consensus, members, NOW, settings=VoterSettings(dead_after_s=61)) is None
-    assert next_look_s(consensus, members, NOW, VoterSettings(dead_after_s=61)) == 1.0
-    assert next_look_s(consensus, members, NOW) is None
+    assert next_change_s(consensus, members, NOW, VoterSettings(dead_after_s=61)) == 1.0
+    assert next_change_s(consensus, members, NOW) is None
 
 
 def test_a_voter_that_left_is_replaced_and_removed_once_it_is_not_expected_back() -> None:
@@ -187,7 +187,7 @@ def test_nothing_is_tried_without_a_quorum() -> None:
 
 
 def test_one_change_at_a_time() -> None:
-    consensus = Consensus(NodeId("a"), ids("a"), frozenset(), 0, {}, change_in_flight=True)
+    consensus = ConsensusStatus(NodeId("a"), ids("a"), frozenset(), 0, {}, change_in_flight=True)
 
     assert next_change(consensus, GossipView({NodeId("b"): Liveness.ALIVE}), NOW) is None
 
@@ -269,7 +269,7 @@ def test_no_change_breaks_a_quorum_and_changes_come_to_an_end(
     leader = NodeId("a")
     everyone = {leader, *voters, *learners, *liveness}
     match = {node: 0 if node in behind else 1000 for node in everyone}
-    consensus = Consensus(leader, voters | {leader}, learners - voters, 1000, match)
+    consensus = ConsensusStatus(leader, voters | {leader}, learners - voters, 1000, match)
     gone_since = dict.fromkeys(everyone, NOW - gone_for_s)
     members = GossipView({leader: Liveness.ALIVE, **liveness}, gone_since, zones)
     live = {node for node, each in members.of.items() if each is Liveness.ALIVE}
@@ -289,7 +289,7 @@ def test_no_change_breaks_a_quorum_and_changes_come_to_an_end(
         raise AssertionError("the changes do not end")
 
 
-def carried_out(consensus: Consensus, found: MembershipChange) -> Consensus:
+def carried_out(consensus: ConsensusStatus, found: MembershipChange) -> ConsensusStatus:
     match found:
         case AddLearner(node):
             return replace(consensus, learners=consensus.learners | {node})

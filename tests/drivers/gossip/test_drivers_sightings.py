@@ -16,9 +16,9 @@ def agreed(status: NodeStatus, since: float) -> dict[NodeId, Versioned[Node]]:
 
 def test_a_node_is_gone_since_this_peer_heard_of_it_whoever_led_then() -> None:
     sightings = Sightings(A)
-    sightings.look({A: Liveness.ALIVE, B: Liveness.DEAD}, 50.0)
+    sightings.observe({A: Liveness.ALIVE, B: Liveness.DEAD}, 50.0)
 
-    sightings.look({A: Liveness.ALIVE, B: Liveness.DEAD}, 58.0)
+    sightings.observe({A: Liveness.ALIVE, B: Liveness.DEAD}, 58.0)
 
     assert sightings.gone_since({}, 60.0, WALL + 10) == {B: 50.0}
 
@@ -26,14 +26,14 @@ def test_a_node_is_gone_since_this_peer_heard_of_it_whoever_led_then() -> None:
 def test_who_returned_in_between_died_anew() -> None:
     sightings = Sightings(A)
     for at, liveness in ((50.0, Liveness.DEAD), (55.0, Liveness.ALIVE), (57.0, Liveness.LEFT), (58.0, Liveness.DEAD)):
-        sightings.look({B: liveness}, at)
+        sightings.observe({B: liveness}, at)
 
     assert sightings.gone_since({}, 60.0, WALL) == {B: 57.0}
 
 
 def test_a_peer_that_has_just_started_takes_over_since_when_the_cluster_has_agreed_on_it() -> None:
     sightings = Sightings(A)
-    sightings.look({B: Liveness.DEAD}, 5.0)
+    sightings.observe({B: Liveness.DEAD}, 5.0)
 
     assert sightings.gone_since(agreed(NodeStatus.DOWN, WALL - 100), 6.0, WALL + 1) == {B: -95.0}
     assert sightings.gone_since(agreed(NodeStatus.UP, WALL - 100), 6.0, WALL + 1) == {B: 5.0}
@@ -41,17 +41,17 @@ def test_a_peer_that_has_just_started_takes_over_since_when_the_cluster_has_agre
 
 def test_a_wall_clock_that_is_behind_makes_nobody_live_longer() -> None:
     sightings = Sightings(A)
-    sightings.look({B: Liveness.DEAD}, 5.0)
+    sightings.observe({B: Liveness.DEAD}, 5.0)
 
     assert sightings.gone_since(agreed(NodeStatus.DOWN, WALL + 100), 6.0, WALL + 1) == {B: 5.0}
 
 
 def test_a_peer_listens_since_it_first_knew_of_another() -> None:
     sightings = Sightings(A)
-    sightings.look({A: Liveness.ALIVE}, 5.0)
+    sightings.observe({A: Liveness.ALIVE}, 5.0)
     assert sightings.listening_since is None
 
-    sightings.look({A: Liveness.ALIVE, B: Liveness.DEAD}, 7.0)
-    sightings.look({A: Liveness.ALIVE}, 9.0)
+    sightings.observe({A: Liveness.ALIVE, B: Liveness.DEAD}, 7.0)
+    sightings.observe({A: Liveness.ALIVE}, 9.0)
 
     assert sightings.listening_since == 7.0

@@ -8,7 +8,7 @@ from drivers_builders import Node, Nodes, nodes, puts, until
 from swarmlet.drivers.raft.consensus import SUBMIT
 from swarmlet.drivers.raft.leader_calls import NotTaken
 from swarmlet.model.transaction import Delete, Put, RequestId, Transaction
-from swarmlet.store import Room, StoreFull, TransactionResult, encode_transaction
+from swarmlet.store import Quota, StoreFull, TransactionResult, encode_transaction
 from swarmlet.store.codec import decode_result
 from swarmlet.transport import RemoteError
 
@@ -89,7 +89,7 @@ async def test_a_full_store_refuses_through_any_node_and_can_be_emptied(tmp_path
     async with nodes(tmp_path) as made:
         leader, other = await made.led(), made.follower()
         await leader.consensus.submit(puts("kv/", 10, 10_000))
-        leader.consensus.room = Room(size_bytes_max=leader.consensus.store.size_bytes + 5_000)
+        leader.consensus.quota = Quota(size_bytes_max=leader.consensus.store.size_bytes + 5_000)
 
         with pytest.raises(StoreFull):
             await leader.consensus.submit(puts("more/", 1, 10_000))

@@ -2,39 +2,39 @@ import pytest
 from store_builders import a_put, a_transaction
 
 from swarmlet.model.transaction import Delete
-from swarmlet.store import Room, Store, StoreFull
+from swarmlet.store import Quota, Store, StoreFull
 from swarmlet.store.limits import growth_of
 from swarmlet.store.objects import OBJECT_OVERHEAD_BYTES
 
 OBJECT_BYTES = OBJECT_OVERHEAD_BYTES + 1 + 100
 
 
-def a_full_store(room: Room) -> Store:
+def a_full_store(quota: Quota) -> Store:
     """Two objects, for which there is room, and none for a third."""
     store = Store()
     for index, key in enumerate("ab", start=1):
         transaction = a_transaction(a_put(key, b"x" * 100))
-        room.take(store, transaction)
+        quota.take(store, transaction)
         store.apply(index, transaction)
-        room.release(OBJECT_BYTES)
+        quota.release(OBJECT_BYTES)
     return store
 
 
 @pytest.fixture
-def room() -> Room:
-    return Room(size_bytes_max=2 * OBJECT_BYTES + 50)
+def quota() -> Quota:
+    return Quota(size_bytes_max=2 * OBJECT_BYTES + 50)
 
 
-def test_what_would_make_the_store_too_large_is_refused_with_the_figures(room: Room) -> None:
-    store = a_full_store(room)
+def test_what_would_make_the_store_too_large_is_refused_with_the_figures(quota: Quota) -> None:
+    store = a_full_store(quota)
 
-    told = f"holds {2 * OBJECT_BYTES} bytes, this would add {OBJECT_BYTES}, and {room.size_bytes_max} are allowed"
+    told = f"holds {2 * OBJECT_BYTES} bytes, this would add {OBJECT_BYTES}, and {quota.size_bytes_max} are allowed"
     with pytest.raises(StoreFull, match=told):
-        room.take(store, a_transaction(a_put("c", b"x" * 100)))
+        quota.take(store, a_transaction(a_put("c", b"x" * 100)))
 
 
-def test_a_full_store_takes_what_makes_it_no_larger(room: Room) -> None:
-    store = a_full_store(room)
+def test_a_full_store_takes_what_makes_it_no_larger(quota: Quota) -> None:
+    store = a_full_store(quota)
 
     for transaction in (
         a_transaction(Delete("a")),
@@ -44,20 +44,20 @@ def test_a_full_store_takes_what_makes_it_no_larger(room: Room) -> None:
         a_transaction(a_put("c", b"x" * 100), Delete("c")),
         a_transaction(compares=()),
     ):
-        assert room.take(store, transaction) == 0
+        assert quota.take(store, transaction) == 0
 
 
-def test_room_is_set_aside_until_it_is_used_or_given_back(room: Room) -> None:
+def test_quota_is_set_aside_until_it_is_used_or_given_back(quota: Quota) -> None:
     store = Store()
     first, second, third = (a_transaction(a_put(key, b"x" * 100)) for key in "abc")
-    room.take(store, first)
-    taken = room.take(store, second)
+    quota.take(store, first)
+    taken = quota.take(store, second)
     with pytest.raises(StoreFull):
-        room.take(store, third)
+        quota.take(store, third)
 
-    room.release(taken)
+    quota.release(taken)
 
-    assert room.take(store, third) == OBJECT_BYTES
+    assert quota.take(store, third) == OBJECT_BYTES
 
 
 def test_growth_counts_the_last_operation_on_each_key() -> None:
@@ -69,6 +69,6 @@ def test_growth_counts_the_last_operation_on_each_key() -> None:
     assert grown == 30 - OBJECT_BYTES + OBJECT_BYTES
 
 
-def test_people_are_told_when_it_is_nearly_full(room: Room) -> None:
-    assert room.problem(Store()) is None
-    assert "store.size_max" in (room.problem(a_full_store(room)) or "")
+def test_people_are_told_when_it_is_nearly_full(quota: Quota) -> None:
+    assert quota.problem(Store()) is None
+    assert "store.size_max" in (quota.problem(a_full_store(quota)) or "")

@@ -97,12 +97,12 @@ def test_a_drain_ends_whatever_a_rollout_does(
         cluster.nodes_act()
         cluster.now += 1
     else:
-        raise AssertionError(f"the drain does not end: {cluster.look().problems}")
+        raise AssertionError(f"the drain does not end: {cluster.decide().problems}")
 
 
 @pytest.mark.parametrize("data", [False, True])
 def test_a_drain_passes_a_paused_rollout_whose_failed_task_has_used_up_the_surge(data: bool) -> None:
-    """Of the seat with the failed task, too; what serves is followed by what served."""
+    """Of the slot with the failed task, too; what serves is followed by what served."""
     pauses = RolloutPolicy(update=UpdatePolicy(failure_action=FailureAction.PAUSE, parallelism=1))
     cluster = FakeCluster.of(*NODES)
     cluster.restarts_of_bad = 5

@@ -11,9 +11,9 @@ from test_controllers_simulation import NODES, ClusterLife
 
 from swarmlet.controllers.changes.steps import pack
 from swarmlet.controllers.nodes import commands as nodes
-from swarmlet.controllers.services import relocation
+from swarmlet.controllers.services import eviction
 from swarmlet.controllers.stacks import commands as stacks
-from swarmlet.controllers.view.task import seat_key
+from swarmlet.controllers.view.task import slot_key
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Health, Liveness, Phase
@@ -192,10 +192,10 @@ def test_tasks_that_fail_by_themselves_use_up_the_budget() -> None:
 def test_of_two_leaders_with_different_views_only_one_takes_from_the_budget() -> None:
     cluster = a_cluster(a_service_with_a_volume(3))
     drain(cluster)
-    old = cluster.look().transactions
+    old = cluster.decide().transactions
     assert cluster.commit(nodes.change(cluster.state, "n1", cordoned=False))
     drain(cluster, "n2")
-    assert cluster.commit(cluster.look().transactions[0])
+    assert cluster.commit(cluster.decide().transactions[0])
 
     assert not any(cluster.commit(each) for each in old)
 
@@ -249,7 +249,7 @@ def test_a_no_execute_taint_makes_tasks_leave_and_a_no_schedule_one_does_not() -
 def test_a_marked_task_moves_to_the_node_that_was_named() -> None:
     cluster = a_cluster(a_service(replicas=3))
     (leaver,) = on(cluster, N1)
-    step = relocation.marked(cluster.state.tasks[leaver.id], "evens out the load", N2)
+    step = eviction.request_eviction(cluster.state.tasks[leaver.id], "evens out the load", N2)
     assert cluster.commit(pack([step], "rebalance")[0])
 
     cluster.settle()
@@ -261,7 +261,7 @@ def test_a_marked_task_moves_to_the_node_that_was_named() -> None:
 def test_a_mark_is_taken_off_where_the_named_node_has_no_room() -> None:
     cluster = a_cluster(a_service(replicas=3, template=a_template(memory_mib=600)), memory_mib=1000)
     (leaver,) = on(cluster, N1)
-    step = relocation.marked(cluster.state.tasks[leaver.id], "evens out the load", N2)
+    step = eviction.request_eviction(cluster.state.tasks[leaver.id], "evens out the load", N2)
     assert cluster.commit(pack([step], "rebalance")[0])
 
     outcome = cluster.settle()
@@ -271,11 +271,11 @@ def test_a_mark_is_taken_off_where_the_named_node_has_no_room() -> None:
     assert outcome.problems == {}
 
 
-def test_a_mark_is_taken_off_in_the_look_of_a_scale_down_too() -> None:
+def test_a_mark_is_taken_off_in_the_pass_of_a_scale_down_too() -> None:
     cluster = a_cluster(a_service(replicas=4))
     cluster.set_liveness("n2", Liveness.SUSPECT)
     (leaver, *_) = on(cluster, N1)
-    assert cluster.commit(pack([relocation.marked(cluster.state.tasks[leaver.id], "test", N2)], "mark")[0])
+    assert cluster.commit(pack([eviction.request_eviction(cluster.state.tasks[leaver.id], "test", N2)], "mark")[0])
     assert cluster.commit(stacks.scale(cluster.state, APP, 3))
 
     cluster.reconcile()
@@ -323,17 +323,17 @@ class LifeWithDrains(ClusterLife):
     def mark(self, random: object, to: str) -> None:
         if running := self.cluster.running():
             chosen = self.cluster.state.tasks[random.choice(running).id]  # type: ignore[attr-defined]
-            self.cluster.commit(pack([relocation.marked(chosen, "test", NodeId(to))], "mark")[0])
+            self.cluster.commit(pack([eviction.request_eviction(chosen, "test", NodeId(to))], "mark")[0])
 
     @rule()
-    def the_leader_looks(self) -> None:
-        """Marks whose target refuses the task are taken off one by one; what that allows is for the next look."""
+    def the_leader_reconciles(self) -> None:
+        """Marks whose target refuses the task are taken off one by one; what that allows is for the next pass."""
         marked = [task for task in self.all_running() if task.relocate_to]
         for _ in marked:
-            before = self.ready_seats()
+            before = self.ready_slots()
             self.cluster.reconcile()
             self.check_rollout_costs_nothing(before)
-        super().the_leader_looks()
+        super().the_leader_reconciles()
 
     def overdue(self) -> bool:
         drains = [node.value.drain for node in self.cluster.state.nodes.values()]
@@ -347,12 +347,12 @@ class LifeWithDrains(ClusterLife):
         """Of a global service nodes come and go by drains: its own tests look at that."""
 
     @invariant()
-    def no_seat_is_filled_twice(self) -> None:
+    def no_slot_is_filled_twice(self) -> None:
         """Twice at most, where one leaves or was to leave."""
         for service in self.cluster.state.services.values():
             mode, revision = service.value.spec.mode, service.value.revision
             current = [each for each in self.cluster.running(service.value.id) if each.revision == revision]
-            counts = Counter(seat_key(task, mode) for task in current)
+            counts = Counter(slot_key(task, mode) for task in current)
             assert all(count <= (1 if mode is Mode.GLOBAL else 2) for count in counts.values()), counts
 
     def teardown(self) -> None:
@@ -417,10 +417,10 @@ def test_a_task_of_which_nothing_is_known_takes_the_budget_once() -> None:
     assert {task.slot for task in stopped(cluster)} == {1, 4}
 
 
-def test_what_leaves_within_the_budget_waits_for_the_look_after_its_node_has_changed() -> None:
+def test_what_leaves_within_the_budget_waits_for_the_pass_after_its_node_has_changed() -> None:
     cluster = a_cluster(a_service_with_a_volume(replicas=3, budget=MaxUnavailable(count=2)))
     (task,) = on(cluster, N1)
-    marked = pack([relocation.marked(cluster.state.tasks[task.id], "test")], "mark")
+    marked = pack([eviction.request_eviction(cluster.state.tasks[task.id], "test")], "mark")
     assert cluster.commit(marked[0])
     cluster.set_liveness("n1", Liveness.LEFT)
 
