@@ -1,6 +1,6 @@
 """What routes have in common: read a request, look at one moment or commit a change, answer.
 
-- What takes a whole look at the cluster is made `aside`, from a copy, one at a time: it may keep a core busy for
+- A view of the whole cluster is made `aside`, from a copy, one at a time: it may keep a core busy for
   seconds, and meanwhile a peer has heartbeats to answer and bytes to carry.
 - Once a `streamed` answer has begun, an error can't be told in it any more: the connection ends without the body's end
   then, so that nobody takes a part for the whole.
@@ -46,7 +46,7 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 View = TypeVar("View", bound=Callable[[Moment, web.Request], BaseModel | Sequence[BaseModel]])
 RAISED_WITHIN_S = 3.0
 """The leader raises it within moments after the last node was upgraded, or a cluster was formed."""
-ONE_AT_A_TIME = web.AppKey("one look at a time", asyncio.Lock)
+ONE_AT_A_TIME = web.AppKey("one view at a time", asyncio.Lock)
 T = TypeVar("T")
 NUMBER_MAX = 2**63 - 1
 FLAGS = {"1": True, "true": True, "0": False, "false": False}
@@ -62,17 +62,17 @@ class ApiRoutes(web.RouteTableDef):
     def shows(self, path: str, takes_long: bool = False) -> Callable[[View], View]:
         """`GET`, answered from one moment: by a model, or by several as a listing."""
 
-        def add(look: View) -> View:
+        def add(view: View) -> View:
             async def handle(request: web.Request) -> web.Response:
                 if takes_long:
-                    moment, said = await aside(request, lambda moment: look(moment, request))
+                    moment, said = await aside(request, lambda moment: view(moment, request))
                 else:
                     moment = await read(request)
-                    said = look(moment, request)
+                    said = view(moment, request)
                 return answer(said, moment.state.revision)
 
             self.get(path)(handle)
-            return look
+            return view
 
         return add
 
@@ -186,20 +186,20 @@ async def level_settled(peer: Peer) -> None:
             await wait_at_most(changed, deadline - time.monotonic())
 
 
-async def aside(request: web.Request, look: Callable[[Moment], T]) -> tuple[Moment, T]:
-    """The moment that was looked at, and what `look` made of it."""
+async def aside(request: web.Request, view: Callable[[Moment], T]) -> tuple[Moment, T]:
+    """The moment that was read, and what `view` made of it."""
     turn = request.app[ONE_AT_A_TIME]
     await turn.acquire()
     try:
         moment = await read(request)
         moment = replace(moment, state=moment.state.copy())  # the replica goes on changing meanwhile
-        looking = asyncio.get_running_loop().run_in_executor(None, look, moment)
+        working = asyncio.get_running_loop().run_in_executor(None, view, moment)
     except BaseException:
         turn.release()
         raise
-    # A thread can't be ended: the next look waits for it also where this client has gone.
-    looking.add_done_callback(lambda _: turn.release())
-    return moment, await asyncio.shield(looking)
+    # A thread can't be ended: the next view waits for it also where this client has gone.
+    working.add_done_callback(lambda _: turn.release())
+    return moment, await asyncio.shield(working)
 
 
 def flag(query: Mapping[str, str], name: str) -> bool:

@@ -1,6 +1,6 @@
-"""Commands that wait for something look at it again and again, each by `looks`.
+"""Commands that wait for something ask for it again and again, each by `polls`.
 
-What was asked for goes on in the cluster, whether or not a peer answers now. So a look that fails because an agent
+What was asked for goes on in the cluster, whether or not a peer answers now. So a poll that fails because an agent
 restarts, or while a leader is elected, ends no waiting: it is made anew.
 
 - A change of services is followed to its end. The exit status tells the truth: 0 only when every task was ready (or
@@ -28,7 +28,7 @@ from swarmlet.errors import SwarmletError
 POLL_S = 0.2
 AWAY_S = 60.0
 """Without any answer for so long, a command ends, however long it may wait: agents restart within seconds."""
-LookT = TypeVar("LookT")
+PolledT = TypeVar("PolledT")
 ConvergingT = TypeVar("ConvergingT", StackView, ServiceView)
 STUCK_PATIENCE_S = 8.0
 """A change that says 'stuck' for so long won't be watched any longer: its reason is the answer."""
@@ -44,15 +44,15 @@ LOST_PATIENCE_S = 10.0
 """A host that says nothing for longer is not being restarted. What it is to end ends when it is back."""
 
 
-def looks(look: Callable[[], LookT], timeout_s: float | None, progress: ProgressLines) -> Iterator[LookT]:
-    """What each look shows, at least one, until the time-out; None sets none. It counts since `progress` began.
+def polls(poll: Callable[[], PolledT], timeout_s: float | None, progress: ProgressLines) -> Iterator[PolledT]:
+    """What each poll shows, at least one, until the time-out; None sets none. It counts since `progress` began.
 
-    Raises what `look` raised where that won't pass, or did not in time.
+    Raises what `poll` raised where that won't pass, or did not in time.
     """
     answered_s = progress.passed_s
     while True:
         try:
-            seen = look()
+            seen = poll()
         except SwarmletError as error:
             if not may_pass(error) or progress.passed_s - answered_s >= AWAY_S or _is_over(timeout_s, progress):
                 raise
@@ -85,15 +85,15 @@ class AtCanaryStep(NotConverged):
 
 
 def wait_converged(
-    look: Callable[[], ConvergingT], timeout_s: float, progress: ProgressLines, wanted: Mapping[str, str] | None = None
+    poll: Callable[[], ConvergingT], timeout_s: float, progress: ProgressLines, wanted: Mapping[str, str] | None = None
 ) -> ConvergingT:
     """Until a service, or every one of a stack, is as declared. Raises `NotConverged` with the reason when it won't be.
 
-    `wanted`: which revision a service is to become; others are to stay what they are at the first look.
+    `wanted`: which revision a service is to become; others are to stay what they are at the first poll.
     """
     becomes = dict(wanted or {})
     stuck_since: float | None = None
-    for seen in looks(look, timeout_s, progress):
+    for seen in polls(poll, timeout_s, progress):
         services = seen.services if isinstance(seen, StackView) else [seen]
         problems = progress.passed_s >= USUAL_START_S
         progress.say("  ".join(_progress_of(each, problems) for each in services))
@@ -176,7 +176,7 @@ def _wait(
 ) -> None:
     started_s = heard_s = progress.passed_s
     grace_s = 0.0
-    for tasks in looks(left, timeout_s, progress):
+    for tasks in polls(left, timeout_s, progress):
         if not tasks:
             return
         if any(task.phase != "unknown" for task in tasks):

@@ -229,10 +229,8 @@ def toml_text(value: Any) -> str:
             return '""'
         case bool():
             return "true" if value else "false"
-        case Address() | Path():
+        case Address() | Path() | str():
             return json.dumps(str(value), ensure_ascii=False)
-        case str():
-            return json.dumps(value, ensure_ascii=False)
         case Mapping():
             inside = ", ".join(f"{_key_text(str(key))} = {toml_text(item)}" for key, item in value.items())
             return f"{{ {inside} }}" if inside else "{}"

@@ -64,7 +64,7 @@ class Devices:
         if not own and not self._offered.keys() & wanted.keys():
             return await self._runtime.create(spec)
         async with self._giving:
-            listing = await self._inventory.look()
+            listing = await self._inventory.listing()
             taken = held(listing, self._statuses(), but=spec.task)
             given = names_of(self._offered, own, taken)
             left = {kind: count for kind, count in wanted.items() if kind not in own}

@@ -49,11 +49,11 @@ class ImageCacheLoop:
 
     async def run(self) -> None:
         while True:
-            await self.look()
+            await self.refresh()
             await asyncio.sleep(CACHE_INTERVAL_S)
 
-    async def look(self) -> None:
-        """Nothing is asked where nothing happened since the last look, unless that is long ago."""
+    async def refresh(self) -> None:
+        """Nothing is asked where nothing happened since the last time, unless that is long ago."""
         changes, now = self._changes(), self._clock()
         if changes == self._seen and now < self._looked_at + CACHE_SLOW_S:
             return

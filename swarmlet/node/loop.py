@@ -82,7 +82,7 @@ class NodeLoop:
         self._desired: dict[TaskId, Task] | None = None
         self._unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE
         self._desired_changed = asyncio.Event()
-        self._look_wanted = asyncio.Event()
+        self._listing_wanted = asyncio.Event()
         self._listed = False
         self._runners: dict[TaskId, TaskRunner] = {}
         self._statuses: dict[TaskId, TaskStatus] = {}
@@ -105,7 +105,7 @@ class NodeLoop:
             is_proven=is_proven,
             unreadable=lambda task: self._unreadable.get(task, ""),
         )
-        self._engine = EngineWatch(runtime, lambda: bool(self._statuses), self._look_wanted.set, wall)
+        self._engine = EngineWatch(runtime, lambda: bool(self._statuses), self._listing_wanted.set, wall)
         self.changes = 0
         """How often a task here has come to another phase or health."""
 
@@ -177,7 +177,7 @@ class NodeLoop:
             await self._desired_changed.wait()
             self._assign()
             if not self._listed:
-                self._look_wanted.set()
+                self._listing_wanted.set()
 
     def _assign(self) -> None:
         self._desired_changed.clear()
@@ -225,15 +225,15 @@ class NodeLoop:
             delay_s = self._settings.resync_s if failures == 0 else self._settings.engine.delay_s(failures)
             try:
                 async with asyncio.timeout(delay_s):
-                    await self._look_wanted.wait()
+                    await self._listing_wanted.wait()
             except TimeoutError:
                 pass
-            self._look_wanted.clear()
+            self._listing_wanted.clear()
             if self._desired is None:
                 continue
             failures += 1
             try:
-                listing = await self._around.inventory.look()
+                listing = await self._around.inventory.listing()
             except (ContainerRuntimeError, TimeoutError) as unavailable:
                 log.warning("runtime_listing_failed", attempt=failures, reason=str(unavailable) or "no answer in time")
             except Exception:
@@ -262,14 +262,14 @@ class NodeLoop:
             except Exception:
                 log.exception("runtime_events_unreadable")
             # It ended, which only a closed runtime does, or failed; be patient and let listings find out what happened.
-            self._look_wanted.set()
+            self._listing_wanted.set()
             await asyncio.sleep(self._settings.engine.first_s)
 
     def _take(self, event: ContainerEvent) -> None:
         if (runner := self._runners.get(event.task)) is not None:
             runner.feed(event)
         elif event.kind is not EventKind.EXITED:
-            self._look_wanted.set()  # after a gap, or of a task unknown here: a listing finds an orphan at once
+            self._listing_wanted.set()  # after a gap, or of a task unknown here: a listing finds an orphan at once
 
     # runners -> the rest of the agent
 

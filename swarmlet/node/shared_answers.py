@@ -46,7 +46,7 @@ class Inventory:
         self._running: asyncio.Task[SharedListing] | None = None
         self._waiting: asyncio.Task[SharedListing] | None = None
 
-    async def look(self) -> SharedListing:
+    async def listing(self) -> SharedListing:
         """What there is now or later. Raises the runtime's errors and `TimeoutError`."""
         if self._waiting is None:
             self._waiting = asyncio.get_running_loop().create_task(self._list_after(self._running))

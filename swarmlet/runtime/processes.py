@@ -27,10 +27,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 MARK = "SWARMLET_EXEC"
-LOOKS_MAX = 10
+SCANS_MAX = 10
 """Each finds what was started while the processes that were found before were being ended."""
 LOOK_AGAIN_S = 0.05
-PATIENT_LOOKS = 4
+PATIENT_SCANS = 4
 """After so many, parents are ended with their children: some start new ones for ever."""
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 LISTENING = "0A"
@@ -73,13 +73,13 @@ def processes() -> Iterator[Process]:
 def end_marked(command: str, is_candidate: Callable[[int], bool] = lambda _: True) -> None:
     """SIGKILL, until nothing is found any more. Blocks for up to half a second."""
     known: set[int] = set()
-    for look in range(LOOKS_MAX):
+    for scan in range(SCANS_MAX):
         candidates = [each for each in processes() if not each.is_dead and is_candidate(each.pid)]
         found = _of_command(candidates, f"{MARK}={command}".encode(), known)
         if known and not found:
             return
         known |= found
-        parents = {each.parent for each in candidates if each.pid in found} if look < PATIENT_LOOKS else set()
+        parents = {each.parent for each in candidates if each.pid in found} if scan < PATIENT_SCANS else set()
         for pid in found - parents:
             with suppress(OSError):
                 os.kill(pid, signal.SIGKILL)

@@ -8,7 +8,7 @@ from swarmlet.api.schema import Problem
 from swarmlet.cli import waiting
 from swarmlet.cli.client import ApiError, BrokenOff, NoPeer
 from swarmlet.cli.output import ProgressLines
-from swarmlet.cli.waiting import looks
+from swarmlet.cli.waiting import polls
 from swarmlet.errors import SwarmletError
 
 AWAY = NoPeer(["127.0.0.1:8420: refused"])
@@ -21,7 +21,7 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "POLL_S", 0.001)
 
 
-def looking(*seen: int | SwarmletError) -> Callable[[], int]:
+def answering(*seen: int | SwarmletError) -> Callable[[], int]:
     """The last one stays."""
     left = list(seen)
 
@@ -34,8 +34,8 @@ def looking(*seen: int | SwarmletError) -> Callable[[], int]:
     return look
 
 
-def test_looks_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.CaptureFixture[str]) -> None:
-    found = looks(looking(1, AWAY, BrokenOff("127.0.0.1:8420", "reset"), NO_LEADER, 2), None, ProgressLines())
+def test_polls_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.CaptureFixture[str]) -> None:
+    found = polls(answering(1, AWAY, BrokenOff("127.0.0.1:8420", "reset"), NO_LEADER, 2), None, ProgressLines())
 
     assert [next(found), next(found)] == [1, 2]
     assert "trying again: none is elected" in capsys.readouterr().out
@@ -43,14 +43,14 @@ def test_looks_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.Capt
 
 def test_a_refusal_ends_them() -> None:
     with pytest.raises(ApiError, match="there is no stack"):
-        next(looks(looking(REFUSED), None, ProgressLines()))
+        next(polls(answering(REFUSED), None, ProgressLines()))
 
 
 def test_they_end_with_the_time_out_whether_or_not_a_peer_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert set(looks(looking(1), 0.02, ProgressLines())) == {1}
+    assert set(polls(answering(1), 0.02, ProgressLines())) == {1}
     with pytest.raises(NoPeer):
-        next(looks(looking(AWAY), 0.02, ProgressLines()))
+        next(polls(answering(AWAY), 0.02, ProgressLines()))
 
     monkeypatch.setattr(waiting, "AWAY_S", 0.02)
     with pytest.raises(NoPeer):
-        next(looks(looking(AWAY), None, ProgressLines()))
+        next(polls(answering(AWAY), None, ProgressLines()))

@@ -23,9 +23,9 @@ async def test_what_is_there_is_told_once() -> None:
     node = Node()
     node.runtime.images, node.runtime.volumes = {"web:1"}, {"shop_data"}
 
-    await node.loop.look()
+    await node.loop.refresh()
     node.changes += 1
-    await node.loop.look()
+    await node.loop.refresh()
 
     assert node.told == [((image_key("web:1"),), (volume_key("shop_data"),))]
     assert node.asked == 2
@@ -34,11 +34,11 @@ async def test_what_is_there_is_told_once() -> None:
 async def test_the_engine_is_left_alone_while_nothing_happens() -> None:
     node = Node()
     for _ in range(5):
-        await node.loop.look()
+        await node.loop.refresh()
     assert node.asked == 1
 
     node.now += CACHE_SLOW_S
-    await node.loop.look()
+    await node.loop.refresh()
 
     assert node.asked == 2
 

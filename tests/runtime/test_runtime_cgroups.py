@@ -12,7 +12,7 @@ import pytest
 from swarmlet.runtime.cgroups import Cgroups
 from swarmlet.runtime.interface import Used
 from swarmlet.runtime.podman.answers import Inspection, read
-from swarmlet.runtime.podman.ledger import look_of
+from swarmlet.runtime.podman.ledger import observation_of
 
 ID = "7d1f" * 16
 RECORDED = json.loads((Path(__file__).parent / "data/cgroups-v2.json").read_text())
@@ -65,9 +65,9 @@ def test_a_real_hosts_unified_hierarchy_is_understood(machine: Machine) -> None:
 
 
 def test_the_engine_of_such_a_host_tells_of_the_lack_of_memory_by_itself() -> None:
-    look = look_of(read(Inspection, json.dumps(RECORDED["out_of_memory"]).encode()))
+    seen = observation_of(read(Inspection, json.dumps(RECORDED["out_of_memory"]).encode()))
 
-    assert (look.exit_code, look.exit_reason) == (137, "ran out of memory")
+    assert (seen.exit_code, seen.exit_reason) == (137, "ran out of memory")
 
 
 def test_the_unified_hierarchy(machine: Machine) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from swarmlet.runtime.interface import ContainerFailed, ContainerState
 from swarmlet.runtime.podman.answers import Event, Inspection, Pod, Row, read, read_all
-from swarmlet.runtime.podman.ledger import look_of
+from swarmlet.runtime.podman.ledger import observation_of
 
 ANSWERS: dict[str, Any] = json.loads((Path(__file__).parent / "data/podman-4.9.json").read_text())
 
@@ -22,15 +22,15 @@ def written(name: str) -> bytes:
 
 
 def test_podman_4_9_is_understood() -> None:
-    look = look_of(read(Inspection, written("inspection")))
+    seen = observation_of(read(Inspection, written("inspection")))
     rows = read_all(Row, written("list"))
     pod = read(Pod, written("pod"))
     event = read(Event, written("event"))
 
-    assert (look.task, look.state, look.pid, look.address) == ("task0001", ContainerState.RUNNING, 20568, "10.88.0.2")
-    assert (look.stop_signal, look.started_at, look.finished_at) == (15, 1798267505.622342, None)
+    assert (seen.task, seen.state, seen.pid, seen.address) == ("task0001", ContainerState.RUNNING, 20568, "10.88.0.2")
+    assert (seen.stop_signal, seen.started_at, seen.finished_at) == (15, 1798267505.622342, None)
     assert [(row.state, row.labels.get("io.swarmlet.task"), row.started_at) for row in rows] == [
-        ("running", "task0001", int(look.started_at or 0)),
+        ("running", "task0001", int(seen.started_at or 0)),
         ("created", "task0003", -62135596800),
     ]
     assert (pod.infra[:4], [member.id[:4] for member in pod.containers]) == ("426e", ["426e", "5a47"])

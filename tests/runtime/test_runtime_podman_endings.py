@@ -9,13 +9,13 @@ from swarmlet.runtime.cgroups import Cgroups
 from swarmlet.runtime.interface import ContainerId, ContainerState
 from swarmlet.runtime.podman.endings import Endings
 from swarmlet.runtime.podman.engine import Engine
-from swarmlet.runtime.podman.ledger import Look
+from swarmlet.runtime.podman.ledger import Observation
 
 ID = ContainerId("7d1f" * 16)
 
 
-def a_look(state: ContainerState, exit_code: int | None = None) -> Look:
-    return Look(ID, TaskId("t"), state, exit_code, started_at=100.0, pid=42, address="", stop_signal=15)
+def an_observation(state: ContainerState, exit_code: int | None = None) -> Observation:
+    return Observation(ID, TaskId("t"), state, exit_code, started_at=100.0, pid=42, address="", stop_signal=15)
 
 
 async def test_the_event_loop_does_not_wait_for_the_kernel_to_open_a_control_groups_file(tmp_path: Path) -> None:
@@ -27,10 +27,10 @@ async def test_the_event_loop_does_not_wait_for_the_kernel_to_open_a_control_gro
     (tmp_path / "proc/42").mkdir()
     (tmp_path / "proc/42/cgroup").write_text(f"0::/libpod-{ID}\n")
     endings = Endings(Engine("unix:///nobody", 1), Cgroups(tmp_path / "proc"))
-    await endings.began(a_look(ContainerState.RUNNING))
+    await endings.began(an_observation(ContainerState.RUNNING))
 
     endings.process_ended(ID)
-    explained = asyncio.create_task(endings.explained(a_look(ContainerState.EXITED, 137), None))
+    explained = asyncio.create_task(endings.explained(an_observation(ContainerState.EXITED, 137), None))
     await asyncio.to_thread((group / "memory.events").write_text, "oom 1\noom_kill 1\n")
 
     assert (await explained).exit_reason == "ran out of memory"

@@ -1,4 +1,4 @@
-"""The ledger: events follow from two looks at a container, never from a late word of the engine."""
+"""The ledger: events follow from two observations of a container, never from a late word of the engine."""
 
 from datetime import UTC, datetime
 
@@ -7,22 +7,22 @@ import pytest
 from swarmlet.model.ids import TaskId
 from swarmlet.runtime.interface import ContainerEvent, ContainerId, ContainerState, EventKind
 from swarmlet.runtime.podman.answers import Inspection
-from swarmlet.runtime.podman.ledger import Ledger, Look, look_of, state_of
+from swarmlet.runtime.podman.ledger import Ledger, Observation, observation_of, state_of
 
 ID = ContainerId("c1")
 TASK = TaskId("t1")
 
 
-def created() -> Look:
-    return Look(ID, TASK, ContainerState.CREATED, None, None, 0, "", 15)
+def created() -> Observation:
+    return Observation(ID, TASK, ContainerState.CREATED, None, None, 0, "", 15)
 
 
-def running(since: float) -> Look:
-    return Look(ID, TASK, ContainerState.RUNNING, None, since, 42, "10.88.0.2", 15)
+def running(since: float) -> Observation:
+    return Observation(ID, TASK, ContainerState.RUNNING, None, since, 42, "10.88.0.2", 15)
 
 
-def exited(since: float, exit_code: int) -> Look:
-    return Look(ID, TASK, ContainerState.EXITED, exit_code, since, 0, "", 15)
+def exited(since: float, exit_code: int) -> Observation:
+    return Observation(ID, TASK, ContainerState.EXITED, exit_code, since, 0, "", 15)
 
 
 STARTED = ContainerEvent(ID, TASK, EventKind.STARTED)
@@ -32,13 +32,13 @@ def ended(exit_code: int | None) -> ContainerEvent:
     return ContainerEvent(ID, TASK, EventKind.EXITED, exit_code)
 
 
-def told(*looks: Look) -> list[ContainerEvent]:
+def told(*observations: Observation) -> list[ContainerEvent]:
     ledger = Ledger()
-    return [event for look in looks for event in ledger.observe(look)]
+    return [event for seen in observations for event in ledger.observe(seen)]
 
 
 @pytest.mark.parametrize(
-    ("looks", "events"),
+    ("observations", "events"),
     [
         ([created(), running(1.0), exited(1.0, 3)], [STARTED, ended(3)]),
         ([created(), running(1.0), running(1.0)], [STARTED]),
@@ -50,8 +50,8 @@ def told(*looks: Look) -> list[ContainerEvent]:
         ([created()], []),
     ],
 )
-def test_each_transition_is_told_once_in_order(looks: list[Look], events: list[ContainerEvent]) -> None:
-    assert told(*looks) == events
+def test_each_transition_is_told_once_in_order(observations: list[Observation], events: list[ContainerEvent]) -> None:
+    assert told(*observations) == events
 
 
 def test_a_running_container_that_is_gone_has_ended() -> None:
@@ -62,14 +62,14 @@ def test_a_running_container_that_is_gone_has_ended() -> None:
     assert ledger.gone(ID) == []
 
 
-def test_a_late_word_of_an_earlier_end_is_not_worth_a_look() -> None:
+def test_a_late_word_of_an_earlier_end_is_no_news() -> None:
     ledger = Ledger()
     ledger.observe(running(100.0))
 
-    assert not ledger.worth_a_look(ID, "died", at=99.9)
-    assert ledger.worth_a_look(ID, "died", at=100.5)
-    assert not ledger.worth_a_look(ID, "start", at=100.002)
-    assert ledger.worth_a_look(ContainerId("another"), "start", at=1.0)
+    assert not ledger.is_news(ID, "died", at=99.9)
+    assert ledger.is_news(ID, "died", at=100.5)
+    assert not ledger.is_news(ID, "start", at=100.002)
+    assert ledger.is_news(ContainerId("another"), "start", at=1.0)
 
 
 def test_an_end_that_was_seen_is_not_looked_at_again() -> None:
@@ -77,17 +77,17 @@ def test_an_end_that_was_seen_is_not_looked_at_again() -> None:
     ledger.observe(running(100.0))
     ledger.observe(exited(100.0, 1))
 
-    assert not ledger.worth_a_look(ID, "died", at=100.5)
-    assert ledger.worth_a_look(ID, "start", at=101.0)
+    assert not ledger.is_news(ID, "died", at=100.5)
+    assert ledger.is_news(ID, "start", at=101.0)
 
 
-def test_the_removal_of_a_container_that_is_known_to_be_gone_is_not_worth_a_look() -> None:
+def test_the_removal_of_a_container_that_is_known_to_be_gone_is_no_news() -> None:
     ledger = Ledger()
     ledger.observe(running(100.0))
 
-    assert ledger.worth_a_look(ID, "remove", at=101.0)
+    assert ledger.is_news(ID, "remove", at=101.0)
     ledger.gone(ID)
-    assert not ledger.worth_a_look(ID, "remove", at=101.0)
+    assert not ledger.is_news(ID, "remove", at=101.0)
 
 
 def test_a_row_of_the_list_agrees_by_state_and_whole_seconds() -> None:
@@ -128,9 +128,9 @@ def _written(at: float) -> str:
     ],
 )
 def test_an_exit_code_counts_only_with_an_end_after_the_start(inspection: Inspection, exit_code: int | None) -> None:
-    look = look_of(inspection)
+    seen = observation_of(inspection)
 
-    assert (look.state, look.exit_code) == (ContainerState.EXITED, exit_code)
+    assert (seen.state, seen.exit_code) == (ContainerState.EXITED, exit_code)
 
 
 @pytest.mark.parametrize(
@@ -142,18 +142,22 @@ def test_the_signal_by_which_a_host_ended_all_says_nothing_of_a_program(
 ) -> None:
     inspection = an_inspection("exited", started=100.0, finished=finished, exit_code=exit_code)
 
-    assert look_of(inspection, booted_at=200.0).exit_code == told
+    assert observation_of(inspection, booted_at=200.0).exit_code == told
 
 
 def test_an_end_that_is_new_counts_also_where_the_clock_was_set_back() -> None:
-    before = look_of(an_inspection("running", started=10_000.0, finished=50.0))
+    before = observation_of(an_inspection("running", started=10_000.0, finished=50.0))
 
-    assert look_of(an_inspection("exited", started=10_000.0, finished=6_400.0, exit_code=0), before).exit_code == 0
-    assert look_of(an_inspection("exited", started=10_000.0, finished=50.0, exit_code=0), before).exit_code is None
+    assert (
+        observation_of(an_inspection("exited", started=10_000.0, finished=6_400.0, exit_code=0), before).exit_code == 0
+    )
+    assert (
+        observation_of(an_inspection("exited", started=10_000.0, finished=50.0, exit_code=0), before).exit_code is None
+    )
 
 
 def test_of_a_container_that_ended_at_once_the_engine_may_note_the_start_after_the_end() -> None:
-    made = look_of(an_inspection("created", started=0.0, finished=0.0))
+    made = observation_of(an_inspection("created", started=0.0, finished=0.0))
 
-    assert look_of(an_inspection("exited", started=100.3, finished=100.0, exit_code=0), made).exit_code == 0
-    assert look_of(an_inspection("exited", started=100.3, finished=0.0), made).exit_code is None
+    assert observation_of(an_inspection("exited", started=100.3, finished=100.0, exit_code=0), made).exit_code == 0
+    assert observation_of(an_inspection("exited", started=100.3, finished=0.0), made).exit_code is None

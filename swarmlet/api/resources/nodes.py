@@ -89,18 +89,18 @@ async def rebalance_cluster(request: web.Request) -> web.Response:
     """Make a lopsided cluster even again. The moves are marked in one transaction; each task stops when its successor
     serves."""
     wanted = await body(request, schema.RebalanceRequest)
-    looks: list[tuple[Moment, Rebalancing]] = []
+    attempts: list[tuple[Moment, Rebalancing]] = []
 
     async def make(_state: ClusterState | None = None) -> Transaction:
-        looks.append(await aside(request, lambda moment: rebalance(moment.situation, wanted.moves_max)))
-        return looks[-1][1].transaction
+        attempts.append(await aside(request, lambda moment: rebalance(moment.situation, wanted.moves_max)))
+        return attempts[-1][1].transaction
 
     if wanted.dry_run:
         await make()
-        revision = looks[-1][0].state.revision
+        revision = attempts[-1][0].state.revision
     else:
         revision, _ = await commit(request, make)
-    moment, found = looks[-1]
+    moment, found = attempts[-1]
     moves = [
         schema.MoveView.of(
             move,

@@ -11,7 +11,7 @@ from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, 
 from swarmlet.cli.client import ApiClient, DryRunOption, path_to
 from swarmlet.cli.commands.logs import LogOptions, follow_tasks, printer, read_back
 from swarmlet.cli.output import Failed, ProgressLines, age, counted, report, show_table, told_programs
-from swarmlet.cli.waiting import looks
+from swarmlet.cli.waiting import polls
 
 job_app = typer.Typer(no_args_is_help=True, help="Jobs: run one now, see what became of its runs, read their logs.")
 
@@ -131,7 +131,7 @@ def _run_id(client: ApiClient, target: str) -> str:
 
 def _wait_over(client: ApiClient, reply: RunReply, timeout_s: float | None, progress: ProgressLines) -> RunDetailView:
     """Until it is over, as the peer that answers knows it; each change is printed."""
-    for run in looks(lambda: client.latest(path_to("runs", reply.run), RunDetailView), timeout_s, progress):
+    for run in polls(lambda: client.latest(path_to("runs", reply.run), RunDetailView), timeout_s, progress):
         progress.say(_line(run))
         if run.ended_at is not None:
             return run

@@ -11,7 +11,7 @@ from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.services import TaskView
 from swarmlet.cli.client import ApiClient, DryRunOption, path_to
 from swarmlet.cli.output import Failed, ProgressLines, report, show_table, tasks_counted, told_programs
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, looks
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, polls
 from swarmlet.cli.words import BadWord, duration_s, node_names
 
 DEADLINE_PATIENCE_S = 60.0
@@ -173,7 +173,7 @@ def _wait_drained(
     """Until nothing is left there, as the peer that answers hears of it. Without a time-out as long as the deadline and
     the tasks' grace periods allow, or for ever."""
     grace_s, left = 0.0, ""
-    for view in looks(lambda: client.latest(path_to("nodes", node), schema.NodeView), timeout_s, progress):
+    for view in polls(lambda: client.latest(path_to("nodes", node), schema.NodeView), timeout_s, progress):
         if view.drain is None:
             raise Failed("DrainEnded", f"{node}: the drain was ended, somebody has uncordoned the node")
         if not view.drain.left:
@@ -216,7 +216,7 @@ def rebalance(
 
 
 def _wait_moved(client: ApiClient, tasks: list[str], timeout_s: float, progress: ProgressLines) -> None:
-    for listing in looks(lambda: client.latest("/v1/tasks", Listing[TaskView]), timeout_s, progress):
+    for listing in polls(lambda: client.latest("/v1/tasks", Listing[TaskView]), timeout_s, progress):
         running = {task.id for task in listing.items}
         left = [task for task in tasks if task in running]
         if not left:
@@ -258,7 +258,7 @@ def voters(
 
 def _wait_followed(client: ApiClient, timeout_s: float, progress: ProgressLines) -> None:
     """Until those who vote are those on the list, as the peer that answers knows it."""
-    for view in looks(lambda: client.latest("/v1/voters", schema.VotersView), timeout_s, progress):
+    for view in polls(lambda: client.latest("/v1/voters", schema.VotersView), timeout_s, progress):
         if not view.changing and all(one.votes == one.listed for one in view.items):
             return
     why = view.problem or "see swarmlet voters"

@@ -95,8 +95,8 @@ def scale(
     if detach:
         report(reply, f"{service}: committed, {replicas} replicas")
         return
-    look = partial(client.latest, path_to("services", service), schema.ServiceView)
-    view = wait_converged(look, TIMEOUT_S if timeout is None else timeout, progress)
+    poll = partial(client.latest, path_to("services", service), schema.ServiceView)
+    view = wait_converged(poll, TIMEOUT_S if timeout is None else timeout, progress)
     wait_scaled_down(client, service, timeout, progress)
     report(view, f"{service}: {view.ready} of {replicas} replicas ready after {progress.passed_s:.1f} s")
 

@@ -55,8 +55,8 @@ def deploy(
     if detach:
         report(reply, f"{stack}: committed, {changed}")
         return
-    look = partial(client.latest, path_to("stacks", stack), StackView)
-    view = wait_converged(look, timeout, progress, reply.revisions)
+    poll = partial(client.latest, path_to("stacks", stack), StackView)
+    view = wait_converged(poll, timeout, progress, reply.revisions)
     report(view, f"{stack}: healthy after {progress.passed_s:.1f} s, {changed}")
 
 

@@ -21,7 +21,7 @@ class Assigned(Struct, frozen=True):
 
     task: Task | None
     is_proven: bool = False
-    """What it runs has served before: it needs no trial."""
+    """What it runs has served before: it needs no monitor period."""
 
 
 class Found(Struct, frozen=True):

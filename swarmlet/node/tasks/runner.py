@@ -251,7 +251,7 @@ class TaskRunner:
             case events.RemoveContainer():
                 await runtime.remove(operation.container)
             case events.Inspect():
-                listing = await self._around.inventory.look()
+                listing = await self._around.inventory.listing()
                 return events.Inspected(listing.containers.get(self._machine.task_id))
             case _:
                 assert_never(operation)

@@ -17,7 +17,7 @@ from pathlib import Path
 import structlog
 
 from swarmlet.model.ids import is_ip_address
-from swarmlet.runtime.podman.ledger import Look
+from swarmlet.runtime.podman.ledger import Observation
 from swarmlet.runtime.processes import is_process_of
 from swarmlet.traffic.names.nftables import CannotProgram, Nftables
 
@@ -54,18 +54,18 @@ class DockerNames:
         self._problem = ""
         """Told already."""
 
-    def began(self, look: Look) -> None:
+    def began(self, seen: Observation) -> None:
         """A container's run. Returns at once."""
-        if is_ip_address(look.name_server):
-            self._thread.submit(self._lead, look)
+        if is_ip_address(seen.name_server):
+            self._thread.submit(self._lead, seen)
 
     def close(self) -> None:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    def _lead(self, look: Look) -> None:
+    def _lead(self, seen: Observation) -> None:
         try:
-            with _network_of(look):
-                Nftables().run(RULES.format(name_server=look.name_server))
+            with _network_of(seen):
+                Nftables().run(RULES.format(name_server=seen.name_server))
                 LOOPBACK_LEAVES.write_text("1")
         except FileNotFoundError:
             return  # it has ended
@@ -76,10 +76,10 @@ class DockerNames:
 
 
 @contextmanager
-def _network_of(look: Look) -> Iterator[None]:
+def _network_of(seen: Observation) -> Iterator[None]:
     """Takes this thread into it, and back. Raises `OSError`, and `FileNotFoundError` where it has ended."""
-    with Path("/proc/thread-self/ns/net").open() as own, Path(f"/proc/{look.pid}/ns/net").open() as theirs:
-        if not is_process_of(look.id, look.pid):
+    with Path("/proc/thread-self/ns/net").open() as own, Path(f"/proc/{seen.pid}/ns/net").open() as theirs:
+        if not is_process_of(seen.id, seen.pid):
             raise FileNotFoundError
         _enter(theirs.fileno())
         try:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from swarmlet.runtime.cgroups import Cgroups, MemoryGroup
 from swarmlet.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState
 from swarmlet.runtime.podman.engine import Engine, log_lines
-from swarmlet.runtime.podman.ledger import Look
+from swarmlet.runtime.podman.ledger import Observation
 
 NEVER_BEGAN_WITHIN_S = 3.0
 """A run that was longer did begin: what it wrote at last is its own."""
@@ -60,11 +60,11 @@ class Endings:
         self._known: dict[ContainerId, str] = {}
         """Of runs that the engine has yet to tell the end of."""
 
-    async def began(self, look: Look) -> None:
-        self._known.pop(look.id, None)
-        self._shortages.pop(look.id, None)
-        if (group := await asyncio.to_thread(self._cgroups.memory_of, look.pid, look.id)) is not None:
-            self._memory[look.id] = group
+    async def began(self, seen: Observation) -> None:
+        self._known.pop(seen.id, None)
+        self._shortages.pop(seen.id, None)
+        if (group := await asyncio.to_thread(self._cgroups.memory_of, seen.pid, seen.id)) is not None:
+            self._memory[seen.id] = group
 
     def process_ended(self, container_id: ContainerId) -> None:
         """To be called at once; `explained` waits for what is read from now on."""
@@ -80,21 +80,21 @@ class Endings:
         self._shortages.pop(container_id, None)
         self._known.pop(container_id, None)
 
-    async def explained(self, look: Look, before: Look | None) -> Look:
+    async def explained(self, seen: Observation, before: Observation | None) -> Observation:
         """With the reason of its end, if it has ended and there is one."""
-        if look.state is not ContainerState.EXITED or look.exit_code == 0:
-            return look
-        if before is not None and before.exit_reason and before.started_at == look.started_at:
-            return replace(look, exit_code=before.exit_code, exit_reason=before.exit_reason)
-        reading = self._shortages.pop(look.id, None)
-        blamed = self._known.pop(look.id, "")
+        if seen.state is not ContainerState.EXITED or seen.exit_code == 0:
+            return seen
+        if before is not None and before.exit_reason and before.started_at == seen.started_at:
+            return replace(seen, exit_code=before.exit_code, exit_reason=before.exit_reason)
+        reading = self._shortages.pop(seen.id, None)
+        blamed = self._known.pop(seen.id, "")
         if reason := (await reading if reading is not None else "") or blamed:
-            return replace(look, exit_reason=reason)
-        lasted_s = (look.finished_at or 0.0) - (look.started_at or 0.0)
-        if look.exit_code != RUNC_FAILED or lasted_s > NEVER_BEGAN_WITHIN_S:
-            return look
-        failure = why_not_run(await self._last_words(look.id))
-        return replace(look, exit_code=failure[0], exit_reason=failure[1]) if failure else look
+            return replace(seen, exit_reason=reason)
+        lasted_s = (seen.finished_at or 0.0) - (seen.started_at or 0.0)
+        if seen.exit_code != RUNC_FAILED or lasted_s > NEVER_BEGAN_WITHIN_S:
+            return seen
+        failure = why_not_run(await self._last_words(seen.id))
+        return replace(seen, exit_code=failure[0], exit_reason=failure[1]) if failure else seen
 
     async def _last_words(self, container_id: ContainerId) -> str:
         """Of its log; a container without one has none."""

@@ -2,8 +2,8 @@
 
 A container seen for the first time after its end makes no event: whoever resyncs lists it.
 
-The engine's event stream is only a hint to look: it is up to a quarter of a second late (its event file is
-polled), and by then the container may run again. So events are made by comparing two looks at the container
+The engine's event stream is only a hint to inspect: it is up to a quarter of a second late (its event file is
+polled), and by then the container may run again. So events are made by comparing two observations of the container
 itself. Each transition is told once, in order, and a late hint changes nothing.
 """
 
@@ -32,7 +32,7 @@ FILE_TICK_S = 0.02
 """An end has the time of a file, which is up to a tick of the kernel behind the clock that starts are noted by."""
 
 
-class Look(Struct, frozen=True):
+class Observation(Struct, frozen=True):
     id: ContainerId
     task: TaskId
     state: ContainerState
@@ -70,8 +70,8 @@ def state_of(word: str, is_there: bool = False) -> ContainerState:
     return ContainerState.EXITED if known or not is_there else ContainerState.RUNNING
 
 
-def look_of(inspected: Inspection, before: Look | None = None, booted_at: float = 0.0) -> Look:
-    """From the engine's answer; `before`: the last look at the same container. `booted_at`: when its host was."""
+def observation_of(inspected: Inspection, before: Observation | None = None, booted_at: float = 0.0) -> Observation:
+    """From the engine's answer; `before`: the last one of the same container. `booted_at`: when its host was."""
     run = inspected.state
     state = state_of(run.status, is_there=run.pid > 0)
     if state is ContainerState.CREATED and run.started_at is not None:
@@ -79,7 +79,7 @@ def look_of(inspected: Inspection, before: Look | None = None, booted_at: float 
     addresses = [network.address for network in inspected.networks.values() if network.address]
     if not addresses and inspected.network_mode == "host":
         addresses = [LOOPBACK]  # it answers where its host does
-    return Look(
+    return Observation(
         id=ContainerId(inspected.id),
         task=TaskId(inspected.labels.get(TASK_LABEL, "")),
         state=state,
@@ -95,18 +95,18 @@ def look_of(inspected: Inspection, before: Look | None = None, booted_at: float 
     )
 
 
-def _tells(run: ContainerRun, before: Look | None, booted_at: float) -> bool:
+def _tells(run: ContainerRun, before: Observation | None, booted_at: float) -> bool:
     """Whether its exit code says how the program did: not if it was ended, as it seems, with all of its host."""
     with_its_host = run.exit_code in OF_SHUTDOWN and not run.oom_killed and (run.finished_at or 0.0) < booted_at
     return _was_seen_to_end(run, before) and not with_its_host
 
 
-def _was_seen_to_end(run: ContainerRun, before: Look | None) -> bool:
+def _was_seen_to_end(run: ContainerRun, before: Observation | None) -> bool:
     """Whether its exit code is of this run.
 
     The engine keeps an older one, or 0, for a container that ended with its host. An end that is new since the last
-    look is this run's, whatever its time says: clocks may be set back, and of a container that ends at once the engine
-    may note the start after the end. Without an earlier look the end has to have a time after the start.
+    observation is this run's, whatever its time says: clocks may be set back, and of a container that ends at once the
+    engine may note the start after the end. Without an earlier observation the end has to have a time after the start.
     """
     if run.finished_at is None or run.started_at is None or run.exit_code not in EXIT_CODES:
         return False
@@ -119,51 +119,51 @@ def _was_seen_to_end(run: ContainerRun, before: Look | None) -> bool:
 
 class Ledger:
     def __init__(self) -> None:
-        self._looks: dict[ContainerId, Look] = {}
+        self._last: dict[ContainerId, Observation] = {}
 
-    def last(self, container_id: ContainerId) -> Look | None:
-        return self._looks.get(container_id)
+    def last(self, container_id: ContainerId) -> Observation | None:
+        return self._last.get(container_id)
 
-    def observe(self, look: Look) -> list[ContainerEvent]:
-        """The events between the last look at this container and this one."""
-        before = self._looks.get(look.id)
-        self._looks[look.id] = look
-        same_run = before is not None and before.started_at == look.started_at
+    def observe(self, seen: Observation) -> list[ContainerEvent]:
+        """The events between the last observation of this container and this one."""
+        before = self._last.get(seen.id)
+        self._last[seen.id] = seen
+        same_run = before is not None and before.started_at == seen.started_at
         was_running = before is not None and before.running
         events = []
         if was_running and not same_run:
-            events.append(ContainerEvent(look.id, look.task, EventKind.EXITED, None))
-        if look.running and not (same_run and was_running):
-            events.append(ContainerEvent(look.id, look.task, EventKind.STARTED))
-        if look.state is ContainerState.EXITED and before is not None and not (same_run and not was_running):
+            events.append(ContainerEvent(seen.id, seen.task, EventKind.EXITED, None))
+        if seen.running and not (same_run and was_running):
+            events.append(ContainerEvent(seen.id, seen.task, EventKind.STARTED))
+        if seen.state is ContainerState.EXITED and before is not None and not (same_run and not was_running):
             if not same_run:
-                events.append(ContainerEvent(look.id, look.task, EventKind.STARTED))
-            events.append(ContainerEvent(look.id, look.task, EventKind.EXITED, look.exit_code, look.exit_reason))
+                events.append(ContainerEvent(seen.id, seen.task, EventKind.STARTED))
+            events.append(ContainerEvent(seen.id, seen.task, EventKind.EXITED, seen.exit_code, seen.exit_reason))
         return events
 
     def gone(self, container_id: ContainerId) -> list[ContainerEvent]:
         """The engine doesn't know it any more."""
-        before = self._looks.pop(container_id, None)
+        before = self._last.pop(container_id, None)
         if before is None or not before.running:
             return []
         return [ContainerEvent(container_id, before.task, EventKind.EXITED, None)]
 
-    def looks(self) -> list[Look]:
-        return list(self._looks.values())
+    def observations(self) -> list[Observation]:
+        return list(self._last.values())
 
     def known(self) -> frozenset[ContainerId]:
-        return frozenset(self._looks)
+        return frozenset(self._last)
 
     def agrees(self, container_id: ContainerId, state: ContainerState, started_at_s: int) -> bool:
-        """Whether a row of the engine's list (whole seconds) tells nothing that the last look didn't."""
-        before = self._looks.get(container_id)
+        """Whether a row of the engine's list (whole seconds) tells nothing that the last observation didn't."""
+        before = self._last.get(container_id)
         if before is None or before.state is not state:
             return False
         return state is ContainerState.CREATED or int(before.started_at or 0) == started_at_s
 
-    def worth_a_look(self, container_id: ContainerId, action: str, at: float) -> bool:
+    def is_news(self, container_id: ContainerId, action: str, at: float) -> bool:
         """Whether the engine's event tells of something that was not seen yet."""
-        before = self._looks.get(container_id)
+        before = self._last.get(container_id)
         if action == "remove":
             return before is not None  # of one that is known to be gone, its end was told
         if before is None or before.started_at is None:

@@ -1,7 +1,7 @@
-"""Looks at containers when there is reason to, and tells what changed: the shell around the `ledger`.
+"""Inspects containers when there is reason to, and tells what changed: the shell around the `ledger`.
 
-Reasons to look: a call of ours changed something, the container's process ended (a pidfd tells within a
-millisecond), the engine's event stream says so, or a listing disagrees with the last look. Looks at one
+The reasons: a call of ours changed something, the container's process ended (a pidfd tells within a
+millisecond), the engine's event stream says so, or a listing disagrees with the last observation. Inspections of one
 container never overlap, so that an older answer can't overwrite a newer one.
 """
 
@@ -10,7 +10,6 @@ import contextlib
 import json
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
 
 import structlog
 from msgspec.structs import replace
@@ -30,9 +29,10 @@ from swarmlet.runtime.lease_files import boot_clock_s
 from swarmlet.runtime.podman.answers import Event, Inspection, read
 from swarmlet.runtime.podman.endings import Endings
 from swarmlet.runtime.podman.engine import Engine, EngineRefused, lines
-from swarmlet.runtime.podman.ledger import Ledger, Look, look_of
+from swarmlet.runtime.podman.ledger import Ledger, Observation, observation_of
 from swarmlet.runtime.podman.pods import POD_CLUSTER_LABEL
 from swarmlet.runtime.processes import ExitWatch, is_process_of
+from swarmlet.transport.task_scope import TaskScope
 
 LOG = structlog.get_logger()
 
@@ -56,7 +56,7 @@ class Observer:
         endings: Endings,
         is_ours: Callable[[Mapping[str, str]], bool],
         cluster: str,
-        began: Callable[[Look], None],
+        began: Callable[[Observation], None],
     ) -> None:
         """`began` is told of each run, also of one that is met."""
         self.ledger = Ledger()
@@ -68,47 +68,47 @@ class Observer:
         self._exits = ExitWatch(self._process_ended)
         self._locks: dict[ContainerId, asyncio.Lock] = {}
         self._ended: dict[ContainerId, asyncio.Event] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._scope = TaskScope("podman observer")
         self._follower: asyncio.Task[None] | None = None
 
-    async def look(self, container_id: ContainerId) -> Look:
+    async def refresh(self, container_id: ContainerId) -> Observation:
         """Inspect one container and tell what changed. Raises `NoSuchContainer`."""
         async with self._lock(container_id):
-            return await self._look(container_id)
+            return await self._refresh(container_id)
 
     def _lock(self, container_id: ContainerId) -> asyncio.Lock:
         return self._locks.setdefault(container_id, asyncio.Lock())
 
-    async def _look(self, container_id: ContainerId) -> Look:
+    async def _refresh(self, container_id: ContainerId) -> Observation:
         before = self.ledger.last(container_id)
         try:
-            look = await self._inspect(container_id, before)
+            seen = await self._inspect(container_id, before)
         except NoSuchContainer:
             self._tell(self.ledger.gone(container_id))
             self._forget(container_id)
             raise
-        look = await self._endings.explained(look, before)
-        events = self.ledger.observe(look)
-        if look.running:
-            if before is None or not before.running or before.started_at != look.started_at:
-                self._began(look)
-                await self._endings.began(look)
-            is_new = self._exits.add(container_id, look.pid)
-            if is_new and not await asyncio.to_thread(is_process_of, container_id, look.pid):
+        seen = await self._endings.explained(seen, before)
+        events = self.ledger.observe(seen)
+        if seen.running:
+            if before is None or not before.running or before.started_at != seen.started_at:
+                self._began(seen)
+                await self._endings.began(seen)
+            is_new = self._exits.add(container_id, seen.pid)
+            if is_new and not await asyncio.to_thread(is_process_of, container_id, seen.pid):
                 self._exits.drop(container_id)
         self._tell(events)
-        return look
+        return seen
 
-    async def _inspect(self, container_id: ContainerId, before: Look | None) -> Look:
+    async def _inspect(self, container_id: ContainerId, before: Observation | None) -> Observation:
         inspected = await self._inspected(container_id)
         booted_at = time.time() - boot_clock_s()
-        look = look_of(inspected, before, booted_at)
-        if look.running and await asyncio.to_thread(self._is_abandoned, inspected):
+        seen = observation_of(inspected, before, booted_at)
+        if seen.running and await asyncio.to_thread(self._is_abandoned, inspected):
             # Asked again: both may just have ended, in good order.
-            look = look_of(await self._inspected(container_id), before, booted_at)
-            if look.running:
-                return replace(look, state=ContainerState.EXITED, exit_reason=ABANDONED, abandoned=True)
-        return look
+            seen = observation_of(await self._inspected(container_id), before, booted_at)
+            if seen.running:
+                return replace(seen, state=ContainerState.EXITED, exit_reason=ABANDONED, abandoned=True)
+        return seen
 
     async def _inspected(self, container_id: ContainerId) -> Inspection:
         """The engine reads its process in /proc for that, and fails if the process ends just then."""
@@ -144,19 +144,16 @@ class Observer:
                 await asyncio.wait_for(ended.wait(), min(left_s, SETTLE_MAX_S))
             except TimeoutError:
                 with contextlib.suppress(NoSuchContainer):
-                    await self.look(container_id)
+                    await self.refresh(container_id)
         return True
 
     def follow(self) -> None:
         if self._follower is None:
-            self._follower = asyncio.create_task(self._follow())
+            self._follower = self._scope.spawn(self._follow())
 
     async def close(self) -> None:
         self._exits.close()
-        tasks = [*self._tasks, *([self._follower] if self._follower else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._scope.close()
         self.fanout.close()
 
     def _tell(self, events: list[ContainerEvent]) -> None:
@@ -173,17 +170,17 @@ class Observer:
 
     def _process_ended(self, name: str) -> None:
         self._endings.process_ended(ContainerId(name))
-        self._spawn(self._settle(ContainerId(name)))
+        self._scope.spawn(self._settle(ContainerId(name)))
 
     async def _settle(self, container_id: ContainerId) -> None:
-        """The container's process is gone: look until the engine has noticed, too."""
+        """The container's process is gone: inspect it until the engine has noticed, too."""
         ended = self.ledger.last(container_id)
         delay_s = SETTLE_FIRST_S
         with contextlib.suppress(ContainerRuntimeError, TimeoutError):
             async with asyncio.timeout(SETTLE_WITHIN_S):
                 while ended is not None:
-                    look = await self.look(container_id)
-                    if not look.running or look.started_at != ended.started_at:
+                    seen = await self.refresh(container_id)
+                    if not seen.running or seen.started_at != ended.started_at:
                         return
                     self._exits.drop(container_id)
                     await asyncio.sleep(delay_s)
@@ -213,17 +210,12 @@ class Observer:
         if event.action not in _HINTS or not self._is_ours(event.attributes):
             return
         container_id, at = ContainerId(event.container), event.at_ns / 1e9
-        if self.ledger.worth_a_look(container_id, event.action, at):
-            self._spawn(self._follow_up(container_id, event.action, at))
+        if self.ledger.is_news(container_id, event.action, at):
+            self._scope.spawn(self._follow_up(container_id, event.action, at))
 
     async def _follow_up(self, container_id: ContainerId, action: str, at: float) -> None:
-        """Look, unless the look that was under way has seen it."""
+        """Inspect it, unless the inspection that was under way has seen it."""
         with contextlib.suppress(ContainerRuntimeError):
             async with self._lock(container_id):
-                if self.ledger.worth_a_look(container_id, action, at):
-                    await self._look(container_id)
-
-    def _spawn(self, work: Any) -> None:
-        task: asyncio.Task[None] = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+                if self.ledger.is_news(container_id, action, at):
+                    await self._refresh(container_id)

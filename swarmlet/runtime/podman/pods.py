@@ -25,7 +25,7 @@ from swarmlet.runtime.interface import ContainerId, ContainerRuntimeError, Conta
 from swarmlet.runtime.podman.answers import ContainerRun, Inspection, Pod
 from swarmlet.runtime.podman.container_spec import on_bridge
 from swarmlet.runtime.podman.engine import Engine, EngineRefused, Params
-from swarmlet.runtime.podman.ledger import Look, state_of
+from swarmlet.runtime.podman.ledger import Observation, state_of
 from swarmlet.runtime.processes import is_process_of
 
 POD_CLUSTER_LABEL = "io.swarmlet.pod.cluster"
@@ -103,9 +103,9 @@ class Pods:
         else:
             self._swept = True
 
-    async def severed(self, members: Sequence[Look]) -> list[Look]:
+    async def severed(self, members: Sequence[Observation]) -> list[Observation]:
         """Of running containers those whose pod's network is gone, or is another one by now. Raises `EngineRefused`."""
-        found: list[Look] = []
+        found: list[Observation] = []
         for pod in {member.pod for member in members}:
             its = [member for member in members if member.pod == pod]
             if (found_holder := await self._holder(pod)) is not None:
@@ -160,7 +160,7 @@ class Pods:
         return lock
 
 
-def _is_severed(member: Look, infra: str, holder: ContainerRun) -> bool:
+def _is_severed(member: Observation, infra: str, holder: ContainerRun) -> bool:
     """The kernel tells which network each is in. Blocks.
 
     Where their processes can't be seen, a member that is older than what holds the network was left in another one.

@@ -57,7 +57,7 @@ from swarmlet.runtime.podman.execs import Execs
 from swarmlet.runtime.podman.files import TaskFiles
 from swarmlet.runtime.podman.guard import Guard
 from swarmlet.runtime.podman.host_paths import HostPaths
-from swarmlet.runtime.podman.ledger import Look, state_of
+from swarmlet.runtime.podman.ledger import Observation, state_of
 from swarmlet.runtime.podman.listing import ContainerListing
 from swarmlet.runtime.podman.network_rules import NetworkRules
 from swarmlet.runtime.podman.networks import StackNetworks
@@ -160,15 +160,15 @@ class PodmanRuntime:
             check_lacks(str(refused))
             raise ContainerFailed(_create_failure(spec, str(refused))) from None
         container_id = ContainerId(reply.read(Made).id)
-        self._observer.ledger.observe(Look(container_id, spec.task, ContainerState.CREATED))
+        self._observer.ledger.observe(Observation(container_id, spec.task, ContainerState.CREATED))
         if spec.template.mounts:
             await asyncio.to_thread(self._paths.remember, spec.template.mounts)
         return container_id
 
     async def _with_predecessors(self, volumes: list[dict[str, Any]], spec: ContainerSpec) -> list[dict[str, Any]]:
         """Anonymous ones are those of the latest container that had its place. Raises `EngineRefused`."""
-        looks = {look.task: look for look in self._observer.ledger.looks()} if spec.predecessors else {}
-        latest = next((looks[task] for task in spec.predecessors if task in looks), None)
+        by_task = {seen.task: seen for seen in self._observer.ledger.observations()} if spec.predecessors else {}
+        latest = next((by_task[task] for task in spec.predecessors if task in by_task), None)
         if latest is None or latest.running:
             return volumes
         handed = await handed_on(self._engine, latest.id, spec.template)
@@ -216,8 +216,8 @@ class PodmanRuntime:
         return self._is_ours(labels) and labels.get(TASK_LABEL) == task
 
     async def start(self, container_id: ContainerId) -> None:
-        look = self._observer.ledger.last(container_id) or await self._observer.look(container_id)
-        if look.abandoned:
+        seen = self._observer.ledger.last(container_id) or await self._observer.refresh(container_id)
+        if seen.abandoned:
             # The engine takes it for running, and starts it no more.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
@@ -229,16 +229,16 @@ class PodmanRuntime:
             raise ContainerFailed(failure[1]) if failure else refused from None
         await self._networks.settle_bridges()
         try:
-            await self._observer.look(container_id)
+            await self._observer.refresh(container_id)
         except ContainerFailed as unclear:
             raise RuntimeUnavailable(RUNTIME_NAME, f"it was started, and then: {unclear}") from None
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
-        look = await self._observer.look(container_id)
-        if not look.running:
+        seen = await self._observer.refresh(container_id)
+        if not seen.running:
             return
         if grace_s > 0:
-            await self._signal(container_id, look.stop_signal)
+            await self._signal(container_id, seen.stop_signal)
             if await self._observer.wait_ended(container_id, grace_s):
                 return
         await self._signal(container_id, signal.SIGKILL)
@@ -256,7 +256,7 @@ class PodmanRuntime:
                     raise
             known = self._observer.ledger.last(container_id) or known
             await self._delete(container_id)
-            await self._observer.look(container_id)
+            await self._observer.refresh(container_id)
         if known is not None:
             await asyncio.to_thread(self._files.remove, known.task)
             if known.pod:
@@ -291,10 +291,10 @@ class PodmanRuntime:
         return self._observer.fanout.read()
 
     async def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
-        look = await self._observer.look(container_id)
-        if look.state is ContainerState.CREATED:
+        seen = await self._observer.refresh(container_id)
+        if seen.state is ContainerState.CREATED:
             return
-        params = {"stdout": True, "stderr": True, "timestamps": True, "follow": follow and look.running}
+        params = {"stdout": True, "stderr": True, "timestamps": True, "follow": follow and seen.running}
         tailing = {} if tail is None else {"tail": tail}
         async with self._engine.open("GET", f"/containers/{container_id}/logs", {**params, **tailing}) as reader:
             async for line in log_lines(reader):
@@ -308,9 +308,9 @@ class PodmanRuntime:
 
     async def usage(self) -> dict[TaskId, Used]:
         """From control groups: the engine is not asked."""
-        running = [look for look in self._observer.ledger.looks() if look.running]
-        found = await asyncio.to_thread(lambda: [self._cgroups.used(look.pid, look.id) for look in running])
-        return {look.task: used for look, used in zip(running, found, strict=True) if used is not None}
+        running = [seen for seen in self._observer.ledger.observations() if seen.running]
+        found = await asyncio.to_thread(lambda: [self._cgroups.used(seen.pid, seen.id) for seen in running])
+        return {seen.task: used for seen, used in zip(running, found, strict=True) if used is not None}
 
     async def image_cache(self) -> ImageCache:
         found = (await self._engine.call("GET", "/images/json")).read_all(Image)
@@ -324,8 +324,8 @@ class PodmanRuntime:
 
     def _addresses(self) -> Collection[str]:
         """Those that running containers have on the engine's networks."""
-        looks = self._observer.ledger.looks()
-        return [look.address for look in looks if look.running and look.address not in ("", LOOPBACK)]
+        known = self._observer.ledger.observations()
+        return [seen.address for seen in known if seen.running and seen.address not in ("", LOOPBACK)]
 
     async def close(self) -> None:
         await self._execs.close()
@@ -341,24 +341,24 @@ class PodmanRuntime:
         try:
             await self._engine.call("POST", f"/containers/{container_id}/kill", {"signal": str(int(number))})
         except ContainerFailed as refused:
-            look = await self._observer.look(container_id)
-            if look.running and not await asyncio.to_thread(_signal_process, look, number):
+            seen = await self._observer.refresh(container_id)
+            if seen.running and not await asyncio.to_thread(_signal_process, seen, number):
                 raise refused from None
 
     async def _end_severed(self) -> None:
-        members = [look for look in self._observer.ledger.looks() if look.running and look.pod]
-        for look in await self._pods.severed(members):
-            log.warning("podman.pod_network_lost", task=look.task, pod=look.pod)
-            self._endings.blame(look.id, POD_LOST)
-            await self._signal(look.id, signal.SIGKILL)
+        members = [seen for seen in self._observer.ledger.observations() if seen.running and seen.pod]
+        for seen in await self._pods.severed(members):
+            log.warning("podman.pod_network_lost", task=seen.task, pod=seen.pod)
+            self._endings.blame(seen.id, POD_LOST)
+            await self._signal(seen.id, signal.SIGKILL)
 
     async def _seen(self, row: Row) -> Container | None:
-        """A row of the engine's list; it lacks addresses, which the last look at a running container has."""
+        """A row of the engine's list; it lacks addresses, which the last observation of a running container has."""
         container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
-        look = self._observer.ledger.last(container_id)
-        if look is None or not self._observer.ledger.agrees(container_id, state_of(row.state), row.started_at):
+        seen = self._observer.ledger.last(container_id)
+        if seen is None or not self._observer.ledger.agrees(container_id, state_of(row.state), row.started_at):
             try:
-                look = await self._observer.look(container_id)
+                seen = await self._observer.refresh(container_id)
             except NoSuchContainer:
                 return None
             except ContainerFailed as odd:
@@ -366,33 +366,33 @@ class PodmanRuntime:
                 state = state_of(row.state)
                 if state is ContainerState.CREATED and row.started_at > 0:  # its host was started anew
                     state = ContainerState.EXITED
-                look = look or Look(container_id, task, state, started_at=float(row.started_at))
+                seen = seen or Observation(container_id, task, state, started_at=float(row.started_at))
         return Container(
             id=container_id,
             task=task,
-            state=look.state,
-            exit_code=look.exit_code,
-            started_at=look.started_at,
-            endpoints=endpoints_at(look.address, row.labels) if look.running else (),
+            state=seen.state,
+            exit_code=seen.exit_code,
+            started_at=seen.started_at,
+            endpoints=endpoints_at(seen.address, row.labels) if seen.running else (),
             image=row.image,
-            address=look.address if look.running and look.address != LOOPBACK else "",
+            address=seen.address if seen.running and seen.address != LOOPBACK else "",
             devices=devices_in(row.labels),
             image_check=image_check_in(row.labels),
             image_id=row.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],
-            exit_reason=look.exit_reason,
+            exit_reason=seen.exit_reason,
         )
 
     async def _vanished(self, container_id: ContainerId) -> None:
         """Not in the list: gone, or made after the list was."""
         with suppress(NoSuchContainer, ContainerFailed):
-            await self._observer.look(container_id)
+            await self._observer.refresh(container_id)
 
 
-def _signal_process(look: Look, number: int) -> bool:
-    if not is_process_of(look.id, look.pid):
+def _signal_process(seen: Observation, number: int) -> bool:
+    if not is_process_of(seen.id, seen.pid):
         return False
     try:
-        os.kill(look.pid, number)
+        os.kill(seen.pid, number)
     except OSError:
         return False
     return True
