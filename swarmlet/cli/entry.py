@@ -30,7 +30,7 @@ def main() -> None:
 def load_quickly() -> None:
     """Before the first import of a library."""
     gc.set_threshold(COLLECT_AFTER)
-    # Python collects all garbage once more as it ends, which would be a quarter of a short command's time.
+    # Python collects all garbage once more as it ends, which would be a fifth of a short command's time.
     atexit.register(gc.freeze)
     # Pydantic would look for its plugins among all installed packages, at each start: there are none for this.
     loader = ModuleType("pydantic.plugin._loader")
