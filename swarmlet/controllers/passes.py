@@ -4,17 +4,18 @@ What a whole pass says of a service follows from the service's own objects, its 
 services that it depends on, and the nodes. So what was said is kept until one of these changes, or until its alarm, the
 moment from which on time alone may change it. Rules:
 
-- A service that had something written is looked at again, whatever became of that. So is one that is exclusive, since
-  its leases change without a word.
-- Who asked for room that was not there is looked at again when any task took or left some, when there are others
-  who could give way, and every `ROOM_AGAIN_S`.
-- Whoever is placed competes with all who want room, the important first: these are decided about together.
+- A service that had something written is due again, whatever became of that. So is one that is exclusive, since its
+  leases change without a word.
+- A service that found no room is due whenever the answer may be another: a task took or left room, agreed state of any
+  service changed (and with it who could give way), a node misses other images, another service is due by a write or by
+  its alarm (a silent task may count as gone by now), and every `ROOM_AGAIN_S`.
+- A pass that places or stops a task also decides about all services that want room, the important first.
 - Services that share pods are decided about together.
 - What concerns all services is answered by a whole pass: a change of nodes or of the cluster's settings, and somebody
   who is to give way. So is everything each `WHOLE_EVERY_S`, so that nothing lingers.
 
 An outcome is what a whole pass would say, whatever was kept: the tests compare the two after every step of their
-simulations. Decision record 0099.
+simulations. Only the end of a node's bad record (see `ROOM_AGAIN_S`) may be noticed later. Decision record 0099.
 """
 
 from collections.abc import Iterable, Mapping
@@ -23,9 +24,9 @@ from msgspec import Struct, field
 
 from swarmlet.controllers.changes.clocks import is_any_ahead
 from swarmlet.controllers.isolation import NeedsWholePass, ServiceFault
+from swarmlet.controllers.nodes.records import images_missed
 from swarmlet.controllers.outcome import Decisions, Outcome, Situation, legible
 from swarmlet.controllers.placement.allocations import Allocations, takes_nothing
-from swarmlet.controllers.placement.reservations import lowest_priority
 from swarmlet.controllers.reconcile import decide, outcome_of, whole_pass
 from swarmlet.controllers.view.cluster import ClusterView, Standing
 from swarmlet.controllers.view.pods import held_by_data, members, sharing_with, stand_together
@@ -49,7 +50,6 @@ class _Bonds(Struct, frozen=True):
     exclusive: frozenset[ServiceId]
     held: frozenset[ServiceId]
     """Whose tasks stay where their data is."""
-    lowest_priority: int
 
     @classmethod
     def of(cls, state: ClusterState) -> "_Bonds":
@@ -62,7 +62,6 @@ class _Bonds(Struct, frozen=True):
             frozenset(each.id for sharing in members(state).values() for each in sharing),
             frozenset(id_ for id_, each in state.services.items() if each.value.spec.template.exclusive),
             held_by_data(state),
-            lowest_priority(state),
         )
 
 
@@ -77,7 +76,7 @@ class _Kept(Struct):
     """Of the state."""
     whole_at: float
     room_at: float
-    """When all who want room are looked at again."""
+    """When all services that want room are due again."""
     collected_at: int = 0
     """Revision of the state in which nothing had lost its owner."""
     restless: frozenset[ServiceId] = frozenset()
@@ -134,7 +133,7 @@ class Passes:
         if kept is None or due is None:
             return None
         try:
-            decided = decide(kept.view, kept.allocations, due, if_placing=kept.wanting | kept.in_pods)
+            decided = decide(kept.view, kept.allocations, due, competing=kept.wanting | kept.in_pods)
             collects = kept.collected_at != situation.state.revision
             outcome = outcome_of(situation, kept.view, decided, kept.problems, collects=collects)
         except NeedsWholePass:
@@ -165,23 +164,22 @@ def _is_alike(kept: _Kept, now: Situation, dirty: Dirty) -> bool:
 def _due(kept: _Kept, situation: Situation, dirty: Dirty) -> frozenset[ServiceId] | None:
     """Brings the view up to date. The services that are to be decided about; None where these are all."""
     view, state, now = kept.view, situation.state, situation.now
-    is_other = False
+    may_fit_now = False
     if state.revision != kept.revision:
         bonds = _Bonds.of(state)
         if bonds.held != kept.bonds.held or is_any_ahead(state, dirty.services, now):
             return None
-        declared = (state.services[id_] for id_ in dirty.services if id_ in state.services)
-        is_other = any(each.revision > kept.revision for each in declared)
-        is_other |= bonds.lowest_priority != kept.bonds.lowest_priority
+        may_fit_now = bool(dirty.services)
         kept.bonds, kept.revision = bonds, state.revision
     kept.situation = situation
     heard_of = {id_: situation.observed.nodes[id_] for id_ in dirty.heard_of}
     aside = sharing_with(state, situation.aside)
-    is_other |= aside != view.aside
+    may_fit_now |= aside != view.aside
     changed = dirty.services | kept.bonds.exclusive | (aside ^ view.aside)
     if any(_cache_changed(view, node) for node in heard_of.values()):
         changed |= view.lacking_images
-        is_other = True
+        may_fit_now = True
+    may_fit_now |= bool(kept.wanting) and any(_misses_other_images(view, node, now) for node in heard_of.values())
     changed = kept.with_their_pods(changed)
     room = _room(view, changed) if kept.wanting else None
 
@@ -191,12 +189,13 @@ def _due(kept: _Kept, situation: Situation, dirty: Dirty) -> frozenset[ServiceId
     if not changed.isdisjoint(kept.in_pods):
         view.pods = stand_together(state, view.tasks, aside)
 
-    due = changed | kept.restless | {id_ for id_, at in view.alarms.items() if id_ is not None and at <= now}
+    again = kept.restless | {id_ for id_, at in view.alarms.items() if id_ is not None and at <= now}
+    due = changed | again
     due |= {id_ for service in dirty.services for id_ in kept.bonds.dependents.get(service, ())}
     if (unfinished := frozenset(view.drained_from())) != view.unfinished_drains:
         view.unfinished_drains = unfinished
         due |= {id_ for id_, each in state.services.items() if each.value.spec.mode is Mode.GLOBAL}
-    if kept.wanting and (now >= kept.room_at or is_other or _room(view, changed) != room):
+    if kept.wanting and (now >= kept.room_at or may_fit_now or again or _room(view, changed) != room):
         kept.room_at = now + ROOM_AGAIN_S
         due |= kept.wanting
     return kept.with_their_pods(due)
@@ -206,6 +205,12 @@ def _cache_changed(view: ClusterView, node: ObservedNode) -> bool:
     """Whether it has other images or volumes now."""
     known = view.nodes.get(node.id)
     return known is not None and known.observed is not None and known.observed.facts is not node.facts
+
+
+def _misses_other_images(view: ClusterView, node: ObservedNode, now: float) -> bool:
+    known = view.nodes.get(node.id)
+    before = known.observed if known else None
+    return before is not None and images_missed(before, view.now) != images_missed(node, now)
 
 
 def _room(view: ClusterView, services: Iterable[ServiceId]) -> list[tuple[object, ...]]:

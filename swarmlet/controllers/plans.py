@@ -49,10 +49,10 @@ class Plans(Struct, frozen=True):
         return Plans(dict(sorted((self.services | others.services).items())), self.runs | others.runs)
 
     @property
-    def want_places(self) -> bool:
-        """Of a run it is known only in its turn."""
-        runs = (each.run.state.is_active for each in self.runs.values())
-        return any(each.vacancies for each in self.services.values()) or any(runs)
+    def take_or_free_room(self) -> bool:
+        """An active run may: its vacancies are known only in its turn."""
+        runs = (each.run.state.is_active or each.stops for each in self.runs.values())
+        return any(each.vacancies or each.stops for each in self.services.values()) or any(runs)
 
 
 Groups = Mapping[PodKey, Sequence[TaskRecord]]

@@ -70,16 +70,16 @@ def decide(
     view: ClusterView,
     allocations: Allocations,
     among: Collection[ServiceId] | None = None,
-    if_placing: Collection[ServiceId] = (),
+    competing: Collection[ServiceId] = (),
 ) -> Decisions:
-    """About all services, or only `among` them: then also about those of `if_placing`, once room is asked for.
+    """About all services, or only `among` them: then also about the `competing` ones, once room is taken or freed.
 
     Raises `NeedsWholePass` where some do not do, after all.
     """
     view.reset_alarms(among or ())
     plans = Plans.of(view, among)
-    if among is not None and plans.want_places:
-        more = set(if_placing) - set(among)
+    if among is not None and plans.take_or_free_room:
+        more = set(competing) - set(among)
         among = more | set(among)
         view.reset_alarms(more)
         plans |= Plans.of(view, more)

@@ -5,10 +5,12 @@ from random import Random
 
 import pytest
 from controllers_builders import FakeCluster, a_service, a_stack, a_template
-from job_builders import a_job
+from job_builders import JobCluster, a_job
 from msgspec.structs import replace
 
 from swarmlet.controllers.nodes import commands as nodes
+from swarmlet.controllers.outcome import DEFAULT_SETTINGS, Situation
+from swarmlet.controllers.passes import Passes
 from swarmlet.controllers.services.plan import ServicePlan
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import NodeId, ServiceId, StackName
@@ -97,6 +99,88 @@ def test_while_a_service_is_set_aside_a_change_of_another_one_needs_no_whole_pas
     assert BIG not in cluster.decide().problems
 
     assert cluster.partial_passes == before + 2
+
+
+def sized(memory_mib: int, replicas: int = 1, priority: int = 0, version: str = "1") -> ServiceSpec:
+    service = a_service(replicas=replicas, template=a_template(version, memory_mib))
+    return service.model_copy(update={"priority": priority})
+
+
+def test_who_displaces_the_tasks_of_a_job_waits_like_any_other_once_the_job_is_removed() -> None:
+    cluster = JobCluster(endless=True)
+    cluster.add_node("n1")
+    cluster.deploy(a_job(memory_mib=2000, completions=2, parallelism=2))
+    cluster.settle()
+    cluster.deploy(a_stack(sized(3500, priority=5), name="big"))
+    cluster.reconcile()
+    assert "until those that make room for them" in cluster.reconcile().problems[BIG].message
+
+    assert cluster.commit(stacks.remove(cluster.state, StackName("web")))
+
+    assert "until others that are stopping" in cluster.decide().problems[BIG].message
+
+
+def test_a_service_that_is_set_aside_does_not_count_as_one_that_could_give_way() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.deploy(a_stack(sized(2000), name="small"))
+    cluster.deploy(a_stack(sized(0), name="faulty"))
+    cluster.settle()
+    cluster.deploy(a_stack(sized(3500, priority=5), name="big"))
+    cluster.reconcile()
+    situation = Situation(cluster.state, cluster.observed, cluster.now, aside={ServiceId("faulty.app"): "a fault"})
+    passes = Passes()
+    assert "until those that make room for them" in passes.next(situation).problems[BIG].message
+
+    assert cluster.commit(stacks.remove(cluster.state, StackName("small")))
+
+    outcome = passes.next(replace(situation, state=cluster.state))
+    assert "until others that are stopping" in outcome.problems[BIG].message
+
+
+def test_who_waits_for_room_gets_it_the_moment_that_a_task_unknown_to_its_node_counts_as_gone() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.deploy(a_stack(sized(2000), name="small"))
+    cluster.reconcile()
+    assert cluster.commit(stacks.scale(cluster.state, SMALL, 0))
+    cluster.reconcile()
+    cluster.now += DEFAULT_SETTINGS.unknown_after_s - 1
+    cluster.deploy(a_stack(sized(3500), name="big"))
+    cluster.reconcile()
+    assert "until others that are stopping" in cluster.reconcile().problems[BIG].message
+
+    cluster.now += 1
+    cluster.reconcile()
+
+    assert len(cluster.running(BIG)) == 1
+
+
+def test_who_waits_for_room_counts_on_a_stop_in_the_pass_that_decides_it() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.deploy(a_stack(sized(2000), name="small"))
+    cluster.deploy(a_stack(sized(1), name="slow"))
+    cluster.settle()
+    assert cluster.commit(stacks.remove(cluster.state, StackName("slow")))
+    cluster.deploy(a_stack(sized(100, version="2"), name="small"))
+    cluster.deploy(a_stack(sized(3500), name="big"))
+    cluster.reconcile()
+    cluster.reconcile()
+    assert "no node can take" in cluster.reconcile().problems[BIG].message
+
+    cluster.publish(cluster.running(SMALL)[-1], Phase.RUNNING, Health.HEALTHY, changed_at=cluster.now - 60)
+
+    assert "until others that are stopping" in cluster.decide().problems[BIG].message
+
+
+def test_who_waits_for_room_hears_at_once_that_a_node_misses_its_image() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.deploy(a_stack(sized(2000), name="small"))
+    cluster.settle()
+    cluster.deploy(a_stack(sized(3500), name="big"))
+    assert "memory" in cluster.settle().problems[BIG].per_node["n1"]
+
+    cluster.publish(cluster.running(SMALL)[0], Phase.PULLING, lacks_image=image_key("web:1"))
+
+    assert cluster.decide().problems[BIG].per_node == {"n1": "could not get the image"}
 
 
 def _break(patch: pytest.MonkeyPatch, faulty: set[ServiceId]) -> None:

@@ -145,7 +145,7 @@ def node_account(
         cordoned=node.cordoned,
         too_old=seen is not None and seen.level < level,
         images=frozenset(facts.images if facts else ()),
-        images_missed=_images_missed(seen, now) if seen else frozenset(),
+        images_missed=images_missed(seen, now) if seen else frozenset(),
         volumes=frozenset(facts.volumes if facts else ()),
         disk_failed=seen is not None and seen.own_problems.disk_failed,
         downs=sum(now - at < DOWNS_COUNT_S for at in node.downs),
@@ -153,7 +153,7 @@ def node_account(
     )
 
 
-def _images_missed(seen: ObservedNode, now: float) -> frozenset[str]:
+def images_missed(seen: ObservedNode, now: float) -> frozenset[str]:
     """Of a task that was stopped for it, the node's word counts a while longer: else the next one would go there."""
     lacking = (status for status in seen.tasks.values() if status.lacks_image)
     still = (each for each in lacking if each.phase is not Phase.STOPPED or now - each.changed_at < IMAGE_MISSED_S)
