@@ -87,13 +87,14 @@ class ClusterState:
     def delete(self, key: str, revision: int) -> bool:
         """Returns whether it is of a known kind."""
         self.revision = max(self.revision, revision)
-        self.unreadable.pop(key, None)
-        self.references.note(key, ())
         prefix, name = _parts(key)
         table = self.tables.get(prefix)
-        if table is not None:
-            table.delete(name)
-        return table is not None
+        if table is None:
+            return False
+        self.unreadable.pop(key, None)
+        self.references.note(key, ())
+        table.delete(name)
+        return True
 
     def referred(self, code: int, key: bytes) -> object:
         """What a reference in an object's bytes stands for (`reading.Refer`); None where that is not there."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 import structlog
 
 from swarmlet.drivers.waiting import Signal, Watermark
-from swarmlet.model.kinds import KINDS, kind_of
+from swarmlet.model.kinds import KINDS
 from swarmlet.model.observed import StateHash
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -169,9 +169,7 @@ class Replica:
         """Only what the cluster keeps of itself wakes those who look at it; users' own objects do not."""
         is_ours = False
         for change in changes:
-            if kind_of(change.key) is None:
-                self.state.revision = change.revision  # all that `put` would do, at a third of its cost
-            elif change.value is None:
+            if change.value is None:
                 is_ours |= self.state.delete(change.key, change.revision)
             else:
                 is_ours |= self._put(change.key, change.value, change.revision)

@@ -1,10 +1,11 @@
-from swarmlet.drivers.raft.state_machine import StateMachine
+from swarmlet.drivers.raft.state_machine import Replica, StateMachine
+from swarmlet.drivers.waiting import listening
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NODES, Node, NodeStatus
 from swarmlet.model.transaction import Delete, Operation, Put, Transaction
 from swarmlet.raft.durable import Entry, EntryKind, Membership, Snapshot
-from swarmlet.store import Store, encode_transaction
+from swarmlet.store import Change, Store, encode_transaction
 
 
 def named(id_: str, name: str) -> Put:
@@ -65,3 +66,14 @@ def test_an_older_state_is_left_and_so_is_any_while_this_one_is_wrong() -> None:
     machine.catch_up(store, 4)
 
     assert machine.store is not store
+
+
+async def test_users_own_objects_raise_the_revision_and_wake_nobody() -> None:
+    replica, node = Replica(Store()), named("a", "one")
+
+    with listening(replica.changed) as woken:
+        replica.take([Change(2, "mine/a", b"1", ""), Change(3, "mine/a", None, ""), Change(1, "mine/b", b"1", "")])
+        assert (replica.state.revision, woken.is_set()) == (3, False)
+
+        replica.take([Change(4, node.key, node.value, "")])
+        assert (replica.state.revision, woken.is_set()) == (4, True)
