@@ -146,18 +146,18 @@ def _wait_for_run(
     return DependencyWait(f"{job.spec.name} (its run has not {missing})")
 
 
-def _meets(view: TaskRecord, condition: DependencyCondition) -> bool:
+def _meets(record: TaskRecord, condition: DependencyCondition) -> bool:
     if condition is DependencyCondition.COMPLETED:
-        return view.standing is Standing.ENDED and view.succeeded
+        return record.standing is Standing.ENDED and record.succeeded
     if condition is DependencyCondition.HEALTHY:
-        return view.standing is Standing.READY and not _is_early(view)
-    if view.standing is Standing.ENDED:
+        return record.standing is Standing.READY and not _is_early(record)
+    if record.standing is Standing.ENDED:
         return True
-    return view.phase is Phase.RUNNING and view.standing in (Standing.READY, Standing.UNREADY)
+    return record.phase is Phase.RUNNING and record.standing in (Standing.READY, Standing.UNREADY)
 
 
-def _is_early(view: TaskRecord) -> bool:
-    return view.status is not None and view.status.early
+def _is_early(record: TaskRecord) -> bool:
+    return record.status is not None and record.status.early
 
 
 def deployed_run(state: ClusterState, service: Service) -> JobRun | None:

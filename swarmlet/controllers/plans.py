@@ -2,10 +2,10 @@
 
 Tasks that leave their nodes before others take over from them stop in groups, each as a whole: the members of one pod
 instance, and mostly one task alone.
-- Whoever serves (or may) needs its service's disruption budget for leaving; whoever does not serve needs none.
+- A task that serves (or may) needs its service's disruption budget for leaving; one that does not serve needs none.
 - A member that is missing in an instance which leaves, or does not serve there, can't come back before the instance has
   left. Until then it counts against no budget: else two instances could wait for each other's missing member.
-- Groups that take the least go first. Who need not go stays while no node is what all services of the group ask for.
+- Groups that take the least go first. A task that need not go stays while no node suits all services of its group.
 - Past the deadline of a drain all tasks stop without this (see `plan`).
 
 Decision record 0059.

@@ -5,9 +5,9 @@ proposes, once applied, leaves it nothing to propose until something new is obse
 Every transaction is guarded by comparisons on the objects that it would be wrong without. What can't be
 guarded is observation (readiness, free room): a decision made on an old one is put right by the next pass.
 
-The phases, each made of what the one before it gave: `Situation` -> `ClusterView` -> `Plans` -> (their vacancies get
-places) -> `Decisions` -> `Outcome`. Those from `Plans` to `Decisions` may concern some services alone: see `passes`,
-which costs what changed.
+The phases, each made of what the one before it gave: `Situation` -> `ClusterView` -> `Plans` -> `PlacedPlans` ->
+`Decisions` -> `Outcome`. Those from `Plans` to `Decisions` may concern some services alone: see `passes`, which costs
+what changed.
 
 Order of the transactions: all changes of nodes come first, together with what follows from them (a lost node and the
 replacement of its tasks are one commit); then one or a few transactions a service; then new numbers of replicas, which
@@ -19,6 +19,7 @@ What goes wrong in deciding about one service is raised as its `ServiceFault` (s
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.controllers.addresses import given_addresses, given_subnets
@@ -42,6 +43,14 @@ from swarmlet.controllers.view.cluster import ClusterView
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.observed import ServiceProblem
 from swarmlet.model.transaction import Transaction, put
+
+
+class PlacedPlans(Struct, frozen=True):
+    """Plans whose vacancies have had their turn at the scheduler."""
+
+    plans: Plans
+    decisions: Decisions
+    """About the jobs so far: their runs are decided as they are placed."""
 
 
 def reconcile(situation: Situation) -> Outcome:
@@ -83,19 +92,16 @@ def decide(
         among = more | set(among)
         view.reset_alarms(more)
         plans |= Plans.of(view, more)
-    allocations.outdate(plans, view.with_tasks() if among is None else among)
-    decisions = Decisions(frozenset(among or ()))
-    _place(view, ReservationLedger(view, plans, allocations, is_whole=among is None), among, decisions)
-    _finish(view, plans, among, decisions)
-    return decisions
+    return _finish(view, _place(view, plans, allocations, among), among)
 
 
 def _place(
-    view: ClusterView, reservations: ReservationLedger, among: Collection[ServiceId] | None, decisions: Decisions
-) -> None:
+    view: ClusterView, planned: Plans, allocations: Allocations, among: Collection[ServiceId] | None
+) -> PlacedPlans:
     """The important first; all empty slots before what runs beside others."""
-    plans, placing = reservations.plans.services, Placing(view, reservations)
-    declared = view.state.services
+    allocations.outdate(planned, view.with_tasks() if among is None else among)
+    placing = Placing(view, ReservationLedger(view, planned, allocations, is_whole=among is None))
+    plans, declared, decisions = planned.services, view.state.services, Decisions(frozenset(among or ()))
     ids = (declared.keys() if among is None else declared.keys() & among) - view.aside
     # Among equals services come before jobs, which can wait.
     ranks = (
@@ -112,10 +118,11 @@ def _place(
     for id_ in (each.value.id for each in by_priority if each.value.id in plans):
         with view.deciding_on(id_):
             placing.fill(plans[id_], beside=True)
+    return PlacedPlans(planned, decisions)
 
 
 def _claim(plan: ServicePlan | None) -> int:
-    """Who comes first among equals: on a full cluster what is new must take nobody's place for good."""
+    """The rank among services of equal priority: on a full cluster a new slot must not take the room of an old one."""
     vacancies = plan.vacancies if plan is not None else ()
     if plan is None or not any(each.key in plan.newest for each in vacancies):
         return 3
@@ -124,7 +131,8 @@ def _claim(plan: ServicePlan | None) -> int:
     return 0 if any(plan.files_at(each) for each in vacancies) else 1
 
 
-def _finish(view: ClusterView, plans: Plans, among: Collection[ServiceId] | None, decisions: Decisions) -> None:
+def _finish(view: ClusterView, placed: PlacedPlans, among: Collection[ServiceId] | None) -> Decisions:
+    plans, decisions = placed.plans, placed.decisions
     of_jobs, decisions.of_services = decisions.of_services, {}
     for id_, plan in plans.services.items():
         with view.deciding_on(id_):
@@ -143,6 +151,7 @@ def _finish(view: ClusterView, plans: Plans, among: Collection[ServiceId] | None
         decisions.of_services.setdefault(id_, []).extend(turn)
     wanting = {id_ for id_, plan in plans.services.items() if plan.vacancies}
     decisions.wanting = frozenset(wanting | {run.service.id for run in plans.runs.values() if run.vacancies})
+    return decisions
 
 
 def outcome_of(

@@ -131,7 +131,7 @@ class NodeAccount(Struct):
                     self.repelled[place] = self.repelled.get(place, 0) + count
 
     def with_tasks_of(self, account: "NodeAccount") -> Self:
-        """Count what another view of the same node does, and go on from there alone."""
+        """Count what another account of the same node does, and go on from there alone."""
         self.reserved_cpus, self.reserved_memory_bytes = account.reserved_cpus, account.reserved_memory_bytes
         self.reserved_devices, self.held = dict(account.reserved_devices), dict(account.held)
         self.unnamed_devices, self.host_ports = dict(account.unnamed_devices), dict(account.host_ports)

@@ -2,7 +2,7 @@
 
 `explain` gives the verdict of every rule on every node, for people.
 
-The ledger for many placements in a row: every node's account, and the candidates in the order of their rank.
+`ClusterCapacity` is the ledger for many placements in a row: every node's account, and the candidates by rank.
 
 Nothing is counted twice: the nodes' accounts are kept as placements are made. For the first task of a request the rules
 narrow the nodes down one after the other, which asks the later ones about few. Only with a second, equal request right

@@ -42,7 +42,7 @@ Filter = Callable[[PlacementRequest, Cluster], Iterable[Refusing]]
 Score = Callable[[PlacementRequest, Cluster], Iterable[Ranking]]
 Allocator = Callable[[PlacementRequest, NodeAccount, Cluster], Allocated]
 """By kind, the ids of what is to be the task's own on the node; nothing where it asks for none. They are held, as
-`NodeView.is_held` says, until the task is gone."""
+`NodeAccount.is_held` says, until the task is gone."""
 
 
 class Rules(Struct, frozen=True):

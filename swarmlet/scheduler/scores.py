@@ -11,7 +11,7 @@ from swarmlet.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
 from swarmlet.scheduler.rules import Ranking
 
 FLAPPING_DOWNS = 3
-"""So often down within the time that `NodeView.downs` counts: more than a reboot and a mishap."""
+"""So often down within the time that `NodeAccount.downs` counts: more than a reboot and a mishap."""
 
 Rankings = Iterator[Ranking]
 

@@ -51,7 +51,7 @@ SERVICE_REMOVED = "service removed"
 
 
 class StopDecision(Struct):
-    view: TaskRecord
+    record: TaskRecord
     reason: str
     because: tuple[Compare, ...]
     drop: bool = False
@@ -62,12 +62,12 @@ class StopDecision(Struct):
     """It is right only as long as the service's other tasks stay."""
 
     def step(self, now: float) -> Transaction:
-        stored, outcome = self.view.stored, self.outcome or self.view.task.outcome
+        stored, outcome = self.record.stored, self.outcome or self.record.task.outcome
         stopped = {"desired": Desired.STOP, "stop_reason": self.reason, "stopped_at": now, "outcome": outcome}
         return (stored.deleted() if self.drop else stored.changed(**stopped)).given(*self.because)
 
     @property
     def rests_on_change(self) -> bool:
         """Of its node, by this pass: then both are one commit."""
-        node = self.view.node
+        node = self.record.node
         return node is not None and node.changes and node.compare in self.because

@@ -43,11 +43,11 @@ GIVEN_UP = (TaskOutcome.LOST, TaskOutcome.STOPPED)
 """How tasks end that may still run on their nodes when it is written down."""
 
 
-def _ending(view: TaskRecord, outcome: TaskOutcome, reason: str, *because: Compare) -> StopDecision:
+def _ending(record: TaskRecord, outcome: TaskOutcome, reason: str, *because: Compare) -> StopDecision:
     """What is written down of a task that ended or has to."""
-    if view.on_lost_node:
-        because += (view.node_compare,)
-    return StopDecision(view, reason, because, outcome=outcome)
+    if record.on_lost_node:
+        because += (record.node_compare,)
+    return StopDecision(record, reason, because, outcome=outcome)
 
 
 class RunPlan(Plan, kw_only=True):
@@ -58,9 +58,9 @@ class RunPlan(Plan, kw_only=True):
     busy: bool = False
     """Something of it is still to run, or may still be running somewhere."""
 
-    def displace(self, view: TaskRecord, reason: str, compare: Compare) -> None:
+    def displace(self, record: TaskRecord, reason: str, compare: Compare) -> None:
         """One of its tasks gives way to the service of `compare`."""
-        self.stops[view.id] = _ending(view, TaskOutcome.LOST, reason, compare)
+        self.stops[record.id] = _ending(record, TaskOutcome.LOST, reason, compare)
         self.run = self.run.model_copy(update={"lost": self.run.lost + 1})
 
     def end(self, state: RunState, now: float, reason: str = "") -> None:
@@ -95,7 +95,7 @@ def plan_run(
     """`redeployed`: it was begun because the job was deployed, and so was a later one."""
     run, tasks = stored.value, view.run_tasks.get(stored.value.id, [])
     plan = RunPlan(service=service.value, compare=service.compare, run_id=run.id, before=stored, run=run, tasks=tasks)
-    plan.stops = {each.view.id: each for each in _observed_endings(view, plan)}
+    plan.stops = {each.record.id: each for each in _observed_endings(view, plan)}
     slots = _slots(view, plan)
     if run.state.is_active:
         all_ = slots.values()

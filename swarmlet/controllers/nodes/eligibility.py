@@ -49,12 +49,12 @@ class Eligibility:
         """Empty where the node is one for the service."""
         if not spec.placement.constraints and not spec.placement.platform:
             return ""
-        view = self._nodes.get(node)
-        if view is None or view.capacity is None:
+        account = self._nodes.get(node)
+        if account is None or account.capacity is None:
             return ""
         key = (id(spec), node)
         if key not in self._found:
-            self._found[key] = spec, _ineligible_because(spec, view)
+            self._found[key] = spec, _ineligible_because(spec, account)
         return self._found[key][1]
 
     def takes(self, node: Node, spec: ServiceSpec, *, has_task: bool = False) -> bool:
@@ -68,26 +68,26 @@ class Eligibility:
 
     def is_open(self, node: NodeId, spec: ServiceSpec) -> bool:
         """Whether it takes new tasks of the service, however full it is."""
-        view = self._nodes[node]
-        is_alive = view.status is NodeStatus.UP and view.liveness is Liveness.ALIVE
-        is_closed = view.cordoned or view.disk_failed or any(_repels(taint, spec) for taint in view.taints)
+        account = self._nodes[node]
+        is_alive = account.status is NodeStatus.UP and account.liveness is Liveness.ALIVE
+        is_closed = account.cordoned or account.disk_failed or any(_repels(taint, spec) for taint in account.taints)
         return is_alive and not is_closed and not self.ineligible_because(spec, node)
 
     def why_stranded(self, task: Task, spec: ServiceSpec | None, status: TaskStatus | None) -> str:
         """Why a task has to leave a node that can't start it; empty where no other one is known to do better, or where
         the task belongs there: by its files, its pod, or its service."""
-        view = self._nodes.get(task.node)
-        if status is None or view is None or spec is None or spec.mode is Mode.GLOBAL or task.template.pod:
+        account = self._nodes.get(task.node)
+        if status is None or account is None or spec is None or spec.mode is Mode.GLOBAL or task.template.pod:
             return ""
-        lacks_image = bool(status.lacks_image) and status.lacks_image not in view.images
-        lacks_disk = view.disk_failed and status.waits and not _has_written(task, spec, status)
-        if not (lacks_image or lacks_disk) or _volumes_of(task) & view.volumes:
+        lacks_image = bool(status.lacks_image) and status.lacks_image not in account.images
+        lacks_disk = account.disk_failed and status.waits and not _has_written(task, spec, status)
+        if not (lacks_image or lacks_disk) or _volumes_of(task) & account.volumes:
             return ""
         if lacks_disk and any(self.is_open(each, spec) for each in self._nodes):
-            return f"{view.name} {DISK_FAILED}"
+            return f"{account.name} {DISK_FAILED}"
         alive = (each for each in self._nodes.values() if each.liveness is Liveness.ALIVE)
         others_have_it = lacks_image and any(status.lacks_image in each.images for each in alive)
-        return f"{view.name} can't get the image, which others have" if others_have_it else ""
+        return f"{account.name} can't get the image, which others have" if others_have_it else ""
 
 
 def _volumes_of(task: Task) -> set[str]:

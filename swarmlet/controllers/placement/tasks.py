@@ -15,7 +15,7 @@ All members of a pod instance are on one node, or none of them anywhere (decisio
 
 Ids of new tasks are derived, not drawn: two leaders, or one with a stale view, that both find the same slot empty come
 to the same id, and the comparison 'this key must not exist' refuses the second. A later decision about the slot has
-another one, since the last task that held it is part of what is digested: that is never forgotten (see `retention`).
+another one, since the last task that held it is part of what is digested: that is never forgotten (see `dead_tasks`).
 """
 
 import hashlib

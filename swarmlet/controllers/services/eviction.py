@@ -1,4 +1,4 @@
-"""Eviction: how tasks leave their nodes. Who leaves and why is in `eligibility`; who goes where, in `placement`.
+"""Eviction: how tasks leave their nodes. `eligibility` says which tasks leave and why, `placement` where they go.
 
 Rules:
 - A successor starts elsewhere beside the task, which stops when the successor is ready: it counts as outdated in its
@@ -7,7 +7,7 @@ Rules:
 - Where both must not be at once (`runs_alone`) it is stopped first, within the disruption budget, and its slot is
   filled again when nothing of it runs any more. One that need not go stays while no node is what its service asks for.
 - Members of a pod leave together (see `plans`).
-- What a rollout has given up, and what never served at all, uses up no budget: nobody knows whether it ever will.
+- A task that a rollout has given up, or that never served, uses up no budget: nobody knows whether it ever will serve.
 - A task that serves nobody stops at once. Past the deadline of a drain everything does.
 - A global service's task belongs to its node and has no successor. It goes last: others may need it till they are gone.
 - A request for eviction that names a target is a proposal: where the target refuses the task, the request is withdrawn
@@ -53,14 +53,14 @@ class DisruptionBudget(Struct):
         serving = sum(slot.best.standing in SERVING or slot.best.id in excused for slot in slots)
         return cls(limit.of(wanted), max(0, wanted - serving))
 
-    def allows(self, view: TaskRecord) -> bool:
+    def allows(self, record: TaskRecord) -> bool:
         """Whether the only task of its slot may be stopped now."""
-        return view.standing is Standing.UNREADY or self.unavailable < self.allowed
+        return record.standing is Standing.UNREADY or self.unavailable < self.allowed
 
-    def take(self, view: TaskRecord) -> bool:
+    def take(self, record: TaskRecord) -> bool:
         """The same; if so, its slot is counted, unless it was already: as one that is not known to serve."""
-        allowed = self.allows(view)
-        if allowed and view.standing in SERVING:
+        allowed = self.allows(record)
+        if allowed and record.standing in SERVING:
             self.unavailable += 1
         return allowed
 

@@ -56,7 +56,7 @@ class Vacancy(Struct, frozen=True):
     beside: bool
     """Another task of the slot serves until this one is ready."""
     leaving: TaskRecord | None = None
-    """Whom it follows, where that one is to leave its node."""
+    """The evicted task that the new one follows, if any."""
 
     @property
     def node(self) -> NodeId | None:
@@ -130,8 +130,8 @@ class ServicePlan(Plan, kw_only=True):
     def wanted(self) -> int:
         return len(self.wanted_slots)
 
-    def stop(self, view: TaskRecord, reason: str, *because: Compare, if_others_stay: bool = False) -> None:
-        self.stops[view.id] = StopDecision(view, reason, because, if_others_stay=if_others_stay)
+    def stop(self, record: TaskRecord, reason: str, *because: Compare, if_others_stay: bool = False) -> None:
+        self.stops[record.id] = StopDecision(record, reason, because, if_others_stay=if_others_stay)
 
     def stay(self, view: ClusterView, count: int) -> None:
         """So many tasks have nowhere to go: say so, and for each node why it is not what the service asks for."""
@@ -145,12 +145,12 @@ class ServicePlan(Plan, kw_only=True):
                 self.report.per_node.setdefault(view.name_of(id_), why)
 
     def clear_slots(self) -> None:
-        """Take those who got a stop out of their slots."""
+        """Take the tasks that are to stop out of their slots."""
         if not self.stops:
             return
         for slot in list(self.slots.values()):
-            slot.updated = [view for view in slot.updated if view.id not in self.stops]
-            slot.outdated = [view for view in slot.outdated if view.id not in self.stops]
+            slot.updated = [each for each in slot.updated if each.id not in self.stops]
+            slot.outdated = [each for each in slot.outdated if each.id not in self.stops]
             if not len(slot):
                 del self.slots[slot.key]
 
@@ -177,7 +177,7 @@ def _move_on(view: ClusterView, plan: ServicePlan) -> None:
     if wait is not None:
         context = replace(context, held=True)
     for stop in rollout.no_longer_needed(view, plan.slots.values(), context, plan.compare):
-        plan.stops[stop.view.id] = stop
+        plan.stops[stop.record.id] = stop
     plan.clear_slots()
     _make_room(view, plan, context)
     _let_leave(view, plan, context)
@@ -306,7 +306,7 @@ def _make_room(view: ClusterView, plan: ServicePlan, context: RolloutContext) ->
 
 
 def _let_leave(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
-    """Those stop at once that may, or have to; who is to stop before anybody takes over asks first (`plans`)."""
+    """Stop the evicted tasks that may or must stop now. Those that stop before a successor starts are for `plans`."""
     slots, spec = plan.slots.values(), plan.service.spec
     if not any(each.eviction_reason for slot in slots for each in slot.outdated):
         return

@@ -6,7 +6,7 @@ Rules:
   more than one task.
 - Stop-first: a slot's old task stops, within the disruption budget, then its slot is empty and gets a new one.
 - Blue-green: every slot gets its new task; when all are available, all old ones stop.
-- Who follows a task that leaves its node (see `eviction`) is none of the rollout's extra tasks, and has room of its
+- The successor of an evicted task (see `eviction`) is none of the rollout's extra tasks, and has room of its
   own: a rollout that is stuck holds up no drain.
 - No more than `at_once` slots are in transition: their new task is not there yet, or is not yet available and past the
   delay after that. So a new task that does not become ready holds the rollout up, and the old ones serve on.
@@ -83,7 +83,7 @@ def no_longer_needed(
     following: list[TaskRecord] = []
     for slot in slots:
         slot_stops = list(_stops_in(view, slot, context, service))
-        stopped = {stop.view.id for stop in slot_stops}
+        stopped = {stop.record.id for stop in slot_stops}
         stops += slot_stops
         kept = _holder(slot, [each for each in slot.outdated if each.id not in stopped], context)
         next_one = follower(slot, context)
@@ -126,7 +126,7 @@ def _is_as_before(old: TaskRecord, keeper: TaskRecord, context: RolloutContext) 
 
 
 def follower(slot: Slot, context: RolloutContext) -> TaskRecord | None:
-    """Who is to take over from a task that leaves its node; None where nobody will, or nobody leaves."""
+    """The task that is to take over from an evicted one; None where there is none, or no task is evicted."""
     if not any(old.eviction_reason for old in slot.outdated):
         return None
     tasks = slot.outdated if context.awaits_switch else slot
@@ -159,7 +159,7 @@ def _keeper(outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord |
 
 
 def _holder(slot: Slot, outdated: list[TaskRecord], context: RolloutContext) -> TaskRecord | None:
-    """Whose slot it is, for now: all others are beside it. Never one that does not serve where another one does."""
+    """The task that holds the slot for now, with all others beside it. One that serves comes first."""
     keeper, new_task = _keeper(outdated, context), slot.new_task
     if keeper is None:
         return new_task
@@ -169,9 +169,9 @@ def _holder(slot: Slot, outdated: list[TaskRecord], context: RolloutContext) -> 
 
 def _above_surge(beside: list[TaskRecord], excess: int, service: Compare) -> list[StopDecision]:
     """After a scale-down fewer tasks may run beside others: the least worthy give way, the youngest first."""
-    beside = sorted(beside, key=lambda view: (view.standing, -view.task.created_at, view.id))
+    beside = sorted(beside, key=lambda each: (each.standing, -each.task.created_at, each.id))
     reason = "held back: fewer tasks may be replaced at a time"
-    return [StopDecision(view, reason, (service,)) for view in beside[: max(excess, 0)]]
+    return [StopDecision(each, reason, (service,)) for each in beside[: max(excess, 0)]]
 
 
 def room(slots: Collection[Slot], context: RolloutContext) -> int:

@@ -91,7 +91,7 @@ class ClusterView(Struct):
             for task in self.state.tasks_of(id_):
                 found[task.value.run].append(self._seen(task, observed, leases))
             for siblings in found.values():
-                siblings.sort(key=lambda view: (view.task.created_at, view.id))
+                siblings.sort(key=lambda each: (each.task.created_at, each.id))
             everyone = [each for siblings in found.values() for each in siblings]
             for kind, is_one in (
                 (self.lacking_images, any(each.status and each.status.lacks_image for each in everyone)),

@@ -142,16 +142,16 @@ class Slot(Struct):
         return len(self.outdated) + len(self.updated)
 
 
-def worth(view: TaskRecord) -> tuple[Standing, float, str]:
+def worth(record: TaskRecord) -> tuple[Standing, float, str]:
     """The better standing, then the older, then the smaller id: the same on every peer."""
-    return view.standing, -view.task.created_at, view.id
+    return record.standing, -record.task.created_at, record.id
 
 
 def slots_of(tasks: Iterable[TaskRecord], mode: Mode, revision: RevisionHash) -> dict[SlotKey, Slot]:
     slots: dict[SlotKey, Slot] = {}
-    for view in tasks:
-        key = slot_key(view.task, mode)
+    for each in tasks:
+        key = slot_key(each.task, mode)
         slot = slots.setdefault(key, Slot(key))
-        stays = view.task.revision == revision and not view.eviction_reason
-        (slot.updated if stays else slot.outdated).append(view)
+        stays = each.task.revision == revision and not each.eviction_reason
+        (slot.updated if stays else slot.outdated).append(each)
     return dict(sorted(slots.items()))
