@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 
 import pytest
-from controllers_builders import APP, FakeCluster, a_service, a_stack, a_template, refused
+from controllers_builders import APP, AS_USUAL, FakeCluster, a_service, a_stack, a_template, refused
 from job_builders import WORK, a_job
 from scaling_builders import ScaledCluster, by_cpu
 
@@ -16,6 +16,7 @@ from swarmlet.controllers.services import revision_history
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.observed import Liveness
+from swarmlet.model.revisions import RolloutState
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -106,6 +107,21 @@ def test_autoscaling_that_is_refused_is_told_once(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(chain, "POLICIES", ())
     cluster.live(60, load_milli=300)
     assert cluster.replicas > 1
+
+
+def test_a_rollback_by_the_leader_that_is_refused_pauses_the_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = two_versions(a_stack(a_service()))
+    cluster.bad_images.add("web:2")
+    cluster.deploy(a_stack(a_service(template=a_template("2"))))
+    cluster.settle()
+    monkeypatch.setattr(chain, "POLICIES", (frozen,))
+
+    cluster.now += AS_USUAL.deadline_s
+    cluster.settle()
+
+    rollout = cluster.state.rollouts[APP].value
+    assert rollout.state is RolloutState.PAUSED
+    assert rollout.reason.startswith("it can't go back to revision 1, nothing is changed today, cluster")
 
 
 def test_a_refusal_is_one_line_with_its_place() -> None:

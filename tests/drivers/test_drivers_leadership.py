@@ -1,11 +1,13 @@
 """A leader whose decisions go wrong, on real nodes: what is sound goes on, and no agent ends."""
 
+import threading
 import time
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
+from controllers_builders import FakeCluster
 from drivers_builders import nodes, until
 from msgspec.structs import replace
 
@@ -136,3 +138,25 @@ async def test_a_leader_whose_clock_leaps_gives_nothing_up(tmp_path: Path) -> No
         await leader.clocks.compare()
         assert abs(leader.clocks.now() - time.time()) < 60
         assert "ahead of most voters' clocks" in str(leader.clocks.problem())
+
+
+async def test_a_whole_pass_over_many_tasks_runs_off_the_loop_and_a_partial_one_needs_no_thread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    threads: list[threading.Thread] = []
+
+    class Watched(Passes):
+        def whole(self, situation: Situation) -> Outcome:
+            threads.append(threading.current_thread())
+            return super().whole(situation)
+
+    monkeypatch.setattr(leadership, "TASKS_ON_LOOP_MAX", 1)
+    cluster, passes = FakeCluster.of("n1"), Watched()
+    cluster.deploy(a_stack("one", "two"))
+    cluster.settle()
+    situation = Situation(cluster.state, cluster.observed, cluster.now)
+
+    assert await leadership.decide(passes, situation) == await leadership.decide(passes, situation)
+
+    (thread,) = threads
+    assert thread is not threading.current_thread()

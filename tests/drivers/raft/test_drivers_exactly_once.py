@@ -7,7 +7,9 @@ from drivers_builders import Node, Nodes, nodes, puts, until
 
 from swarmlet.drivers.raft.consensus import SUBMIT
 from swarmlet.drivers.raft.leader_calls import NotTaken
-from swarmlet.model.transaction import Delete, Put, RequestId, Transaction
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.objects import VirtualAddress
+from swarmlet.model.transaction import Delete, Put, RequestId, Transaction, put
 from swarmlet.store import Quota, StoreFull, TransactionResult, encode_transaction
 from swarmlet.store.codec import decode_result
 from swarmlet.transport import RemoteError
@@ -99,3 +101,16 @@ async def test_a_full_store_refuses_through_any_node_and_can_be_emptied(tmp_path
 
         await other.consensus.submit(Transaction((), (Delete("kv/0000"),)))
         assert (await other.consensus.submit(puts("more/", 1, 10_000))).succeeded
+
+
+async def test_a_kind_that_only_the_leader_writes_is_taken_from_no_other_peer(tmp_path: Path) -> None:
+    address = VirtualAddress(address="10.211.0.5", service=ServiceId("web.app"))
+    body = encode_transaction(Transaction((), (put(address.key, address),)))
+    async with nodes(tmp_path) as made:
+        leader, other = await made.led(), made.follower()
+
+        with pytest.raises(RemoteError) as refused:
+            await other.network.call(leader.id, SUBMIT, body, 5.0)
+
+        assert refused.value.code == NotTaken.__name__
+        assert leader.consensus.store.get(address.key) is None
