@@ -80,7 +80,7 @@ AT_ONCE_MAX = 32
 SILENT = (Liveness.SUSPECT, Liveness.DEAD)
 
 
-class TcpProbe(Enum):
+class TcpProbeResult(Enum):
     """How one ended."""
 
     REFUSED = auto()
@@ -116,12 +116,12 @@ class HostPresence:
         """Whether time may change something before anybody's liveness does."""
         return bool(self._hosts)
 
-    def heard(self, node: NodeId, probe: TcpProbe, now: float) -> bool:
+    def heard(self, node: NodeId, probe: TcpProbeResult, now: float) -> bool:
         """Whether that is news."""
         host = self._hosts.get(node)
         if host is None:
             return False
-        refused = probe is TcpProbe.REFUSED or (probe is TcpProbe.TAKEN and host.refused)
+        refused = probe is TcpProbeResult.REFUSED or (probe is TcpProbeResult.TAKEN and host.refused)
         is_news = host.probed_at is None or host.refused != refused
         host.probed_at, host.refused = now, refused
         return is_news

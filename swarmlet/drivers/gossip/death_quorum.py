@@ -14,7 +14,13 @@ from collections.abc import Callable, Mapping
 import structlog
 
 from swarmlet.controllers.nodes import deaths
-from swarmlet.controllers.nodes.deaths import SILENT, TCP_PROBE_EVERY_S, TCP_PROBE_WITHIN_S, HostPresence, TcpProbe
+from swarmlet.controllers.nodes.deaths import (
+    SILENT,
+    TCP_PROBE_EVERY_S,
+    TCP_PROBE_WITHIN_S,
+    HostPresence,
+    TcpProbeResult,
+)
 from swarmlet.controllers.outcome import DEFAULT_SETTINGS
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.id_lists import NotIds, ids_of, packed_ids
@@ -146,13 +152,13 @@ class HostProbes:
 
     async def _probe_host(self, node: NodeId) -> None:
         address = self._membership.address(node)
-        ended = TcpProbe.UNANSWERED
+        ended = TcpProbeResult.UNANSWERED
         if address is not None:
             try:
                 if await takes_connections(address, TCP_PROBE_WITHIN_S):
-                    ended = TcpProbe.TAKEN
+                    ended = TcpProbeResult.TAKEN
             except ConnectionRefusedError:
-                ended = TcpProbe.REFUSED
+                ended = TcpProbeResult.REFUSED
             except OSError as error:
                 log.warning("cannot_knock", node=node, problem=error.strerror)
                 await asyncio.sleep(TCP_PROBE_WITHIN_S)
