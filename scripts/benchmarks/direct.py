@@ -17,19 +17,19 @@ from lab.bridge import inside, join
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address
-from swarmlet.traffic.names.direct import Client, Straight, Way
-from swarmlet.traffic.names.host_rules import HostRules, Wanted
+from swarmlet.traffic.names.direct import DirectClient, Straight, Way
+from swarmlet.traffic.names.host_rules import DesiredRules, HostRules
 
 OWN_NETWORK = "SWARMLET_BENCH_NETWORK"
 SUBNET, VIRTUAL = "10.210.7.0/24", "10.211.0.0/16"
 CALLER, CALLED = 2, 3
 NAMED, HAPROXY, STRAIGHT = Address("10.211.0.1", 80), Address("10.210.7.1", 9101), Address("10.210.7.3", 80)
 MANY, FEW, TASKS_EACH, CHANGES = 1_000, 10, 10, 100
-CLIENTS = {Client(f"10.210.7.{number}", 0) for number in range(2, 250)}
+CLIENTS = {DirectClient(f"10.210.7.{number}", 0) for number in range(2, 250)}
 NEW = ("-H", "Connection: close")
 
 
-def told(services: int, changed: str = "") -> Wanted:
+def told(services: int, changed: str = "") -> DesiredRules:
     """The first service is the one that is asked; `changed` is a task of the last one."""
     ways = {Way(NAMED.host, (STRAIGHT.host,), (0,))}
     for number in range(1, services):
@@ -37,7 +37,7 @@ def told(services: int, changed: str = "") -> Wanted:
         if changed and number == services - 1:
             tasks[0] = changed
         ways.add(Way(f"10.211.{1 + number // 250}.{1 + number % 250}", tuple(tasks), (0,)))
-    return Wanted(False, 0, SUBNET, None, {}, Straight(1, frozenset((*ways, *CLIENTS))))
+    return DesiredRules(False, 0, SUBNET, None, {}, Straight(1, frozenset((*ways, *CLIENTS))))
 
 
 def milliseconds_a_change(rules: HostRules) -> list[float]:

@@ -16,7 +16,7 @@ from benchmarks.report import Row, finish, row
 from swarmlet.controllers import Outcome
 from swarmlet.controllers.outcome import Situation
 from swarmlet.controllers.passes import Passes
-from swarmlet.traffic.routes import Routes
+from swarmlet.traffic.routes import RouteTableBuilder
 
 FLEETS = ((100, 5_000, 2.0), (500, 10_000, 6.0))
 """Nodes, tasks in all, and how many milliseconds a pass of the leader may take."""
@@ -42,8 +42,8 @@ def main() -> int:
 
 
 def _routes_row(fleet: Fleet, size: str, rng: Random) -> Row:
-    routes = Routes(next(iter(fleet.nodes)))
-    spent = _after_each_change(fleet, rng, lambda: routes.look(fleet.state, fleet.observed))
+    routes = RouteTableBuilder(next(iter(fleet.nodes)))
+    spent = _after_each_change(fleet, rng, lambda: routes.update(fleet.state, fleet.observed))
     return row(f"routing table after one endpoint changed, {size}", spent, "ms", at_most=ROUTES_MS_MAX)
 
 

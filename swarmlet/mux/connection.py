@@ -10,7 +10,7 @@ Rules beside those of `mux`:
 """
 
 from swarmlet.mux import frames
-from swarmlet.mux.frames import Buffer, Frame, FrameReader, Kind, ProtocolViolation, Reason, Urgency, encode
+from swarmlet.mux.frames import Buffer, Frame, FrameKind, FrameReader, ProtocolViolation, Reason, Urgency, encode
 from swarmlet.mux.sending import Sender
 from swarmlet.mux.stream import Agreed, Ended, Event, ReadWindow, Received, Reset, Stream
 
@@ -96,7 +96,7 @@ class Connection:
         if stream.is_over:
             return
         if stream.number:
-            self._controls.append(encode(Kind.RESET, stream.number, bytes((reason,))))
+            self._controls.append(encode(FrameKind.RESET, stream.number, bytes((reason,))))
         self._close(stream)
 
     def consumed(self, stream: Stream, cost_bytes: int) -> None:
@@ -115,7 +115,7 @@ class Connection:
         leaving, self._controls = self._controls, []
         if self._owes_pong:
             self._owes_pong = False
-            leaving.append(encode(Kind.PONG, 0))
+            leaving.append(encode(FrameKind.PONG, 0))
         if self._sender.queued_bytes:
             for stream in self._sender.take(size_bytes, leaving):
                 self._close_if_done(stream)
@@ -132,7 +132,7 @@ class Connection:
         if self._asked >= ASKS_MAX:
             return False
         self._asked += 1
-        self._controls.append(encode(Kind.PING, 0))
+        self._controls.append(encode(FrameKind.PING, 0))
         return True
 
     # What the peer does.
@@ -175,7 +175,7 @@ class Connection:
             raise ProtocolViolation(f"stream {number} can't be opened after {self._their_last}")
         self._their_last = number
         if self._theirs >= self._streams_max:
-            self._answer(encode(Kind.RESET, number, bytes((Reason.REFUSED,))))
+            self._answer(encode(FrameKind.RESET, number, bytes((Reason.REFUSED,))))
             return None
         stream = self._streams[number] = self._new_stream(URGENCIES[flags >> frames.URGENCY_SHIFT & 3], is_ours=False)
         stream.number = number
@@ -184,20 +184,20 @@ class Connection:
 
     def _on_control(self, frame: Frame, events: list[Event]) -> None:
         kind, _, number, payload, _ = frame
-        if self._has_agreed == (kind == Kind.HELLO):
+        if self._has_agreed == (kind == FrameKind.HELLO):
             raise ProtocolViolation("a second hello" if self._has_agreed else "the first frame is no hello")
         match kind:
-            case Kind.HELLO:
+            case FrameKind.HELLO:
                 self._has_agreed = True
                 events.append(Agreed(*frames.decode_hello(payload)))
-            case Kind.WINDOW:
+            case FrameKind.WINDOW:
                 self._on_credit(number, payload)
-            case Kind.RESET:
+            case FrameKind.RESET:
                 stream = self._known(number)
                 if stream is not None:
                     self._close(stream)
                     events.append(Reset(stream, _reason(payload)))
-            case Kind.PING:
+            case FrameKind.PING:
                 # One answer is enough for all that were not answered yet.
                 self._owes_pong = True
 
@@ -234,7 +234,7 @@ class Connection:
             self._give_credit(0, credit_bytes)
 
     def _give_credit(self, number: int, credit_bytes: int) -> None:
-        self._controls.append(encode(Kind.WINDOW, number, frames.CREDIT.pack(credit_bytes)))
+        self._controls.append(encode(FrameKind.WINDOW, number, frames.CREDIT.pack(credit_bytes)))
 
     def _close_if_done(self, stream: Stream) -> None:
         is_done = stream.has_ended_here and stream.has_ended_there

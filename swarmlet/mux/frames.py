@@ -2,7 +2,7 @@
 
 | bytes | |
 |---|---|
-| 1 | kind (`Kind`) |
+| 1 | kind (`FrameKind`) |
 | 1 | flags of `DATA` (`OPENS`, …); 0 for all others |
 | 4 | length of what follows the header |
 | 8 | number of the stream; 0 for the connection |
@@ -47,7 +47,7 @@ class ProtocolViolation(SwarmletError):
     """A peer sent what this version of the protocol does not allow. Its connection is closed."""
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     HELLO = 0
     """lowest version, highest version (a byte each), names of features separated by spaces"""
     DATA = 1
@@ -91,19 +91,19 @@ RESERVED_BYTES = {
 }
 """What a stream leaves of the connection's window for more urgent ones."""
 
-DATA = Kind.DATA.value
+DATA = FrameKind.DATA.value
 """A plain number: it is compared and packed for each frame."""
 Frame = tuple[int, int, int, Buffer, bool]
 """Kind, flags, number of the stream, payload, whether this is its first part. A plain tuple: there are so many."""
 
 
-def encode(kind: Kind, number: int, payload: bytes = b"") -> bytes:
+def encode(kind: FrameKind, number: int, payload: bytes = b"") -> bytes:
     return HEADER.pack(kind, 0, len(payload), number) + payload
 
 
 def encode_hello(features: frozenset[str]) -> bytes:
     assert len(features) <= FEATURES_MAX
-    return encode(Kind.HELLO, 0, bytes(VERSIONS) + " ".join(sorted(features)).encode())
+    return encode(FrameKind.HELLO, 0, bytes(VERSIONS) + " ".join(sorted(features)).encode())
 
 
 def decode_hello(payload: Buffer) -> tuple[int, frozenset[str]]:

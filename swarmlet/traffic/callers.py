@@ -8,10 +8,10 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 
 from swarmlet.traffic.names.directory import NamedService
-from swarmlet.traffic.table import Caller
+from swarmlet.traffic.table import AllowedCaller
 
 
-def may_call(callers: tuple[Caller, ...] | None, host: str, client: NamedService | None) -> bool:
+def may_call(callers: tuple[AllowedCaller, ...] | None, host: str, client: NamedService | None) -> bool:
     """`host`: where it calls from. `client`: whose task is there, where that is known."""
     if callers is None:
         return True
@@ -19,7 +19,7 @@ def may_call(callers: tuple[Caller, ...] | None, host: str, client: NamedService
     return at.is_loopback or any(is_one(each, at, client) for each in callers)
 
 
-def is_one(caller: Caller, at: IPv4Address | IPv6Address, client: NamedService | None) -> bool:
+def is_one(caller: AllowedCaller, at: IPv4Address | IPv6Address, client: NamedService | None) -> bool:
     if caller.addresses:
         return at in _range(caller.addresses)
     if client is None:

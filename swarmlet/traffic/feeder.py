@@ -1,7 +1,7 @@
 """The agent's side of its host's traffic process: finds or starts it, tells it the routes, and hears its problems.
 
 Rules:
-- What changed is routed anew at once. Every `WHOLE_LOOK_EVERY_S` all services are, a few at a time, and the process is
+- What changed is routed anew at once. Every `FULL_PASS_EVERY_S` all services are, a few at a time, and the process is
   told the whole table, so that nothing lingers. One whose routes can't be derived keeps those that it had; that is
   told, and tried again every `FAULT_RETRY_S`.
 - The process is started with the first published port, and again at once when it is gone. One that was started by
@@ -38,7 +38,7 @@ from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environme
 from swarmlet.traffic.messages import (
     ALIVE_EVERY_S,
     SOCKET_NAME,
-    Kind,
+    MessageKind,
     Setup,
     Start,
     log_told,
@@ -48,17 +48,17 @@ from swarmlet.traffic.messages import (
 )
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.relay_ports import PeerPlace
-from swarmlet.traffic.routes import Routes, RouteTable, clients_here, route_to_all_here
+from swarmlet.traffic.routes import RouteTable, RouteTableBuilder, clients_here, route_to_all_here
 from swarmlet.traffic.table import HERE, PortProblem, PublishedAddress, RoutesByPort, Stamp, Update, trimmed
 
 FAULT_RETRY_S = 5.0
-WHOLE_LOOK_EVERY_S = 60.0
+FULL_PASS_EVERY_S = 60.0
 AGAIN_AT_ONCE, AGAIN_EVERY_S = 20, 0.1
 """Services; some milliseconds of the event loop."""
 CONNECT_RETRY_S = 0.02
 START_RETRY_S = 1.0
 PATIENCE_S = 5.0
-SILENT_LOOKS_MAX = 6
+SILENT_CHECKS_MAX = 6
 CREDENTIALS = struct.Struct("3i")
 SHOWN_WITHIN_S = 2.0
 NO_ANSWER = "published ports: the traffic process does not answer, and is told no changes"
@@ -83,7 +83,7 @@ class Traffic:
         """`directory`: this node's own. `keys`: those of the ring. `lineage`: which log the agreed state is of."""
         self._directory, self._setup, self._contexts = directory, setup, contexts
         self._keys, self._lineage = keys, lineage
-        self._routes, self._table = Routes(setup.node), RouteTable()
+        self._routes, self._table = RouteTableBuilder(setup.node), RouteTable()
         self._here_from: tuple[object, ...] = ()
         self._here = route_to_all_here(ClusterState(), ObservedState(), setup.node)
         self._clients: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
@@ -92,16 +92,16 @@ class Traffic:
         self._named: tuple[NamedService, ...] = ()
         self._told_services: tuple[tuple[Any, ...], ...] = ()
         """As they are told."""
-        self._told_names: dict[Kind, tuple[object, ...]] = {}
+        self._told_names: dict[MessageKind, tuple[object, ...]] = {}
         self._nodes: Mapping[NodeId, ObservedNode] = {}
-        self._whole_look_at = time.monotonic() + WHOLE_LOOK_EVERY_S
+        self._full_pass_at = time.monotonic() + FULL_PASS_EVERY_S
         self._again: list[ServiceId] = []
         """Those that have not had their turn since then."""
         self._is_certain = False
         self._has_ports = asyncio.Event()
         if setup.virtual:
             self._has_ports.set()  # tasks ask for names from their first moment
-        self._needs_look = Signal()
+        self._needs_pass = Signal()
         self._process: asyncio.StreamWriter | None = None
         self._outdated: asyncio.StreamWriter | None = None
         """The process that is to have a successor; it may be the one that is told all."""
@@ -111,7 +111,7 @@ class Traffic:
         self._port_problems: tuple[PortProblem, ...] = ()
         self._problems: tuple[str, ...] = ()
         self._heard, self._is_expected = False, False
-        """Whether the process has said something since the last look, and whether it should have."""
+        """Whether the process has said something since the last check, and whether it should have."""
         self._start_problem = ""
         self._missed_since = time.monotonic()
         self.counters: dict[str, int] = {}
@@ -135,32 +135,32 @@ class Traffic:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_process())
             group.create_task(self._end_one_that_hangs())
-            with listening(self._needs_look, *signals) as woken:
+            with listening(self._needs_pass, *signals) as woken:
                 while True:
                     woken.clear()
-                    self._look(state(), observed(), dict(statuses()))
-                    wait_s = FAULT_RETRY_S if self._table.faults else WHOLE_LOOK_EVERY_S
+                    self._reconcile(state(), observed(), dict(statuses()))
+                    wait_s = FAULT_RETRY_S if self._table.faults else FULL_PASS_EVERY_S
                     await wait_at_most(woken, AGAIN_EVERY_S if self._again else wait_s)
 
     def be_certain(self) -> None:
         """This agent has made sure that it knows all that is agreed."""
         self._is_certain = True
-        self._needs_look.set()
+        self._needs_pass.set()
 
     def renew_certificates(self) -> None:
         if self._process is not None:
-            write(self._process, Kind.CERTIFICATES, *self._contexts.pem, self._keys())
+            write(self._process, MessageKind.CERTIFICATES, *self._contexts.pem, self._keys())
 
     def poll_canaries(self, limits_s: Mapping[TaskId, float]) -> None:
         """The answers come to `on_counted`."""
         if self._process is not None:
-            write(self._process, Kind.CANARIES, limits_s)
+            write(self._process, MessageKind.CANARIES, limits_s)
 
     async def show(self) -> tuple[tuple[Any, ...], ...]:
-        """What the process carries (`Kind.SHOWN`). Raises `NoTraffic`."""
+        """What the process carries (`MessageKind.SHOWN`). Raises `NoTraffic`."""
         if self._process is None:
             raise NoTraffic(self._start_problem or "this node carries no traffic (yet)")
-        write(self._process, Kind.SHOW)
+        write(self._process, MessageKind.SHOW)
         asked = asyncio.get_running_loop().create_future()
         self._asked.append(asked)
         try:
@@ -191,13 +191,13 @@ class Traffic:
 
     # The table
 
-    def _look(self, state: ClusterState, observed: ObservedState, statuses: Mapping[TaskId, TaskStatus]) -> None:
+    def _reconcile(self, state: ClusterState, observed: ObservedState, statuses: Mapping[TaskId, TaskStatus]) -> None:
         now = time.monotonic()
-        if now >= self._whole_look_at:
-            self._whole_look_at, self._again = now + WHOLE_LOOK_EVERY_S, list(state.services)
+        if now >= self._full_pass_at:
+            self._full_pass_at, self._again = now + FULL_PASS_EVERY_S, list(state.services)
         again, self._again = self._again[:AGAIN_AT_ONCE], self._again[AGAIN_AT_ONCE:]
         is_whole = bool(again) and not self._again
-        before, self._table = self._table, self._routes.look(state, observed, again)
+        before, self._table = self._table, self._routes.update(state, observed, again)
         for fault in set(self._table.faults) - set(before.faults):
             log.error("routes_not_derived", service=fault.service, problem=fault.reason)
         here_from = state.revision, observed.nodes.get(self._setup.node), statuses, self._is_certain
@@ -218,7 +218,7 @@ class Traffic:
             self._tell_nodes(self._process, observed.nodes)
             if state.level != self._told_level:
                 self._told_level = state.level
-                write(self._process, Kind.LEVEL, state.level)
+                write(self._process, MessageKind.LEVEL, state.level)
             if self._setup.virtual:
                 self._tell_names(self._process, Stamp(self._lineage(), state.revision))
                 if self._is_certain:  # else this agent has yet to hear of most
@@ -234,7 +234,7 @@ class Traffic:
         if told is not None and not is_whole:
             others = {published: routes.get(published) for published in changed(told, routes)}
         stamp = Stamp(self._lineage(), revision)
-        write(process, Kind.UPDATE, Update(stamp, self._is_certain, told is None or is_whole, others).pack())
+        write(process, MessageKind.UPDATE, Update(stamp, self._is_certain, told is None or is_whole, others).pack())
 
     def _tell_ingress(self, process: asyncio.StreamWriter, state: ClusterState) -> None:
         """Rules after the routes that they lead to, and then the certificates of their hosts."""
@@ -243,10 +243,10 @@ class Traffic:
             # Signing takes a while. Rules open the port, where handshakes fail until the certificates are there.
             certificates = [*self.certificates.news(state, {rule.host for rule in self._table.rules}, self._is_certain)]
         rules = self._is_certain, self._table.rules
-        if self._told_names.get(Kind.INGRESS) != rules:
+        if self._told_names.get(MessageKind.INGRESS) != rules:
             stamp = Stamp(self._lineage(), state.revision)
-            write(process, Kind.INGRESS, stamp, self._is_certain, tuple(map(trimmed, self._table.rules)))
-            self._told_names[Kind.INGRESS] = rules
+            write(process, MessageKind.INGRESS, stamp, self._is_certain, tuple(map(trimmed, self._table.rules)))
+            self._told_names[MessageKind.INGRESS] = rules
         for news in certificates:
             write(process, *news)
 
@@ -255,20 +255,20 @@ class Traffic:
         if self._table.named is not self._named:
             self._named, self._told_services = self._table.named, tuple(map(trimmed, self._table.named))
         services, clients = (self._is_certain, self._told_services), self._clients
-        if self._told_names.get(Kind.SERVICES) != services:
-            write(process, Kind.SERVICES, stamp, *services)
-        if self._told_names.get(Kind.CLIENTS) != clients:
-            write(process, Kind.CLIENTS, *clients)
-        self._told_names |= {Kind.SERVICES: services, Kind.CLIENTS: clients}
+        if self._told_names.get(MessageKind.SERVICES) != services:
+            write(process, MessageKind.SERVICES, stamp, *services)
+        if self._told_names.get(MessageKind.CLIENTS) != clients:
+            write(process, MessageKind.CLIENTS, *clients)
+        self._told_names |= {MessageKind.SERVICES: services, MessageKind.CLIENTS: clients}
 
     def _tell_node_names(self, process: asyncio.StreamWriter, nodes: Iterable[ObservedNode]) -> None:
         # A host that was made anew may have the name of the one before: the living one has it.
         found = {
             each.name: each.address.host for each in sorted(nodes, key=lambda each: each.liveness is Liveness.ALIVE)
         }
-        if self._told_names.get(Kind.NODES) != (found,):
-            write(process, Kind.NODES, found)
-            self._told_names[Kind.NODES] = (found,)
+        if self._told_names.get(MessageKind.NODES) != (found,):
+            write(process, MessageKind.NODES, found)
+            self._told_names[MessageKind.NODES] = (found,)
 
     def _tell_nodes(self, process: asyncio.StreamWriter, nodes: Mapping[NodeId, ObservedNode]) -> None:
         before, self._nodes = self._nodes, nodes
@@ -280,9 +280,9 @@ class Traffic:
             if known is None or _place(known) != _place(node):
                 moved.append((id_, *_place(node)))
             if node.liveness is Liveness.DEAD and (known is None or known.liveness is not Liveness.DEAD):
-                write(process, Kind.SILENT, id_)
+                write(process, MessageKind.SILENT, id_)
         if moved:
-            write(process, Kind.PEERS, moved)
+            write(process, MessageKind.PEERS, moved)
 
     # The process
 
@@ -307,15 +307,15 @@ class Traffic:
                 await asyncio.sleep(AGAIN_EVERY_S)  # it takes connections, and ends them
 
     async def _end_one_that_hangs(self) -> None:
-        """Nobody's bytes pass through it any more. Looks are counted, and no time: this agent may have stood still."""
-        looks = 0
+        """Nobody's bytes pass through it any more. Checks are counted, not time: this agent may have stood still."""
+        checks = 0
         while True:
             await asyncio.sleep(ALIVE_EVERY_S)
-            looks = looks + 1 if self._is_expected and not self._heard else 0
+            checks = checks + 1 if self._is_expected and not self._heard else 0
             self._heard = False
-            if looks >= SILENT_LOOKS_MAX:
+            if checks >= SILENT_CHECKS_MAX:
                 log.error("traffic_process_hangs", pid=self._process_id, hint="it is ended, and another one started")
-                looks, self._is_expected = 0, False
+                checks, self._is_expected = 0, False
                 with suppress(ProcessLookupError):
                     os.kill(self._process_id, signal.SIGKILL)
 
@@ -361,33 +361,33 @@ class Traffic:
         log.info("traffic_process_to_be_succeeded", version=self._setup.version)
         with suppress(OSError):  # only root may give more than the process was started with
             resource.prlimit(self._process_id, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
-        write(self._outdated, Kind.SUCCEED, self._setup, command(self._directory), environment())
+        write(self._outdated, MessageKind.SUCCEED, self._setup, command(self._directory), environment())
 
     def _on_message(self, process: asyncio.StreamWriter, kind: str, what: tuple[Any, ...]) -> None:
         self._heard = True
         match kind:
-            case Kind.SETUP:
+            case MessageKind.SETUP:
                 self._on_setup(process, what[0])
-            case Kind.REFUSED:
+            case MessageKind.REFUSED:
                 self._told = None
                 if self._is_certain:
-                    self._needs_look.set()  # else there will be a look as soon as this agent knows more
-            case Kind.ALIVE:
+                    self._needs_pass.set()  # else there will be a pass as soon as this agent knows more
+            case MessageKind.ALIVE:
                 self._is_expected = True
-            case Kind.REPORT:
+            case MessageKind.REPORT:
                 self.counters, ports, self._problems = what
                 self._port_problems = tuple(
                     PortProblem(PublishedAddress(*published), reason) for published, reason in ports
                 )
-            case Kind.SERVED:
+            case MessageKind.SERVED:
                 self.served = tuple(Measured(*each) for each in what[0])
-            case Kind.USED:
+            case MessageKind.USED:
                 self.on_use(*what)
-            case Kind.COUNTED:
+            case MessageKind.COUNTED:
                 self.on_counted(*what)
-            case Kind.SHOWN:
+            case MessageKind.SHOWN:
                 self._on_shown(what[0])
-            case Kind.LOG:
+            case MessageKind.LOG:
                 log_told(*what)
 
     def _on_shown(self, ports: tuple[tuple[Any, ...], ...]) -> None:
@@ -406,7 +406,7 @@ class Traffic:
             self.renew_certificates()
             if self.certificates is not None:
                 self.certificates.begin()
-            self._needs_look.set()
+            self._needs_pass.set()
 
 
 def _peer_of(writer: asyncio.StreamWriter) -> int:

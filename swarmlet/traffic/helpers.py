@@ -23,7 +23,7 @@ from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.ingress.measures import together as together_served
 from swarmlet.traffic.launch import command, environment, launch
 from swarmlet.traffic.life import Life, Stage
-from swarmlet.traffic.messages import Kind, Setup, Start, log_told, read_all, tell_log, write
+from swarmlet.traffic.messages import MessageKind, Setup, Start, log_told, read_all, tell_log, write
 from swarmlet.traffic.plane import DataPlane, Report
 from swarmlet.traffic.shown import ShownPort, shown_ports, together
 from swarmlet.traffic.table import PublishedAddress
@@ -32,7 +32,7 @@ from swarmlet.transport.task_scope import TaskScope
 OUTPUT_NAME = "traffic-helper.log"
 """As that of the first process."""
 REPLACED_AFTER_S = 1.0
-LOOK_EVERY_S = 1.0
+TICK_S = 1.0
 SHOWN_WITHIN_S = 0.2
 HANDED_AT_ONCE, PORT_BYTES_MAX = 64, 256
 
@@ -83,7 +83,7 @@ class Helpers:
             answer(own)
             return
         for helper in self._ready:
-            write(helper.control, Kind.SHOW)
+            write(helper.control, MessageKind.SHOW)
 
         def answer_for_all() -> None:
             answer(together([own, *(helper.shown for helper in self._ready)]))
@@ -158,20 +158,20 @@ class Helpers:
 
     def _on_message(self, helper: _Helper, kind: str, what: tuple[object, ...]) -> None:
         match kind:
-            case Kind.SETUP:
+            case MessageKind.SETUP:
                 self._ready.append(helper)
                 log.info("traffic_helper_started", pid=what[1])
-            case Kind.REPORT:
+            case MessageKind.REPORT:
                 helper.report = what  # type: ignore[assignment]
-            case Kind.SERVED:
+            case MessageKind.SERVED:
                 helper.served = [Measured(*each) for each in what[0]]  # type: ignore[attr-defined]
-            case Kind.SHOWN:
+            case MessageKind.SHOWN:
                 helper.shown = shown_ports(what[0])  # type: ignore[arg-type]
-            case Kind.USED:
+            case MessageKind.USED:
                 self._plane.tell_use(*what)  # type: ignore[arg-type]
-            case Kind.COUNTED:
+            case MessageKind.COUNTED:
                 self._plane.tell_counted(*what)  # type: ignore[arg-type]
-            case Kind.LOG:
+            case MessageKind.LOG:
                 log_told(*what)  # type: ignore[arg-type]
 
 
@@ -181,40 +181,40 @@ async def help_out(start: Start) -> None:
     control, clients = (socket.socket(fileno=number) for number in start.helps)
     clients.setblocking(False)
     reader, first = await asyncio.open_unix_connection(sock=control)
-    tell_log(lambda *event: write(first, Kind.LOG, *event))
+    tell_log(lambda *event: write(first, MessageKind.LOG, *event))
     plane = DataPlane(start)
     plane.proxy.listens = False
-    plane.tell_use = lambda service: write(first, Kind.USED, service)
-    plane.tell_counted = lambda counts: write(first, Kind.COUNTED, counts)
+    plane.tell_use = lambda service: write(first, MessageKind.USED, service)
+    plane.tell_counted = lambda counts: write(first, MessageKind.COUNTED, counts)
     await plane.open(start)
     loop, life = asyncio.get_running_loop(), Life(0.0, time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, first.close)
     loop.add_reader(clients, _take_clients, clients, plane)
-    write(first, Kind.SETUP, start.setup, os.getpid())
+    write(first, MessageKind.SETUP, start.setup, os.getpid())
     hearing, reported, served = asyncio.create_task(_hear(reader, first, plane)), None, list[Measured]()
     while True:
         now, is_led = time.monotonic(), not hearing.done()
-        stage = life.look(now, has_agent=is_led, can_be_found=False, connections=plane.connections)
+        stage = life.tick(now, has_agent=is_led, can_be_found=False, connections=plane.connections)
         if stage is Stage.OVER:
             break
         if stage is Stage.DRAINING:
             plane.stop_accepting()
         elif (report := plane.report()) != reported:
-            write(first, Kind.REPORT, *report)
+            write(first, MessageKind.REPORT, *report)
             reported = report
         if (measured := plane.measured()) != served:
-            write(first, Kind.SERVED, measured)
+            write(first, MessageKind.SERVED, measured)
             served = measured
-        await asyncio.sleep(LOOK_EVERY_S)
-        await plane.look_after(is_led)
+        await asyncio.sleep(TICK_S)
+        await plane.tick(is_led)
     await hearing
     await plane.close()
 
 
 async def _hear(reader: asyncio.StreamReader, first: asyncio.StreamWriter, plane: DataPlane) -> None:
     async for kind, what in read_all(reader):
-        if kind == Kind.SHOW:
-            write(first, Kind.SHOWN, plane.show())
+        if kind == MessageKind.SHOW:
+            write(first, MessageKind.SHOWN, plane.show())
         else:
             plane.hear(kind, what)
 

@@ -27,8 +27,8 @@ class Life:
         self._agent_seen_at = now
         self._let_go_at = now
 
-    def look(self, now: float, *, has_agent: bool, can_be_found: bool, connections: int) -> Stage:
-        """To be called every now and then; what it says holds until the next look."""
+    def tick(self, now: float, *, has_agent: bool, can_be_found: bool, connections: int) -> Stage:
+        """To be called every now and then; what it says holds until the next tick."""
         if has_agent:
             self._agent_seen_at = now
         elif not can_be_found or now - self._agent_seen_at > self._away_max_s:

@@ -17,14 +17,14 @@ from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
-from swarmlet.traffic.messages import Kind, Setup, Start
+from swarmlet.traffic.messages import MessageKind, Setup, Start
 from swarmlet.traffic.names.host import ALL_ADDRESSES, HostNames
 from swarmlet.traffic.names.host_rules import remove_rules
 from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.relay import RelayServer
 from swarmlet.traffic.relay_ports import PeerPlace
 from swarmlet.traffic.shown import ShownPort, marked
-from swarmlet.traffic.table import ANY_PORT, BACKEND, HERE, PortProblem, PublishedAddress, Stamp, Table, Update
+from swarmlet.traffic.table import ANY_PORT, BACKEND, HERE, PortProblem, PublishedAddress, ReceivedTable, Stamp, Update
 from swarmlet.traffic.to_nodes import ToNodes
 from swarmlet.transport import CannotListen, PeerNetwork
 from swarmlet.transport.accepting import BATCH_MAX
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from swarmlet.traffic.ingress.engine import Ingress
     from swarmlet.traffic.ingress.envoy.front import EnvoyFront
 
-LOOK_FOR_LOST_EVERY_S = 10.0
+LOST_CHECK_EVERY_S = 10.0
 USE_TOLD_EVERY_S = 1.0
 CLIENTS_TOLD_SINCE = 5
 """The feature level from which on all nodes understand whose connection a relay is for."""
@@ -67,7 +67,7 @@ class DataPlane:
         # Before the proxy sees them: it closes what no table names.
         names_at = Address(ALL_ADDRESSES, self._names_port)
         self._names_listener = inherited.pop(names_at, None) if start.setup.virtual else None
-        self._table, self._here = Table(), dict[tuple[TaskId, int], Address]()
+        self._table, self._here = ReceivedTable(), dict[tuple[TaskId, int], Address]()
         self._living: tuple[object, set[NodeId]] = None, set()
         """Of which routes, and the nodes whose tasks serve by them."""
         self.proxy = Proxy(node, host, self._nodes.open_relay, published, inherited, shared=self._shared)
@@ -85,7 +85,7 @@ class DataPlane:
         self.tell_use: Callable[[ServiceId], None] = lambda _service: None
         """Who hears that a service is used that sleeps otherwise."""
         self.tell_counted: Callable[[CountsByTask], None] = lambda _counts: None
-        self._look_for_lost_at = time.monotonic() + LOOK_FOR_LOST_EVERY_S
+        self._lost_check_at = time.monotonic() + LOST_CHECK_EVERY_S
 
     async def open(self, start: Start) -> None:
         if self._relay_listener is None:
@@ -98,14 +98,16 @@ class DataPlane:
         await self._network.start(self._relay_listener)
         self._network.inbound.batch_max = BATCH_MAX  # relays keep pace with the clients of published ports
         self._network.inbound.open()
-        self.hear(Kind.PEERS, (start.peers,))
-        self.hear(Kind.LEVEL, (start.level,))
+        self.hear(MessageKind.PEERS, (start.peers,))
+        self.hear(MessageKind.LEVEL, (start.level,))
         if start.rules:
-            self.hear(Kind.INGRESS, start.rules)  # before the table, with which all that nobody names is closed
-            self.hear(Kind.HOST_CERTIFICATES, start.host_certificates)
+            self.hear(MessageKind.INGRESS, start.rules)  # before the table, with which all that nobody names is closed
+            self.hear(MessageKind.HOST_CERTIFICATES, start.host_certificates)
         if start.table:
-            self.hear(Kind.UPDATE, (start.table,))
-        for kind, what in zip((Kind.SERVICES, Kind.CLIENTS, Kind.NODES), start.names, strict=False):
+            self.hear(MessageKind.UPDATE, (start.table,))
+        for kind, what in zip(
+            (MessageKind.SERVICES, MessageKind.CLIENTS, MessageKind.NODES), start.names, strict=False
+        ):
             self.hear(kind, what)
         if self._names is not None:
             await self._names.open(self._names_listener)
@@ -126,30 +128,30 @@ class DataPlane:
     def hear(self, kind: str, what: tuple[Any, ...]) -> bool:
         """False: an update of the table that is refused."""
         match kind:
-            case Kind.UPDATE:
+            case MessageKind.UPDATE:
                 return self._take(Update.unpack(what[0]))
-            case Kind.PEERS:
+            case MessageKind.PEERS:
                 self._learn_peers(what[0])
-            case Kind.INGRESS:
+            case MessageKind.INGRESS:
                 self._learn_rules(*what)
-            case Kind.HOST_CERTIFICATES | Kind.CHALLENGES if self._ingress is not None:
+            case MessageKind.HOST_CERTIFICATES | MessageKind.CHALLENGES if self._ingress is not None:
                 certificates = self._ingress.certificates
-                (certificates.learn if kind == Kind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
-            case Kind.CANARIES if self._ingress is not None:
+                (certificates.learn if kind == MessageKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
+            case MessageKind.CANARIES if self._ingress is not None:
                 self.tell_counted(self._ingress.canaries.poll(what[0]))
-            case Kind.SERVICES if self._names is not None:
+            case MessageKind.SERVICES if self._names is not None:
                 stamp, is_certain, services = what
                 self._names.learn_services(Stamp(*stamp), is_certain, services)
-            case Kind.CLIENTS:
+            case MessageKind.CLIENTS:
                 self._learn_clients(*what)
-            case Kind.NODES if self._names is not None:
+            case MessageKind.NODES if self._names is not None:
                 self._names.learn_nodes(*what)
-            case Kind.LEVEL:
+            case MessageKind.LEVEL:
                 self._level = what[0]
                 self.proxy.tasks.tells_clients = self._level >= CLIENTS_TOLD_SINCE
-            case Kind.SILENT:
+            case MessageKind.SILENT:
                 self._network.end_unanswered(what[0])
-            case Kind.CERTIFICATES:
+            case MessageKind.CERTIFICATES:
                 chain, trusted, keys = what
                 self._contexts.use(chain, trusted)
                 self._network.drop_unvouched(keys)
@@ -257,20 +259,20 @@ class DataPlane:
         """What the ingress has served."""
         return self._ingress.measured() if self._ingress is not None else []
 
-    async def look_after(self, has_agent: bool) -> None:
+    async def tick(self, has_agent: bool) -> None:
         """To be called every second or so."""
         if has_agent and self._names is not None:
             self._names.note_agent()
         sleepers = self.proxy.sleepers_in_use()
         if self._ingress is not None:
-            self._ingress.look()
+            self._ingress.tick()
             sleepers |= self._ingress.sleepers_in_use()
         for service in sleepers:
             self._used(service)
-        self.proxy.tasks.here.look(self._subnet)
+        self.proxy.tasks.here.tick(self._subnet)
         now = time.monotonic()
-        if now >= self._look_for_lost_at:
-            self._look_for_lost_at = now + LOOK_FOR_LOST_EVERY_S
+        if now >= self._lost_check_at:
+            self._lost_check_at = now + LOST_CHECK_EVERY_S
             if self._may_find_rules:  # not at the start: the process before this one may still see to them
                 self._may_find_rules = False
                 await asyncio.to_thread(remove_rules, self._names_port)

@@ -26,7 +26,7 @@ from swarmlet.traffic.life import Life, Stage
 from swarmlet.traffic.messages import (
     ALIVE_EVERY_S,
     SOCKET_NAME,
-    Kind,
+    MessageKind,
     Setup,
     Start,
     read_all,
@@ -36,7 +36,7 @@ from swarmlet.traffic.messages import (
 )
 from swarmlet.traffic.plane import DataPlane, Report
 
-LOOK_EVERY_S = 1.0
+TICK_S = 1.0
 EVENTS_KEPT_MAX = 200
 """Of the log, while there is no agent: the latest."""
 
@@ -47,8 +47,8 @@ class TrafficProcess:
     def __init__(self, directory: Path, start: Start) -> None:
         self._directory, self._setup = directory, start.setup
         self._plane = DataPlane(start)
-        self._plane.tell_use = partial(self._tell_agent, Kind.USED)
-        self._plane.tell_counted = partial(self._tell_agent, Kind.COUNTED)
+        self._plane.tell_use = partial(self._tell_agent, MessageKind.USED)
+        self._plane.tell_counted = partial(self._tell_agent, MessageKind.COUNTED)
         self._helpers = Helpers(directory, start.setup, self._plane)
         self._life = Life(start.setup.away_max_s, time.monotonic())
         self._server: asyncio.Server | None = None
@@ -73,9 +73,9 @@ class TrafficProcess:
             os.close(start.ready)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, process._let_go)
         log.info("traffic_process_started", pid=os.getpid(), version=start.setup.version)
-        while process._look() is not Stage.OVER:
-            await asyncio.sleep(LOOK_EVERY_S)
-            await process._plane.look_after(process._agent is not None)
+        while process._tick() is not Stage.OVER:
+            await asyncio.sleep(TICK_S)
+            await process._plane.tick(process._agent is not None)
         await process._helpers.close()
         await process._plane.close()
 
@@ -92,11 +92,11 @@ class TrafficProcess:
 
     # Its life
 
-    def _look(self) -> Stage:
+    def _tick(self) -> Stage:
         has_agent = self._agent is not None
         is_found = has_agent or self._can_be_found()
         connections = self._plane.connections
-        stage = self._life.look(time.monotonic(), has_agent=has_agent, can_be_found=is_found, connections=connections)
+        stage = self._life.tick(time.monotonic(), has_agent=has_agent, can_be_found=is_found, connections=connections)
         if stage is Stage.SERVING:
             self._plane.regain_relay_port()
             self._report()
@@ -137,9 +137,9 @@ class TrafficProcess:
         if before is not None:
             before.close()
         self._plane.expect_sender()
-        write(writer, Kind.SETUP, self._setup, os.getpid())
+        write(writer, MessageKind.SETUP, self._setup, os.getpid())
         while self._events:
-            write(writer, Kind.LOG, *self._events.popleft())
+            write(writer, MessageKind.LOG, *self._events.popleft())
         try:
             async for kind, what in read_all(reader):
                 if self._agent is writer:
@@ -152,14 +152,14 @@ class TrafficProcess:
             writer.close()
 
     def _on_message(self, agent: asyncio.StreamWriter, kind: str, what: tuple[Any, ...]) -> None:
-        if kind == Kind.SUCCEED:
+        if kind == MessageKind.SUCCEED:
             self._succeed(*what)
-        elif kind == Kind.SHOW:
-            self._helpers.show(lambda ports: write(agent, Kind.SHOWN, ports))
+        elif kind == MessageKind.SHOW:
+            self._helpers.show(lambda ports: write(agent, MessageKind.SHOWN, ports))
         elif self._plane.hear(kind, what):
             self._helpers.tell(kind, what)
         else:
-            write(agent, Kind.REFUSED)
+            write(agent, MessageKind.REFUSED)
 
     # A successor
 
@@ -195,15 +195,15 @@ class TrafficProcess:
         report = self._helpers.with_theirs(self._plane.report())
         if self._agent is not None and time.monotonic() >= self._alive_at + ALIVE_EVERY_S:
             self._alive_at = time.monotonic()
-            write(self._agent, Kind.ALIVE)
+            write(self._agent, MessageKind.ALIVE)
             if (served := self._helpers.with_served(self._plane.measured())) != self._served:
                 self._served = served
-                write(self._agent, Kind.SERVED, served)
+                write(self._agent, MessageKind.SERVED, served)
         if self._agent is not None and report != self._reported:
             self._reported = report
-            write(self._agent, Kind.REPORT, *report)
+            write(self._agent, MessageKind.REPORT, *report)
 
-    def _tell_agent(self, kind: Kind, what: object) -> None:
+    def _tell_agent(self, kind: MessageKind, what: object) -> None:
         if self._agent is not None:
             write(self._agent, kind, what)
 
@@ -211,7 +211,7 @@ class TrafficProcess:
         if self._agent is None:
             self._events.append(event)
         else:
-            write(self._agent, Kind.LOG, *event)
+            write(self._agent, MessageKind.LOG, *event)
 
 
 async def _is_served(directory: Path) -> bool:

@@ -110,7 +110,7 @@ class Proxy:
     ) -> None:
         """Costs what is another in it, unless ports come or go; `is_whole` compares all with the listeners.
 
-        `owners`: as in `Table`.
+        `owners`: as in `ReceivedTable`.
         """
         if self._closed:
             return

@@ -26,7 +26,7 @@ from swarmlet.transport.time_limits import TimeLimits
 CONNECT_TIMEOUT_S = 2.5
 """Less than the other end waits for the answer."""
 
-DRAIN_LOOK_S = 0.05
+DRAIN_POLL_S = 0.05
 BAD_HEADER = "the relay's header is not a task and a port"
 NOBODY_LISTENS = "the task does not listen there"
 
@@ -50,7 +50,7 @@ class NotPassedOn(SwarmletError):
         super().__init__(f"nothing is passed on to node {node}: {reason}")
 
 
-class Asked(NamedTuple):
+class RelayHeader(NamedTuple):
     """What the header of a relay says."""
 
     task: TaskId
@@ -60,13 +60,13 @@ class Asked(NamedTuple):
     """Its address; empty where the task is to see this node. Releases before feature level 5 understand no other."""
 
 
-def encode_header(asked: Asked) -> bytes:
+def encode_header(asked: RelayHeader) -> bytes:
     if asked.client:
         return msgpack.packb(asked)
     return msgpack.packb(asked[:2] if asked.protocol == TCP else asked[:3])
 
 
-def decode_header(header: bytes) -> Asked:
+def decode_header(header: bytes) -> RelayHeader:
     """Raises `RelayRefused` for what no proxy sends."""
     try:
         found = msgpack.unpackb(header, use_list=False)
@@ -74,11 +74,11 @@ def decode_header(header: bytes) -> Asked:
         raise RelayRefused("?", "the relay's header is not msgpack") from error
     match found:
         case (str(task), int(target_port)):
-            return Asked(TaskId(task), target_port)
+            return RelayHeader(TaskId(task), target_port)
         case (str(task), int(target_port), "udp"):
-            return Asked(TaskId(task), target_port, UDP)
+            return RelayHeader(TaskId(task), target_port, UDP)
         case (str(task), int(target_port), "tcp", str(client)) if is_ip_address(client):
-            return Asked(TaskId(task), target_port, TCP, client)
+            return RelayHeader(TaskId(task), target_port, TCP, client)
     raise RelayRefused("?", BAD_HEADER)
 
 
@@ -151,7 +151,7 @@ class RelayServer:
         """Returns when all have ended, or the time is up."""
         until = time.monotonic() + within_s
         while self._pipes and time.monotonic() < until:  # noqa: ASYNC110 - once in an agent's life
-            await asyncio.sleep(DRAIN_LOOK_S)
+            await asyncio.sleep(DRAIN_POLL_S)
 
     async def close(self) -> None:
         """Ends all relays to local tasks."""

@@ -38,7 +38,7 @@ from swarmlet.traffic.ingress.rules import Rule
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.table import (
     ANY_PORT,
-    Caller,
+    AllowedCaller,
     Choice,
     PublishedAddress,
     Route,
@@ -90,11 +90,11 @@ class RouteTable(Struct, frozen=True):
 
     @classmethod
     def of(cls, state: ClusterState, observed: ObservedState, local: NodeId) -> "RouteTable":
-        return Routes(local).look(state, observed)
+        return RouteTableBuilder(local).update(state, observed)
 
 
-class Routes:
-    """A node's table as time goes by: a look costs what changed since the one before."""
+class RouteTableBuilder:
+    """A node's table as time goes by: an update costs what changed since the one before."""
 
     def __init__(self, local: NodeId) -> None:
         self._local = local
@@ -105,7 +105,7 @@ class Routes:
         self._faults: dict[ServiceId, RouteFault] = {}
         self._table = RouteTable()
 
-    def look(self, state: ClusterState, observed: ObservedState, again: Collection[ServiceId] = ()) -> RouteTable:
+    def update(self, state: ClusterState, observed: ObservedState, again: Collection[ServiceId] = ()) -> RouteTable:
         """The same object as before where nothing is another. `again`: derived anew, whether dirty or not."""
         dirty, faults, is_other = self._dirty.take(state, observed), dict(self._faults), False
         gone = self._claims.keys() - state.services.keys()
@@ -178,7 +178,9 @@ def _routes_of(
     spec = state.services[service].value.spec
     said = spec.allow_from
     callers = (
-        None if said is None else tuple(Caller(*(getattr(each, name) for name in Caller._fields)) for each in said)
+        None
+        if said is None
+        else tuple(AllowedCaller(*(getattr(each, name) for name in AllowedCaller._fields)) for each in said)
     )
     routes = {}
     for published in _published(spec.template, running):

@@ -66,7 +66,7 @@ class Choice(NamedTuple):
 USUAL = Choice()
 
 
-class Caller(NamedTuple):
+class AllowedCaller(NamedTuple):
     """Who may call a service that names its callers: the tasks of a service or of a network, or whoever has one of the
     addresses."""
 
@@ -83,7 +83,7 @@ class Route(NamedTuple):
     """Sorted by task; may be empty."""
     unheard: tuple[TaskId, ...] = ()
     """Tasks that should serve, and of which their nodes have not said (yet) whether they do."""
-    callers: tuple[Caller, ...] | None = None
+    callers: tuple[AllowedCaller, ...] | None = None
     """None: whoever reaches it."""
     sleeps: bool = False
     """While nobody uses it, it has no tasks: the first client waits for one."""
@@ -177,7 +177,7 @@ def at_port(route: Route, port: int) -> Route:
     return route._replace(endpoints=(*found, *own), callers=callers_at(route.callers, port))
 
 
-def callers_at(callers: tuple[Caller, ...] | None, *ports: int) -> tuple[Caller, ...] | None:
+def callers_at(callers: tuple[AllowedCaller, ...] | None, *ports: int) -> tuple[AllowedCaller, ...] | None:
     """Those who may call one of these ports of the tasks."""
     return callers and tuple(
         each._replace(ports=()) for each in callers if not each.ports or not {*ports}.isdisjoint(each.ports)
@@ -193,11 +193,11 @@ def _route(
     choice: tuple[Any, ...] = (),
 ) -> Route:
     found = (RoutedEndpoint(node, task, port, at and Address(*at), *more) for node, task, port, at, *more in endpoints)
-    named = callers and tuple(Caller(*each) for each in callers)
+    named = callers and tuple(AllowedCaller(*each) for each in callers)
     return Route(service, tuple(found), unheard, named, sleeps, Choice(*choice))
 
 
-class Table:
+class ReceivedTable:
     """As the traffic process has it."""
 
     def __init__(self) -> None:

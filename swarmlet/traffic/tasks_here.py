@@ -40,7 +40,7 @@ class TasksHere:
         self._answered_at = float("-inf")
         """A client, by its own address."""
 
-    def look(self, subnet: str) -> None:
+    def tick(self, subnet: str) -> None:
         """To be called now and then. `subnet`: of this node's containers."""
         self._own = ""
         with suppress(OSError):  # the kernel can't be asked now

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Awaitable, Callable
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.traffic.relay import BAD_HEADER, NOBODY_LISTENS, Asked, OpenRelay, encode_header
+from swarmlet.traffic.relay import BAD_HEADER, NOBODY_LISTENS, OpenRelay, RelayHeader, encode_header
 from swarmlet.traffic.table import UDP, RoutedEndpoint
 from swarmlet.traffic.tasks_here import TasksHere
 from swarmlet.transport import RemoteError
@@ -34,7 +34,7 @@ class ToTasks:
         if endpoint.local_address is not None:
             await self._limits.within(timeout_s, self.here.connect(endpoint.local_address, protocol, client))
         else:
-            asked = Asked(endpoint.task, endpoint.target_port, client=client if self.tells_clients else "")
+            asked = RelayHeader(endpoint.task, endpoint.target_port, client=client if self.tells_clients else "")
             try:
                 await self._open_relay(endpoint.node, encode_header(asked), lambda: protocol, timeout_s)
             except RemoteError as refused:
@@ -50,5 +50,5 @@ class ToTasks:
         self, endpoint: RoutedEndpoint, factory: Callable[[], asyncio.Protocol], timeout_s: float
     ) -> Awaitable[object]:
         """To a task elsewhere, for all clients."""
-        header = encode_header(Asked(endpoint.task, endpoint.target_port, UDP))
+        header = encode_header(RelayHeader(endpoint.task, endpoint.target_port, UDP))
         return self._open_relay(endpoint.node, header, factory, timeout_s)

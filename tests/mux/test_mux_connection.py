@@ -17,7 +17,7 @@ from swarmlet.mux import (
     connection,
 )
 from swarmlet.mux.connection import ASK_AFTER_S, ASKS_MAX
-from swarmlet.mux.frames import HEADER, PAYLOAD_BYTES_MAX, STREAM_WINDOW_BYTES, VERSIONS, Kind, encode
+from swarmlet.mux.frames import HEADER, PAYLOAD_BYTES_MAX, STREAM_WINDOW_BYTES, VERSIONS, FrameKind, encode
 
 
 def test_a_question_and_its_answer_are_a_stream_that_is_over_on_both_sides() -> None:
@@ -223,11 +223,11 @@ def test_one_stream_too_many_is_refused_and_may_be_tried_again(monkeypatch: pyte
 
 
 def test_a_hello_agrees_on_a_version_and_ignores_features_it_does_not_know() -> None:
-    newer = encode(Kind.HELLO, 0, bytes((VERSIONS[0], 9)) + b"datagrams  zstd")
+    newer = encode(FrameKind.HELLO, 0, bytes((VERSIONS[0], 9)) + b"datagrams  zstd")
 
     assert Connection(has_dialled=False).receive(newer) == [Agreed(VERSIONS[1], frozenset({"datagrams", "zstd"}))]
     with pytest.raises(ProtocolViolation, match="speaks versions 8 to 9"):
-        Connection(has_dialled=False).receive(encode(Kind.HELLO, 0, bytes((8, 9))))
+        Connection(has_dialled=False).receive(encode(FrameKind.HELLO, 0, bytes((8, 9))))
 
 
 def test_frames_of_unknown_kinds_are_skipped() -> None:

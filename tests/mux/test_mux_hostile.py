@@ -16,7 +16,7 @@ from swarmlet.mux.frames import (
     HEADER,
     OPENS,
     STREAM_WINDOW_BYTES,
-    Kind,
+    FrameKind,
     encode,
     encode_hello,
 )
@@ -25,14 +25,14 @@ HELLO = encode_hello(frozenset())
 
 
 def data(number: int, payload: bytes = b"", flags: int = 0) -> bytes:
-    return HEADER.pack(Kind.DATA, flags, len(payload), number) + payload
+    return HEADER.pack(FrameKind.DATA, flags, len(payload), number) + payload
 
 
 @pytest.mark.parametrize(
     ("sent", "problem"),
     [
         (data(1, flags=OPENS), "no hello"),
-        (encode(Kind.HELLO, 0, b"\x01"), "without versions"),
+        (encode(FrameKind.HELLO, 0, b"\x01"), "without versions"),
         (HELLO + HELLO, "second hello"),
         (HELLO + HEADER.pack(200, 0, (64 << 10) + 1, 0), "a frame of 65537 bytes"),
         (HELLO + data(1), "never opened"),
@@ -42,9 +42,9 @@ def data(number: int, payload: bytes = b"", flags: int = 0) -> bytes:
         (HELLO + data(3, flags=OPENS) + data(1, flags=OPENS), "can't be opened"),
         (HELLO + data(1, flags=OPENS) * 2, "can't be opened"),
         (HELLO + data(1, flags=OPENS | ENDS) + data(1, b"more"), "after the end"),
-        (HELLO + encode(Kind.RESET, 5), "never opened"),
-        (HELLO + encode(Kind.WINDOW, 0, b"123"), "credit"),
-        (HELLO + encode(Kind.WINDOW, 2, CREDIT.pack(1)), "never opened"),
+        (HELLO + encode(FrameKind.RESET, 5), "never opened"),
+        (HELLO + encode(FrameKind.WINDOW, 0, b"123"), "credit"),
+        (HELLO + encode(FrameKind.WINDOW, 2, CREDIT.pack(1)), "never opened"),
         (HELLO + data(1, flags=OPENS) + data(1, bytes(60_000)) * 18, "stream 1 has room"),
     ],
 )
@@ -73,11 +73,11 @@ def flood_of_opened(victim: Connection, number: int) -> None:
 
 
 def flood_of_pings(victim: Connection, number: int) -> None:
-    victim.receive(encode(Kind.PING, 0))
+    victim.receive(encode(FrameKind.PING, 0))
 
 
 def flood_of_opened_and_reset(victim: Connection, number: int) -> None:
-    victim.receive(data(2 * number + 1, b"?", OPENS) + encode(Kind.RESET, 2 * number + 1, b"\0"))
+    victim.receive(data(2 * number + 1, b"?", OPENS) + encode(FrameKind.RESET, 2 * number + 1, b"\0"))
 
 
 @pytest.mark.parametrize("flood", [flood_of_opened, flood_of_pings, flood_of_opened_and_reset])

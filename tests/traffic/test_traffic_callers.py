@@ -5,10 +5,10 @@ import pytest
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.callers import may_call
 from swarmlet.traffic.names.directory import NOBODY, NamedService
-from swarmlet.traffic.table import Caller, callers_at
+from swarmlet.traffic.table import AllowedCaller, callers_at
 
 WEB = NamedService(ServiceId("shop.web"), "10.211.0.5", {"shop_default": (), "edge": ()})
-OFFICE, EDGE = Caller(addresses="192.0.2.0/24"), Caller(network="edge", ports=(80, 443))
+OFFICE, EDGE = AllowedCaller(addresses="192.0.2.0/24"), AllowedCaller(network="edge", ports=(80, 443))
 
 
 @pytest.mark.parametrize(
@@ -17,9 +17,9 @@ OFFICE, EDGE = Caller(addresses="192.0.2.0/24"), Caller(network="edge", ports=(8
         (None, "198.51.100.1", None, True),
         ((), "10.210.1.2", WEB, False),
         ((), "127.0.0.1", None, True),
-        ((Caller("shop.web"),), "10.210.1.2", WEB, True),
-        ((Caller("shop.web"),), "10.210.1.2", None, False),
-        ((Caller("shop.db"), EDGE), "10.210.1.2", WEB, True),
+        ((AllowedCaller("shop.web"),), "10.210.1.2", WEB, True),
+        ((AllowedCaller("shop.web"),), "10.210.1.2", None, False),
+        ((AllowedCaller("shop.db"), EDGE), "10.210.1.2", WEB, True),
         ((EDGE,), "203.0.113.9", NOBODY, False),
         ((OFFICE,), "192.0.2.9", None, True),
         ((OFFICE,), "::ffff:192.0.2.9", None, True),
@@ -28,13 +28,13 @@ OFFICE, EDGE = Caller(addresses="192.0.2.0/24"), Caller(network="edge", ports=(8
     ],
 )
 def test_callers_are_told_by_their_service_network_or_address(
-    callers: tuple[Caller, ...] | None, host: str, client: NamedService | None, is_allowed: bool
+    callers: tuple[AllowedCaller, ...] | None, host: str, client: NamedService | None, is_allowed: bool
 ) -> None:
     assert may_call(callers, host, client) is is_allowed
 
 
 def test_some_are_callers_of_some_ports_alone() -> None:
-    assert callers_at((OFFICE, EDGE), 443) == (OFFICE, Caller(network="edge"))
+    assert callers_at((OFFICE, EDGE), 443) == (OFFICE, AllowedCaller(network="edge"))
     assert callers_at((OFFICE, EDGE), 22) == (OFFICE,)
     assert callers_at((), 22) == ()
     assert callers_at(None, 22) is None

@@ -27,7 +27,7 @@ async def test_a_process_that_hangs_is_ended_and_another_one_started(
 ) -> None:
     """Every published port of the node would be dead until somebody looked."""
     monkeypatch.setattr(feeder, "ALIVE_EVERY_S", 1.0)
-    monkeypatch.setattr(feeder, "SILENT_LOOKS_MAX", 8)
+    monkeypatch.setattr(feeder, "SILENT_CHECKS_MAX", 8)
     monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
     contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
     traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: (), lambda: ("log", 1, ""))

@@ -9,7 +9,7 @@ from traffic_nodes import two_nodes
 from lab.ports import a_free_port
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Address
-from swarmlet.traffic.relay import Asked, RelayRefused, decode_header, encode_header
+from swarmlet.traffic.relay import RelayHeader, RelayRefused, decode_header, encode_header
 from swarmlet.transport import RemoteError
 
 IDLE_CLIENTS = 96
@@ -113,9 +113,9 @@ async def test_an_endpoint_that_dies_resets_the_client() -> None:
         b"\xc1",
         b"\x01",
         b"\x92\x01\x02",
-        encode_header(Asked(TaskId("t"), 1, "sctp")),
-        encode_header(Asked(TaskId("t"), 1)) + b"x",
-        encode_header(Asked(TaskId("t"), 1, client="example.org")),
+        encode_header(RelayHeader(TaskId("t"), 1, "sctp")),
+        encode_header(RelayHeader(TaskId("t"), 1)) + b"x",
+        encode_header(RelayHeader(TaskId("t"), 1, client="example.org")),
     ],
 )
 def test_a_header_that_no_proxy_sends_is_refused(header: bytes) -> None:
@@ -125,7 +125,11 @@ def test_a_header_that_no_proxy_sends_is_refused(header: bytes) -> None:
 
 @pytest.mark.parametrize(
     "asked",
-    [Asked(TaskId("t1"), 8080), Asked(TaskId("t1"), 53, "udp"), Asked(TaskId("t1"), 8080, client="192.0.2.1")],
+    [
+        RelayHeader(TaskId("t1"), 8080),
+        RelayHeader(TaskId("t1"), 53, "udp"),
+        RelayHeader(TaskId("t1"), 8080, client="192.0.2.1"),
+    ],
 )
-def test_a_header_names_a_task_a_port_and_perhaps_the_client(asked: Asked) -> None:
+def test_a_header_names_a_task_a_port_and_perhaps_the_client(asked: RelayHeader) -> None:
     assert decode_header(encode_header(asked)) == asked

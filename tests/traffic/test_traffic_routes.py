@@ -27,7 +27,7 @@ from swarmlet.model.service.balancing import Balancing, Nearness
 from swarmlet.model.service.callers import Caller
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.traffic import table as routed
-from swarmlet.traffic.routes import PortConflict, Routes, RouteTable, clients_here, route_to_all_here
+from swarmlet.traffic.routes import PortConflict, RouteTable, RouteTableBuilder, clients_here, route_to_all_here
 from swarmlet.traffic.table import ANY_PORT, PublishedAddress, RoutedEndpoint, at_port
 
 PORT_80 = PublishedAddress("", 80)
@@ -152,16 +152,16 @@ def test_what_can_not_be_understood_of_one_service_leaves_its_ports_and_all_othe
     good, odd = a_service("web", TEMPLATE), a_service("api", a_template((81, 8081)))
     task = a_task("t1", ALICE, odd.spec.template, odd.id)
     state, status = a_state(good, odd, task), a_status(task, (8081, HERE))
-    routes = Routes(ALICE)
-    before = routes.look(state, observed_nodes({ALICE: [status]}))
+    routes = RouteTableBuilder(ALICE)
+    before = routes.update(state, observed_nodes({ALICE: [status]}))
 
     unheard_of = status.model_copy(update={"endpoints": None})
-    table = routes.look(state, observed_nodes({ALICE: [unheard_of]}))
+    table = routes.update(state, observed_nodes({ALICE: [unheard_of]}))
 
     assert table.routes == before.routes
     assert [fault.service for fault in table.faults] == [odd.id]
     assert "published ports of shop.api stay as they were: TypeError" in str(table.faults[0])
-    assert routes.look(state, observed_nodes({ALICE: [status]})) == before
+    assert routes.update(state, observed_nodes({ALICE: [status]})) == before
 
 
 def test_a_later_change_of_the_service_that_has_a_port_does_not_hand_it_over() -> None:
@@ -176,29 +176,29 @@ def test_a_later_change_of_the_service_that_has_a_port_does_not_hand_it_over() -
 def test_another_status_of_a_task_that_answers_as_before_leaves_the_table_as_it_is() -> None:
     task = a_task("t1", ALICE, TEMPLATE)
     state, status = a_state(a_service("web", TEMPLATE), task), a_status(task, (8080, HERE))
-    routes = Routes(ALICE)
-    before = routes.look(state, observed_nodes({ALICE: [status]}))
+    routes = RouteTableBuilder(ALICE)
+    before = routes.update(state, observed_nodes({ALICE: [status]}))
 
     restarted = status.model_copy(update={"restarts": 1})
 
-    assert routes.look(state, observed_nodes({ALICE: [restarted]})) is before
+    assert routes.update(state, observed_nodes({ALICE: [restarted]})) is before
 
 
 def test_a_change_that_was_missed_does_not_linger() -> None:
     task = a_task("t1", ALICE, TEMPLATE)
     state, observed = a_state(a_service("web", TEMPLATE), task), observed_nodes({ALICE: [a_status(task, (8080, HERE))]})
-    routes = Routes(ALICE)
-    before = routes.look(state, observed)
+    routes = RouteTableBuilder(ALICE)
+    before = routes.update(state, observed)
     stopped = task.model_copy(update={"desired": Desired.STOP})
     state.put(task.key, encode(stopped), state.revision)  # no transaction writes without another revision
-    assert routes.look(state, observed) is before
+    assert routes.update(state, observed) is before
 
-    assert tasks_of(routes.look(state, observed, again=[WEB])) == []
+    assert tasks_of(routes.update(state, observed, again=[WEB])) == []
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_what_was_there_before_makes_no_difference_to_a_table(seed: int) -> None:
-    rng, routes = random.Random(seed), Routes(ALICE)
+    rng, routes = random.Random(seed), RouteTableBuilder(ALICE)
     templates = [a_template((80, 8080)), a_template((80, 9090), (81, 8080)), a_template()]
     state, statuses, liveness = a_state(), dict[NodeId, dict[str, TaskStatus]](), dict[NodeId, Liveness]()
 
@@ -225,7 +225,7 @@ def test_what_was_there_before_makes_no_difference_to_a_table(seed: int) -> None
                 statuses[node] = {**statuses.get(node, {}), task.id: answers}
         observed = observed_nodes({id_: list(said.values()) for id_, said in statuses.items()}, liveness)
 
-        assert routes.look(state, observed) == RouteTable.of(state, observed, ALICE)
+        assert routes.update(state, observed) == RouteTable.of(state, observed, ALICE)
 
 
 def test_a_removed_services_port_is_gone_even_if_its_tasks_still_run() -> None:
@@ -370,7 +370,7 @@ def test_a_service_names_its_callers_for_each_of_its_ports() -> None:
 
     routes = RouteTable.of(state, observed_nodes({}), ALICE).routes
 
-    front, scraper = routed.Caller("shop.front"), routed.Caller(addresses="10.0.0.0/8")
+    front, scraper = routed.AllowedCaller("shop.front"), routed.AllowedCaller(addresses="10.0.0.0/8")
     assert routes[PORT_80].callers == (front,)
     assert routes[PublishedAddress("", 90)].callers == (front, scraper)
     assert routes[PublishedAddress("10.211.0.5", ANY_PORT)].callers == (front, scraper._replace(ports=(9100,)))

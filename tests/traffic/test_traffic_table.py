@@ -13,13 +13,13 @@ from swarmlet.traffic.table import (
     HERE,
     UDP,
     USUAL,
-    Caller,
+    AllowedCaller,
     Choice,
     PublishedAddress,
+    ReceivedTable,
     Route,
     RoutedEndpoint,
     Stamp,
-    Table,
     Update,
 )
 
@@ -48,7 +48,7 @@ endpoints = st.builds(
     st.sampled_from([(), (80, 443)]),
     st.integers(0, 9),
 )
-callers = st.builds(Caller, st.just("shop.web"), st.just(""), st.just(""), st.sampled_from([(), (80,)]))
+callers = st.builds(AllowedCaller, st.just("shop.web"), st.just(""), st.just(""), st.sampled_from([(), (80,)]))
 
 
 @st.composite
@@ -85,7 +85,7 @@ def test_a_release_before_understands_what_it_can_know() -> None:
 
 
 def test_a_task_on_its_nodes_own_network_owns_no_address() -> None:
-    table, node = Table(), "192.0.2.7"
+    table, node = ReceivedTable(), "192.0.2.7"
     route = Route(ServiceId("shop.web"), (RoutedEndpoint(ALICE, TASKS[0], 9100, None, own_address=node),))
     assert table.take(Update(Stamp(OURS, 1), True, True, {PORTS[0]: route}))
     assert table.owners == {}
@@ -93,7 +93,7 @@ def test_a_task_on_its_nodes_own_network_owns_no_address() -> None:
 
 @given(st.lists(updates, max_size=8))
 def test_no_endpoint_goes_without_a_word_about_its_task_or_its_port(sent: list[Update]) -> None:
-    table = Table()
+    table = ReceivedTable()
     for update in sent:
         before = dict(table.routes)
         if not table.take(update):
@@ -112,7 +112,7 @@ def test_no_endpoint_goes_without_a_word_about_its_task_or_its_port(sent: list[U
 
 @given(st.lists(updates, max_size=8))
 def test_an_older_table_or_one_of_another_log_is_taken_only_from_who_is_certain(sent: list[Update]) -> None:
-    table = Table()
+    table = ReceivedTable()
     for update in sent:
         before = table.stamp
         if table.take(update) and before is not None and not update.is_certain:
@@ -121,7 +121,7 @@ def test_an_older_table_or_one_of_another_log_is_taken_only_from_who_is_certain(
 
 @given(st.lists(updates, max_size=8))
 def test_whose_task_has_an_address_follows_from_the_routes(sent: list[Update]) -> None:
-    table = Table()
+    table = ReceivedTable()
     for update in sent:
         table.take(update)
         for address, owner in table.owners.items():
@@ -129,7 +129,7 @@ def test_whose_task_has_an_address_follows_from_the_routes(sent: list[Update]) -
 
 
 def test_a_difference_is_taken_by_whom_knows_what_it_differs_from() -> None:
-    table, route = Table(), Route(ServiceId("shop.web"), ())
+    table, route = ReceivedTable(), Route(ServiceId("shop.web"), ())
     whole, change = (Update(Stamp(OURS, 5), False, is_whole, {PORTS[3]: route}) for is_whole in (True, False))
     assert not table.take(change)
     assert table.take(whole) and table.take(change)

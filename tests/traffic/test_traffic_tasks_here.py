@@ -35,7 +35,7 @@ import uvloop
 from swarmlet.connection_budget import Account
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.traffic.names.directory import NamedService
-from swarmlet.traffic.names.host_rules import HostRules, Wanted
+from swarmlet.traffic.names.host_rules import HostRules, DesiredRules
 from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.table import UDP, PublishedAddress, Route, RoutedEndpoint
 
@@ -93,11 +93,11 @@ async def look():
     rules = HostRules("10.211.0.0/16", CONTAINERS, 8423)
     friend = NamedService(ServiceId("shop.friend"), "", {"shop_default": ()})
     shut_in = friend._replace(id=ServiceId("shop.web"), isolated=True)
-    rules.hold(Wanted(True, 8424, SUBNET, {"10.210.7.2": shut_in, "10.210.7.3": friend}, {}))
+    rules.hold(DesiredRules(True, 8424, SUBNET, {"10.210.7.2": shut_in, "10.210.7.3": friend}, {}))
     assert await reaches_out("friend") and not await reaches_out("web")
-    rules.hold(Wanted(True, 8424, SUBNET, {}, {}))
+    rules.hold(DesiredRules(True, 8424, SUBNET, {}, {}))
     assert not rules.problems, rules.problems
-    proxy.tasks.here.look(SUBNET)
+    proxy.tasks.here.tick(SUBNET)
     proxy.update({})
     proxy.update({PublishedAddress("", 8080): route, PublishedAddress("", 8080, UDP): route})
     after = await seen_through(proxy)
@@ -105,9 +105,9 @@ async def look():
     proxy.tasks.here._answered_at = float("-inf")
     run("sysctl", "-qw", "net.ipv4.conf.all.src_valid_mark=1")
     lost = [await asked("tcp", "198.51.100.1", "ip", "netns", "exec", "client") for _ in range(3)]
-    proxy.tasks.here.look(SUBNET)
+    proxy.tasks.here.tick(SUBNET)
     lost.append(await asked("udp", "198.51.100.1", "ip", "netns", "exec", "client"))
-    rules.hold(Wanted(True, 8424, SUBNET, {}, {}))
+    rules.hold(DesiredRules(True, 8424, SUBNET, {}, {}))
     assert "src_valid_mark" in str(rules.problems)
     assert lost == ["10.210.7.1"] * 4, lost
     await proxy.close()

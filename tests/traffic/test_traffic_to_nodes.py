@@ -17,7 +17,7 @@ from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.traffic import detours
 from swarmlet.traffic.detours import AGAIN, Detours
-from swarmlet.traffic.relay import Asked, RelayServer, encode_header
+from swarmlet.traffic.relay import RelayHeader, RelayServer, encode_header
 from swarmlet.traffic.relay_ports import PeerPlace
 from swarmlet.traffic.to_nodes import ToNodes
 from swarmlet.transport import PeerNetwork, PeerUnavailable, RemoteError
@@ -70,16 +70,16 @@ async def test_a_node_that_is_cut_off_is_reached_by_a_third(monkeypatch: pytest.
         monkeypatch.setattr(detours, "AGAIN", Backoff(first_s=60.0, longest_s=60.0))  # this machine may be busy
         for _ in range(2):
             with pytest.raises(PeerUnavailable):
-                await ask(encode_header(Asked(TASK, 80)), Word, 3.0)
+                await ask(encode_header(RelayHeader(TASK, 80)), Word, 3.0)
 
         word = Word()
-        await ask(encode_header(Asked(TASK, 80)), lambda: word, 3.0)
+        await ask(encode_header(RelayHeader(TASK, 80)), lambda: word, 3.0)
         assert await word.said == b"bob"
         assert to_nodes.unencrypted == {BOB}, "as far as the third"
         datagrams = Word()
-        await ask(encode_header(Asked(TASK, 80, "udp")), lambda: datagrams, 3.0)
+        await ask(encode_header(RelayHeader(TASK, 80, "udp")), lambda: datagrams, 3.0)
         with pytest.raises(RemoteError, match="task gone: does not serve port 80"):
-            await ask(encode_header(Asked(TaskId("gone"), 80)), Word, 3.0)
+            await ask(encode_header(RelayHeader(TaskId("gone"), 80)), Word, 3.0)
 
 
 def test_the_straight_way_is_tried_again_by_one_client_at_a_time() -> None:

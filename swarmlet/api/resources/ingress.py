@@ -42,11 +42,11 @@ def show_ingress(moment: Moment, _request: web.Request) -> IngressView:
 async def trace(request: web.Request) -> web.Response:
     """`url=`: as a browser has it."""
     # An agent that nobody asks for it does without the engine's modules.
-    from swarmlet.traffic.ingress.tracing import Asked, trace_request
+    from swarmlet.traffic.ingress.tracing import TracedRequest, trace_request
 
     url, node = request.query.get("url", ""), request.app[PEER].node_id
     try:
-        asked = Asked.of(url)
+        asked = TracedRequest.of(url)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
     moment, steps = await aside(request, lambda at: trace_request(at.state, at.observed, node, asked, at.now))

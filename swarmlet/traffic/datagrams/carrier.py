@@ -18,7 +18,7 @@ from swarmlet.connection_budget import Account, Grant
 from swarmlet.traffic.balancer import Balancer, EndpointKey, EndpointLoad
 from swarmlet.traffic.connecting import ProxyCounters
 from swarmlet.traffic.datagrams.flows import Flows
-from swarmlet.traffic.datagrams.relay import LOOK_EVERY_S, FarTask
+from swarmlet.traffic.datagrams.relay import TICK_S, FarTask
 from swarmlet.traffic.datagrams.sockets import Origin, TaskSocket
 from swarmlet.traffic.shown import ShownEndpoint
 from swarmlet.traffic.table import Route, RoutedEndpoint
@@ -40,7 +40,7 @@ class Talk(Protocol):
     def close(self) -> None: ...
 
 
-class Client:
+class DatagramClient:
     """What it has sent, and to whom."""
 
     __slots__ = ("grant", "is_tried_again", "load", "origin", "talk", "tried", "unanswered")
@@ -72,13 +72,13 @@ class DatagramCarrier:
         self._send_back, self._tasks, self._scope = answer, tasks, scope
         self._account, self._counters = account, counters
         self._balancer = Balancer(first_turn)
-        self._clients: Flows[Origin, Client] = Flows()
-        self._waiting: dict[Client, float] = {}
+        self._clients: Flows[Origin, DatagramClient] = Flows()
+        self._waiting: dict[DatagramClient, float] = {}
         """For the first task of a service that sleeps, and until when."""
         self._far: dict[EndpointKey, FarTask] = {}
         self._loop = asyncio.get_running_loop()
         self.update(route)
-        self._timer = self._loop.call_later(LOOK_EVERY_S, self._look)
+        self._timer = self._loop.call_later(TICK_S, self._tick)
 
     @property
     def active(self) -> int:
@@ -126,19 +126,19 @@ class DatagramCarrier:
         is_doubtful = load.endpoint.is_unready or (load.endpoint.is_doubtful and not has_answered)
         return load in self._balancer and not (is_doubtful and self._balancer.has_certain)
 
-    def _begin(self, origin: Origin, now: float) -> Client | None:
+    def _begin(self, origin: Origin, now: float) -> DatagramClient | None:
         grant = self._clients.room(self._account, now, self._counters.ports, self._end)
         if grant is None:
             self._counters.over_limit += 1
             return None
-        client = Client(origin, grant)
+        client = DatagramClient(origin, grant)
         self._clients.begin(origin, client, now)
         self._counters.datagram_clients += 1
         return client
 
     # To tasks
 
-    def _send(self, client: Client) -> None:
+    def _send(self, client: DatagramClient) -> None:
         """What it has sent last."""
         if client.unanswered is None:
             return
@@ -151,7 +151,7 @@ class DatagramCarrier:
         else:
             client.talk.send(client.unanswered)
 
-    def _find_task(self, client: Client) -> None:
+    def _find_task(self, client: DatagramClient) -> None:
         while client.talk is None and (load := self._balancer.choose(self._loop.time(), client.tried)) is not None:
             client.tried.add(load)
             with suppress(OSError):  # the next one may be reached
@@ -161,7 +161,7 @@ class DatagramCarrier:
                 load.active += 1
                 load.connected += 1
 
-    def _refuse(self, client: Client, load: EndpointLoad) -> None:
+    def _refuse(self, client: DatagramClient, load: EndpointLoad) -> None:
         """Nobody listens there."""
         if client.load is not load:
             return
@@ -173,7 +173,7 @@ class DatagramCarrier:
             client.is_tried_again = True
             self._loop.call_later(AGAIN_S, self._send_again, client)
 
-    def _send_again(self, client: Client) -> None:
+    def _send_again(self, client: DatagramClient) -> None:
         """Unless it has sent something itself meanwhile."""
         client.is_tried_again = False
         if client.talk is None:
@@ -197,7 +197,7 @@ class DatagramCarrier:
             far = self._far[key] = FarTask(way, self._scope)
         return far.talk(on_answer, on_refused)
 
-    def _answer(self, client: Client, data: bytes) -> None:
+    def _answer(self, client: DatagramClient, data: bytes) -> None:
         client.unanswered = None
         if client.load is not None:
             client.load.in_a_row = 0
@@ -209,7 +209,7 @@ class DatagramCarrier:
 
     # Ends
 
-    def _leave(self, client: Client) -> None:
+    def _leave(self, client: DatagramClient) -> None:
         """Its task. It may go on with another one."""
         load, client.load = client.load, None
         talk, client.talk = client.talk, None
@@ -218,14 +218,14 @@ class DatagramCarrier:
         if talk is not None:
             talk.close()
 
-    def _end(self, client: Client) -> None:
+    def _end(self, client: DatagramClient) -> None:
         self._waiting.pop(client, None)
         client.unanswered = None
         self._leave(client)
         client.grant.let_go()
         self._counters.datagram_clients -= 1
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         now = self._loop.time()
         self._waiting = {client: until for client, until in self._waiting.items() if now < until}
         for client in self._waiting:
@@ -236,4 +236,4 @@ class DatagramCarrier:
             if far.is_idle or far.is_over:
                 del self._far[key]
                 far.close()
-        self._timer = self._loop.call_later(LOOK_EVERY_S, self._look)
+        self._timer = self._loop.call_later(TICK_S, self._tick)

@@ -24,7 +24,7 @@ REFUSED = 0xFFFF
 NUMBERS = 1 << 32
 WAITING_MAX = 64
 """Datagrams, while the relay is being opened."""
-LOOK_EVERY_S = 5.0
+TICK_S = 5.0
 
 
 class Framed(asyncio.Protocol):
@@ -183,7 +183,7 @@ class NearTask(Framed):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._look()
+        self._tick()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -236,8 +236,8 @@ class NearTask(Framed):
         if (talk := self._talks.end(number)) is not None:
             talk.close()
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         loop = asyncio.get_running_loop()
         for talk in self._talks.end_silent(loop.time()):
             talk.close()
-        self._timer = loop.call_later(LOOK_EVERY_S, self._look)
+        self._timer = loop.call_later(TICK_S, self._tick)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import structlog
 
 if TYPE_CHECKING:
-    from swarmlet.traffic.ingress.exchange import Exchange
+    from swarmlet.traffic.ingress.exchange import HttpExchange
 
 A_SECOND_MAX = 200
 """The agent writes them, which has other things to do."""
@@ -50,7 +50,7 @@ class LoggedRequest(NamedTuple):
     service: str
 
     @classmethod
-    def of(cls, exchange: "Exchange") -> "LoggedRequest":
+    def of(cls, exchange: "HttpExchange") -> "LoggedRequest":
         request = exchange.request
         method, host, path = (each.decode("latin-1") for each in (request.method, request.host, exchange.path))
         asked = exchange.request_id, exchange.asker.address, method, host, path

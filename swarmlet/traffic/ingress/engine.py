@@ -18,10 +18,10 @@ from swarmlet.traffic.ingress.access_log import AccessLog, LoggedRequest
 from swarmlet.traffic.ingress.canary_counter import CanaryCounter
 from swarmlet.traffic.ingress.certificates import Certificates
 from swarmlet.traffic.ingress.connection import TaskConnection
-from swarmlet.traffic.ingress.exchange import Exchange
+from swarmlet.traffic.ingress.exchange import HttpExchange
 from swarmlet.traffic.ingress.forwarding import Asker
 from swarmlet.traffic.ingress.heads import RequestHead
-from swarmlet.traffic.ingress.matching import Index
+from swarmlet.traffic.ingress.matching import RuleIndex
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.ingress.policies import by_https
 from swarmlet.traffic.ingress.pools import TaskPool
@@ -55,7 +55,7 @@ class Ingress:
         """Connections to tasks."""
         self._stamp: Stamp | None = None
         self._rules: dict[Rule, ServedRule] = {}
-        self._index: Index[ServedRule] = Index(())
+        self._index: RuleIndex[ServedRule] = RuleIndex(())
         self._pools: dict[PublishedAddress, TaskPool] = {}
         self._routes: RoutesByPort = {}
         self.front: EnvoyFront | None = None
@@ -79,7 +79,7 @@ class Ingress:
             route = self._routes.get(published, NO_ROUTE)
             self._pools[published] = TaskPool(self, wanted[published], route, self._proxy.first_turn)
         self._rules = {rule: before.get(rule) or self._served(rule) for rule in rules}
-        self._index = Index(self._rules.values())
+        self._index = RuleIndex(self._rules.values())
         self._proxy.answer_at(self._ports() if rules and not self._setup.has_envoy else {})
         self._note_change()
 
@@ -136,7 +136,7 @@ class Ingress:
     def _redirects(self, plain: str, host: bytes) -> bool:
         return plain == "redirect" or (plain == "auto" and self.certificates.is_trusted(host.decode()))
 
-    def work(self, exchange: Exchange, steps: Coroutine[Any, Any, None]) -> None:
+    def work(self, exchange: HttpExchange, steps: Coroutine[Any, Any, None]) -> None:
         """What takes a while on the way to a task. Whatever goes wrong, the client hears of it."""
 
         async def answered() -> None:
@@ -150,7 +150,7 @@ class Ingress:
 
         self.scope.spawn(answered())
 
-    def ended(self, exchange: Exchange) -> None:
+    def ended(self, exchange: HttpExchange) -> None:
         if exchange.rule is not None:
             self.count(exchange.rule, exchange.task, exchange.status, exchange.took_s)
         if self.access_log is not None and self.access_log.wants():
@@ -171,11 +171,11 @@ class Ingress:
             if each.measures.seconds
         ]
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """To be called every second or so."""
         now = asyncio.get_running_loop().time()
         for pool in self._pools.values():
-            pool.look(now)
+            pool.tick(now)
 
     def sleepers_in_use(self) -> set[ServiceId]:
         """Services that sleep otherwise, and answer somebody."""

@@ -68,10 +68,10 @@ class Upstream(Side, Protocol):
 
     load: "EndpointLoad"
 
-    def ask(self, exchange: "Exchange", head: RequestHead) -> None: ...
+    def ask(self, exchange: "HttpExchange", head: RequestHead) -> None: ...
 
 
-class Exchange:
+class HttpExchange:
     __slots__ = (
         "_body_bytes",
         "_downstream",
@@ -182,7 +182,7 @@ class Exchange:
         if upstream is not None:
             _end(upstream, is_proper=self.status == SWITCHED and error is None)
 
-    def look(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """To be called every second or so."""
         if now > self._until and self.rule is not None:
             limit_s = self.rule.rule.answer_within_s

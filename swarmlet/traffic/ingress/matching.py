@@ -51,7 +51,7 @@ class _Host(Generic[T]):
         return found
 
 
-class Index(Generic[T]):
+class RuleIndex(Generic[T]):
     def __init__(self, entries: Iterable[T]) -> None:
         self._hosts: dict[bytes, _Host[T]] = {}
         for each in entries:

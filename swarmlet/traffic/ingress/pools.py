@@ -20,7 +20,7 @@ from swarmlet.traffic.balancer import EndpointLoad
 from swarmlet.traffic.endpoints import Endpoints
 from swarmlet.traffic.ingress.connection import TaskConnection
 from swarmlet.traffic.ingress.cookies import token
-from swarmlet.traffic.ingress.exchange import REPEATABLE, Exchange
+from swarmlet.traffic.ingress.exchange import REPEATABLE, HttpExchange
 from swarmlet.traffic.ingress.http1.upstream import Http1Upstream
 from swarmlet.traffic.ingress.http2.upstream import Http2Upstream
 from swarmlet.traffic.ingress.replies import NO_CONNECTION, OwnReply
@@ -57,7 +57,7 @@ class TaskPool:
             for left in self._kept.pop(gone):
                 left.close()
 
-    def look(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """To be called every second or so."""
         for kept in self._kept.values():
             while kept and kept[0].kept_at + KEPT_S < now:
@@ -68,7 +68,7 @@ class TaskPool:
         usable = self._endpoints.balancer.usable(asyncio.get_running_loop().time())
         return next((load for load in usable if token(load.endpoint.task) in tokens), None)
 
-    def serve(self, exchange: Exchange, tried: Collection[EndpointLoad], load: EndpointLoad | None = None) -> None:
+    def serve(self, exchange: HttpExchange, tried: Collection[EndpointLoad], load: EndpointLoad | None = None) -> None:
         """Sends it to a task, at once or as soon as one is connected; or has it answered by the ingress.
 
         `tried`: those that are passed over. `load`: who is asked first."""
@@ -84,7 +84,7 @@ class TaskPool:
             self._ingress.tasks.on_use(self.route.service)
         exchange.send(kept.upstream(), self.service)
 
-    def _take_kept(self, load: EndpointLoad, exchange: Exchange, now: float) -> TaskConnection | None:
+    def _take_kept(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:
         is_repeatable = exchange.request.method in REPEATABLE
         limit_s = KEPT_S if is_repeatable else KEPT_JUST_NOW_S
         kept = self._kept.get((load, _protocol(exchange)))
@@ -95,7 +95,9 @@ class TaskPool:
             found.close()
         return None
 
-    async def _connect(self, exchange: Exchange, tried: Collection[EndpointLoad], first: EndpointLoad | None) -> None:
+    async def _connect(
+        self, exchange: HttpExchange, tried: Collection[EndpointLoad], first: EndpointLoad | None
+    ) -> None:
         made: list[TaskConnection] = []
 
         async def attempt(load: EndpointLoad, timeout_s: float) -> Exception | None:
@@ -118,7 +120,9 @@ class TaskPool:
             reason = NO_CONNECTION.format(service=self.service) if has_tasks else f"no healthy task of {self.service}"
             raise OwnReply(502 if has_tasks else 503, reason)
 
-    async def _connected(self, load: EndpointLoad, exchange: Exchange, timeout_s: float) -> TaskConnection | Exception:
+    async def _connected(
+        self, load: EndpointLoad, exchange: HttpExchange, timeout_s: float
+    ) -> TaskConnection | Exception:
         grant = self._ingress.account.take(1, asyncio.get_running_loop().time())
         if grant is None:
             return OSError(errno.EMFILE, os.strerror(errno.EMFILE))
@@ -160,11 +164,11 @@ class TaskPool:
         self._endpoints.balancer.penalize(upstream.load, asyncio.get_running_loop().time())
 
 
-def _protocol(exchange: Exchange) -> type[TaskConnection]:
+def _protocol(exchange: HttpExchange) -> type[TaskConnection]:
     return Http2Upstream if exchange.wants_http2 else Http1Upstream
 
 
-def _greeting(load: EndpointLoad, exchange: Exchange) -> bytes:
+def _greeting(load: EndpointLoad, exchange: HttpExchange) -> bytes:
     """What a task hears first that wants to know who the client is."""
     if load.endpoint.target_port not in load.endpoint.header_ports:
         return b""

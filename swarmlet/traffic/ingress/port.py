@@ -26,7 +26,7 @@ from swarmlet.transport.sockets import LOOKS_A_TURN
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.engine import Ingress
 
-LOOK_EVERY_S = 1.0
+TICK_S = 1.0
 LEFT_PART = 0.25
 """Of the account: however many clients do nothing, others are taken to tasks."""
 
@@ -45,7 +45,7 @@ class IngressPort(TcpPort):
         self._clients: dict[HttpClient, Grant] = {}
         self.is_leaving = False
         """No client stays after the response that it waits for."""
-        ingress.scope.spawn(self._look())
+        ingress.scope.spawn(self._tick())
 
     @property
     def active(self) -> int:
@@ -106,12 +106,12 @@ class IngressPort(TcpPort):
             self._counters.active -= 1
             grant.let_go()
 
-    async def _look(self) -> None:
+    async def _tick(self) -> None:
         while not self.is_leaving or self._clients:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(TICK_S)
             for number, client in enumerate(list(self._clients), 1):
                 try:
-                    client.look(time.monotonic())
+                    client.tick(time.monotonic())
                 except Exception:
                     log.exception("client_not_looked_at")  # the others still are
                 if number % LOOKS_A_TURN == 0:

@@ -16,7 +16,7 @@ from swarmlet.traffic.ingress.targets import below
 from swarmlet.traffic.table import NO_ROUTE, Route
 
 if TYPE_CHECKING:
-    from swarmlet.traffic.ingress.exchange import Exchange
+    from swarmlet.traffic.ingress.exchange import HttpExchange
 
 
 class ServedRule:
@@ -53,7 +53,7 @@ class ServedRule:
             request.fields = self._request_edits.apply(request.fields)
             request.authority = self._request_edits.host or request.authority
 
-    def serve(self, exchange: "Exchange", tried: Collection[EndpointLoad]) -> None:
+    def serve(self, exchange: "HttpExchange", tried: Collection[EndpointLoad]) -> None:
         """By the task that a cookie names, or else by one of the service that this client gets."""
         if self.rule.is_sticky and (wanted := cookies.tokens(exchange.request.get(b"cookie"))):
             for pool in self._pools:
@@ -69,7 +69,7 @@ class ServedRule:
         found = shared_out(self._pools, [each.share for each in self.rule.backends], client)
         return next((pool for pool in found if pool.route.endpoints), found[0])
 
-    def edit_response(self, exchange: "Exchange", head: ResponseHead, load: EndpointLoad) -> None:
+    def edit_response(self, exchange: "HttpExchange", head: ResponseHead, load: EndpointLoad) -> None:
         if self._response_edits:
             head.fields = self._response_edits.apply(head.fields)
         task = load.endpoint.task

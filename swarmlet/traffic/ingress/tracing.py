@@ -13,7 +13,7 @@ from swarmlet.model.certificates import Source
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.state import ClusterState
-from swarmlet.traffic.ingress.matching import Index
+from swarmlet.traffic.ingress.matching import RuleIndex
 from swarmlet.traffic.ingress.replies import OwnReply
 from swarmlet.traffic.ingress.rules import ANY_HOST, Rule
 from swarmlet.traffic.ingress.targets import host_of, judged
@@ -22,7 +22,7 @@ from swarmlet.traffic.table import backend
 from swarmlet.traffic.tracing import Step, TaskSteps
 
 
-class Asked(NamedTuple):
+class TracedRequest(NamedTuple):
     """What a browser asks for."""
 
     is_secure: bool
@@ -30,7 +30,7 @@ class Asked(NamedTuple):
     path: bytes
 
     @classmethod
-    def of(cls, url: str) -> "Asked":
+    def of(cls, url: str) -> "TracedRequest":
         """`[http[s]://]HOST[/PATH]`. Raises `ValueError`."""
         parts = urlsplit(url if "://" in url else f"https://{url}")
         if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -45,7 +45,9 @@ class _Candidate(NamedTuple):
     rule: Rule
 
 
-def trace_request(state: ClusterState, observed: ObservedState, node: NodeId, asked: Asked, now: float) -> list[Step]:
+def trace_request(
+    state: ClusterState, observed: ObservedState, node: NodeId, asked: TracedRequest, now: float
+) -> list[Step]:
     """`node`: which answers. `now`: wall time."""
     table = RouteTable.of(state, observed, node)
     steps = (
@@ -72,17 +74,17 @@ def _certificate(state: ClusterState, name: str, now: float) -> str:
     return f"{told}, valid until {day(found.ends_at)}"
 
 
-def _steps(table: RouteTable, tasks: TaskSteps, asked: Asked) -> Iterator[Step]:
+def _steps(table: RouteTable, tasks: TaskSteps, asked: TracedRequest) -> Iterator[Step]:
     candidates = [_Candidate(rule) for rule in table.rules]
     place = f"{asked.host.decode()}{asked.path.decode(errors='replace')}"
-    found = Index(candidates).find(asked.host, asked.path)
+    found = RuleIndex(candidates).find(asked.host, asked.path)
     if found is None:
         hosts = sorted({rule.host for rule in table.rules})
         others = f"; hosts are {', '.join(hosts)}" if hosts else ""
         yield Step("rule", f"no service answers at {place}{others}", passes=False)
         return
     rule = found.rule
-    next_best = Index(each for each in candidates if each is not found).find(asked.host, asked.path)
+    next_best = RuleIndex(each for each in candidates if each is not found).find(asked.host, asked.path)
     yield Step("rule", f"{_place(rule)} is for {place}{f', before {_place(next_best.rule)}' if next_best else ''}")
     if not asked.is_secure and rule.plain != "serve":
         condition = "" if rule.plain == "redirect" else " as soon as they trust the certificate"

@@ -34,7 +34,7 @@ class Way(NamedTuple):
             yield "own", f"{address} . {self.service}"
 
 
-class Client(NamedTuple):
+class DirectClient(NamedTuple):
     address: str
     group: int
 
@@ -47,7 +47,7 @@ class Straight(NamedTuple):
 
     groups: int = 0
     """Clients of one are in the same networks."""
-    parts: frozenset[Way | Client] = frozenset()
+    parts: frozenset[Way | DirectClient] = frozenset()
     """Of the sets that `rules` has."""
 
 
@@ -60,7 +60,7 @@ def straight(routes: RoutesByPort, directory: Directory, subnet: str) -> Straigh
     clients = {address: service for address, service in directory.clients.items() if own and address.startswith(own)}
     networks = sorted({tuple(sorted(each.networks)) for each in clients.values()})
     group_of = {each: number for number, each in enumerate(networks)}
-    parts: set[Way | Client] = set()
+    parts: set[Way | DirectClient] = set()
     for service in {each.id: each for each in clients.values()}.values():
         route = routes.get(PublishedAddress(service.address, ANY_PORT))
         if route is not None and (tasks := _tasks(route, clients)):
@@ -68,7 +68,7 @@ def straight(routes: RoutesByPort, directory: Directory, subnet: str) -> Straigh
             parts.add(Way(service.address, tasks, tuple(groups)))
     if not parts:
         return NOTHING
-    parts.update(Client(address, group_of[tuple(sorted(each.networks))]) for address, each in clients.items())
+    parts.update(DirectClient(address, group_of[tuple(sorted(each.networks))]) for address, each in clients.items())
     return Straight(len(networks), frozenset(parts))
 
 

@@ -18,7 +18,7 @@ from ipaddress import IPv4Address, IPv4Network
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.callers import is_one
 from swarmlet.traffic.names.directory import Directory, NamedService
-from swarmlet.traffic.table import Caller
+from swarmlet.traffic.table import AllowedCaller
 
 SHUT_IN_LINKS = "0a:73"
 """What the links' own addresses (MAC) begin with of containers that are made for internal networks alone."""
@@ -36,7 +36,7 @@ def fences(
     subnet: str,
     others: Iterable[IPv4Network],
     tasks: Mapping[str, NamedService],
-    callers: Mapping[ServiceId, tuple[Caller, ...]],
+    callers: Mapping[ServiceId, tuple[AllowedCaller, ...]],
     *,
     ranges: Collection[str] = (),
     is_bridged: bool,
@@ -103,7 +103,7 @@ def _on_host(here: str, tasks: Mapping[str, NamedService], ranges: Collection[st
     yield f"ip daddr != {here} accept"
 
 
-def _narrowed(id_: ServiceId, callers: Iterable[Caller], tasks: Mapping[str, NamedService]) -> Iterator[str]:
+def _narrowed(id_: ServiceId, callers: Iterable[AllowedCaller], tasks: Mapping[str, NamedService]) -> Iterator[str]:
     """Of a service that names its callers."""
     called = {address: service for address, service in tasks.items() if service.id == id_}
     if not called:

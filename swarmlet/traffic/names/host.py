@@ -13,18 +13,18 @@ from swarmlet.model.ids import Address, ServiceId
 from swarmlet.traffic.names.datagrams import TakeDatagram, VirtualDatagrams
 from swarmlet.traffic.names.direct import NOTHING, straight
 from swarmlet.traffic.names.directory import Directory, NamedService
-from swarmlet.traffic.names.host_rules import NAMES, HostRules, Wanted
+from swarmlet.traffic.names.host_rules import NAMES, DesiredRules, HostRules
 from swarmlet.traffic.names.kernel import name_server_of
 from swarmlet.traffic.names.server import Known, NameServer
-from swarmlet.traffic.names.upstream import Upstream
+from swarmlet.traffic.names.upstream import UpstreamResolver
 from swarmlet.traffic.names.virtual import VirtualAddresses
-from swarmlet.traffic.table import Caller, Stamp, Table, is_not_older, trimmed
+from swarmlet.traffic.table import AllowedCaller, ReceivedTable, Stamp, is_not_older, trimmed
 from swarmlet.transport import CannotListen
 from swarmlet.transport.sockets import open_listener
 from swarmlet.transport.task_scope import TaskScope
 
 ALL_ADDRESSES = "0.0.0.0"
-LOOK_EVERY_S, FIREWALL_EVERY_S = 1.0, 60.0
+TICK_S, FIREWALL_EVERY_S = 1.0, 60.0
 UNLED_S_MAX = 5.0
 DIRECT_SHUT = (
     "connections between tasks of this node pass the traffic process, though proxy.direct is set: a firewall of the "
@@ -41,7 +41,7 @@ class HostNames:
         port: int,
         take: Callable[[Address, socket.socket], None],
         take_datagram: TakeDatagram,
-        table: Table,
+        table: ReceivedTable,
         *,
         containers: str = "",
         is_direct: bool = False,
@@ -58,7 +58,7 @@ class HostNames:
         self._ranges = tuple(IPv4Network(each) for each in (virtual, containers) if each)
         self._led_at = time.monotonic()
         """When there last was an agent."""
-        self._server = NameServer(self._known, Upstream())
+        self._server = NameServer(self._known, UpstreamResolver())
         self._addresses = VirtualAddresses(self._known, self._server, name_server_of(virtual), take)
         self._datagrams = VirtualDatagrams(self._known, Address(ALL_ADDRESSES, port + 1), take_datagram, shared=shared)
         self._listener: socket.socket | None = None
@@ -72,7 +72,7 @@ class HostNames:
         self._nodes: dict[str, str] = {}
         self._clients: dict[str, ServiceId] = {}
         self._subnet, self._knows_all = "", False
-        self._held: Wanted | None = None
+        self._held: DesiredRules | None = None
         """What the kernel was last told."""
         self._firewall_at = 0.0
         self._is_over = False
@@ -81,25 +81,25 @@ class HostNames:
         self._known.learn(self._directory)  # of the process before this one, which has told the kernel already
         if inherited is not None:
             self._listen(inherited)
-        await self._look()
+        await self._reconcile()
         self._scope.spawn(self._keep())
 
     async def _keep(self) -> None:
         """Once a second, and at once where tasks come and go."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_EVERY_S):
+                async with asyncio.timeout(TICK_S):
                     await self._changed.wait()
             self._changed.clear()
             if self._is_over:
                 continue  # another process sees to it
             try:
-                await self._look()
-                await self._look_at_firewall()
-            except Exception:  # whatever this host's rules are like, the next look may understand them
+                await self._reconcile()
+                await self._check_firewall()
+            except Exception:  # whatever this host's rules are like, the next pass may understand them
                 log.exception("names_not_looked_after")
 
-    async def _look(self) -> None:
+    async def _reconcile(self) -> None:
         directory = self._directory
         try:
             await self._hold()
@@ -130,21 +130,21 @@ class HostNames:
                 log.error("names_lack_something", problem=what, reason=why)
         self._lacking = lacking
 
-    async def _look_at_firewall(self) -> None:
+    async def _check_firewall(self) -> None:
         if NAMES not in self._lacking and time.monotonic() >= self._firewall_at:
             self._firewall_at = time.monotonic() + FIREWALL_EVERY_S
-            await asyncio.to_thread(self._rules.look_at_firewall)
+            await asyncio.to_thread(self._rules.check_firewall)
 
-    def _wanted(self) -> Wanted:
+    def _wanted(self) -> DesiredRules:
         datagrams = self.at.port + 1 if self._datagrams.is_open else 0
         tasks = self._directory.clients if self._knows_all else None
         found = NOTHING
         # Without an agent nobody says which tasks are gone: then this process tries several.
         if self._is_direct and not self._rules.is_forwarding_shut and time.monotonic() < self._led_at + UNLED_S_MAX:
             found = straight(self._known.routes, self._directory, self._subnet) if tasks else NOTHING
-        return Wanted(self._listener is not None, datagrams, self._subnet, tasks, self._callers(), found)
+        return DesiredRules(self._listener is not None, datagrams, self._subnet, tasks, self._callers(), found)
 
-    def _callers(self) -> dict[ServiceId, tuple[Caller, ...]]:
+    def _callers(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
         """Of services with tasks here that name them."""
         here = {each.id: each for each in self._directory.clients.values()}
         return {id_: named for id_, each in here.items() if (named := self._known.callers_of(each)) is not None}

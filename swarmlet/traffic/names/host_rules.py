@@ -18,7 +18,7 @@ from swarmlet.traffic.names.host_networks import ROUTES, network_of
 from swarmlet.traffic.names.kernel import (
     NO_PARTS,
     KernelTable,
-    Part,
+    SetPart,
     answers,
     firewall_problem,
     generation,
@@ -26,7 +26,7 @@ from swarmlet.traffic.names.kernel import (
     rules,
 )
 from swarmlet.traffic.names.nftables import CannotProgram, Nftables, quickest_nftables
-from swarmlet.traffic.table import Caller
+from swarmlet.traffic.table import AllowedCaller
 
 NAMES = "services can't be reached by name on this node"
 APART = "tasks on this node can reach each other whatever their networks"
@@ -37,7 +37,7 @@ TABLES = (("ip", ""), ("ip", "_answers"), ("bridge", ""), ("ip", "_tasks"), ("ip
 """Families, and what their names end with."""
 
 
-class Wanted(NamedTuple):
+class DesiredRules(NamedTuple):
     is_listening: bool
     """Whether this process has the port that takes connections; else it may be anybody's."""
     datagrams: int
@@ -46,12 +46,12 @@ class Wanted(NamedTuple):
     """Of this node's containers; empty where the engine chooses their addresses."""
     tasks: Mapping[str, NamedService] | None
     """By their addresses; None where they are not all known yet: then those rules stay that there are."""
-    callers: Mapping[ServiceId, tuple[Caller, ...]]
+    callers: Mapping[ServiceId, tuple[AllowedCaller, ...]]
     """Of those services here that name them."""
     straight: direct.Straight = direct.NOTHING
 
 
-_Table = tuple[str, str, str, str, frozenset[Part]]
+_Table = tuple[str, str, str, str, frozenset[SetPart]]
 """What for, in which family, what its name ends with: the rules, and what is in their sets."""
 
 
@@ -64,7 +64,7 @@ class HostRules:
         self._virtual, self._containers, self._port = virtual, containers, port
         self._nftables = quickest_nftables()
         self._tables: dict[tuple[str, str], KernelTable] = {}
-        self._wanted: Wanted | None = None
+        self._wanted: DesiredRules | None = None
         self._generation = b""
         """Of the host's rules, before they were all found as they should be."""
         self._refused: dict[str, str] = {}
@@ -76,7 +76,7 @@ class HostRules:
         self.is_forwarding_shut = True
         """Or that is not known yet: then tasks don't reach each other without this process."""
 
-    def hold(self, wanted: Wanted) -> bool:
+    def hold(self, wanted: DesiredRules) -> bool:
         """Make the kernel's rules those that are wanted. Whether somebody else had changed them."""
         if wanted.subnet and not _is_within(wanted.subnet, self._containers):
             wanted = wanted._replace(subnet="")  # the range is another one by now
@@ -85,7 +85,7 @@ class HostRules:
         if wanted != before:
             self._generation = b""
             if before is not None and wanted._replace(straight=before.straight) == before:
-                # Tasks come and go, which is urgent. The next look reads all.
+                # Tasks come and go, which is urgent. The next pass reads all.
                 return self._hold_tables([self._direct(wanted)])
         else:
             with suppress(OSError):
@@ -115,7 +115,7 @@ class HostRules:
                     self._refused[what] = str(error)
         return was_changed
 
-    def look_at_firewall(self) -> None:
+    def check_firewall(self) -> None:
         try:
             ruleset = self._nftables.ruleset()
         except CannotProgram as error:
@@ -131,7 +131,7 @@ class HostRules:
             found = self._tables[family, name] = KernelTable(self._nftables, family, _table(self._port, name))
         return found
 
-    def _all(self, wanted: Wanted) -> Iterator[_Table]:
+    def _all(self, wanted: DesiredRules) -> Iterator[_Table]:
         subnet, tasks, port = wanted.subnet, wanted.tasks, self._port if wanted.is_listening else 0
         names = rules(self._virtual, port, wanted.datagrams, self._containers, subnet)
         yield NAMES, "ip", "", names, NO_PARTS
@@ -143,11 +143,11 @@ class HostRules:
         yield self._direct(wanted)
 
     @staticmethod
-    def _direct(wanted: Wanted) -> _Table:
+    def _direct(wanted: DesiredRules) -> _Table:
         groups, parts = wanted.straight
         return DIRECT, "ip", "_direct", direct.rules(wanted.subnet, groups) if parts else "", parts
 
-    def _apart(self, wanted: Wanted, tasks: Mapping[str, NamedService]) -> Iterator[_Table]:
+    def _apart(self, wanted: DesiredRules, tasks: Mapping[str, NamedService]) -> Iterator[_Table]:
         subnet, others = wanted.subnet, set()
         if any(not _is_in(subnet, address) for address in tasks):  # the engine's own network, made before
             routes = ROUTES.read_text()

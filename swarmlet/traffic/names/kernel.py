@@ -124,14 +124,14 @@ def generation() -> bytes:
     return attributes(said[MESSAGE_HEAD.size + NETFILTER_HEAD.size :]).get(GENERATION_ID, said)
 
 
-class Part(Hashable, Protocol):
+class SetPart(Hashable, Protocol):
     """Of what is in a table's sets: comes and goes as a whole."""
 
     def elements(self) -> Iterable[tuple[str, str]]:
         """Names of sets, and what is in them; in a map also what it stands for, after a colon."""
 
 
-NO_PARTS = frozenset[Part]()
+NO_PARTS = frozenset[SetPart]()
 ELEMENTS = re.compile(r"\s*elements = \{[^}]*\}")
 EXPIRING = re.compile(r"\s*elements = \{[^}]* expires [^}]*\}")
 """What the kernel itself adds."""
@@ -148,7 +148,7 @@ class KernelTable:
         self._seen = ""
         """How the kernel shows the table when it is right; empty where there is none."""
 
-    def hold(self, rules: str, parts: frozenset[Part] = NO_PARTS) -> bool:
+    def hold(self, rules: str, parts: frozenset[SetPart] = NO_PARTS) -> bool:
         """Chains and sets; where there are none, there is no table. Other `parts` cost what is another in them. There
         is no moment without any. Whether somebody else had changed them.
 
@@ -170,7 +170,7 @@ class KernelTable:
     def _is_right(self) -> bool:
         return self._shown() == self._seen and bool(self._seen) == bool(self._rules)
 
-    def _amend(self, parts: frozenset[Part]) -> bool:
+    def _amend(self, parts: frozenset[SetPart]) -> bool:
         """False: the table is not what it was."""
         changes = *self._changes("delete", self._parts - parts), *self._changes("add", parts - self._parts)
         try:
@@ -180,7 +180,7 @@ class KernelTable:
         self._parts = parts
         return True
 
-    def _changes(self, verb: str, parts: Iterable[Part]) -> Iterator[str]:
+    def _changes(self, verb: str, parts: Iterable[SetPart]) -> Iterator[str]:
         found: dict[str, list[str]] = {}
         for name, element in (each for part in parts for each in part.elements()):
             found.setdefault(name, []).append(element)

@@ -66,8 +66,8 @@ def quickest_nftables() -> Nftables:
     """For whoever has many commands. Call it before the process takes connections, and keep what it gives."""
     with suppress(OSError):  # then the program says what is missing
         library = ctypes.CDLL(LIBRARY)
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as trial:
-            next_descriptor = trial.fileno()
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as probe:
+            next_descriptor = probe.fileno()
         if next_descriptor < FD_SETSIZE:
             return _ByLibrary(library)
     return Nftables()

@@ -17,8 +17,8 @@ from dnslib import RCODE, DNSRecord
 from swarmlet.traffic.callers import may_call
 from swarmlet.traffic.names.answers import Elsewhere, answer, failed, fitting
 from swarmlet.traffic.names.directory import Directory, NamedService
-from swarmlet.traffic.names.upstream import LENGTH, Upstream
-from swarmlet.traffic.table import ANY_PORT, Caller, PublishedAddress, RoutesByPort, Table, callers_at
+from swarmlet.traffic.names.upstream import LENGTH, UpstreamResolver
+from swarmlet.traffic.table import ANY_PORT, AllowedCaller, PublishedAddress, ReceivedTable, RoutesByPort, callers_at
 from swarmlet.transport.sockets import refuse
 from swarmlet.transport.task_scope import TaskScope
 
@@ -38,7 +38,7 @@ RECORDS = slice(6, 8)
 class Known:
     """The directory as it is now, and where the services' tasks are."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: ReceivedTable) -> None:
         self.directory = Directory()
         self._table = table
         self._changed = asyncio.Event()
@@ -58,7 +58,7 @@ class Known:
         owner = self._table.owners.get(address)
         return self.directory.at(owner.host_address if owner else address)
 
-    def callers_of(self, service: NamedService) -> tuple[Caller, ...] | None:
+    def callers_of(self, service: NamedService) -> tuple[AllowedCaller, ...] | None:
         route = self._table.routes.get(PublishedAddress(service.address, ANY_PORT))
         return route.callers if route else None
 
@@ -79,7 +79,7 @@ class Known:
 
 
 class NameServer:
-    def __init__(self, known: Known, upstream: Upstream) -> None:
+    def __init__(self, known: Known, upstream: UpstreamResolver) -> None:
         self._known, self._upstream = known, upstream
         self._scope = TaskScope("name server")
         self._bound: socket.socket | None = None

@@ -33,7 +33,7 @@ def servers_of(text: str) -> list[str]:
     return [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver" and is_ip_address(words[1])]
 
 
-class Upstream:
+class UpstreamResolver:
     def __init__(self, config: Path = RESOLV_CONF, port: int = PORT) -> None:
         self._config, self._port = config, port
         self._scope = TaskScope("name server")

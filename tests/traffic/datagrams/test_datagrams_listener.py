@@ -19,7 +19,7 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address
 from swarmlet.traffic.datagrams.carrier import AGAIN_S
 from swarmlet.traffic.launch import command, environment
-from swarmlet.traffic.messages import Kind, write
+from swarmlet.traffic.messages import MessageKind, write
 from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.table import UDP, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
 
@@ -329,8 +329,8 @@ async def test_clients_of_a_relay_that_is_lost_go_on_by_another(connect: Connect
 
 
 async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.traffic.datagrams.carrier.LOOK_EVERY_S", 0.01)
-    monkeypatch.setattr("swarmlet.traffic.datagrams.relay.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("swarmlet.traffic.datagrams.carrier.TICK_S", 0.01)
+    monkeypatch.setattr("swarmlet.traffic.datagrams.relay.TICK_S", 0.01)
     monkeypatch.setattr("swarmlet.traffic.datagrams.flows.QUESTION_IDLE_S", 2.0)  # the answer has to come first
     port = a_free_port()
     async with an_echo("bob") as bob, two_nodes() as nodes:
@@ -346,9 +346,9 @@ async def test_a_port_answers_all_along_while_one_process_succeeds_another(host:
     port, first = a_free_port(), host.start()
     async with an_echo("a") as a, host.agent() as (agent, said):
         table = Update(Stamp(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", a.address)))
-        write(agent, Kind.UPDATE, table.pack())
-        await heard(said, Kind.REPORT, "'ports': 1")
-        write(agent, Kind.SUCCEED, host.setup._replace(version="2"), command(host.directory), environment())
+        write(agent, MessageKind.UPDATE, table.pack())
+        await heard(said, MessageKind.REPORT, "'ports': 1")
+        write(agent, MessageKind.SUCCEED, host.setup._replace(version="2"), command(host.directory), environment())
 
         answered, clients = 0, [connect(port) for _ in range(20)]
         async with asyncio.timeout(3 * DEADLINE_S):
@@ -357,7 +357,7 @@ async def test_a_port_answers_all_along_while_one_process_succeeds_another(host:
                 answered += 1
         assert answered > 10
         async with host.agent() as (_, said_next):
-            setup, successor = await heard(said_next, Kind.SETUP)
+            setup, successor = await heard(said_next, MessageKind.SETUP)
             assert setup[0] == "2"
             assert (await connect(port).ask(b"?"))[2] == b"?"
             os.kill(successor, signal.SIGKILL)

@@ -34,7 +34,7 @@ from swarmlet.traffic.ingress.envoy.clusters import embedded_clusters
 from swarmlet.traffic.ingress.envoy.files import Gathering
 from swarmlet.traffic.ingress.envoy.process import EnvoyProcess
 from swarmlet.traffic.ingress.envoy.routes import outdated
-from swarmlet.traffic.ingress.matching import Index
+from swarmlet.traffic.ingress.matching import RuleIndex
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.parametrize("engine", ["envoy"], indirect=True)]
 NEW = "new.example.org"
@@ -127,7 +127,7 @@ async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
     async with a_service() as web, an_ingress(to=[web.address]) as served:
 
         async def all_agree() -> bool:
-            index = Index(served.ingress.served_rules())
+            index = RuleIndex(served.ingress.served_rules())
             for host, path in product(("a.org", "x.a.org", "y.x.a.org", "z.a.org", "b.org"), paths):
                 found = index.find(host.encode(), path.encode())
                 if (found.rule.response_headers[0][1] if found else " 404 ") not in await head(served, host, path):

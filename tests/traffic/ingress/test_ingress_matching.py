@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from swarmlet.traffic.ingress.matching import Index
+from swarmlet.traffic.ingress.matching import RuleIndex
 from swarmlet.traffic.ingress.replies import OwnReply
 from swarmlet.traffic.ingress.rules import Rule
 from swarmlet.traffic.ingress.serving import ServedRule
@@ -48,7 +48,7 @@ RULES = [
 def test_the_most_exact_rule_wins(host: str, path: str, place: str | None) -> None:
     for seed in range(5):
         rules = Random(seed).sample(RULES, len(RULES))
-        found = Index([ServedRule(each, ()) for each in rules]).find(host.encode(), path.encode())
+        found = RuleIndex([ServedRule(each, ()) for each in rules]).find(host.encode(), path.encode())
         assert (found.name if found else None) == place
 
 

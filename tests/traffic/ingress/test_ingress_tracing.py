@@ -9,7 +9,7 @@ from swarmlet.model.certificates import Source
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.model.objects import Service
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
-from swarmlet.traffic.ingress.tracing import Asked, trace_request
+from swarmlet.traffic.ingress.tracing import TracedRequest, trace_request
 
 TEMPLATE = a_template().model_copy(update={"ingress_ports": (80,)})
 
@@ -47,7 +47,7 @@ def told(url: str) -> list[str]:
 
 
 def steps(url: str) -> list:  # type: ignore[type-arg]
-    return trace_request(a_state(*SERVICES, *TASKS), OBSERVED, ALICE, Asked.of(url), NOW)
+    return trace_request(a_state(*SERVICES, *TASKS), OBSERVED, ALICE, TracedRequest.of(url), NOW)
 
 
 def test_the_most_exact_rule_is_named_with_what_it_asks_and_who_answers() -> None:
@@ -100,7 +100,7 @@ def test_the_certificate_that_a_client_is_shown_comes_first(host: str, begins: s
         a_certificate("new.example.org", begins_at=NOW + certified.DAY_S),
     )
 
-    first = trace_request(state, observed_nodes({ALICE: []}), ALICE, Asked.of(host), NOW)[0]
+    first = trace_request(state, observed_nodes({ALICE: []}), ALICE, TracedRequest.of(host), NOW)[0]
 
     assert (first.what, first.says[: len(begins)]) == ("certificate", begins)
 
@@ -108,4 +108,4 @@ def test_the_certificate_that_a_client_is_shown_comes_first(host: str, begins: s
 @pytest.mark.parametrize("url", ["", "https://", "ftp://a.example.org", "https://a.example.org/%zz"])
 def test_what_is_no_url_is_told(url: str) -> None:
     with pytest.raises(ValueError, match=r"is no address of a page|is refused"):
-        Asked.of(url)
+        TracedRequest.of(url)

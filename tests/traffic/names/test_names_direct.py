@@ -4,9 +4,9 @@ import pytest
 from own_network import said_in_own_network
 
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.traffic.names.direct import NOTHING, Client, Straight, Way, straight
+from swarmlet.traffic.names.direct import NOTHING, DirectClient, Straight, Way, straight
 from swarmlet.traffic.names.directory import Directory, NamedService
-from swarmlet.traffic.table import ANY_PORT, HERE, Caller, Choice, PublishedAddress, Route, RoutedEndpoint
+from swarmlet.traffic.table import ANY_PORT, HERE, AllowedCaller, Choice, PublishedAddress, Route, RoutedEndpoint
 
 DB, TASKS = "10.211.0.5", ("10.210.7.2", "10.210.7.3")
 SERVICES = (
@@ -38,7 +38,7 @@ def route(*addresses: str) -> Route:
         (route(TASKS[0])._replace(endpoints=(endpoint(TASKS[0])._replace(header_ports=(80,)),)), ()),
         (route(TASKS[0])._replace(choice=Choice(prefers_near=True)), ()),
         (route(), ()),
-        (route(*TASKS)._replace(callers=(Caller(service="shop.web"),)), ()),
+        (route(*TASKS)._replace(callers=(AllowedCaller(service="shop.web"),)), ()),
         (route(*TASKS)._replace(sleeps=True), ()),
         (route(TASKS[0])._replace(endpoints=(endpoint(TASKS[0]), endpoint(TASKS[1], is_doubtful=True))), TASKS[:1]),
     ],
@@ -47,7 +47,7 @@ def test_a_service_is_called_straight_where_all_its_tasks_are_here(to: Route, fo
     routes = {HERE: route(*TASKS), PublishedAddress("", 8080): route(*TASKS), PublishedAddress(DB, ANY_PORT): to}
     directory = Directory(SERVICES, {address: ServiceId(id_) for address, id_ in (CLIENTS | ELSEWHERE).items()})
     blog, shop = 0, 1
-    clients = {Client(address, blog if id_ == "blog.web" else shop) for address, id_ in CLIENTS.items()}
+    clients = {DirectClient(address, blog if id_ == "blog.web" else shop) for address, id_ in CLIENTS.items()}
     wanted = Straight(2, frozenset({Way(DB, found, (shop,)), *clients})) if found else NOTHING
     assert straight(routes, directory, "10.210.7.0/24") == wanted
 
@@ -56,9 +56,9 @@ CALLED = """
 import subprocess, sys, time
 from lab.bridge import inside, join
 from swarmlet.model.ids import ServiceId
-from swarmlet.traffic.names.direct import Client, Straight, Way
+from swarmlet.traffic.names.direct import DirectClient, Straight, Way
 from swarmlet.traffic.names.directory import NamedService
-from swarmlet.traffic.names.host_rules import HostRules, Wanted
+from swarmlet.traffic.names.host_rules import HostRules, DesiredRules
 
 SERVER = '''
 import socket, sys
@@ -92,10 +92,11 @@ join("10.210.7", 24, range(2, 7))
 web, db, hidden = of("shop.web", WEB, "front"), of("shop.db", DB, "front"), of("shop.hidden", HIDDEN, "back")
 tasks = {"10.210.7.2": web, "10.210.7.3": db, "10.210.7.4": db, "10.210.7.5": hidden}
 FRONT, BACK = 0, 1
-clients = {Client(f"10.210.7.{number}", BACK if number == 5 else FRONT) for number in (2, 3, 4, 5)}
+clients = {DirectClient(f"10.210.7.{number}", BACK if number == 5 else FRONT) for number in (2, 3, 4, 5)}
 hidden_way = Way(HIDDEN, ("10.210.7.5",), (BACK,))
 straight = Straight(2, frozenset({Way(DB, ("10.210.7.3", "10.210.7.4"), (FRONT,)), hidden_way, *clients}))
-rules, wanted = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423), Wanted(True, 0, "10.210.7.0/24", tasks, {}, straight)
+rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
+wanted = DesiredRules(True, 0, "10.210.7.0/24", tasks, {}, straight)
 named = [(inside(number), f"c{number}") for number in (3, 4, 5)]
 servers = [subprocess.Popen([*words, sys.executable, "-c", SERVER, name, "80"], stdout=-1) for words, name in named]
 servers.append(subprocess.Popen([sys.executable, "-c", SERVER, "the process", "8423"], stdout=-1))

@@ -13,7 +13,7 @@ from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.fences import fences
 from swarmlet.traffic.names.nftables import quickest_nftables
 from swarmlet.traffic.names.kernel import KernelTable
-from swarmlet.traffic.table import Caller
+from swarmlet.traffic.table import AllowedCaller
 
 IN = {2: ("front",), 3: ("front", "back"), 4: ("back",), 5: ("other",), 6: None, 7: None, 8: ("front",)}
 join("10.88.0", 16, IN)
@@ -22,7 +22,7 @@ tasks = {
     for number, networks in IN.items()
     if networks is not None
 }
-callers = {ServiceId("s.8"): (Caller(service="s.2"), Caller(network="back", ports=(80, 443)))}
+callers = {ServiceId("s.8"): (AllowedCaller(service="s.2"), AllowedCaller(network="back", ports=(80, 443)))}
 networks = [IPv4Network("10.88.0.0/16")]
 KernelTable(quickest_nftables(), "bridge", "fences").hold(fences("", networks, tasks, callers, is_bridged=True))
 pings = {
@@ -75,7 +75,7 @@ from lab.workspace import run
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.fences import SHUT_IN_LINKS
-from swarmlet.traffic.names.host_rules import HostRules, Wanted
+from swarmlet.traffic.names.host_rules import HostRules, DesiredRules
 
 OUTSIDE, HOST, BY_NAME = "198.51.100.9:80", "10.210.7.1:80", "10.211.0.5:5432"
 join("10.210.7", 24, (2, 3))
@@ -106,7 +106,8 @@ back = NamedService(ServiceId("shop.back"), "", {"back": ()}, isolated=True)
 front = NamedService(ServiceId("shop.front"), "", {"back": (), "front": ()})
 
 def told(**tasks):
-    rules.hold(Wanted(True, 0, "10.210.7.0/24", {f"10.210.7.{name[1:]}": each for name, each in tasks.items()}, {}))
+    by_address = {f"10.210.7.{name[1:]}": each for name, each in tasks.items()}
+    rules.hold(DesiredRules(True, 0, "10.210.7.0/24", by_address, {}))
     assert not rules.problems, rules.problems
 
 try:

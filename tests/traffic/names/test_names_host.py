@@ -5,13 +5,13 @@ from own_network import said_in_own_network
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.host import HostNames
-from swarmlet.traffic.table import Stamp, Table
+from swarmlet.traffic.table import ReceivedTable, Stamp
 
 WEB = NamedService(ServiceId("shop.web"), "10.211.0.5", {"shop_default": ()})
 
 
 async def test_nobody_is_forgotten_for_an_agent_that_has_just_started() -> None:
-    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, Table(), shared=())
+    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
     names.learn_services(Stamp(("log", 1, ""), 1), True, (tuple(WEB),))
     names.learn_clients({"10.88.0.5": WEB.id})
 
@@ -39,12 +39,12 @@ from lab.bridge import inside, join
 from lab.cluster import eventually
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.traffic.names.host import HostNames
-from swarmlet.traffic.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint, Stamp, Table, Update
+from swarmlet.traffic.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint, Stamp, ReceivedTable, Update
 
 DB, AT, STAMP = ServiceId("shop.db"), "10.210.7.3", Stamp(("log", 1, ""), 1)
 
 async def main(client):
-    table = Table()
+    table = ReceivedTable()
     task = RoutedEndpoint(NodeId("a"), TaskId("t"), ANY_PORT, Address(AT, ANY_PORT), own_address=AT, slot=1)
     table.take(Update(STAMP, True, True, {PublishedAddress("10.211.0.5", ANY_PORT): Route(DB, (task,))}))
     names = HostNames(
@@ -80,10 +80,10 @@ def test_a_task_that_is_told_where_another_one_is_reaches_it_at_once() -> None:
 SUCCEEDS = """
 import asyncio
 from swarmlet.traffic.names.host import HostNames
-from swarmlet.traffic.table import Stamp, Table
+from swarmlet.traffic.table import Stamp, ReceivedTable
 
 async def main():
-    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, Table(), shared=())
+    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
     names.learn_services(Stamp(("log", 1, ""), 1), False, [("shop.web", "10.211.0.5", {"shop": ()})])
     names.learn_clients({"10.210.7.2": "shop.web"}, True, "10.210.7.0/24")
     opening = asyncio.create_task(names.open(None))

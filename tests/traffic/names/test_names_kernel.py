@@ -102,7 +102,7 @@ RESTARTED = """
 import subprocess
 from swarmlet.traffic.names import host_rules
 from swarmlet.traffic.names.directory import NamedService
-from swarmlet.traffic.names.host_rules import HostRules, Wanted
+from swarmlet.traffic.names.host_rules import HostRules, DesiredRules
 from swarmlet.traffic.names.kernel import KernelTable
 
 CONTAINERS, SUBNET = {containers!r}, "10.210.7.0/24"
@@ -113,7 +113,7 @@ def interrupted(table, *wanted):
         subprocess.run(["nft", "flush", "ruleset"], check=True)
     return hold(table, *wanted)
 KernelTable.hold = interrupted
-wanted = Wanted(True, 8424, SUBNET, dict(), dict())
+wanted = DesiredRules(True, 8424, SUBNET, dict(), dict())
 for _ in range(2):
     rules.hold(wanted)
     assert not rules.problems, rules.problems

@@ -53,9 +53,9 @@ from ipaddress import ip_address, ip_network
 from lab.bridge import inside, join
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.names.directory import Directory, NamedService
-from swarmlet.traffic.names.host_rules import HostRules, Wanted
+from swarmlet.traffic.names.host_rules import HostRules, DesiredRules
 from swarmlet.traffic.names.server import Known
-from swarmlet.traffic.table import ANY_PORT, Caller, PublishedAddress, Route, Stamp, Table, Update
+from swarmlet.traffic.table import ANY_PORT, AllowedCaller, PublishedAddress, Route, Stamp, ReceivedTable, Update
 
 PORTS, NETWORKS, SEEDS = (80, 443, 5432, 6379), "abcde", (1, 2, 3)
 tasks = [f"10.210.7.{number}" for number in range(2, 23)]
@@ -75,10 +75,10 @@ def a_caller(rng, services):
     ports = tuple(rng.sample(PORTS, rng.randrange(3)))
     who = rng.randrange(3)
     if who == 0:
-        return Caller(service=rng.choice(services).id, ports=ports)
+        return AllowedCaller(service=rng.choice(services).id, ports=ports)
     if who == 1:
-        return Caller(network=rng.choice(NETWORKS), ports=ports)
-    return Caller(addresses=f"10.210.7.{8 * rng.randrange(3)}/29", ports=ports)
+        return AllowedCaller(network=rng.choice(NETWORKS), ports=ports)
+    return AllowedCaller(addresses=f"10.210.7.{8 * rng.randrange(3)}/29", ports=ports)
 
 def is_meant(client, host, service, callers, port):
     '''As docs/names.md has it.'''
@@ -107,7 +107,7 @@ try:
         owners = {task: rng.choice(services) for task in tasks}
         narrowed = [each.id for each in services if rng.random() < 0.4]
         callers = {id_: tuple(a_caller(rng, services) for _ in range(rng.randrange(4))) for id_ in narrowed}
-        table, directory = Table(), Directory(services, {task: owner.id for task, owner in owners.items()})
+        table, directory = ReceivedTable(), Directory(services, {task: owner.id for task, owner in owners.items()})
         routes = {
             PublishedAddress(each.address, ANY_PORT): Route(each.id, (), (), callers.get(each.id)) for each in services
         }
@@ -116,7 +116,7 @@ try:
         known.learn(directory)
         here = {each.id for each in owners.values()}
         wanted = {id_: named for id_, named in callers.items() if id_ in here}
-        rules.hold(Wanted(False, 0, "10.210.7.0/24", owners, wanted))
+        rules.hold(DesiredRules(False, 0, "10.210.7.0/24", owners, wanted))
         assert not rules.problems, rules.problems
         said = [json.loads(line) for line in say("go")]
         by_stream, by_datagram = (

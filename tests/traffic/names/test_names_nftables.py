@@ -6,7 +6,7 @@ from own_network import said_in_own_network
 BEGINNING = """
 import os
 from swarmlet.interpreter import raise_descriptor_limit
-from swarmlet.traffic.names.host_rules import HostRules, Wanted, remove_rules
+from swarmlet.traffic.names.host_rules import HostRules, DesiredRules, remove_rules
 from swarmlet.traffic.names.nftables import CannotProgram, Nftables, quickest_nftables
 from swarmlet.traffic.vip.binding import KernelBinding
 
@@ -20,7 +20,7 @@ def say_whether_there_are_tables():
 """
 WAYS = ["Nftables()", "quickest_nftables()"]
 USES = {
-    "names": ('HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)', 'hold(Wanted(True, 8424, "", None, {}))'),
+    "names": ('HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)', 'hold(DesiredRules(True, 8424, "", None, {}))'),
     "floating address": ('KernelBinding("192.0.2.7")', "start_timer(2.0)"),
 }
 
@@ -75,7 +75,7 @@ def test_a_firewall_that_cannot_be_read_is_told_as_that() -> None:
 import swarmlet.traffic.names.nftables
 os.environ["PATH"] = swarmlet.traffic.names.nftables.SYSTEM_PROGRAMS = "/nowhere"
 rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
-rules.look_at_firewall()
+rules.check_firewall()
 print(rules.firewall_problem)
 """
     assert said_in_own_network(BEGINNING + program).endswith("is not known: nft is missing: install nftables\n")

@@ -17,8 +17,8 @@ from swarmlet.traffic.names import server as name_server
 from swarmlet.traffic.names import upstream
 from swarmlet.traffic.names.directory import Directory
 from swarmlet.traffic.names.server import STREAMS_OF_A_TASK_MAX, Known, NameServer
-from swarmlet.traffic.names.upstream import LENGTH, Upstream, servers_of
-from swarmlet.traffic.table import Table
+from swarmlet.traffic.names.upstream import LENGTH, UpstreamResolver, servers_of
+from swarmlet.traffic.table import ReceivedTable
 
 HOME = "127.0.0.1"
 HERE = Directory((WEB, DB), {HOME: WEB.id})
@@ -76,9 +76,9 @@ async def a_bench(tmp_path: Path, directory: Directory = HERE) -> AsyncIterator[
     streams = await asyncio.start_server(by_stream, HOME, port)
     config = tmp_path / "resolv.conf"
     config.write_text(f"# ours\nsearch example.org\nnameserver {HOME}\n")
-    known = Known(Table())
+    known = Known(ReceivedTable())
     known.learn(directory)
-    names = NameServer(known, Upstream(config, port))
+    names = NameServer(known, UpstreamResolver(config, port))
     names.open(HOME, listens)
     try:
         yield Bench(names, known, elsewhere, listens)

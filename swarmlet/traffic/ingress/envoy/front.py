@@ -17,7 +17,7 @@ from swarmlet.model.ids import TaskId
 from swarmlet.traffic.ingress.access_log import LoggedRequest
 from swarmlet.traffic.ingress.envoy import xds
 from swarmlet.traffic.ingress.envoy.files import EnvoyFiles
-from swarmlet.traffic.ingress.envoy.listeners import LogLine
+from swarmlet.traffic.ingress.envoy.listeners import AccessLogLine
 from swarmlet.traffic.ingress.envoy.process import EnvoyDirectory, EnvoyProcess, EnvoyRefuses
 from swarmlet.traffic.ingress.envoy.sockets import EnvoySockets
 from swarmlet.traffic.ingress.exchange import CLIENT_GONE
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from swarmlet.traffic.ingress.engine import Ingress
 
 RESTARTS, OFFERS = Backoff(first_s=0.1, longest_s=30.0), Backoff(first_s=0.1, longest_s=10.0)
-LOOK_EVERY_S = 1.0
+TICK_S = 1.0
 
 log = structlog.get_logger()
 
@@ -100,7 +100,7 @@ class EnvoyFront:
                 sockets.passthrough.stop_accepting()
                 while True:
                     self.connections = int((await envoy.stats()).get(xds.CONNECTIONS, 0))
-                    await asyncio.sleep(LOOK_EVERY_S)
+                    await asyncio.sleep(TICK_S)
 
     async def _follow(self, envoy: EnvoyProcess, sockets: EnvoySockets) -> None:
         refusals = 0
@@ -121,7 +121,7 @@ class EnvoyFront:
             while not self._changed.is_set():
                 self.settled.set()
                 await envoy.stats()  # raises where it hangs
-                await self._wait_for_change(LOOK_EVERY_S)
+                await self._wait_for_change(TICK_S)
 
     async def _wait_for_change(self, limit_s: float) -> None:
         with suppress(TimeoutError):
@@ -133,7 +133,7 @@ class EnvoyFront:
         served = self._files.served.get(text.partition("\t")[0])
         if served is None:
             return
-        line = LogLine(*text.split("\t", len(LogLine._fields) - 1))
+        line = AccessLogLine(*text.split("\t", len(AccessLogLine._fields) - 1))
         status, took_s = int(line.status or 0) or CLIENT_GONE, int(line.took_us or 0) / 1e6
         self._ingress.count(served, TaskId(line.task), status, took_s)
         if (access_log := self._ingress.access_log) is not None and access_log.wants():

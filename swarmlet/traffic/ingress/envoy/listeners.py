@@ -27,7 +27,7 @@ PAGES = ((502, ("UF", "UH"), NO_CONNECTION), (504, ("UT",), TOO_LATE), (502, ("U
 """By Envoy's response flags."""
 
 
-class LogLine(NamedTuple):
+class AccessLogLine(NamedTuple):
     """Of the access log, with tabs between its fields. The defaults are Envoy's commands for them."""
 
     route: str = "%ROUTE_NAME%"
@@ -123,7 +123,7 @@ def _tls(pem: bytes, protocols: list[str]) -> Message:
 
 
 def _connection_manager(scheme: str, setup: Setup, codec: str = "AUTO") -> Message:
-    line = {"text_format_source": {"inline_string": "\t".join(LogLine()) + "\n"}, "omit_empty_values": True}
+    line = {"text_format_source": {"inline_string": "\t".join(AccessLogLine()) + "\n"}, "omit_empty_values": True}
     return extension(
         "filters.network.http_connection_manager.v3.HttpConnectionManager",
         stat_prefix="ingress",
@@ -164,7 +164,7 @@ def _pages() -> Iterator[Message]:
         reply = OwnReply(status, reason.format(service=service, limit=limit))
         has_failed = {"response_flag_filter": {"flags": flags}}
         for accept, when in ((b"json", {"and_filter": {"filters": [has_failed, wants_json]}}), (b"", has_failed)):
-            head, body = page(reply, route, LogLine().id, accept)
+            head, body = page(reply, route, AccessLogLine().id, accept)
             kind = dict(head.fields)[b"Content-Type"].decode()
             written = {"text_format_source": {"inline_string": body.decode()}, "content_type": kind}
             yield {"filter": when, "status_code": status, "body_format_override": written}

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from swarmlet.traffic.ingress import limits
-from swarmlet.traffic.ingress.exchange import SWITCHED, Exchange
+from swarmlet.traffic.ingress.exchange import SWITCHED, HttpExchange
 from swarmlet.traffic.ingress.forwarding import Asker
 from swarmlet.traffic.ingress.heads import REQUEST_APART, UNKNOWN, Apart, Fields, RequestHead, ResponseHead, has_body
 from swarmlet.traffic.ingress.http1.connection import Http1Connection, reply_to
@@ -40,7 +40,7 @@ class _Turn:
 
     __slots__ = ("exchange", "is_last", "is_old", "refusal")
 
-    def __init__(self, exchange: Exchange, *, is_last: bool, is_old: bool, refusal: OwnReply | None = None) -> None:
+    def __init__(self, exchange: HttpExchange, *, is_last: bool, is_old: bool, refusal: OwnReply | None = None) -> None:
         self.exchange, self.is_last, self.is_old, self.refusal = exchange, is_last, is_old, refusal
 
 
@@ -158,7 +158,7 @@ class Http1Downstream(Http1Connection):
         self._quiet_bytes = 0
         version = parser.get_http_version()
         head = read_head(parser.get_method(), version, target, fields, apart)
-        exchange = Exchange(self._port.ingress, self, self._peer, head)
+        exchange = HttpExchange(self._port.ingress, self, self._peer, head)
         self._incoming = _Turn(exchange, is_last=is_last(version, apart), is_old=version == OLD)
         self._waiting.append(self._incoming)
         if parser.should_upgrade():
@@ -184,7 +184,7 @@ class Http1Downstream(Http1Connection):
         self._is_deaf = True
         incoming, self._incoming = self._incoming, None
         if incoming is None:
-            exchange = Exchange(self._port.ingress, self, self._peer, RequestHead.unread())
+            exchange = HttpExchange(self._port.ingress, self, self._peer, RequestHead.unread())
             self._waiting.append(_Turn(exchange, is_last=True, is_old=False, refusal=reply))
             return
         incoming.is_last, incoming.refusal = True, reply
@@ -260,7 +260,7 @@ class Http1Downstream(Http1Connection):
             lines.append(b"Connection: keep-alive\r\n")
         return lines
 
-    def _switch(self, exchange: Exchange) -> None:
+    def _switch(self, exchange: HttpExchange) -> None:
         self._is_raw, rest, self._rest = True, self._rest, b""
         self.flush()
         self.resume_reading()  # before anything is written: it may be too much
@@ -330,13 +330,13 @@ class Http1Downstream(Http1Connection):
         elif self._turn is None and not self._quiet_bytes and self.transport is not None:
             self.close()
 
-    def look(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """To be called every second or so."""
         if self.transport is None:
             return
         turn = self._turn
         if turn is not None:
-            turn.exchange.look(now)
+            turn.exchange.tick(now)
             self._look_at(turn, now)
         elif now > self._until:
             if self._quiet_bytes and not self._is_deaf:

@@ -19,7 +19,7 @@ from swarmlet.traffic.ingress.heads import (
 from swarmlet.traffic.ingress.http1.connection import Http1Connection, reply_to
 
 if TYPE_CHECKING:
-    from swarmlet.traffic.ingress.exchange import Exchange
+    from swarmlet.traffic.ingress.exchange import HttpExchange
     from swarmlet.traffic.ingress.pools import TaskPool
 
 HEAD_BYTES_MAX = 256 << 10
@@ -31,7 +31,7 @@ WITH_LENGTH = frozenset({b"POST", b"PUT", b"PATCH"})
 class Http1Upstream(TaskConnection, Http1Connection):
     def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
         super().__init__(pool, load, grant, greeting)
-        self._exchange: Exchange | None = None
+        self._exchange: HttpExchange | None = None
         self._parser = HttpResponseParser(self)
         self._fields: Fields = []
         self._trailers: Fields = []
@@ -47,7 +47,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
     # What the exchange says
 
-    def ask(self, exchange: "Exchange", head: RequestHead) -> None:
+    def ask(self, exchange: "HttpExchange", head: RequestHead) -> None:
         self._exchange = exchange
         self.load.active += 1
         self._is_asked = self._is_final = self._is_over = False
@@ -79,7 +79,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._leave()
         super().close()
 
-    def _leave(self) -> "Exchange | None":
+    def _leave(self) -> "HttpExchange | None":
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
             self.load.active -= 1
@@ -101,7 +101,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
         elif self._exchange is exchange:
             exchange.flush_response()
 
-    def _parse(self, exchange: "Exchange", data: bytes) -> None:
+    def _parse(self, exchange: "HttpExchange", data: bytes) -> None:
         self._quiet_bytes += len(data)
         try:
             self._parser.feed_data(data)
@@ -118,7 +118,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
             if self._quiet_bytes > HEAD_BYTES_MAX:
                 self._fail(exchange)
 
-    def _fail(self, exchange: "Exchange") -> None:
+    def _fail(self, exchange: "HttpExchange") -> None:
         if self._exchange is exchange:
             self.reset()
             exchange.upstream_lost(NotUnderstood("its response is no HTTP/1.1"))

@@ -18,7 +18,7 @@ from h2.exceptions import NoSuchStreamError, ProtocolError
 
 from swarmlet.connection_budget import Grant
 from swarmlet.traffic.ingress import limits
-from swarmlet.traffic.ingress.exchange import NEVER, Exchange
+from swarmlet.traffic.ingress.exchange import NEVER, HttpExchange
 from swarmlet.traffic.ingress.forwarding import Asker
 from swarmlet.traffic.ingress.heads import GRPC, RequestHead, ResponseHead
 from swarmlet.traffic.ingress.http2.framing import CREDIT_A_SECOND, RESET_COSTS, Framing
@@ -110,13 +110,13 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             self.restart_idle_time()
             self.send()
 
-    def look(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         """To be called every second or so."""
         if self.transport is None:
             return
         self.framing.earn(CREDIT_A_SECOND)
         for stream in list(self.streams.values()):
-            stream.look(now)
+            stream.tick(now)
         is_over = not self.streams and now > self._until
         was_told = self._is_leaving or self.transport.is_closing()
         if (is_over and was_told) or self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
@@ -131,7 +131,7 @@ class ClientStream(Http2Stream):
     ) -> None:
         super().__init__(connection, stream_id)
         self._connection, self._grant, self._refusal = connection, grant, refusal
-        self._exchange = Exchange(connection.port.ingress, self, connection.peer, head)
+        self._exchange = HttpExchange(connection.port.ingress, self, connection.peer, head)
         self._announced_bytes = head.body_bytes
         self._has_started, self._lingers_until = False, NEVER
         self._progress, self._still_since = (0, 0), self._exchange.begun_at
@@ -142,9 +142,9 @@ class ClientStream(Http2Stream):
     def reset(self, code: ErrorCodes = ErrorCodes.INTERNAL_ERROR) -> None:
         super().reset(code)
 
-    def look(self, now: float) -> None:
+    def tick(self, now: float) -> None:
         exchange = self._exchange
-        exchange.look(now)
+        exchange.tick(now)
         owes_body = not (self._has_ended_there or self._is_paused or self._is_grpc())
         progress = self.frames, 0 if self.queue else self._body_bytes
         if now > self._lingers_until:

@@ -12,7 +12,7 @@ from h2.errors import ErrorCodes
 from swarmlet.connection_budget import Grant
 from swarmlet.traffic.balancer import EndpointLoad
 from swarmlet.traffic.ingress.connection import TaskConnection
-from swarmlet.traffic.ingress.exchange import Exchange
+from swarmlet.traffic.ingress.exchange import HttpExchange
 from swarmlet.traffic.ingress.heads import RequestHead, has_body
 from swarmlet.traffic.ingress.http2.framing import CREDIT_MAX, Framing
 from swarmlet.traffic.ingress.http2.messages import read_response, request_block
@@ -69,14 +69,14 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
 
 
 class TaskStream(Http2Stream):
-    _exchange: Exchange
+    _exchange: HttpExchange
 
     def __init__(self, connection: Http2Upstream, stream_id: int) -> None:
         super().__init__(connection, stream_id)
         self._connection, self.load = connection, connection.load
         self._sent: bytearray | None = bytearray()
 
-    def ask(self, exchange: Exchange, head: RequestHead) -> None:
+    def ask(self, exchange: HttpExchange, head: RequestHead) -> None:
         self._exchange = exchange
         self.load.active += 1
         self.queue.append(request_block(head))
