@@ -3,6 +3,8 @@
 Rules:
 - A client is not read before an endpoint is connected (`endpoints`), so attempts can be repeated without losing a byte.
   When none can be, it is reset, and at once where nobody will ever listen.
+- A client is joined to an endpoint only after the attempt has returned. An attempt may be given up in the very turn in
+  which its connection was made (a process that has stood still finds both waiting), and takes that connection with it.
 - All ports share one account of the process's budget; a client that finds it empty is reset at once.
 """
 
@@ -21,7 +23,7 @@ from swarmlet.traffic.balancer import EndpointLoad
 from swarmlet.traffic.callers import may_call, plain
 from swarmlet.traffic.endpoints import Endpoints
 from swarmlet.traffic.names.directory import NamedService
-from swarmlet.traffic.pipe import Pipe, reset
+from swarmlet.traffic.pipe import Pipe, join
 from swarmlet.traffic.shown import ShownEndpoint
 from swarmlet.traffic.sockets import original_destination
 from swarmlet.traffic.table import Route
@@ -170,8 +172,7 @@ class ProxyListener(TcpPort):
     def abort(self) -> None:
         self.stop_accepting()
         for pipe in self.connections():
-            if pipe.transport is not None:
-                reset(pipe.transport)
+            pipe.reset()
 
     def take(self, accepted: socket.socket) -> None:
         grant = self._grant_for(accepted, DESCRIPTORS_A_CLIENT)
@@ -196,21 +197,18 @@ class ProxyListener(TcpPort):
 
     async def _serve(self, client: Pipe, accepted: socket.socket) -> None:
         try:
-            name = self._tasks.name_of(accepted)
-            await self._loop.connect_accepted_socket(lambda: client, accepted)
+            transport, _ = await self._loop.connect_accepted_socket(lambda: client, accepted)
+            source = transport.get_extra_info("peername")  # None where it has gone
+            name = plain(source[0]) if source else ""
             attempt = partial(self._connect, client, name)
             if not await self._endpoints.connect(name, attempt, lambda: client.transport is not None):
                 self._counters.failed += 1
-                self._give_up(client)
+                client.reset()
         except OSError:  # it had gone before it was taken over
-            self._give_up(client)
+            client.reset()
         except BaseException:
-            self._give_up(client)
+            client.reset()
             raise
-
-    def _give_up(self, client: Pipe) -> None:
-        if client.transport is not None:
-            reset(client.transport)
 
     async def _connect(self, client: Pipe, name: str, load: EndpointLoad, timeout_s: float) -> Exception | None:
         """Why this endpoint could not be connected, if so; nothing of the client's bytes was touched then."""
@@ -219,19 +217,23 @@ class ProxyListener(TcpPort):
             return None  # it has gone in this very turn
         endpoint = load.endpoint
         greeting = _greeting(client) if endpoint.target_port in endpoint.header_ports else b""
-        upstream = Pipe(self._upstream_lost, client, client.buffer_bytes, greeting)
+        upstream = Pipe(self._upstream_lost, buffer_bytes=client.buffer_bytes, greeting=greeting)
         self._upstreams[upstream] = load, grant.hold()
         # Counted from the attempt on: many clients at once must not all choose the same endpoint.
         load.active += 1
         try:
             await self._tasks.connect(endpoint, upstream, name, timeout_s)
+            if upstream not in self._upstreams:
+                raise ConnectionResetError("it ended the connection at once")
         except (OSError, SwarmletError) as error:
+            upstream.reset()
             self._upstream_lost(upstream)
             self._counters.attempts_failed += 1
             return error
         except BaseException:
             self._upstream_lost(upstream)
             raise
+        join(client, upstream)
         self._counters.connected += 1
         return None
 

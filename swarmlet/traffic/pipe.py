@@ -65,6 +65,11 @@ class Pipe(asyncio.Protocol):
         if waits_for is not None:
             join(waits_for, self)
 
+    def reset(self) -> None:
+        """Unless it has no connection."""
+        if self.transport is not None:
+            reset(self.transport)
+
     def end_if_lost(self) -> None:
         """Called now and then by the owner."""
         if self.transport is None:
@@ -105,13 +110,12 @@ class Pipe(asyncio.Protocol):
             else:
                 other.close()
         waits_for, self._waits_for = self._waits_for, None
-        if waits_for is not None and waits_for.transport is not None:
+        if waits_for is not None:
             # It was given up before it was ever connected: the side it was made for goes too.
-            reset(waits_for.transport)
+            waits_for.reset()
         self._on_lost(self)
 
-    def _joined(self, other: asyncio.Transport) -> None:
-        self._other = other
+    def _pass_early_on(self, other: asyncio.Transport) -> None:
         early, self._early = self._early, []
         for data in early:
             other.write(data)
@@ -129,18 +133,19 @@ class Pipe(asyncio.Protocol):
 def join(one: Pipe, two: Pipe) -> None:
     """Connect two sides; if one is gone already, the other one goes too."""
     if one.transport is None or two.transport is None:
-        for left in (one.transport, two.transport):
-            if left is not None:
-                reset(left)
+        one.reset()
+        two.reset()
         return
-    one._joined(two.transport)
-    two._joined(one.transport)
-    for side, other in ((one, two), (two, one)):
-        if side._ended and other.transport is not None:
-            side._pass_end_on(other.transport)
+    one._other, two._other = two.transport, one.transport
     for transport in (one.transport, two.transport):
         if not transport.is_closing():
             transport.resume_reading()
+    # After that: early bytes may fill a buffer, and then their sender is to stay paused.
+    one._pass_early_on(two.transport)
+    two._pass_early_on(one.transport)
+    for side, other in ((one, two.transport), (two, one.transport)):
+        if side._ended:
+            side._pass_end_on(other)
 
 
 def reset(transport: asyncio.Transport) -> None:

@@ -18,7 +18,7 @@ from swarmlet.connection_budget import ConnectionBudget, Grant, buffer_bytes
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId, TaskId, is_ip_address
 from swarmlet.traffic.datagrams.relay import NearTask
-from swarmlet.traffic.pipe import Pipe, reset
+from swarmlet.traffic.pipe import Pipe
 from swarmlet.traffic.table import TCP, UDP
 from swarmlet.traffic.tasks_here import TasksHere
 from swarmlet.transport.time_limits import TimeLimits
@@ -144,8 +144,7 @@ class RelayServer:
         for near in list(self._datagrams):
             near.close()
         for far in list(self._datagrams_passed_on):
-            if far.transport is not None:
-                reset(far.transport)
+            far.reset()
 
     async def drain(self, within_s: float) -> None:
         """Returns when all have ended, or the time is up."""
@@ -158,8 +157,7 @@ class RelayServer:
         self._closed = True
         self.end_datagrams()
         for pipe in self.pipes():
-            if pipe.transport is not None:
-                reset(pipe.transport)
+            pipe.reset()
         # The transports tell their ends in the next turn of the loop.
         await asyncio.sleep(0)
 

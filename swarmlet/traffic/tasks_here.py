@@ -47,14 +47,6 @@ class TasksHere:
             if subnet and time.monotonic() >= self._as_node_until and answers_come_home():
                 self._own = subnet.removesuffix("0/24")
 
-    def name_of(self, client: socket.socket) -> str:
-        """Its address; empty where it has gone."""
-        try:
-            peer = client.getpeername()
-        except OSError:
-            return ""
-        return plain(peer[0]) if peer else ""
-
     async def connect(self, address: Address, protocol: asyncio.Protocol, client: str = "") -> None:
         """Has no deadline of its own. Raises `OSError`."""
         made = self._socket_of(client, address, socket.SOCK_STREAM)

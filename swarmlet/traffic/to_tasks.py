@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import socket
 from collections.abc import Awaitable, Callable
 
 from swarmlet.model.ids import ServiceId
@@ -23,14 +22,14 @@ class ToTasks:
         self.tells_clients = False
         """Whether all nodes understand whose connection a relay is for."""
 
-    def name_of(self, client: socket.socket) -> str:
-        """As whom to connect in its place; empty for this node itself."""
-        return self.here.name_of(client)
-
     async def connect(
         self, endpoint: RoutedEndpoint, protocol: asyncio.Protocol, client: str, timeout_s: float
     ) -> None:
-        """Raises `SwarmletError` and `OSError`: `ConnectionRefusedError` where the task does not listen there."""
+        """`client`: the address as which to connect; empty for this node itself.
+
+        Raises `SwarmletError` and `OSError`: `ConnectionRefusedError` where the task does not listen there. After a
+        time-out the protocol may have seen a connection come and go.
+        """
         if endpoint.local_address is not None:
             await self._limits.within(timeout_s, self.here.connect(endpoint.local_address, protocol, client))
         else:

@@ -221,8 +221,8 @@ class PeerNetwork:
     ) -> asyncio.Transport:
         """Raw bytes to and from what the peer's relay handler connects; half-close works.
 
-        Raises `RemoteError` when the peer refused, `PeerUnavailable` or `PeerTimeout`. On any of them the protocol
-        was not used.
+        Raises `RemoteError` when the peer refused, `PeerUnavailable` or `PeerTimeout`. Where the time was up just as
+        the peer accepted, the protocol sees a connection come and go; else it was not used.
         """
         self._check_open(target)
         address = self.address if target == self.node_id else self._resolve(target)

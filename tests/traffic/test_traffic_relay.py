@@ -9,7 +9,9 @@ from traffic_nodes import two_nodes
 from lab.ports import a_free_port
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Address
+from swarmlet.traffic.pipe import Pipe
 from swarmlet.traffic.relay import RelayHeader, RelayRefused, decode_header, encode_header
+from swarmlet.traffic.table import RoutedEndpoint
 from swarmlet.transport import RemoteError
 
 IDLE_CLIENTS = 96
@@ -87,6 +89,36 @@ async def test_an_unreachable_node_is_passed_over() -> None:
 
         for _ in range(4):
             assert await ask(port, b"hello") == b"here:hello"
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+async def test_an_attempt_whose_time_is_up_as_it_succeeds_costs_the_client_nothing(
+    is_local: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A process that has stood still finds the answer and the deadline in the same turn of its loop."""
+    port = a_free_port()
+    async with two_nodes() as nodes, a_backend("task:") as backend:
+        nodes.serving[TaskId("t1"), 80] = backend.address
+        nodes.proxy.update(a_table(port, an_endpoint("t1", backend.address if is_local else None, BOB)))
+        connect, connection_made = nodes.proxy.tasks.connect, Pipe.connection_made
+
+        async def connect_too_late(endpoint: RoutedEndpoint, upstream: Pipe, client: str, timeout_s: float) -> None:
+            attempt = asyncio.create_task(connect(endpoint, upstream, client, timeout_s))
+
+            def made_and_given_up(pipe: Pipe, transport: asyncio.BaseTransport) -> None:
+                connection_made(pipe, transport)
+                if pipe is upstream:
+                    monkeypatch.undo()
+                    attempt.cancel()
+
+            monkeypatch.setattr(Pipe, "connection_made", made_and_given_up)
+            await asyncio.wait([attempt])
+            raise TimeoutError
+
+        monkeypatch.setattr(nodes.proxy.tasks, "connect", connect_too_late)
+
+        assert await ask(port, b"hello") == b"task:hello"
+        assert nodes.proxy.counters.attempts_failed == 1
 
 
 async def test_an_endpoint_that_dies_resets_the_client() -> None:
