@@ -11,6 +11,7 @@ Rules (tcp(7)):
 
 import asyncio
 import errno
+import select
 import socket
 import struct
 from collections.abc import Iterable, Iterator
@@ -87,7 +88,15 @@ def is_lost(connected: HasDescriptor | None, unanswered_max_s: float = UNANSWERE
         told = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
     state, retransmits, probes, last_answer_ms = TCP_INFO.unpack(told)
     is_unanswered = bool(retransmits or probes) and last_answer_ms > unanswered_max_s * 1000
-    return state == TCP_CLOSE or is_unanswered
+    # A connection that both have ended is closed, too, while its last bytes may still wait for a slow reader.
+    return is_unanswered or (state == TCP_CLOSE and _has_failed(connected))
+
+
+def _has_failed(connected: HasDescriptor) -> bool:
+    """Asking for SO_ERROR would clear it."""
+    failure = select.poll()
+    failure.register(connected, select.POLLERR)
+    return any(events & select.POLLERR for _, events in failure.poll(0))
 
 
 def is_told_more(connected: HasDescriptor | None) -> bool:

@@ -1,5 +1,6 @@
 """What the kernel can say of a connection whose other end is silent."""
 
+import select
 import socket
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from lab.hosts import why_no_links
 from swarmlet.transport import sockets
 
 SILENT_AND_LOST = """
+import select
 import socket, subprocess, time
 from swarmlet.transport import sockets
 
@@ -111,3 +113,18 @@ def _run_in_a_network_of_its_own(program: str) -> None:
     done = subprocess.run(words, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=60, check=False)
 
     assert done.returncode == 0, done.stderr
+
+
+def test_a_connection_that_both_have_ended_is_not_lost_while_its_last_bytes_wait_to_be_read() -> None:
+    """So it is in a proxy whose client has half-closed, and takes its time with the answer."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as slow:
+        slow.shutdown(socket.SHUT_WR)
+        with server.accept()[0] as task:
+            assert task.recv(1) == b""
+            task.sendall(b"the rest")
+        ended = select.poll()
+        ended.register(slow, select.POLLHUP)
+        assert ended.poll(10_000)
+
+        assert not sockets.is_lost(slow)
+        assert slow.recv(100) == b"the rest"
