@@ -10,6 +10,7 @@ import asyncio
 import re
 import resource
 import socket
+import statistics
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -167,7 +168,7 @@ def measure(here: Traffic, tunnel: Tunnel, rounds: int, seconds: int) -> list[Ro
         ratios = [mine / other for mine, other in zip(ours, theirs, strict=True)]
         rows = [row(title, ours, unit, peer=PEER, peer_samples=theirs)]
         rows.append(row(f"{title}, without a proxy", samples[name, "direct"], unit))
-        value = sorted(ratios)[len(ratios) // 2]
+        value = statistics.median(ratios)
         bar, rounded = f"≥ {at_least:g} ×", [round(each, 3) for each in ratios]
         return [*rows, Row(f"{title}, ratio", round(value, 3), "×", PEER, 1.0, bar, value >= at_least, rounded)]
 
