@@ -3,6 +3,8 @@
 Rules:
 - A client is not read before an endpoint is connected (`endpoints`), so attempts can be repeated without losing a byte.
   When none can be, it is reset, and at once where nobody will ever listen.
+- Where the chosen task is on this host and takes the connection at once, the two sockets are joined then and there
+  (`socket_pipe`). All other clients get an asyncio task, and transports (`pipe`).
 - A client is joined to an endpoint only after the attempt has returned. An attempt may be given up in the very turn in
   which its connection was made (a process that has stood still finds both waiting), and takes that connection with it.
 - All ports share one account of the process's budget; a client that finds it empty is reset at once.
@@ -10,6 +12,7 @@ Rules:
 
 import asyncio
 import socket
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -25,6 +28,7 @@ from swarmlet.traffic.endpoints import Endpoints
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.pipe import Pipe, join
 from swarmlet.traffic.shown import ShownEndpoint
+from swarmlet.traffic.socket_pipe import Poller, SocketPipe
 from swarmlet.traffic.sockets import original_destination
 from swarmlet.traffic.table import Route
 from swarmlet.traffic.to_tasks import ToTasks
@@ -147,17 +151,20 @@ class ProxyListener(TcpPort):
         scope: TaskScope,
         account: Account,
         counters: ProxyCounters,
+        poller: Poller | None = None,
     ) -> None:
+        """Without a `poller` no client is joined at once: it is of no use where the tasks are elsewhere."""
         super().__init__(account, counters)
-        self._tasks, self._scope = tasks, scope
+        self._tasks, self._scope, self._poller = tasks, scope, poller
         self._endpoints = Endpoints(route, first_turn, tasks)
         self._clients: dict[Pipe, Grant] = {}
         self._upstreams: dict[Pipe, tuple[EndpointLoad, Grant]] = {}
+        self._socket_pipes: dict[SocketPipe, tuple[EndpointLoad, Grant]] = {}
         self.route = route
 
     @property
     def active(self) -> int:
-        return len(self._clients)
+        return len(self._clients) + len(self._socket_pipes)
 
     def update(self, route: Route) -> None:
         self.route = route
@@ -166,8 +173,8 @@ class ProxyListener(TcpPort):
     def show(self) -> tuple[ShownEndpoint, ...]:
         return self._endpoints.balancer.show(self._loop.time())
 
-    def connections(self) -> list[Pipe]:
-        return [*self._clients, *self._upstreams]
+    def connections(self) -> list[Pipe | SocketPipe]:
+        return [*self._clients, *self._upstreams, *self._socket_pipes]
 
     def abort(self) -> None:
         self.stop_accepting()
@@ -178,10 +185,39 @@ class ProxyListener(TcpPort):
         grant = self._grant_for(accepted, DESCRIPTORS_A_CLIENT)
         if grant is None:
             return
+        name = _name_of(accepted)
+        first = self._endpoints.balancer.choose(self._loop.time(), (), name, has_waited=False)
+        if first is not None:
+            first.active += 1  # from the choice on: many clients at once must not all choose the same endpoint
+            if self._join_at_once(accepted, name, first, grant):
+                return
         client = Pipe(self._client_lost, buffer_bytes=buffer_bytes(self._counters.active))
         self._clients[client] = grant
-        serving = self._scope.spawn(self._serve(client, accepted))
+        serving = self._scope.spawn(self._serve(client, accepted, name, first))
         serving.add_done_callback(lambda _: self._close_if_unowned(client, accepted))
+
+    def _join_at_once(self, accepted: socket.socket, name: str, load: EndpointLoad, grant: Grant) -> bool:
+        """False: nothing has happened to the client."""
+        endpoint, begun = load.endpoint, time.perf_counter()
+        if self._poller is None or endpoint.local_address is None or endpoint.target_port in endpoint.header_ports:
+            return False
+        upstream = self._tasks.here.connect_at_once(endpoint.local_address, name)
+        if upstream is None:
+            return False
+        self._endpoints.balancer.succeeded(load, time.perf_counter() - begun)
+        self._counters.connected += 1
+        if self.route.sleeps:
+            self._tasks.on_use(self.route.service)
+        pipe = SocketPipe(self._poller, accepted, upstream, self._socket_pipe_lost)
+        self._socket_pipes[pipe] = load, grant
+        pipe.start()
+        return True
+
+    def _socket_pipe_lost(self, pipe: SocketPipe) -> None:
+        load, grant = self._socket_pipes.pop(pipe)
+        load.active -= 1
+        self._counters.active -= 1
+        grant.let_go()
 
     def _close_if_unowned(self, client: Pipe, accepted: socket.socket) -> None:
         """Where serving ended before there was a transport, nobody else closes the socket."""
@@ -195,13 +231,15 @@ class ProxyListener(TcpPort):
             self._counters.active -= 1
             grant.let_go()
 
-    async def _serve(self, client: Pipe, accepted: socket.socket) -> None:
+    async def _serve(self, client: Pipe, accepted: socket.socket, name: str, first: EndpointLoad | None) -> None:
         try:
-            transport, _ = await self._loop.connect_accepted_socket(lambda: client, accepted)
-            source = transport.get_extra_info("peername")  # None where it has gone
-            name = plain(source[0]) if source else ""
+            try:
+                await self._loop.connect_accepted_socket(lambda: client, accepted)
+            finally:
+                if first is not None:
+                    first.active -= 1  # its attempt counts it again
             attempt = partial(self._connect, client, name)
-            if not await self._endpoints.connect(name, attempt, lambda: client.transport is not None):
+            if not await self._endpoints.connect(name, attempt, lambda: client.transport is not None, first=first):
                 self._counters.failed += 1
                 client.reset()
         except OSError:  # it had gone before it was taken over
@@ -219,7 +257,6 @@ class ProxyListener(TcpPort):
         greeting = _greeting(client) if endpoint.target_port in endpoint.header_ports else b""
         upstream = Pipe(self._upstream_lost, buffer_bytes=client.buffer_bytes, greeting=greeting)
         self._upstreams[upstream] = load, grant.hold()
-        # Counted from the attempt on: many clients at once must not all choose the same endpoint.
         load.active += 1
         try:
             await self._tasks.connect(endpoint, upstream, name, timeout_s)
@@ -242,6 +279,15 @@ class ProxyListener(TcpPort):
         if load is not None and grant is not None:
             load.active -= 1
             grant.let_go()
+
+
+def _name_of(client: socket.socket) -> str:
+    """Its address; empty where it has gone, or has none."""
+    try:
+        peer = client.getpeername()
+    except OSError:
+        return ""
+    return plain(peer[0]) if peer else ""
 
 
 def _greeting(client: Pipe) -> bytes:

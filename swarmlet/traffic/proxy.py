@@ -29,6 +29,7 @@ from swarmlet.traffic.datagrams.sockets import Origin, open_published
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.relay import OpenRelay
 from swarmlet.traffic.shown import ShownPort
+from swarmlet.traffic.socket_pipe import Poller
 from swarmlet.traffic.table import NO_ROUTE, TCP, UDP, PortProblem, PublishedAddress, Route, RoutesByPort, at_port
 from swarmlet.traffic.to_tasks import ToTasks
 from swarmlet.transport.errors import CannotListen
@@ -76,6 +77,7 @@ class Proxy:
         self.first_turn = zlib.crc32(local.encode())
         self._account = account
         self._scope = TaskScope("proxy")
+        self._poller = Poller()
         self._routes: dict[PublishedAddress, Route] = {}
         """Also of those ports of virtual addresses that somebody has asked for. Nobody listens for them here."""
         self._published: RoutesByPort = {}
@@ -251,6 +253,7 @@ class Proxy:
             listener.abort()
         self._listeners.clear()
         self._draining.clear()
+        self._poller.close()
         # Aborted transports tell their ends in the next turns of the loop.
         for _ in range(3):
             await asyncio.sleep(0)
@@ -377,7 +380,9 @@ class Proxy:
         self.counters.ports += 1
         if route == OWN_ROUTE:
             return self._own_ports[published]()
-        return ProxyListener(route, self.first_turn, self.tasks, self._scope, self._account, self.counters)
+        return ProxyListener(
+            route, self.first_turn, self.tasks, self._scope, self._account, self.counters, self._poller
+        )
 
     def _address(self, published: PublishedAddress) -> Address:
         return Address(published.host_address or self._listen_host, published.port)

@@ -8,6 +8,8 @@ import pytest
 import uvloop
 from traffic_host import Host
 
+from swarmlet.traffic.tasks_here import TasksHere
+
 
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
@@ -15,6 +17,14 @@ def pytest_asyncio_loop_factories(
     if "engine" in getattr(item, "fixturenames", ()):
         return {"uvloop": uvloop.new_event_loop}  # it runs twice already, and the traffic process has no other loop
     return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
+
+
+@pytest.fixture(params=["at once", "after a wait"])
+def is_joined_at_once(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Both ways of a client to a task on the proxy's own host: by a `SocketPipe`, and by two of `Pipe`."""
+    if request.param != "at once":
+        monkeypatch.setattr(TasksHere, "connect_at_once", lambda *_: None)
+    return bool(request.param == "at once")
 
 
 @pytest.fixture

@@ -9,7 +9,10 @@ from traffic_builders import a_backend, a_proxy, a_table, an_endpoint, until
 from lab.ports import a_free_port
 from swarmlet.model.observed import Address
 from swarmlet.traffic.pipe import Pipe
+from swarmlet.traffic.socket_pipe import SocketPipe
 from swarmlet.transport.sockets import end_lost, refuse
+
+pytestmark = pytest.mark.usefixtures("is_joined_at_once")
 
 
 async def test_a_client_that_is_gone_is_found_though_the_endpoint_ignores_its_end() -> None:
@@ -36,19 +39,21 @@ async def test_a_client_that_is_gone_is_found_though_the_endpoint_ignores_its_en
 async def test_one_connection_that_can_not_be_looked_at_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     looked = []
 
-    def fail(pipe: Pipe) -> None:
+    def fail(pipe: Pipe | SocketPipe) -> None:
         looked.append(pipe)
         raise RuntimeError("nobody thought of this")
 
     monkeypatch.setattr(Pipe, "end_if_lost", fail)
+    monkeypatch.setattr(SocketPipe, "end_if_lost", fail)
     port = a_free_port()
     async with a_backend("1") as one, a_proxy(a_table(port, an_endpoint("a", one.address))) as proxy:
-        reader, writer = await asyncio.open_connection("127.0.0.1", port)
-        await until(lambda: len(proxy.connections()) == 2)
+        clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
+        await until(lambda: proxy.counters.connected == 2)
 
         await end_lost(proxy.connections())
 
-        assert len(looked) == 2
-        assert await reader.readexactly(1) == b"1"
-        writer.close()
-        await writer.wait_closed()
+        assert len(looked) == len(proxy.connections()) >= 2
+        for reader, writer in clients:
+            assert await reader.readexactly(1) == b"1"
+            writer.close()
+            await writer.wait_closed()

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
@@ -19,9 +19,12 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address
 from swarmlet.traffic import balancer, endpoints
 from swarmlet.traffic import proxy as proxying
+from swarmlet.traffic.pipe import reset
 from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.table import ANY_PORT, PortProblem, PublishedAddress, Route
 from swarmlet.transport.proxy_protocol import header
+
+pytestmark = pytest.mark.usefixtures("is_joined_at_once")
 
 FLOODING = 40
 LARGE = bytes(range(256)) * (64 << 10)
@@ -147,7 +150,7 @@ async def test_what_leaves_the_table_keeps_its_connections_and_gets_no_new_ones(
         await writer.wait_closed()
 
 
-async def test_a_reader_that_does_not_read_stops_the_sender_and_grows_nothing() -> None:
+async def test_a_reader_that_does_not_read_stops_the_sender_and_grows_nothing(is_joined_at_once: bool) -> None:
     port = a_free_port()
     async with a_backend("") as one, a_proxy(a_table(port, an_endpoint("a", one.address))) as proxy:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -164,11 +167,13 @@ async def test_a_reader_that_does_not_read_stops_the_sender_and_grows_nothing() 
                 async with asyncio.timeout(0.5):
                     await writer.drain()
 
-        pipes = [pipe for each in proxy._listeners.values() for pipe in (*each._clients, *each._upstreams)]
-        assert len(pipes) == 2
-        for pipe in pipes:
-            assert pipe.transport is not None
-            assert pipe.transport.get_write_buffer_size() <= 1 << 20
+        if is_joined_at_once:
+            (pipe,) = proxy.connections()
+            waiting_bytes = [len(side.unsent) for side in pipe._sides]
+        else:
+            waiting_bytes = [pipe.transport.get_write_buffer_size() for pipe in proxy.connections()]
+        assert len(waiting_bytes) == 2
+        assert max(waiting_bytes) <= 1 << 20
         writer.transport.abort()
 
 
@@ -183,6 +188,66 @@ async def test_a_clients_reset_reaches_the_endpoint() -> None:
         writer.transport.abort()
 
         await until(lambda: proxy.counters.active == 0 and one.writers[0].transport.is_closing())
+
+
+async def test_an_endpoints_reset_reaches_the_client() -> None:
+    port = a_free_port()
+    async with a_backend("one:") as one, a_proxy(a_table(port, an_endpoint("a", one.address))) as proxy:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        await reader.readexactly(4)
+
+        reset(one.writers[0].transport)
+
+        with pytest.raises(ConnectionResetError):
+            await reader.read(-1)
+        await until(lambda: proxy.counters.active == 0)
+        assert [each.active for each in proxy.show()[0].endpoints] == [0]
+        writer.transport.abort()
+
+
+async def test_the_endpoint_may_end_its_direction_first() -> None:
+    port = a_free_port()
+    with socket.create_server(("127.0.0.1", 0)) as task:
+        async with a_proxy(a_table(port, an_endpoint("a", Address(*task.getsockname())))) as proxy:
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            with (await asyncio.to_thread(task.accept))[0] as served:
+                served.shutdown(socket.SHUT_WR)
+                assert await reader.read(-1) == b""
+
+                writer.write(LARGE)
+                writer.close()
+
+                assert await asyncio.to_thread(served.recv, len(LARGE) + 1, socket.MSG_WAITALL) == LARGE
+            await until(lambda: proxy.counters.active == 0)
+
+
+async def test_clients_that_come_in_one_turn_are_spread_too() -> None:
+    port = a_free_port()
+    async with a_backend("1") as one, a_backend("2") as two, a_proxy(a_table(port, an_endpoint("1", one.address))) as p:
+        with ExitStack() as clients:
+            clients.enter_context(socket.create_connection(("127.0.0.1", port)))
+            await until(lambda: one.accepted == 1)
+            p.update(a_table(port, an_endpoint("1", one.address), an_endpoint("2", two.address)))
+
+            for _ in range(9):
+                clients.enter_context(socket.create_connection(("127.0.0.1", port)))
+
+            await until(lambda: one.accepted + two.accepted == 10)
+            assert [each.active for each in p.show()[0].endpoints] == [5, 5]
+
+
+async def test_a_task_whose_backlog_is_full_gets_its_client_later_and_once() -> None:
+    port = a_free_port()
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as task, socket.create_connection(task.getsockname()):
+        async with a_proxy(a_table(port, an_endpoint("a", Address(*task.getsockname())))) as proxy:
+            asking = asyncio.create_task(ask(port, b"late"))
+            await until(lambda: len(proxy.connections()) == 2)
+
+            task.accept()[0].close()
+
+            with (await asyncio.to_thread(task.accept))[0] as served:
+                served.sendall(await asyncio.to_thread(served.recv, 4, socket.MSG_WAITALL))
+            assert await asking == b"late"
 
 
 async def test_clients_over_the_limit_are_reset_and_there_is_room_when_others_leave() -> None:
