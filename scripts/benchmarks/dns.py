@@ -19,7 +19,7 @@ from benchmarks.report import Row, compared_row, finish, row
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.traffic.messages import MessageKind, write
+from swarmlet.traffic.messages import ControlKind, write
 from swarmlet.traffic.table import Stamp
 
 SERVICES, OUTSTANDING = 1_000, 64
@@ -108,8 +108,8 @@ async def run(workspace: Workspace, rounds: int, seconds: float) -> list[Row]:
     traffic = Traffic(workspace, NodeId("here"), HOST, virtual=VIRTUAL)
     await traffic.tell({}, [])
     services = [(f"bench.s{number}", address_of(number), {"bench_default": ()}, {}) for number in range(SERVICES)]
-    write(traffic.writer, MessageKind.SERVICES, Stamp(("bench", 0, ""), 1), True, services)
-    write(traffic.writer, MessageKind.CLIENTS, {HOST: "bench.s0"})
+    write(traffic.writer, ControlKind.SERVICES, Stamp(("bench", 0, ""), 1), True, services)
+    write(traffic.writer, ControlKind.CLIENTS, {HOST: "bench.s0"})
     await traffic.writer.drain()
     os.sched_setaffinity(0, {CLIENT_CORE})
     samples: dict[tuple[str, Address], list[float]] = {}

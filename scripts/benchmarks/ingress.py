@@ -31,7 +31,7 @@ from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.traffic.ingress.rules import Backend, Rule
 from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
-from swarmlet.traffic.messages import SOCKET_NAME, MessageKind, Setup, Start, read_all, short_path, write
+from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
 from swarmlet.traffic.table import Route, RoutedEndpoint, Stamp, Update, backend, trimmed
 
 HOST, SITE = "127.0.0.1", "localhost"
@@ -135,10 +135,10 @@ class Ingress(Proxy):
         self._said = asyncio.create_task(self._listen(reader))
         endpoint = RoutedEndpoint(NODE, TaskId("task"), BEHIND.port, BEHIND)
         table = {backend(SERVICE, 80): Route(SERVICE, (endpoint,))}
-        write(self.writer, MessageKind.UPDATE, Update(STAMP, True, True, table).pack())
+        write(self.writer, ControlKind.UPDATE, Update(STAMP, True, True, table).pack())
         rules = [Rule("*", path, (Backend(SERVICE, 80),), plain="serve") for path in ("/", *paths(routes))]
-        write(self.writer, MessageKind.INGRESS, STAMP, True, [trimmed(each) for each in rules])
-        write(self.writer, MessageKind.HOST_CERTIFICATES, {"*": (pem, False)}, True)
+        write(self.writer, ControlKind.INGRESS, STAMP, True, [trimmed(each) for each in rules])
+        write(self.writer, ControlKind.HOST_CERTIFICATES, {"*": (pem, False)}, True)
         await self.writer.drain()
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:

@@ -25,7 +25,7 @@ from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
-from swarmlet.traffic.messages import SOCKET_NAME, MessageKind, Setup, Start, read_all, short_path, write
+from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
 from swarmlet.traffic.table import HERE, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
 
 HERE_HOST, THERE_HOST, BUSY_HOST, TRUSTED_HOST = "127.0.0.51", "127.0.0.52", "127.0.0.53", "127.0.0.54"
@@ -82,8 +82,8 @@ class Traffic:
         with short_path(self._directory, SOCKET_NAME) as path:
             reader, self.writer = await asyncio.open_unix_connection(path)
         self._said = asyncio.create_task(self._listen(reader))
-        write(self.writer, MessageKind.PEERS, peers)
-        write(self.writer, MessageKind.UPDATE, Update(Stamp(("bench", 0, ""), 1), True, True, routes).pack())
+        write(self.writer, ControlKind.PEERS, peers)
+        write(self.writer, ControlKind.UPDATE, Update(Stamp(("bench", 0, ""), 1), True, True, routes).pack())
         await self.writer.drain()
 
     async def _listen(self, reader: asyncio.StreamReader) -> None:

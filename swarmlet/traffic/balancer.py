@@ -116,10 +116,6 @@ class Balancer:
     def loads(self) -> Collection[EndpointLoad]:
         return self._loads.values()
 
-    def has(self, load: EndpointLoad) -> bool:
-        """Whether it has a place in the table."""
-        return self._loads.get(load.key) is load
-
     def usable(self, now: float) -> Iterator[EndpointLoad]:
         """Those that nothing speaks against."""
         return (

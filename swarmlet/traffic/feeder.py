@@ -38,7 +38,7 @@ from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environme
 from swarmlet.traffic.messages import (
     ALIVE_EVERY_S,
     SOCKET_NAME,
-    MessageKind,
+    ControlKind,
     Setup,
     Start,
     log_told,
@@ -92,7 +92,7 @@ class Traffic:
         self._named: tuple[NamedService, ...] = ()
         self._told_services: tuple[tuple[Any, ...], ...] = ()
         """As they are told."""
-        self._told_names: dict[MessageKind, tuple[object, ...]] = {}
+        self._told_names: dict[ControlKind, tuple[object, ...]] = {}
         self._nodes: Mapping[NodeId, ObservedNode] = {}
         self._full_pass_at = time.monotonic() + FULL_PASS_EVERY_S
         self._again: list[ServiceId] = []
@@ -149,18 +149,18 @@ class Traffic:
 
     def renew_certificates(self) -> None:
         if self._process is not None:
-            write(self._process, MessageKind.CERTIFICATES, *self._contexts.pem, self._keys())
+            write(self._process, ControlKind.CERTIFICATES, *self._contexts.pem, self._keys())
 
     def poll_canaries(self, limits_s: Mapping[TaskId, float]) -> None:
         """The answers come to `on_counted`."""
         if self._process is not None:
-            write(self._process, MessageKind.CANARIES, limits_s)
+            write(self._process, ControlKind.CANARIES, limits_s)
 
     async def show(self) -> tuple[tuple[Any, ...], ...]:
-        """What the process carries (`MessageKind.SHOWN`). Raises `NoTraffic`."""
+        """What the process carries (`ControlKind.SHOWN`). Raises `NoTraffic`."""
         if self._process is None:
             raise NoTraffic(self._start_problem or "this node carries no traffic (yet)")
-        write(self._process, MessageKind.SHOW)
+        write(self._process, ControlKind.SHOW)
         asked = asyncio.get_running_loop().create_future()
         self._asked.append(asked)
         try:
@@ -218,7 +218,7 @@ class Traffic:
             self._tell_nodes(self._process, observed.nodes)
             if state.level != self._told_level:
                 self._told_level = state.level
-                write(self._process, MessageKind.LEVEL, state.level)
+                write(self._process, ControlKind.LEVEL, state.level)
             if self._setup.virtual:
                 self._tell_names(self._process, Stamp(self._lineage(), state.revision))
                 if self._is_certain:  # else this agent has yet to hear of most
@@ -234,7 +234,7 @@ class Traffic:
         if told is not None and not is_whole:
             others = {published: routes.get(published) for published in changed(told, routes)}
         stamp = Stamp(self._lineage(), revision)
-        write(process, MessageKind.UPDATE, Update(stamp, self._is_certain, told is None or is_whole, others).pack())
+        write(process, ControlKind.UPDATE, Update(stamp, self._is_certain, told is None or is_whole, others).pack())
 
     def _tell_ingress(self, process: asyncio.StreamWriter, state: ClusterState) -> None:
         """Rules after the routes that they lead to, and then the certificates of their hosts."""
@@ -243,10 +243,10 @@ class Traffic:
             # Signing takes a while. Rules open the port, where handshakes fail until the certificates are there.
             certificates = [*self.certificates.news(state, {rule.host for rule in self._table.rules}, self._is_certain)]
         rules = self._is_certain, self._table.rules
-        if self._told_names.get(MessageKind.INGRESS) != rules:
+        if self._told_names.get(ControlKind.INGRESS) != rules:
             stamp = Stamp(self._lineage(), state.revision)
-            write(process, MessageKind.INGRESS, stamp, self._is_certain, tuple(map(trimmed, self._table.rules)))
-            self._told_names[MessageKind.INGRESS] = rules
+            write(process, ControlKind.INGRESS, stamp, self._is_certain, tuple(map(trimmed, self._table.rules)))
+            self._told_names[ControlKind.INGRESS] = rules
         for news in certificates:
             write(process, *news)
 
@@ -255,20 +255,20 @@ class Traffic:
         if self._table.named is not self._named:
             self._named, self._told_services = self._table.named, tuple(map(trimmed, self._table.named))
         services, clients = (self._is_certain, self._told_services), self._clients
-        if self._told_names.get(MessageKind.SERVICES) != services:
-            write(process, MessageKind.SERVICES, stamp, *services)
-        if self._told_names.get(MessageKind.CLIENTS) != clients:
-            write(process, MessageKind.CLIENTS, *clients)
-        self._told_names |= {MessageKind.SERVICES: services, MessageKind.CLIENTS: clients}
+        if self._told_names.get(ControlKind.SERVICES) != services:
+            write(process, ControlKind.SERVICES, stamp, *services)
+        if self._told_names.get(ControlKind.CLIENTS) != clients:
+            write(process, ControlKind.CLIENTS, *clients)
+        self._told_names |= {ControlKind.SERVICES: services, ControlKind.CLIENTS: clients}
 
     def _tell_node_names(self, process: asyncio.StreamWriter, nodes: Iterable[ObservedNode]) -> None:
         # A host that was made anew may have the name of the one before: the living one has it.
         found = {
             each.name: each.address.host for each in sorted(nodes, key=lambda each: each.liveness is Liveness.ALIVE)
         }
-        if self._told_names.get(MessageKind.NODES) != (found,):
-            write(process, MessageKind.NODES, found)
-            self._told_names[MessageKind.NODES] = (found,)
+        if self._told_names.get(ControlKind.NODES) != (found,):
+            write(process, ControlKind.NODES, found)
+            self._told_names[ControlKind.NODES] = (found,)
 
     def _tell_nodes(self, process: asyncio.StreamWriter, nodes: Mapping[NodeId, ObservedNode]) -> None:
         before, self._nodes = self._nodes, nodes
@@ -280,9 +280,9 @@ class Traffic:
             if known is None or _place(known) != _place(node):
                 moved.append((id_, *_place(node)))
             if node.liveness is Liveness.DEAD and (known is None or known.liveness is not Liveness.DEAD):
-                write(process, MessageKind.SILENT, id_)
+                write(process, ControlKind.SILENT, id_)
         if moved:
-            write(process, MessageKind.PEERS, moved)
+            write(process, ControlKind.PEERS, moved)
 
     # The process
 
@@ -361,33 +361,33 @@ class Traffic:
         log.info("traffic_process_to_be_succeeded", version=self._setup.version)
         with suppress(OSError):  # only root may give more than the process was started with
             resource.prlimit(self._process_id, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
-        write(self._outdated, MessageKind.SUCCEED, self._setup, command(self._directory), environment())
+        write(self._outdated, ControlKind.SUCCEED, self._setup, command(self._directory), environment())
 
     def _on_message(self, process: asyncio.StreamWriter, kind: str, what: tuple[Any, ...]) -> None:
         self._heard = True
         match kind:
-            case MessageKind.SETUP:
+            case ControlKind.SETUP:
                 self._on_setup(process, what[0])
-            case MessageKind.REFUSED:
+            case ControlKind.REFUSED:
                 self._told = None
                 if self._is_certain:
                     self._needs_pass.set()  # else there will be a pass as soon as this agent knows more
-            case MessageKind.ALIVE:
+            case ControlKind.ALIVE:
                 self._is_expected = True
-            case MessageKind.REPORT:
+            case ControlKind.REPORT:
                 self.counters, ports, self._problems = what
                 self._port_problems = tuple(
                     PortProblem(PublishedAddress(*published), reason) for published, reason in ports
                 )
-            case MessageKind.SERVED:
+            case ControlKind.SERVED:
                 self.served = tuple(Measured(*each) for each in what[0])
-            case MessageKind.USED:
+            case ControlKind.USED:
                 self.on_use(*what)
-            case MessageKind.COUNTED:
+            case ControlKind.COUNTED:
                 self.on_counted(*what)
-            case MessageKind.SHOWN:
+            case ControlKind.SHOWN:
                 self._on_shown(what[0])
-            case MessageKind.LOG:
+            case ControlKind.LOG:
                 log_told(*what)
 
     def _on_shown(self, ports: tuple[tuple[Any, ...], ...]) -> None:

@@ -23,7 +23,7 @@ from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.ingress.measures import together as together_served
 from swarmlet.traffic.launch import command, environment, launch
 from swarmlet.traffic.life import Life, Stage
-from swarmlet.traffic.messages import MessageKind, Setup, Start, log_told, read_all, tell_log, write
+from swarmlet.traffic.messages import ControlKind, Setup, Start, log_told, read_all, tell_log, write
 from swarmlet.traffic.plane import DataPlane, Report
 from swarmlet.traffic.shown import ShownPort, shown_ports, together
 from swarmlet.traffic.table import PublishedAddress
@@ -83,7 +83,7 @@ class Helpers:
             answer(own)
             return
         for helper in self._ready:
-            write(helper.control, MessageKind.SHOW)
+            write(helper.control, ControlKind.SHOW)
 
         def answer_for_all() -> None:
             answer(together([own, *(helper.shown for helper in self._ready)]))
@@ -158,20 +158,20 @@ class Helpers:
 
     def _on_message(self, helper: _Helper, kind: str, what: tuple[object, ...]) -> None:
         match kind:
-            case MessageKind.SETUP:
+            case ControlKind.SETUP:
                 self._ready.append(helper)
                 log.info("traffic_helper_started", pid=what[1])
-            case MessageKind.REPORT:
+            case ControlKind.REPORT:
                 helper.report = what  # type: ignore[assignment]
-            case MessageKind.SERVED:
+            case ControlKind.SERVED:
                 helper.served = [Measured(*each) for each in what[0]]  # type: ignore[attr-defined]
-            case MessageKind.SHOWN:
+            case ControlKind.SHOWN:
                 helper.shown = shown_ports(what[0])  # type: ignore[arg-type]
-            case MessageKind.USED:
+            case ControlKind.USED:
                 self._plane.tell_use(*what)  # type: ignore[arg-type]
-            case MessageKind.COUNTED:
+            case ControlKind.COUNTED:
                 self._plane.tell_counted(*what)  # type: ignore[arg-type]
-            case MessageKind.LOG:
+            case ControlKind.LOG:
                 log_told(*what)  # type: ignore[arg-type]
 
 
@@ -181,16 +181,16 @@ async def help_out(start: Start) -> None:
     control, clients = (socket.socket(fileno=number) for number in start.helps)
     clients.setblocking(False)
     reader, first = await asyncio.open_unix_connection(sock=control)
-    tell_log(lambda *event: write(first, MessageKind.LOG, *event))
+    tell_log(lambda *event: write(first, ControlKind.LOG, *event))
     plane = DataPlane(start)
     plane.proxy.listens = False
-    plane.tell_use = lambda service: write(first, MessageKind.USED, service)
-    plane.tell_counted = lambda counts: write(first, MessageKind.COUNTED, counts)
+    plane.tell_use = lambda service: write(first, ControlKind.USED, service)
+    plane.tell_counted = lambda counts: write(first, ControlKind.COUNTED, counts)
     await plane.open(start)
     loop, life = asyncio.get_running_loop(), Life(0.0, time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, first.close)
     loop.add_reader(clients, _take_clients, clients, plane)
-    write(first, MessageKind.SETUP, start.setup, os.getpid())
+    write(first, ControlKind.SETUP, start.setup, os.getpid())
     hearing, reported, served = asyncio.create_task(_hear(reader, first, plane)), None, list[Measured]()
     while True:
         now, is_led = time.monotonic(), not hearing.done()
@@ -200,10 +200,10 @@ async def help_out(start: Start) -> None:
         if stage is Stage.DRAINING:
             plane.stop_accepting()
         elif (report := plane.report()) != reported:
-            write(first, MessageKind.REPORT, *report)
+            write(first, ControlKind.REPORT, *report)
             reported = report
         if (measured := plane.measured()) != served:
-            write(first, MessageKind.SERVED, measured)
+            write(first, ControlKind.SERVED, measured)
             served = measured
         await asyncio.sleep(TICK_S)
         await plane.tick(is_led)
@@ -213,8 +213,8 @@ async def help_out(start: Start) -> None:
 
 async def _hear(reader: asyncio.StreamReader, first: asyncio.StreamWriter, plane: DataPlane) -> None:
     async for kind, what in read_all(reader):
-        if kind == MessageKind.SHOW:
-            write(first, MessageKind.SHOWN, plane.show())
+        if kind == ControlKind.SHOW:
+            write(first, ControlKind.SHOWN, plane.show())
         else:
             plane.hear(kind, what)
 

@@ -32,7 +32,7 @@ LENGTH = struct.Struct("!I")
 LOG_LEVELS = frozenset({"debug", "info", "warning", "error", "critical"})
 
 
-class MessageKind(StrEnum):
+class ControlKind(StrEnum):
     """Of the agent's messages, then of the process's."""
 
     UPDATE = "update"
@@ -149,9 +149,9 @@ class Start(NamedTuple):
     level: int = 0
     """The cluster's feature level."""
     rules: tuple[Any, ...] = ()
-    """What the process before it was told of the ingress (`MessageKind.INGRESS`)."""
+    """What the process before it was told of the ingress (`ControlKind.INGRESS`)."""
     host_certificates: tuple[Any, ...] = ()
-    """And of its certificates (`MessageKind.HOST_CERTIFICATES`). Its agent soon tells it the open challenges."""
+    """And of its certificates (`ControlKind.HOST_CERTIFICATES`). Its agent soon tells it the open challenges."""
 
     def pack(self) -> bytes:
         return msgpack.packb(self)

@@ -17,53 +17,14 @@ from swarmlet.traffic.sockets import watch_silence
 from swarmlet.transport.sockets import HasDescriptor, is_lost, reset_on_close
 
 
-class Pipe(asyncio.Protocol):
-    """One side. `on_lost` is called once when its connection is gone."""
+class WatchedConnection(asyncio.Protocol):
+    """A connection with a client or a task, whose other end may vanish without a word."""
 
-    __slots__ = (
-        "__weakref__",
-        "_early",
-        "_ended",
-        "_greeting",
-        "_is_watched",
-        "_on_lost",
-        "_other",
-        "_waits_for",
-        "buffer_bytes",
-        "transport",
-    )
+    __slots__ = ("_is_watched", "transport")
 
-    def __init__(
-        self,
-        on_lost: Callable[["Pipe"], None],
-        waits_for: "Pipe | None" = None,
-        buffer_bytes: int = BUFFER_BYTES_MAX,
-        greeting: bytes = b"",
-    ) -> None:
-        """With `waits_for`, it is joined to that side as soon as it is connected itself.
-
-        `buffer_bytes`: what may wait here to be written; one read of uvloop's size may come on top of it. `greeting`:
-        what is written before all else.
-        """
-        self._on_lost = on_lost
-        self._waits_for, self._greeting = waits_for, greeting
-        self._other: asyncio.Transport | None = None
-        self._early: list[bytes] = []
-        """What the loop had read before it was told not to: a read or two, kept until the join."""
-        self._ended = self._is_watched = False
-        self.buffer_bytes = buffer_bytes
+    def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods but not the class.
-        self.transport = cast(asyncio.Transport, transport)
-        self.transport.set_write_buffer_limits(high=self.buffer_bytes)
-        self.transport.pause_reading()
-        if self._greeting:
-            self.transport.write(self._greeting)
-        waits_for, self._waits_for = self._waits_for, None
-        if waits_for is not None:
-            join(waits_for, self)
+        self._is_watched = False
 
     def reset(self) -> None:
         """Unless it has no connection."""
@@ -80,6 +41,53 @@ class Pipe(asyncio.Protocol):
         elif not self._is_watched and connected is not None and connected.fileno() >= 0:
             self._is_watched = True  # not from the start: most connections are over by now
             watch_silence(connected)
+
+
+class Pipe(WatchedConnection):
+    """One side. `on_lost` is called once when its connection is gone."""
+
+    __slots__ = (
+        "__weakref__",
+        "_early",
+        "_ended",
+        "_greeting",
+        "_on_lost",
+        "_other",
+        "_waits_for",
+        "buffer_bytes",
+    )
+
+    def __init__(
+        self,
+        on_lost: Callable[["Pipe"], None],
+        waits_for: "Pipe | None" = None,
+        buffer_bytes: int = BUFFER_BYTES_MAX,
+        greeting: bytes = b"",
+    ) -> None:
+        """With `waits_for`, it is joined to that side as soon as it is connected itself.
+
+        `buffer_bytes`: what may wait here to be written; one read of uvloop's size may come on top of it. `greeting`:
+        what is written before all else.
+        """
+        super().__init__()
+        self._on_lost = on_lost
+        self._waits_for, self._greeting = waits_for, greeting
+        self._other: asyncio.Transport | None = None
+        self._early: list[bytes] = []
+        """What the loop had read before it was told not to: a read or two, kept until the join."""
+        self._ended = False
+        self.buffer_bytes = buffer_bytes
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transports have the methods but not the class.
+        self.transport = cast(asyncio.Transport, transport)
+        self.transport.set_write_buffer_limits(high=self.buffer_bytes)
+        self.transport.pause_reading()
+        if self._greeting:
+            self.transport.write(self._greeting)
+        waits_for, self._waits_for = self._waits_for, None
+        if waits_for is not None:
+            join(waits_for, self)
 
     def data_received(self, data: bytes) -> None:
         other = self._other

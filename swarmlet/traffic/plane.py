@@ -17,7 +17,7 @@ from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
-from swarmlet.traffic.messages import MessageKind, Setup, Start
+from swarmlet.traffic.messages import ControlKind, Setup, Start
 from swarmlet.traffic.names.host import ALL_ADDRESSES, HostNames
 from swarmlet.traffic.names.host_rules import remove_rules
 from swarmlet.traffic.proxy import Proxy
@@ -98,15 +98,15 @@ class DataPlane:
         await self._network.start(self._relay_listener)
         self._network.inbound.batch_max = BATCH_MAX  # relays keep pace with the clients of published ports
         self._network.inbound.open()
-        self.hear(MessageKind.PEERS, (start.peers,))
-        self.hear(MessageKind.LEVEL, (start.level,))
+        self.hear(ControlKind.PEERS, (start.peers,))
+        self.hear(ControlKind.LEVEL, (start.level,))
         if start.rules:
-            self.hear(MessageKind.INGRESS, start.rules)  # before the table, with which all that nobody names is closed
-            self.hear(MessageKind.HOST_CERTIFICATES, start.host_certificates)
+            self.hear(ControlKind.INGRESS, start.rules)  # before the table, with which all that nobody names is closed
+            self.hear(ControlKind.HOST_CERTIFICATES, start.host_certificates)
         if start.table:
-            self.hear(MessageKind.UPDATE, (start.table,))
+            self.hear(ControlKind.UPDATE, (start.table,))
         for kind, what in zip(
-            (MessageKind.SERVICES, MessageKind.CLIENTS, MessageKind.NODES), start.names, strict=False
+            (ControlKind.SERVICES, ControlKind.CLIENTS, ControlKind.NODES), start.names, strict=False
         ):
             self.hear(kind, what)
         if self._names is not None:
@@ -128,30 +128,30 @@ class DataPlane:
     def hear(self, kind: str, what: tuple[Any, ...]) -> bool:
         """False: an update of the table that is refused."""
         match kind:
-            case MessageKind.UPDATE:
+            case ControlKind.UPDATE:
                 return self._take(Update.unpack(what[0]))
-            case MessageKind.PEERS:
+            case ControlKind.PEERS:
                 self._learn_peers(what[0])
-            case MessageKind.INGRESS:
+            case ControlKind.INGRESS:
                 self._learn_rules(*what)
-            case MessageKind.HOST_CERTIFICATES | MessageKind.CHALLENGES if self._ingress is not None:
+            case ControlKind.HOST_CERTIFICATES | ControlKind.CHALLENGES if self._ingress is not None:
                 certificates = self._ingress.certificates
-                (certificates.learn if kind == MessageKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
-            case MessageKind.CANARIES if self._ingress is not None:
+                (certificates.learn if kind == ControlKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
+            case ControlKind.CANARIES if self._ingress is not None:
                 self.tell_counted(self._ingress.canaries.poll(what[0]))
-            case MessageKind.SERVICES if self._names is not None:
+            case ControlKind.SERVICES if self._names is not None:
                 stamp, is_certain, services = what
                 self._names.learn_services(Stamp(*stamp), is_certain, services)
-            case MessageKind.CLIENTS:
+            case ControlKind.CLIENTS:
                 self._learn_clients(*what)
-            case MessageKind.NODES if self._names is not None:
+            case ControlKind.NODES if self._names is not None:
                 self._names.learn_nodes(*what)
-            case MessageKind.LEVEL:
+            case ControlKind.LEVEL:
                 self._level = what[0]
                 self.proxy.tasks.tells_clients = self._level >= CLIENTS_TOLD_SINCE
-            case MessageKind.SILENT:
+            case ControlKind.SILENT:
                 self._network.end_unanswered(what[0])
-            case MessageKind.CERTIFICATES:
+            case ControlKind.CERTIFICATES:
                 chain, trusted, keys = what
                 self._contexts.use(chain, trusted)
                 self._network.drop_unvouched(keys)

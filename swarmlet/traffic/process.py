@@ -26,7 +26,7 @@ from swarmlet.traffic.life import Life, Stage
 from swarmlet.traffic.messages import (
     ALIVE_EVERY_S,
     SOCKET_NAME,
-    MessageKind,
+    ControlKind,
     Setup,
     Start,
     read_all,
@@ -47,8 +47,8 @@ class TrafficProcess:
     def __init__(self, directory: Path, start: Start) -> None:
         self._directory, self._setup = directory, start.setup
         self._plane = DataPlane(start)
-        self._plane.tell_use = partial(self._tell_agent, MessageKind.USED)
-        self._plane.tell_counted = partial(self._tell_agent, MessageKind.COUNTED)
+        self._plane.tell_use = partial(self._tell_agent, ControlKind.USED)
+        self._plane.tell_counted = partial(self._tell_agent, ControlKind.COUNTED)
         self._helpers = Helpers(directory, start.setup, self._plane)
         self._life = Life(start.setup.away_max_s, time.monotonic())
         self._server: asyncio.Server | None = None
@@ -137,9 +137,9 @@ class TrafficProcess:
         if before is not None:
             before.close()
         self._plane.expect_sender()
-        write(writer, MessageKind.SETUP, self._setup, os.getpid())
+        write(writer, ControlKind.SETUP, self._setup, os.getpid())
         while self._events:
-            write(writer, MessageKind.LOG, *self._events.popleft())
+            write(writer, ControlKind.LOG, *self._events.popleft())
         try:
             async for kind, what in read_all(reader):
                 if self._agent is writer:
@@ -152,14 +152,14 @@ class TrafficProcess:
             writer.close()
 
     def _on_message(self, agent: asyncio.StreamWriter, kind: str, what: tuple[Any, ...]) -> None:
-        if kind == MessageKind.SUCCEED:
+        if kind == ControlKind.SUCCEED:
             self._succeed(*what)
-        elif kind == MessageKind.SHOW:
-            self._helpers.show(lambda ports: write(agent, MessageKind.SHOWN, ports))
+        elif kind == ControlKind.SHOW:
+            self._helpers.show(lambda ports: write(agent, ControlKind.SHOWN, ports))
         elif self._plane.hear(kind, what):
             self._helpers.tell(kind, what)
         else:
-            write(agent, MessageKind.REFUSED)
+            write(agent, ControlKind.REFUSED)
 
     # A successor
 
@@ -195,15 +195,15 @@ class TrafficProcess:
         report = self._helpers.with_theirs(self._plane.report())
         if self._agent is not None and time.monotonic() >= self._alive_at + ALIVE_EVERY_S:
             self._alive_at = time.monotonic()
-            write(self._agent, MessageKind.ALIVE)
+            write(self._agent, ControlKind.ALIVE)
             if (served := self._helpers.with_served(self._plane.measured())) != self._served:
                 self._served = served
-                write(self._agent, MessageKind.SERVED, served)
+                write(self._agent, ControlKind.SERVED, served)
         if self._agent is not None and report != self._reported:
             self._reported = report
-            write(self._agent, MessageKind.REPORT, *report)
+            write(self._agent, ControlKind.REPORT, *report)
 
-    def _tell_agent(self, kind: MessageKind, what: object) -> None:
+    def _tell_agent(self, kind: ControlKind, what: object) -> None:
         if self._agent is not None:
             write(self._agent, kind, what)
 
@@ -211,7 +211,7 @@ class TrafficProcess:
         if self._agent is None:
             self._events.append(event)
         else:
-            write(self._agent, MessageKind.LOG, *event)
+            write(self._agent, ControlKind.LOG, *event)
 
 
 async def _is_served(directory: Path) -> bool:

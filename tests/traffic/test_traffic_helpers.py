@@ -10,7 +10,7 @@ from traffic_host import Host, Said, heard
 
 from lab.ports import a_free_port
 from swarmlet.model.ids import Address
-from swarmlet.traffic.messages import MessageKind, write
+from swarmlet.traffic.messages import ControlKind, write
 from swarmlet.traffic.shown import ShownPort, shown_ports
 from swarmlet.traffic.table import Stamp, Update
 
@@ -51,12 +51,12 @@ def is_running(process: int) -> bool:
 
 def publish(agent: asyncio.StreamWriter, revision: int, backend: Address, *ports: int) -> None:
     table = {port: route for number in ports for port, route in a_table(number, an_endpoint("a", backend)).items()}
-    write(agent, MessageKind.UPDATE, Update(Stamp(("log", 1, ""), revision), True, True, table).pack())
+    write(agent, ControlKind.UPDATE, Update(Stamp(("log", 1, ""), revision), True, True, table).pack())
 
 
 async def helped(said: Said) -> int:
     """The process of the next helper that is ready."""
-    _, _, fields = await heard(said, MessageKind.LOG, "traffic_helper_started")
+    _, _, fields = await heard(said, ControlKind.LOG, "traffic_helper_started")
     return int(fields["pid"])
 
 
@@ -64,8 +64,8 @@ async def shown_with(agent: asyncio.StreamWriter, said: Said, clients: int) -> S
     """The only port, once it has so many: of a helper that answers late, what it said before is shown."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
-            write(agent, MessageKind.SHOW)
-            (shown,) = shown_ports((await heard(said, MessageKind.SHOWN))[0])
+            write(agent, ControlKind.SHOW)
+            (shown,) = shown_ports((await heard(said, ControlKind.SHOWN))[0])
             if shown.active >= clients:
                 return shown
 
@@ -78,7 +78,7 @@ async def test_clients_are_served_in_turn_and_a_lost_helper_costs_its_own_alone(
         helper = await helped(said)
         write(agent, "of a later release", 1)  # passed over by both
         publish(agent, 1, backend.address, port)
-        await heard(said, MessageKind.REPORT, "'ports': 1")
+        await heard(said, ControlKind.REPORT, "'ports': 1")
         clients = [await Client.of(port) for _ in range(CLIENTS)]
         assert all([await client.is_served() for client in clients])
         shown = await shown_with(agent, said, CLIENTS)
@@ -86,7 +86,7 @@ async def test_clients_are_served_in_turn_and_a_lost_helper_costs_its_own_alone(
 
         os.kill(helper, signal.SIGKILL)
 
-        await heard(said, MessageKind.LOG, "traffic_helper_gone")
+        await heard(said, ControlKind.LOG, "traffic_helper_gone")
         assert sum([await client.is_served() for client in clients]) == CLIENTS // 2
         late = await Client.of(port)
         assert await late.is_served()
@@ -103,7 +103,7 @@ async def test_what_a_helper_serves_outlives_the_first_process(host: Host) -> No
         helper = await helped(said)
         publish(agent, 1, backend.address, port)
         publish(agent, 2, backend.address, port, late_port)  # the helper hears of it, too
-        await heard(said, MessageKind.REPORT, "'ports': 2")
+        await heard(said, ControlKind.REPORT, "'ports': 2")
         clients = [await Client.of(late_port) for _ in range(CLIENTS)]
         assert all([await client.is_served() for client in clients])
 

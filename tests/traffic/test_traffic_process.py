@@ -11,7 +11,7 @@ from traffic_host import Host, heard
 from lab.ports import a_free_port
 from swarmlet.model.ids import Address
 from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME
-from swarmlet.traffic.messages import SOCKET_NAME, MessageKind, write
+from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, write
 from swarmlet.traffic.shown import shown_ports
 from swarmlet.traffic.table import UDP, PublishedAddress, Route, Stamp, Update
 
@@ -19,7 +19,7 @@ from swarmlet.traffic.table import UDP, PublishedAddress, Route, Stamp, Update
 async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None:
     first = host.start()
     async with host.agent() as (_, said):
-        await heard(said, MessageKind.SETUP)
+        await heard(said, ControlKind.SETUP)
 
         second = host.start()
         await until(lambda: second.poll() is not None)
@@ -30,7 +30,7 @@ async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None
 async def test_where_a_process_crashed_can_be_read_after_the_next_one_has_started(host: Host) -> None:
     first = host.start()
     async with host.agent() as (_, said):
-        await heard(said, MessageKind.SETUP)
+        await heard(said, ControlKind.SETUP)
     first.send_signal(signal.SIGABRT)
     await until(lambda: first.poll() is not None)
 
@@ -44,12 +44,12 @@ async def test_a_successor_that_does_not_start_costs_nothing(host: Host) -> None
     port = a_free_port()
     async with a_backend("1") as one, host.agent() as (agent, said):
         table = Update(Stamp(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", one.address)))
-        write(agent, MessageKind.UPDATE, table.pack())
+        write(agent, ControlKind.UPDATE, table.pack())
         write(
-            agent, MessageKind.SUCCEED, (*host.setup, "added by the next release"), ["false"], {"PATH": "/bin:/usr/bin"}
+            agent, ControlKind.SUCCEED, (*host.setup, "added by the next release"), ["false"], {"PATH": "/bin:/usr/bin"}
         )
 
-        await heard(said, MessageKind.LOG, "traffic_successor_failed")
+        await heard(said, ControlKind.LOG, "traffic_successor_failed")
 
         assert await ask(port, b"x") == b"1x"
 
@@ -60,13 +60,13 @@ async def test_it_shows_what_it_carries(host: Host) -> None:
     async with a_backend("1") as one, host.agent() as (agent, said):
         routes = a_table(port, an_endpoint("a", one.address), an_endpoint("b", Address("127.0.0.1", a_free_port())))
         routes[nobody] = Route(WEB, ())
-        write(agent, MessageKind.UPDATE, Update(Stamp(("log", 1, ""), 1), True, True, routes).pack())
-        await heard(said, MessageKind.REPORT, "'ports': 2")
+        write(agent, ControlKind.UPDATE, Update(Stamp(("log", 1, ""), 1), True, True, routes).pack())
+        await heard(said, ControlKind.REPORT, "'ports': 2")
         for _ in range(3):
             assert await ask(port, b"x") == b"1x"
 
-        write(agent, MessageKind.SHOW)
-        (told,) = await heard(said, MessageKind.SHOWN)
+        write(agent, ControlKind.SHOW)
+        (told,) = await heard(said, ControlKind.SHOWN)
 
     served, empty = sorted(shown_ports(told), key=lambda each: not each.endpoints)
     assert (empty.port, empty.service, empty.endpoints) == (nobody.port, WEB, ())
@@ -80,13 +80,13 @@ async def test_a_client_of_a_service_that_sleeps_waits_for_its_first_task(host: 
     host.start()
     published, stamp = PublishedAddress("", a_free_port()), Stamp(("log", 1, ""), 1)
     async with a_backend("1") as one, host.agent() as (agent, said):
-        write(agent, MessageKind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
-        await heard(said, MessageKind.REPORT, "'ports': 1")
+        write(agent, ControlKind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
+        await heard(said, ControlKind.REPORT, "'ports': 1")
         asking = asyncio.create_task(ask(published.port, b"x"))
-        assert await heard(said, MessageKind.USED) == (WEB,)
+        assert await heard(said, ControlKind.USED) == (WEB,)
 
         awake = Route(WEB, (an_endpoint("a", one.address),), sleeps=True)
-        write(agent, MessageKind.UPDATE, Update(stamp, True, False, {published: awake}).pack())
+        write(agent, ControlKind.UPDATE, Update(stamp, True, False, {published: awake}).pack())
 
         assert await asking == b"1x"
 
@@ -98,19 +98,19 @@ async def test_a_datagram_that_finds_nobody_awake_is_kept(host: Host) -> None:
         task.bind(("127.0.0.1", 0))
         task.setblocking(False)
         async with host.agent() as (agent, said):
-            write(agent, MessageKind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
-            await heard(said, MessageKind.REPORT, "'ports': 1")
+            write(agent, ControlKind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
+            await heard(said, ControlKind.REPORT, "'ports': 1")
             for _ in range(3):
                 client.sendto(b"wake up", ("127.0.0.1", published.port))
-            assert await heard(said, MessageKind.USED) == (WEB,)
+            assert await heard(said, ControlKind.USED) == (WEB,)
 
             awake = Route(WEB, (an_endpoint("a", Address(*task.getsockname())),), sleeps=True)
-            write(agent, MessageKind.UPDATE, Update(stamp, True, False, {published: awake}).pack())
+            write(agent, ControlKind.UPDATE, Update(stamp, True, False, {published: awake}).pack())
 
             async with asyncio.timeout(DEADLINE_S):
                 assert await asyncio.get_running_loop().sock_recv(task, 100) == b"wake up"
-            write(agent, MessageKind.SHOW)
-            await heard(said, MessageKind.SHOWN)
+            write(agent, ControlKind.SHOW)
+            await heard(said, ControlKind.SHOWN)
             with pytest.raises(BlockingIOError):
                 task.recv(100)
 
@@ -118,12 +118,12 @@ async def test_a_datagram_that_finds_nobody_awake_is_kept(host: Host) -> None:
 async def test_what_an_agent_says_that_is_no_sense_ends_that_agents_connection_alone(host: Host) -> None:
     process = host.start()
     async with host.agent() as (agent, said):
-        write(agent, MessageKind.UPDATE, b"rubbish")
+        write(agent, ControlKind.UPDATE, b"rubbish")
         async with asyncio.timeout(DEADLINE_S):
-            assert MessageKind.SETUP in [kind async for kind, _ in said]
+            assert ControlKind.SETUP in [kind async for kind, _ in said]
 
     async with host.agent() as (_, said):
-        await heard(said, MessageKind.SETUP)
+        await heard(said, ControlKind.SETUP)
         assert process.poll() is None
 
 
@@ -131,10 +131,10 @@ async def test_a_relay_port_that_was_taken_is_had_as_soon_as_it_is_free(host: Ho
     with socket.create_server(host.setup.relays):
         host.start()
         async with host.agent() as (_, said):
-            await heard(said, MessageKind.REPORT, "relays from other nodes go through the agent")
+            await heard(said, ControlKind.REPORT, "relays from other nodes go through the agent")
 
     async with host.agent() as (_, said):
-        while "relays from other nodes" in str(await heard(said, MessageKind.REPORT)):
+        while "relays from other nodes" in str(await heard(said, ControlKind.REPORT)):
             pass
         with socket.create_connection(host.setup.relays):
             pass
@@ -143,7 +143,7 @@ async def test_a_relay_port_that_was_taken_is_had_as_soon_as_it_is_free(host: Ho
 async def test_a_process_whose_directory_is_gone_ends(host: Host) -> None:
     process = host.start()
     async with host.agent() as (_, said):
-        await heard(said, MessageKind.SETUP)
+        await heard(said, ControlKind.SETUP)
         (host.directory / SOCKET_NAME).unlink()
 
     await until(lambda: process.poll() is not None)

@@ -14,7 +14,7 @@ from swarmlet.model.ids import Address
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
-from swarmlet.traffic.messages import SOCKET_NAME, MessageKind, Setup, Start, read_all, short_path
+from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path
 
 Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
 
@@ -51,7 +51,7 @@ class Host:
             await writer.wait_closed()
 
 
-async def heard(said: Said, kind: MessageKind, word: str = "") -> tuple[Any, ...]:
+async def heard(said: Said, kind: ControlKind, word: str = "") -> tuple[Any, ...]:
     async with asyncio.timeout(DEADLINE_S):
         async for found, what in said:
             if found == kind and word in str(what):

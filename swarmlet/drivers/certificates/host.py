@@ -15,7 +15,7 @@ from swarmlet.model.secrets import DATA_KEYS
 from swarmlet.model.state import ClusterState
 from swarmlet.security.host_authority import HostAuthority, challenge_certificate
 from swarmlet.security.vault import Vault
-from swarmlet.traffic.messages import MessageKind
+from swarmlet.traffic.messages import ControlKind
 
 SIGNED_AGAIN_S = 300 * DAY_S
 """What the cluster's own authority signs is valid for a year."""
@@ -59,10 +59,10 @@ class HostCertificates:
         self._look(state, hosts)
         told, is_whole = {host: each.told for host, each in self._made.items()}, is_certain and not self._is_all_told
         if changes := {host: told.get(host) for host in (told if is_whole else changed(self._told, told))}:
-            yield MessageKind.HOST_CERTIFICATES, changes, is_whole
+            yield ControlKind.HOST_CERTIFICATES, changes, is_whole
         if is_certain and (challenges := self._challenges(state)) != self._told_challenges:
             self._told_challenges = challenges
-            yield MessageKind.CHALLENGES, *challenges
+            yield ControlKind.CHALLENGES, *challenges
         self._told, self._is_all_told = told, is_certain
 
     def _look(self, state: ClusterState, hosts: Collection[str]) -> None:

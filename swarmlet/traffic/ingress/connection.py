@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, cast
 from swarmlet.connection_budget import Grant
 from swarmlet.errors import SwarmletError
 from swarmlet.traffic.balancer import EndpointLoad
-from swarmlet.traffic.pipe import reset
-from swarmlet.traffic.sockets import watch_silence
-from swarmlet.transport.sockets import is_lost, is_told_more
+from swarmlet.traffic.pipe import WatchedConnection
+from swarmlet.transport.sockets import is_told_more
 
 if TYPE_CHECKING:
     from swarmlet.traffic.ingress.exchange import Upstream
@@ -20,11 +19,7 @@ class NotUnderstood(SwarmletError):
     """A task says what no request has asked for, or what HTTP has no meaning for."""
 
 
-class HttpConnection(asyncio.Protocol):
-    def __init__(self) -> None:
-        self.transport: asyncio.Transport | None = None
-        self._is_watched = False
-
+class HttpConnection(WatchedConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have the methods but not the class.
         self.transport = cast(asyncio.Transport, transport)
@@ -32,21 +27,6 @@ class HttpConnection(asyncio.Protocol):
     def close(self) -> None:
         if self.transport is not None and not self.transport.is_closing():  # asyncio's TLS loses itself the second time
             self.transport.close()
-
-    def reset(self) -> None:
-        if self.transport is not None:
-            reset(self.transport)
-
-    def end_if_lost(self) -> None:
-        """Called now and then by the owner."""
-        if self.transport is None:
-            return
-        connected = self.transport.get_extra_info("socket")
-        if is_lost(connected):
-            reset(self.transport)
-        elif not self._is_watched and connected is not None and connected.fileno() >= 0:
-            self._is_watched = True  # not from the start: most connections are over by now
-            watch_silence(connected)
 
 
 class TaskConnection(HttpConnection, ABC):

@@ -53,7 +53,7 @@ class TaskPool:
 
     def update(self, route: Route) -> None:
         self._endpoints.update(route)
-        for gone in [(load, kind) for load, kind in self._kept if not self._endpoints.balancer.has(load)]:
+        for gone in [(load, kind) for load, kind in self._kept if load not in self._endpoints.balancer]:
             for left in self._kept.pop(gone):
                 left.close()
 
@@ -147,7 +147,7 @@ class TaskPool:
     def keep(self, upstream: TaskConnection) -> None:
         """For the next request."""
         kept = self._kept.setdefault((upstream.load, type(upstream)), [])
-        if upstream.is_for_one or len(kept) >= KEPT_MAX or not self._endpoints.balancer.has(upstream.load):
+        if upstream.is_for_one or len(kept) >= KEPT_MAX or upstream.load not in self._endpoints.balancer:
             upstream.close()
             return
         upstream.kept_at = asyncio.get_running_loop().time()

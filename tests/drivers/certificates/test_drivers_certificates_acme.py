@@ -24,7 +24,7 @@ from swarmlet.drivers.certificates.ordering import Ordering
 from swarmlet.security.host_authority import HostAuthority, new_authority
 from swarmlet.security.host_certificates import new_key
 from swarmlet.traffic.ingress.certificates import Certificates
-from swarmlet.traffic.messages import MessageKind
+from swarmlet.traffic.messages import ControlKind
 
 HTTP_PORT, HTTPS_PORT = a_free_port(), a_free_port()
 AUTHORITY, KEY = new_authority("test")
@@ -53,7 +53,7 @@ async def a_host(world: World, *, has_http: bool = True) -> AsyncIterator[None]:
 
     def learn() -> None:
         for kind, *what in told.news(world.state, [SHOP], True):
-            (certificates.learn if kind == MessageKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
+            (certificates.learn if kind == ControlKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         learn()

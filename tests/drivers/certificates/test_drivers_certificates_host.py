@@ -15,7 +15,7 @@ from swarmlet.security.host_authority import new_authority
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.vault import Vault
 from swarmlet.traffic.ingress.challenges import PATH, Challenges
-from swarmlet.traffic.messages import MessageKind
+from swarmlet.traffic.messages import ControlKind
 
 SHOP = "shop.example.org"
 
@@ -53,7 +53,7 @@ def names_in(pem: bytes) -> list[str]:
 def test_hosts_without_a_certificate_get_the_clusters_own_and_whoever_names_none_that_of_the_host() -> None:
     host = Host()
 
-    changes, is_whole = host.told()[MessageKind.HOST_CERTIFICATES]
+    changes, is_whole = host.told()[ControlKind.HOST_CERTIFICATES]
 
     assert is_whole and not any(is_trusted for _, is_trusted in changes.values())
     assert {name: names_in(pem) for name, (pem, _) in changes.items()} == {
@@ -68,13 +68,13 @@ def test_only_what_changes_is_told_and_all_of_it_to_another_process() -> None:
     assert host.told() == {}
 
     host.write(host.certificate(SHOP))
-    assert host.told() == {MessageKind.HOST_CERTIFICATES: [{SHOP: (b"CHAINKEY", True)}, False]}
+    assert host.told() == {ControlKind.HOST_CERTIFICATES: [{SHOP: (b"CHAINKEY", True)}, False]}
     host.state.delete(host.certificate(SHOP).key, host.state.revision + 1)
-    assert not host.told()[MessageKind.HOST_CERTIFICATES][0][SHOP][1]
+    assert not host.told()[ControlKind.HOST_CERTIFICATES][0][SHOP][1]
 
     host.certificates.begin()
-    assert host.told()[MessageKind.HOST_CERTIFICATES][0].keys() == {SHOP, "*"}
-    assert host.told("b.example.org")[MessageKind.HOST_CERTIFICATES][0][SHOP] is None
+    assert host.told()[ControlKind.HOST_CERTIFICATES][0].keys() == {SHOP, "*"}
+    assert host.told("b.example.org")[ControlKind.HOST_CERTIFICATES][0][SHOP] is None
 
 
 def test_a_certificate_that_ends_is_no_longer_trusted_and_own_ones_are_signed_again() -> None:
@@ -83,9 +83,9 @@ def test_a_certificate_that_ends_is_no_longer_trusted_and_own_ones_are_signed_ag
     host.told()
 
     host.now += 61 * DAY_S
-    assert host.told()[MessageKind.HOST_CERTIFICATES] == [{SHOP: (b"CHAINKEY", False)}, False]
+    assert host.told()[ControlKind.HOST_CERTIFICATES] == [{SHOP: (b"CHAINKEY", False)}, False]
     host.now += SIGNED_AGAIN_S
-    assert host.told()[MessageKind.HOST_CERTIFICATES][0].keys() == {"*"}
+    assert host.told()[ControlKind.HOST_CERTIFICATES][0].keys() == {"*"}
 
 
 def test_a_certificate_whose_key_is_lost_is_none() -> None:
@@ -93,7 +93,7 @@ def test_a_certificate_whose_key_is_lost_is_none() -> None:
     host.write(host.certificate(SHOP))
     elsewhere = HostCertificates(Vault(lambda: KeyRing((ClusterKey(b"x" * 32),))), (), lambda: NOW)
 
-    assert MessageKind.HOST_CERTIFICATES not in [kind for kind, *_ in elsewhere.news(host.state, (SHOP,), True)]
+    assert ControlKind.HOST_CERTIFICATES not in [kind for kind, *_ in elsewhere.news(host.state, (SHOP,), True)]
     assert elsewhere.problems(host.state) == []
     host.write(host.certificate(SHOP, source=Source.IMPORTED))
     assert elsewhere.problems(host.state) == [
@@ -110,13 +110,13 @@ def test_open_challenges_are_told_to_every_host() -> None:
     )
 
     host.write(an_order(SHOP, challenges=(by_http, by_tls, by_dns)))
-    texts, certificates, _ = host.told()[MessageKind.CHALLENGES]
+    texts, certificates, _ = host.told()[ControlKind.CHALLENGES]
     assert texts == {"http-01": "http-01.key"}
     assert names_in(certificates[by_tls.name]) == [by_tls.name]
     assert host.told() == {}
 
     host.state.delete(an_order(SHOP).key, host.state.revision + 1)
-    assert host.told() == {MessageKind.CHALLENGES: [{}, {}, {}]}
+    assert host.told() == {ControlKind.CHALLENGES: [{}, {}, {}]}
 
 
 def test_a_host_whose_agent_dies_before_the_token_is_known_answers_the_challenge() -> None:
@@ -124,7 +124,7 @@ def test_a_host_whose_agent_dies_before_the_token_is_known_answers_the_challenge
     account = AcmeAccount(directory=AUTHORITY, private_key=SEALED, thumbprint="print")
     host.write(account, an_order(SHOP), an_order("later.example.org", wait_until=NOW + 1))
 
-    challenges = Challenges(*host.told()[MessageKind.CHALLENGES])
+    challenges = Challenges(*host.told()[ControlKind.CHALLENGES])
 
     assert challenges.answer(PATH + token, SHOP.encode()) == token + b".print"
     assert challenges.answer(PATH + token + b"<script>", SHOP.encode()) is None
@@ -132,4 +132,4 @@ def test_a_host_whose_agent_dies_before_the_token_is_known_answers_the_challenge
 
 
 def test_a_new_agent_takes_back_the_challenges_of_the_agent_before() -> None:
-    assert Host().told()[MessageKind.CHALLENGES] == [{}, {}, {}]
+    assert Host().told()[ControlKind.CHALLENGES] == [{}, {}, {}]

@@ -19,7 +19,7 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address
 from swarmlet.traffic.datagrams.carrier import AGAIN_S
 from swarmlet.traffic.launch import command, environment
-from swarmlet.traffic.messages import MessageKind, write
+from swarmlet.traffic.messages import ControlKind, write
 from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.table import UDP, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
 
@@ -346,9 +346,9 @@ async def test_a_port_answers_all_along_while_one_process_succeeds_another(host:
     port, first = a_free_port(), host.start()
     async with an_echo("a") as a, host.agent() as (agent, said):
         table = Update(Stamp(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", a.address)))
-        write(agent, MessageKind.UPDATE, table.pack())
-        await heard(said, MessageKind.REPORT, "'ports': 1")
-        write(agent, MessageKind.SUCCEED, host.setup._replace(version="2"), command(host.directory), environment())
+        write(agent, ControlKind.UPDATE, table.pack())
+        await heard(said, ControlKind.REPORT, "'ports': 1")
+        write(agent, ControlKind.SUCCEED, host.setup._replace(version="2"), command(host.directory), environment())
 
         answered, clients = 0, [connect(port) for _ in range(20)]
         async with asyncio.timeout(3 * DEADLINE_S):
@@ -357,7 +357,7 @@ async def test_a_port_answers_all_along_while_one_process_succeeds_another(host:
                 answered += 1
         assert answered > 10
         async with host.agent() as (_, said_next):
-            setup, successor = await heard(said_next, MessageKind.SETUP)
+            setup, successor = await heard(said_next, ControlKind.SETUP)
             assert setup[0] == "2"
             assert (await connect(port).ask(b"?"))[2] == b"?"
             os.kill(successor, signal.SIGKILL)

@@ -44,7 +44,7 @@ from swarmlet.security.host_authority import HostAuthority, challenge_certificat
 from swarmlet.traffic.ingress.matching import RuleIndex
 from swarmlet.traffic.ingress.targets import host_of, judged
 from swarmlet.traffic.launch import command, environment
-from swarmlet.traffic.messages import MessageKind, write
+from swarmlet.traffic.messages import ControlKind, write
 from swarmlet.traffic.table import Route, backend
 
 pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.parametrize("engine", ["envoy"], indirect=True)]
@@ -202,9 +202,9 @@ async def test_a_successor_whose_envoy_does_not_start_takes_nothing_over(host: H
     async with a_service() as web, host.agent() as (agent, said):
         tell(agent, an_endpoint("a", web.address))
         setup, broken = host.setup._replace(has_envoy=True), environment() | {"PATH": "/nowhere"}
-        write(agent, MessageKind.SUCCEED, (*setup,), command(host.directory), broken)
+        write(agent, ControlKind.SUCCEED, (*setup,), command(host.directory), broken)
 
-        await heard(said, MessageKind.LOG, "traffic_successor_failed")
+        await heard(said, ControlKind.LOG, "traffic_successor_failed")
         assert (await ask(setup.http_port)).endswith(b"ok")
 
 
@@ -216,14 +216,14 @@ async def test_the_engine_can_be_changed_there_and_back(host: Host) -> None:
             setup = host.setup._replace(has_envoy=has_envoy)
             async with host.agent() as (agent, said):
                 tell(agent, an_endpoint("a", web.address))
-                write(agent, MessageKind.SUCCEED, (*setup,), command(host.directory), environment())
-                await heard(said, MessageKind.LOG, "traffic_process_drains")
+                write(agent, ControlKind.SUCCEED, (*setup,), command(host.directory), environment())
+                await heard(said, ControlKind.LOG, "traffic_process_drains")
 
             while not web.asked or (b"Envoy" in web.asked[-1]) != has_envoy:
                 with suppress(ConnectionError):
                     await ask(setup.http_port)
         async with host.agent() as (_, said):
-            os.kill((await heard(said, MessageKind.SETUP))[1], signal.SIGKILL)
+            os.kill((await heard(said, ControlKind.SETUP))[1], signal.SIGKILL)
 
 
 async def test_it_finishes_requests_beside_a_successor_and_ends_with_its_traffic_process(host: Host) -> None:
@@ -236,11 +236,11 @@ async def test_it_finishes_requests_beside_a_successor_and_ends_with_its_traffic
             await until(lambda: is_listening(port))
             under_way = asyncio.create_task(ask(port))
             await until(lambda: web.asked)
-            write(agent, MessageKind.SUCCEED, (*host.setup,), command(host.directory), environment())
-            await heard(said, MessageKind.LOG, "traffic_process_drains")
+            write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+            await heard(said, ControlKind.LOG, "traffic_process_drains")
         async with host.agent() as (_, said):
-            _, successor = await heard(said, MessageKind.SETUP)
-            await heard(said, MessageKind.ALIVE)
+            _, successor = await heard(said, ControlKind.SETUP)
+            await heard(said, ControlKind.ALIVE)
 
             web.answer = OK
             web.connections[0].write(OK)

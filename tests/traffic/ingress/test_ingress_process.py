@@ -10,7 +10,7 @@ from traffic_host import Host, heard
 from lab.ports import a_free_port
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.launch import command, environment
-from swarmlet.traffic.messages import MessageKind, write
+from swarmlet.traffic.messages import ControlKind, write
 from swarmlet.traffic.table import Route, Stamp, Update, backend
 
 STAMP = Stamp(("log", 1, ""), 1)
@@ -23,8 +23,8 @@ def modules_of(process: int) -> str:
 
 def tell(agent: asyncio.StreamWriter, *endpoints: object) -> None:
     routes = {backend(WEB, 80): Route(WEB, endpoints)}  # type: ignore[arg-type]
-    write(agent, MessageKind.UPDATE, Update(STAMP, True, True, routes).pack())
-    write(agent, MessageKind.INGRESS, STAMP, True, [told(a_rule())])
+    write(agent, ControlKind.UPDATE, Update(STAMP, True, True, routes).pack())
+    write(agent, ControlKind.INGRESS, STAMP, True, [told(a_rule())])
 
 
 async def ask(port: int, path: str = "/") -> bytes:
@@ -39,13 +39,13 @@ async def test_nothing_of_it_is_loaded_before_there_is_a_rule(host: Host) -> Non
     host.setup = host.setup._replace(http_port=a_free_port())
     process = host.start()
     async with a_service() as web, host.agent() as (agent, said):
-        write(agent, MessageKind.INGRESS, STAMP, True, [])
-        await heard(said, MessageKind.REPORT)
+        write(agent, ControlKind.INGRESS, STAMP, True, [])
+        await heard(said, ControlKind.REPORT)
         assert "httptools" not in modules_of(process.pid)
 
         tell(agent, an_endpoint("a", web.address))
 
-        await heard(said, MessageKind.REPORT, "'ports': 1")
+        await heard(said, ControlKind.REPORT, "'ports': 1")
         assert (await ask(host.setup.http_port)).endswith(b"ok")
 
 
@@ -56,13 +56,13 @@ async def test_a_successor_goes_on_at_the_same_port_and_counts_are_told(host: Ho
     async with a_service(OK) as web:
         async with host.agent() as (agent, said):
             tell(agent, an_endpoint("a", web.address))
-            await heard(said, MessageKind.REPORT, "'ports': 1")
+            await heard(said, ControlKind.REPORT, "'ports': 1")
             assert (await ask(port)).endswith(b"ok")
-            (served,) = await heard(said, MessageKind.SERVED)
+            (served,) = await heard(said, ControlKind.SERVED)
             assert Measured(*served[0]).by_status == (0, 1, 0, 0, 0)
 
-            write(agent, MessageKind.SUCCEED, (*host.setup,), command(host.directory), environment())
-            await heard(said, MessageKind.LOG, "traffic_process_drains")
+            write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+            await heard(said, ControlKind.LOG, "traffic_process_drains")
 
         assert (await ask(port)).endswith(b"ok"), "by the successor, which nobody has told anything"
 
@@ -72,10 +72,10 @@ async def test_requests_are_told_to_the_log_without_what_they_ask(host: Host) ->
     host.start()
     async with a_service() as web, host.agent() as (agent, said):
         tell(agent, an_endpoint("a", web.address))
-        await heard(said, MessageKind.REPORT, "'ports': 1")
+        await heard(said, ControlKind.REPORT, "'ports': 1")
         await ask(host.setup.http_port, "/cart?token=secret")
 
-        _, _, fields = await heard(said, MessageKind.LOG, "'GET'")
+        _, _, fields = await heard(said, ControlKind.LOG, "'GET'")
 
     assert {name: fields[name] for name in ("path", "status", "sent_bytes", "service", "client")} == {
         "path": "/cart",
@@ -100,13 +100,13 @@ async def test_a_kept_connection_ends_after_its_next_answer_when_there_is_a_succ
 
     async with a_server(slow) as web, host.agent() as (agent, said), asyncio.timeout(3 * DEADLINE_S):
         tell(agent, an_endpoint("a", web))
-        await heard(said, MessageKind.REPORT, "'ports': 1")
+        await heard(said, ControlKind.REPORT, "'ports': 1")
         idle, quiet = await asyncio.open_connection("127.0.0.1", host.setup.http_port)
         reader, busy = await asyncio.open_connection("127.0.0.1", host.setup.http_port)
         busy.write(a_request())
         await until(lambda: asked)
-        write(agent, MessageKind.SUCCEED, (*host.setup,), command(host.directory), environment())
-        await heard(said, MessageKind.LOG, "traffic_process_drains")
+        write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+        await heard(said, ControlKind.LOG, "traffic_process_drains")
 
         assert await idle.read(-1) == b""
         done.set()
@@ -120,16 +120,16 @@ async def test_helping_processes_serve_clients_too_and_all_are_counted(host: Hos
     host.setup = host.setup._replace(http_port=a_free_port(), cores=2)
     host.start()
     async with a_service() as web, host.agent() as (agent, said), asyncio.timeout(3 * DEADLINE_S):
-        await heard(said, MessageKind.LOG, "traffic_helper_started")
+        await heard(said, ControlKind.LOG, "traffic_helper_started")
         tell(agent, an_endpoint("a", web.address))
-        await heard(said, MessageKind.REPORT, "'ports': 1")
+        await heard(said, ControlKind.REPORT, "'ports': 1")
         for _ in range(8):
             assert (await ask(host.setup.http_port)).endswith(b"ok")
 
         assert len(web.connections) == 2, "each process keeps one"
         counted = 0
         while counted < 8:
-            (served,) = await heard(said, MessageKind.SERVED)
+            (served,) = await heard(said, ControlKind.SERVED)
             counted = Measured(*served[0]).by_status[1]
         assert counted == 8
 
@@ -138,13 +138,13 @@ async def test_each_process_reports_its_requests_to_a_canary(host: Host) -> None
     host.setup = host.setup._replace(http_port=a_free_port(), cores=2)
     host.start()
     async with a_service() as web, host.agent() as (agent, said):
-        await heard(said, MessageKind.LOG, "traffic_helper_started")
+        await heard(said, ControlKind.LOG, "traffic_helper_started")
         canary = an_endpoint("a", web.address)
         tell(agent, canary)
 
         async def poll() -> list[object]:
-            write(agent, MessageKind.CANARIES, {canary.task: 0.0})
-            return [(await heard(said, MessageKind.COUNTED))[0] for _ in range(2)]
+            write(agent, ControlKind.CANARIES, {canary.task: 0.0})
+            return [(await heard(said, ControlKind.COUNTED))[0] for _ in range(2)]
 
         await poll()
         for _ in range(4):

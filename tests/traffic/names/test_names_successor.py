@@ -13,24 +13,24 @@ from traffic_builders import a_backend, a_table, an_endpoint, ask, until
 from traffic_host import Host, heard
 from swarmlet.model.ids import Address
 from swarmlet.traffic.launch import command, environment
-from swarmlet.traffic.messages import MessageKind, write
+from swarmlet.traffic.messages import ControlKind, write
 from swarmlet.traffic.table import Stamp, Update
 
 async def succeed(host, backend):
     port, others = a_free_port(), host.setup._replace(version="2")
     async with host.agent() as (agent, said):
-        _, before = await heard(said, MessageKind.SETUP)
+        _, before = await heard(said, ControlKind.SETUP)
         routes = a_table(port, an_endpoint("a", backend.address))
-        write(agent, MessageKind.UPDATE, Update(Stamp(("log", 1, ""), 1), True, True, routes).pack())
-        write(agent, MessageKind.SERVICES, (("log", 1, ""), 1), True, [("shop.db", "10.211.0.5", {"front": ()})])
-        write(agent, MessageKind.CLIENTS, {"10.210.7.2": "shop.db"}, True, "10.210.7.0/24")
-        write(agent, MessageKind.NODES, {"node1": "192.0.2.1"})
-        await heard(said, MessageKind.REPORT)
-        write(agent, MessageKind.SUCCEED, others, command(host.directory), environment())
+        write(agent, ControlKind.UPDATE, Update(Stamp(("log", 1, ""), 1), True, True, routes).pack())
+        write(agent, ControlKind.SERVICES, (("log", 1, ""), 1), True, [("shop.db", "10.211.0.5", {"front": ()})])
+        write(agent, ControlKind.CLIENTS, {"10.210.7.2": "shop.db"}, True, "10.210.7.0/24")
+        write(agent, ControlKind.NODES, {"node1": "192.0.2.1"})
+        await heard(said, ControlKind.REPORT)
+        write(agent, ControlKind.SUCCEED, others, command(host.directory), environment())
         async for _ in said:
             pass
     async with host.agent() as (agent, said):
-        setup, after = await heard(said, MessageKind.SETUP)
+        setup, after = await heard(said, ControlKind.SETUP)
         host.started.append(after)
         assert setup[0] == "2" and after != before
         assert await ask(port, b"x") == b"1x"
