@@ -13,7 +13,7 @@ from swarmlet.config import Config, address_now
 from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.drivers.waiting import listening, next_multiple_of, wait_at_most
 from swarmlet.model.observed import FACTS_KEY, NODE_PROBLEMS_KEY, NodeFacts, NodeProblems, VipStatus
 from swarmlet.node.host_news import CacheKeys
 from swarmlet.node.loop import NodeLoop
@@ -88,7 +88,7 @@ async def keep_address(config: Config, membership: Memberlist, data: DataDirecto
     """Tell the others where this node is reached, as its host's address may change while it runs (DHCP)."""
     home = known = membership.members()[data.node_id].address
     while True:
-        await asyncio.sleep(ADDRESS_INTERVAL_S)
+        await next_multiple_of(ADDRESS_INTERVAL_S)
         found = address_now(config, home, known)
         if found != known:
             log.warning("address_changed", before=str(known), now=str(found))
@@ -113,4 +113,4 @@ async def tell_problems(
         if found != told:
             membership.publish(NODE_PROBLEMS_KEY, found if found != NodeProblems() else None)
             told = found
-        await asyncio.sleep(PROBLEMS_INTERVAL_S)
+        await next_multiple_of(PROBLEMS_INTERVAL_S)

@@ -30,7 +30,7 @@ class KnownPeers:
                 network.inbound.member_hosts = {address.host for address in self.all()}
                 await changed.wait()
                 changed.clear()
-                members = membership.members().values()
+                members, saved = membership.members().values(), dict(self._addresses)
                 if consensus.leader_id is not None:
                     nodes = consensus.replica.state.nodes
                     self._addresses = {id_: each for id_, each in self._addresses.items() if id_ in nodes}
@@ -42,4 +42,5 @@ class KnownPeers:
                 for member in members:
                     if member.liveness is Liveness.DEAD:
                         network.drop(member.node_id)
-                await asyncio.to_thread(self._data.save_peers, dict(self._addresses))
+                if self._addresses != saved:
+                    await asyncio.to_thread(self._data.save_peers, dict(self._addresses))

@@ -24,7 +24,7 @@ from msgspec.msgpack import Decoder, encode
 
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.state_machine import Replica
-from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.drivers.waiting import listening, next_multiple_of, wait_at_most
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import KeyId, NodeId
 from swarmlet.model.observed import Liveness
@@ -71,7 +71,7 @@ class Keyring:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_multiple_of(LOOK_EVERY_S)
             if self._drop_at is not None and time.monotonic() >= self._drop_at:
                 self._drop_at = None
                 dropped = self._network.drop_unvouched(self.ring.ids)

@@ -12,6 +12,7 @@ EARLY_S_MAX = 0.02
 """The alarm may ring too early by so much: under load the moment moves with each event, and the timer now and then."""
 TIMER_STEP_S = 0.001
 """Timers of the event loop are rounded to it: without it they would ring too early, and again and again."""
+STARTED_AT = time.monotonic()
 
 
 class Alarm:
@@ -82,6 +83,11 @@ async def wait_at_most(event: asyncio.Event, timeout_s: float) -> bool:
     except TimeoutError:
         return False
     return True
+
+
+async def next_multiple_of(interval_s: float) -> None:
+    """For loops that look at something now and then: all wake in one turn, as a wake-up costs more than their work."""
+    await asyncio.sleep(interval_s - (time.monotonic() - STARTED_AT + TIMER_STEP_S) % interval_s + TIMER_STEP_S)
 
 
 class Watermark:

@@ -12,14 +12,13 @@ just been let go is nobody's.
 import asyncio
 import time
 from collections.abc import Callable, Iterable
-from pathlib import Path
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import bounded, image_key, volume_key
 from swarmlet.model.observed import HostPorts
 from swarmlet.model.state import ClusterState
 from swarmlet.runtime.interface import Runtime, faults_logged
-from swarmlet.runtime.processes import TABLES, listening_sockets
+from swarmlet.runtime.listeners import listening_sockets
 
 CACHE_INTERVAL_S = 10.0
 CACHE_SLOW_S = 300.0
@@ -99,6 +98,6 @@ def given_ports(state: ClusterState, node: NodeId, http_ports: Iterable[int] = (
     return {*(port.published for port in published if port.published and port.protocol == "tcp"), *on_host, *answered}
 
 
-def listening_ports(tables: Iterable[Path] = TABLES) -> set[int]:
+def listening_ports() -> set[int]:
     """Of this host, below those that are given at random."""
-    return {port for port, _ in listening_sockets(tables) if port < RANDOM_FROM}
+    return {port for port, _ in listening_sockets() if port < RANDOM_FROM}

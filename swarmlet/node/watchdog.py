@@ -13,7 +13,8 @@ What counts: the delay of the answer, less what was not the loop's doing:
 A stall of `THRESHOLD_S` plus one beat is always found; one between the two only if a beat falls into its beginning.
 
 At rest a beat costs one wake-up of this thread and none of the loop's: 0.1 % of a core where a wake-up costs 100 µs, as
-on a small virtual machine. That price sets its interval.
+on a small virtual machine. That price sets its interval. A node that no quorum waits for pauses a second between two
+beats, and so misses most stalls that are shorter.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
@@ -31,6 +33,7 @@ from msgspec import Struct
 log = structlog.get_logger()
 
 THRESHOLD_S = 0.1
+RELAXED_PAUSE_S = 1.0
 FRAMES_MAX = 16
 """Of a sampled stack, the innermost ones: deeper than that is the event loop itself."""
 STUCK_SLICE_S = 0.02
@@ -64,14 +67,15 @@ class Beat(Struct):
 class Watchdog:
     """Made and entered in the loop's thread."""
 
-    def __init__(self, beat_s: float = 0.1) -> None:
+    def __init__(self, beat_s: float = 0.1, is_urgent: Callable[[], bool] = lambda: True) -> None:
+        """`is_urgent`: whether others would feel a short stall of this node. The thread asks it."""
         assert 0 < beat_s <= THRESHOLD_S
         self.stalls = 0
-        self._beat_s = beat_s
+        self._beat_s, self._is_urgent = beat_s, is_urgent
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
         self._native_id = threading.get_native_id()
-        self._stopping = False
+        self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="watchdog", daemon=True)
 
     def __enter__(self) -> Self:
@@ -80,11 +84,13 @@ class Watchdog:
 
     def __exit__(self, *_: object) -> None:
         """Waits for the thread, which looks up once a beat."""
-        self._stopping = True
+        self._stopping.set()
         self._thread.join()
 
     def _watch(self) -> None:
-        while not self._stopping:
+        while not self._stopping.is_set():
+            if not self._is_urgent() and self._stopping.wait(RELAXED_PAUSE_S):
+                return
             if self._loop_is_idle() and not self._loop.is_closed():
                 time.sleep(self._beat_s)
                 continue
@@ -108,7 +114,7 @@ class Watchdog:
     def _await_answer(self, beat: Beat) -> str:
         """Returns the loop's stack if the answer took too long."""
         stack, told = "", False
-        while beat.answered_at is None and not self._stopping and not self._loop.is_closed():
+        while beat.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
             if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
                 stack = self._sample()
             self._sleep(beat, STUCK_SLICE_S)

@@ -10,18 +10,13 @@ the container's first process, and where that is no init, dead processes stay an
 
 Where the processes can't be seen (the engine counts them in another namespace) none is found, and the end of their
 container is what remains.
-
-Who listens is read here, too: which ports are taken, and whether it is a certain container that has one. The port of a
-container in its host's own network may still belong to the container before it, to a program of the host, or to this
-cluster's own proxy, and each would let a probe succeed. Listeners come first in the kernel's tables
-(`proc_pid_net(5)`), so the many connections behind them are not read.
 """
 
 import asyncio
 import os
 import signal
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -32,8 +27,6 @@ SCANS_MAX = 10
 LOOK_AGAIN_S = 0.05
 PATIENT_SCANS = 4
 """After so many, parents are ended with their children: some start new ones for ever."""
-TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
-LISTENING = "0A"
 
 
 class Process(NamedTuple):
@@ -50,17 +43,19 @@ class Process(NamedTuple):
     """Its parent has yet to take note of it."""
 
 
-def processes() -> Iterator[Process]:
-    """Those that can be seen. Reads a file for each: call it from a worker thread."""
-    for folder in Path("/proc").iterdir():
-        if folder.name.isdigit():
+def processes(sessions: Container[int] | None = None) -> Iterator[Process]:
+    """Those that can be seen, or those of them in some sessions. Reads a file for each: call it from a thread."""
+    for name in os.listdir("/proc"):  # noqa: PTH208 - a path for each would cost more than all the rest
+        if name.isdigit():
             try:
-                named, _, rest = (folder / "stat").read_text(errors="replace").rpartition(")")
+                if sessions is not None and os.getsid(int(name)) not in sessions:
+                    continue
+                named, _, rest = Path("/proc", name, "stat").read_text(errors="replace").rpartition(")")
             except OSError:
                 continue  # it ended while we looked
             state, parent, _, session, *others = rest.split()
             yield Process(
-                pid=int(folder.name),
+                pid=int(name),
                 name=named.partition("(")[2],
                 parent=int(parent),
                 session=int(session),
@@ -111,38 +106,6 @@ def is_process_of(container_id: str, pid: int, named_in: str = "cgroup") -> bool
         return container_id in Path(f"/proc/{pid}/{named_in}").read_text()
     except OSError:
         return False
-
-
-def listening_sockets(tables: Iterable[Path] = TABLES) -> Iterator[tuple[int, str]]:
-    """Port and inode of each. Where there are no such tables, nothing is known."""
-    for table in tables:
-        with suppress(FileNotFoundError), table.open() as lines:
-            next(lines, None)
-            for line in lines:
-                _number, local, _remote, state, *others = line.split()
-                if state != LISTENING:
-                    break
-                yield int(local.rpartition(":")[2], 16), others[5]
-
-
-def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
-    """True also where that can't be known: its processes or its sockets can't be seen from here. Blocks."""
-    sockets = {f"socket:[{inode}]" for taken, inode in listening_sockets() if taken == port}
-    seen = False
-    for process in processes():
-        if is_its_process(process.pid):
-            for socket in _open_files(process.pid):
-                seen = True
-                if socket in sockets:
-                    return True
-    return not (seen and sockets)
-
-
-def _open_files(pid: int) -> Iterator[str]:
-    with suppress(OSError):
-        for link in Path(f"/proc/{pid}/fd").iterdir():
-            with suppress(OSError):
-                yield str(link.readlink())
 
 
 class ExitWatch:

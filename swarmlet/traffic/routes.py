@@ -173,9 +173,13 @@ class _Claims(NamedTuple):
 def _routes_of(
     service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId
 ) -> dict[PublishedAddress, Route]:
-    tasks = (each.value for each in state.tasks_of(service) if each.value.desired is Desired.RUN)
-    running = sorted((task for task in tasks if _has_traffic(state, task)), key=lambda task: task.id)
     spec = state.services[service].value.spec
+    addresses, ports = state.tables[ADDRESSES].by["service"].get(service, {}), ingress_ports(spec)
+    tasks = [each.value for each in state.tasks_of(service)]
+    if not (addresses or ports or spec.template.ports or any(task.template.ports for task in tasks)):
+        return {}
+    running = [task for task in tasks if task.desired is Desired.RUN and _has_traffic(state, task)]
+    running.sort(key=lambda task: task.id)
     said = spec.allow_from
     callers = (
         None
@@ -190,7 +194,6 @@ def _routes_of(
         ]
         route = _balanced(route, spec.balancing, state, observed, local)
         routes[published] = route._replace(callers=callers_at(callers, *targets), sleeps=spec.idle_s > 0)
-    addresses, ports = state.tables[ADDRESSES].by["service"].get(service, {}), ingress_ports(spec)
     if addresses or ports:
         route = _virtual_route(service, running, state, observed, local)
         route = _balanced(route, spec.balancing, state, observed, local)._replace(sleeps=spec.idle_s > 0)

@@ -185,3 +185,13 @@ def test_it_ends_when_its_loop_is_closed_before_it_answers(monkeypatch: pytest.M
 
     watchdog._thread.join(DEADLINE_S)
     assert not watchdog._thread.is_alive()
+
+
+async def test_the_loop_of_a_node_that_no_quorum_waits_for_is_looked_at_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmlet.node.watchdog.RELAXED_PAUSE_S", 3_600.0)
+
+    with Watchdog(beat_s=0.01, is_urgent=lambda: False) as watchdog:
+        block_the_loop_by_sleeping(0.3)
+        await asyncio.sleep(0.05)
+
+    assert watchdog.stalls == 0, "and its pause does not hold up its end"

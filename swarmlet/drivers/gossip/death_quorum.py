@@ -25,7 +25,7 @@ from swarmlet.controllers.outcome import DEFAULT_SETTINGS
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.id_lists import NotIds, ids_of, packed_ids
 from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.waiting import Signal, listening, wait_at_most
+from swarmlet.drivers.waiting import Signal, listening, next_multiple_of, wait_at_most
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
@@ -53,13 +53,12 @@ class DeathQuorum:
         with listening(self._membership.liveness_changed, self._consensus.role_changed) as woken:
             while True:
                 woken.clear()
+                if not self._consensus.votes:
+                    told = None, frozenset()
+                    await next_multiple_of(REPEAT_S)
+                    continue
                 leader, own = self._consensus.leader_id, self._opinion()
-                if (
-                    self._consensus.votes
-                    and leader not in (None, self._consensus.node_id)
-                    and (own or (leader, own) != told)
-                ):
-                    assert leader is not None
+                if leader is not None and leader != self._consensus.node_id and (own or (leader, own) != told):
                     self._network.notify(leader, GONE, packed_ids(sorted(own)))
                 told = leader, own
                 await wait_at_most(woken, REPEAT_S)

@@ -46,6 +46,7 @@ from swarmlet.runtime.interface import (
     image_check_in,
 )
 from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
+from swarmlet.runtime.listeners import is_listening
 from swarmlet.runtime.podman import host_paths, images
 from swarmlet.runtime.podman.anonymous_volumes import handed_on
 from swarmlet.runtime.podman.answers import Image, Inspection, ListedVolume, Made, Row
@@ -63,7 +64,7 @@ from swarmlet.runtime.podman.network_rules import NetworkRules
 from swarmlet.runtime.podman.networks import StackNetworks
 from swarmlet.runtime.podman.observer import Observer
 from swarmlet.runtime.podman.pods import Pods
-from swarmlet.runtime.processes import is_listening, is_process_of
+from swarmlet.runtime.processes import is_process_of
 
 log = structlog.get_logger()
 

@@ -275,11 +275,10 @@ def used_by_sessions(leaders: Set[int]) -> dict[int, Used]:
     one that made a session of its own is not found. Memory that processes share counts for each of them.
     """
     used: dict[int, Used] = {}
-    for each in processes():
-        if each.session in leaders:
-            before = used.get(each.session, Used(0.0, 0))
-            cpu_s, memory_bytes = each.cpu_ticks / _TICKS_PER_S, each.memory_pages * _PAGE_BYTES
-            used[each.session] = Used(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
+    for each in processes(leaders):
+        before = used.get(each.session, Used(0.0, 0))
+        cpu_s, memory_bytes = each.cpu_ticks / _TICKS_PER_S, each.memory_pages * _PAGE_BYTES
+        used[each.session] = Used(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
     return used
 
 
