@@ -17,7 +17,7 @@ import structlog
 PAUSE_S = 0.1
 FIRST_BYTES_MAX = 1_024
 BATCH_MAX = 64
-COSTLY_BATCH_MAX = 8
+COSTLY_BATCH_MAX = 4
 """Where each connection takes a millisecond or more: a handshake of TLS, a request to the API."""
 LOG_INTERVAL_S = 10.0
 NOBODY_THERE = frozenset({errno.EAGAIN, errno.EWOULDBLOCK, errno.EINTR, errno.ECONNABORTED})

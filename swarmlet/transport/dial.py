@@ -2,44 +2,82 @@
 
 The protocol that it is for hears of it when it is certain who has answered. Nothing of a dial that failed or was called
 off reaches it, so that another can be made for the same protocol.
+
+A host has little time to take the connection, and its agent much more for the handshake: a busy agent that is dialled
+anew gets more work, and finishes none of it.
 """
 
 import asyncio
 import ssl
-from typing import cast
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
-from swarmlet.security.peer_tls import Proof, UnknownPeer, proof_of
+from swarmlet.security.peer_tls import Proof, proof_of
 from swarmlet.transport import unencrypted
 from swarmlet.transport.errors import ForeignPeer, PeerRefused, PeerUnavailable, Target, in_words
 from swarmlet.transport.protocol import PeerProtocol
 
 CONNECT_TIMEOUT_S = 2.0
+HANDSHAKE_TIMEOUT_S = 10.0
 SHUTDOWN_TIMEOUT_S = 1.0
 """How long a closed connection may wait for the peer's own goodbye."""
+DIALS_AT_ONCE = 4
+TURN_S = 0.05
+
+
+class DialTurns:
+    """Lets a few dials begin at a time. A new leader dials everybody, and a hundred handshakes in one turn of its event
+    loop would hold up its heartbeats. A dial that takes long goes on without its turn: waiting costs nothing."""
+
+    def __init__(self) -> None:
+        self._free = asyncio.Semaphore(DIALS_AT_ONCE)
+
+    @asynccontextmanager
+    async def taken(self) -> AsyncIterator[None]:
+        await self._free.acquire()
+        with ExitStack() as turn:
+            turn.callback(self._free.release)
+            turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
+            yield
 
 
 class _Undecided(asyncio.Protocol):
-    """Has the connection while it is not certain who is at its other end; what that sends waits meanwhile."""
+    """Has the connection until it is certain who is at its other end, and keeps what comes in that last moment."""
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        cast(asyncio.ReadTransport, transport).pause_reading()
+    early = b""
+
+    def data_received(self, data: bytes) -> None:
+        self.early += data
 
 
 async def dial(
     target: Target, address: Address, context: ssl.SSLContext, protocol: PeerProtocol, *, is_encrypted: bool = True
 ) -> None:
-    """Connects the protocol to the target. Raises `PeerUnavailable` within `CONNECT_TIMEOUT_S`; `StaysEncrypted` where
+    """Connects the protocol to the target. Raises `PeerUnavailable` within the two time-outs; `StaysEncrypted` where
     the connection can't be without encryption."""
-    connect = _connect if is_encrypted else unencrypted.connect
+    undecided = _Undecided()
+    shake_hands = _shake_hands if is_encrypted else unencrypted.shake_hands
+    missed = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"
     try:
+        # The loop makes the socket itself. One of ours that is handed over while the dial is called off is closed by
+        # both, uvloop and us; in between its number may be another's, and libuv aborts when that is closed under it.
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            transport, proof = await connect(address, context)
+            plain, _ = await asyncio.get_running_loop().create_connection(lambda: undecided, *address)
+        missed = f"{address} took the connection and did not answer within {HANDSHAKE_TIMEOUT_S:g} s"
+        try:
+            if plain.is_closing():
+                raise ConnectionResetError("it closed the connection at once")
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                transport, proof = await shake_hands(plain, context)
+        except BaseException:
+            plain.abort()
+            raise
     except unencrypted.StaysEncrypted:
         raise
     except TimeoutError as error:
-        raise PeerUnavailable(target, f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s") from error
+        raise PeerUnavailable(target, missed) from error
     except ssl.SSLCertVerificationError as error:
         raise ForeignPeer(target, address) from error
     except ConnectionRefusedError as error:
@@ -54,24 +92,16 @@ async def dial(
     protocol.proof = proof
     transport.set_protocol(protocol)
     protocol.connection_made(transport)
+    if undecided.early:
+        protocol.data_received(undecided.early)
     transport.resume_reading()
 
 
-async def _connect(address: Address, context: ssl.SSLContext) -> tuple[asyncio.Transport, Proof]:
+async def _shake_hands(plain: asyncio.Transport, context: ssl.SSLContext) -> tuple[asyncio.Transport, Proof]:
     """Raises `OSError` and `UnknownPeer`."""
-    # The loop makes the socket itself. One of ours that is handed over while the dial is called off is closed by both,
-    # uvloop and us; in between its number may be another's, and libuv aborts at a descriptor that is closed under it.
-    transport, _ = await asyncio.get_running_loop().create_connection(
-        _Undecided,
-        address.host,
-        address.port,
-        ssl=context,
-        server_hostname=address.host,
-        ssl_handshake_timeout=CONNECT_TIMEOUT_S,
-        ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S,
+    transport = await asyncio.get_running_loop().start_tls(
+        plain, plain.get_protocol(), context, ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S
     )
-    try:
-        return transport, proof_of(transport.get_extra_info("ssl_object"))
-    except UnknownPeer:
-        transport.abort()
-        raise
+    if transport is None or (connection := transport.get_extra_info("ssl_object")) is None:
+        raise ConnectionResetError("it closed the connection at once")
+    return transport, proof_of(connection)

@@ -6,6 +6,7 @@ Rules:
   peer speaks at once, so those who connect and say nothing keep nobody out.
 - Users and containers of a member's host dial from its address as well. An agent never has as many under way as its
   room takes; so when all there have spoken, the one that began first gives way: a member was done long ago.
+- A handshake that has taken longer than `PATIENCE_S` gives way as a silent one does.
 - Where no descriptor is left for one more, the longest silent one of the fullest room gives way.
 - Each network (`_network`) of strangers may begin `RATE_PER_S` handshakes a second: they cost processor time.
 """
@@ -17,6 +18,7 @@ from msgspec import Struct
 
 MEMBER_HANDSHAKES_MAX = 512
 """Of one member's address. Some of a thousand would no longer be done in time."""
+PATIENCE_S = 2.0
 RATE_PER_S = 32.0
 BURST = 64.0
 STRANGERS = ""
@@ -28,6 +30,7 @@ NETWORKS_MAX = 1_024
 class Handshake(Struct, eq=False):
     host: str
     is_member: bool
+    began_at: float
     has_spoken: bool = False
 
     @property
@@ -57,12 +60,12 @@ class Handshakes:
         """
         if not is_member and not self._has_rate(_network(host), now):
             return HandshakeVerdict(None)
-        begun = Handshake(host, is_member)
+        begun = Handshake(host, is_member, now)
         own, ousted = self._rooms.get(begun.room, {}), None
         is_full = len(own) >= (MEMBER_HANDSHAKES_MAX if is_member else self._strangers_max)
         if is_full or not has_descriptor:
             room = own if is_full else self._fullest_room(is_member)
-            ousted = next((each for each in room if not each.has_spoken), None)  # silent for longer than the others
+            ousted = next((each for each in room if not each.has_spoken or now - each.began_at > PATIENCE_S), None)
             if ousted is None and is_full and is_member:
                 ousted = next(iter(own))
             if ousted is None:

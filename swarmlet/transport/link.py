@@ -16,7 +16,7 @@ import structlog
 from swarmlet.model.ids import Address
 from swarmlet.mux import Urgency
 from swarmlet.security.peer_tls import PeerContexts
-from swarmlet.transport.dial import dial
+from swarmlet.transport.dial import DialTurns, dial
 from swarmlet.transport.errors import STOPPING, PeerRefused, PeerUnavailable, Target
 from swarmlet.transport.redial import Redial
 from swarmlet.transport.rpc.client import RpcClient
@@ -33,11 +33,12 @@ class PeerLink:
         credentials: PeerContexts,
         scope: TaskScope,
         rng: Random,
+        turns: DialTurns,
         on_failed: Callable[[PeerUnavailable], None],
     ) -> None:
         """`on_failed` hears of every dial that failed."""
         self._target, self._resolve, self._credentials, self._scope = target, resolve, credentials, scope
-        self._report_failed = on_failed
+        self._turns, self._report_failed = turns, on_failed
         self._redial = Redial(rng)
         self._closed = False
         self._loop = asyncio.get_running_loop()
@@ -111,7 +112,8 @@ class PeerLink:
         try:
             if address is None:
                 raise PeerUnavailable(self._target, "its address is not known")
-            await dial(self._target, address, self._credentials.client_context, client)
+            async with self._turns.taken():
+                await dial(self._target, address, self._credentials.client_context, client)
         except PeerUnavailable as error:
             self._on_failed(client, error)
             return

@@ -1,7 +1,8 @@
 """The one TCP port for peers: accepts, authenticates, and keeps strangers from costing anything.
 
 Rules:
-- A connection counts only after the mutual TLS handshake, which must end within `HANDSHAKE_TIMEOUT_S`.
+- A connection counts only after the mutual TLS handshake, which must begin within `FIRST_BYTES_TIMEOUT_S` and
+  end within `HANDSHAKE_TIMEOUT_S`.
 - Who may begin one is decided by `handshakes`; whoever may not is reset at once.
 - The handshake says whether the connection is for relays. The hello must come within `HELLO_TIMEOUT_S`.
 - What a connection is for decides which account pays for it, from its hello on: relays carry users' traffic, however
@@ -23,7 +24,7 @@ from swarmlet.model.ids import Address, NodeId
 from swarmlet.security.peer_tls import CALLS, PeerContexts, UnknownPeer, proof_of
 from swarmlet.transport import unencrypted
 from swarmlet.transport.accepting import COSTLY_BATCH_MAX, Acceptor, NothingSaid, first_bytes
-from swarmlet.transport.dial import SHUTDOWN_TIMEOUT_S
+from swarmlet.transport.dial import HANDSHAKE_TIMEOUT_S, SHUTDOWN_TIMEOUT_S
 from swarmlet.transport.errors import in_words
 from swarmlet.transport.handshakes import Handshake, Handshakes
 from swarmlet.transport.protocol import PeerProtocol
@@ -33,10 +34,8 @@ from swarmlet.transport.rpc.server import RpcServer
 from swarmlet.transport.sockets import refuse
 from swarmlet.transport.task_scope import TaskScope
 
-HANDSHAKE_TIMEOUT_S = 2.0
+FIRST_BYTES_TIMEOUT_S = 2.0
 HELLO_TIMEOUT_S = 2.0
-SHORTEST_TIMEOUT_S = 0.01
-"""Of a handshake whose first byte came at the last moment: the loop takes no time-out of nothing."""
 LOG_INTERVAL_S = 10.0
 PROVEN_HOSTS_MAX = 4_096
 IPV4_MAPPED = "::ffff:"
@@ -222,11 +221,11 @@ class PeerListener:
             self._drop(connection)
 
     async def _authenticate(self, connection: InboundConnection) -> None:
-        handshake, until = connection.handshake, asyncio.get_running_loop().time() + HANDSHAKE_TIMEOUT_S
+        handshake = connection.handshake
         try:
-            hello = await first_bytes(connection.accepted, HANDSHAKE_TIMEOUT_S)
+            hello = await first_bytes(connection.accepted, FIRST_BYTES_TIMEOUT_S)
             self._handshakes.spoke(handshake)
-            await self._take_over(connection, hello, until)
+            await self._take_over(connection, hello)
         except NothingSaid:
             self.counters.knocks += 1
             self._drop(connection)
@@ -244,11 +243,11 @@ class PeerListener:
             if len(self._proven_hosts) > PROVEN_HOSTS_MAX:
                 del self._proven_hosts[next(iter(self._proven_hosts))]
 
-    async def _take_over(self, connection: InboundConnection, hello: bytes, until: float) -> None:
+    async def _take_over(self, connection: InboundConnection, hello: bytes) -> None:
         """Raises `OSError` and `UnknownPeer` where it is no peer's."""
         loop, accepted = asyncio.get_running_loop(), connection.accepted
         if unencrypted.is_asked_for(hello) and connection.handshake.host in self._unencrypted_networks:
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 context = self._credentials.unencrypted_server_context
                 connection.proof = await unencrypted.prove(accepted, context, is_server=True)
             await loop.connect_accepted_socket(lambda: connection, accepted)
@@ -257,12 +256,13 @@ class PeerListener:
             lambda: connection,
             accepted,
             ssl=self._credentials.server_context,
-            ssl_handshake_timeout=max(until - loop.time(), SHORTEST_TIMEOUT_S),
+            ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
             ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S,
         )
 
     def _drop(self, connection: InboundConnection) -> None:
         self.forget(connection)
+        connection.abort()  # its handshake may have ended in the very turn in which it was called off
         connection.accepted.close()
 
     def _log(self, event: str, **fields: object) -> None:

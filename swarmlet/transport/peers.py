@@ -23,6 +23,7 @@ from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import Address, KeyId, NodeId
 from swarmlet.mux import Urgency
 from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.transport.dial import DialTurns
 from swarmlet.transport.errors import (
     STOPPING,
     ForeignPeer,
@@ -92,7 +93,7 @@ class PeerNetwork:
         self._credentials, self._listen, self._resolve = credentials, listen, resolve
         self._budget = budget or ConnectionBudget.of(DESCRIPTORS_USUAL)
         self._rng = SystemRandom()
-        self._handlers = Handlers()
+        self._handlers, self._dial_turns = Handlers(), DialTurns()
         self._scope = TaskScope("peers")
         self._links: dict[Target, PeerLink] = {}
         networks = TrustedNetworks(unencrypted_networks)
@@ -293,6 +294,7 @@ class PeerNetwork:
             self._credentials,
             self._scope,
             self._rng,
+            self._dial_turns,
             lambda error: self._on_dial_failed(target, error),
         )
         self._links[target] = link

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable
 from ipaddress import ip_address, ip_network
 
 from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import Address
 from swarmlet.security.peer_tls import UNENCRYPTED, Proof, UnknownPeer, proof_of
 from swarmlet.transport.accepting import until_readable
 from swarmlet.transport.sockets import HasDescriptor
@@ -38,19 +37,17 @@ def is_asked_for(hello: bytes) -> bool:
     return UNENCRYPTED.encode() in hello
 
 
-async def connect(address: Address, context: ssl.SSLContext) -> tuple[asyncio.Transport, Proof]:
-    """Raises `StaysEncrypted`, and `OSError` where encryption would change nothing."""
-    transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address.host, address.port)
-    transport.pause_reading()  # asyncio forgets it in `connection_made`
+async def shake_hands(plain: asyncio.Transport, context: ssl.SSLContext) -> tuple[asyncio.Transport, Proof]:
+    """As the one who has dialled. Raises `StaysEncrypted`, and `OSError` where encryption would change nothing."""
+    plain.pause_reading()
     try:
-        return transport, await prove(transport.get_extra_info("socket"), context, is_server=False)
-    except BaseException as error:
-        transport.abort()
-        if isinstance(error, UnknownPeer):
-            raise StaysEncrypted("that node takes no others from here (proxy.unencrypted_networks)") from error
-        if isinstance(error, OSError) and not isinstance(error, ConnectionError):
-            raise StaysEncrypted(str(error)) from error
+        return plain, await prove(plain.get_extra_info("socket"), context, is_server=False)
+    except UnknownPeer as error:
+        raise StaysEncrypted("that node takes no others from here (proxy.unencrypted_networks)") from error
+    except ConnectionError:
         raise
+    except OSError as error:
+        raise StaysEncrypted(str(error)) from error
 
 
 async def prove(connected: HasDescriptor, context: ssl.SSLContext, *, is_server: bool) -> Proof:

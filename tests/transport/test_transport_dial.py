@@ -1,15 +1,18 @@
 """Dials that are called off, or fail late."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import pytest
 from transport_builders import ALICE, BOB, KEY, LOOPBACK, a_cluster, until
 
+from lab.ports import a_free_address
 from swarmlet.security.keyring import KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
-from swarmlet.transport.dial import dial
+from swarmlet.transport import PeerNetwork
+from swarmlet.transport import dial as dialling
+from swarmlet.transport.dial import DIALS_AT_ONCE, DialTurns, dial
 from swarmlet.transport.errors import PeerUnavailable
 from swarmlet.transport.protocol import PeerProtocol
 
@@ -39,14 +42,14 @@ async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_t
         bob = await cluster.start(BOB)
         for turns in range(TURNS_MAX):
             protocol = Recording()
-            dialling = asyncio.create_task(dial(BOB, bob.address, context, protocol, is_encrypted=is_encrypted))
+            attempt = asyncio.create_task(dial(BOB, bob.address, context, protocol, is_encrypted=is_encrypted))
             for _ in range(turns):
                 await asyncio.sleep(0)
-            if dialling.done():
+            if attempt.done():
                 break
-            dialling.cancel()
+            attempt.cancel()
             with suppress(asyncio.CancelledError):
-                await dialling
+                await attempt
             called_off += 1
             for _ in range(5):
                 await asyncio.sleep(0)
@@ -69,3 +72,40 @@ async def test_a_dial_that_fails_after_its_handshake_keeps_no_descriptor() -> No
                 await dial(ALICE, bob.address, context, Recording())
 
         await until(lambda: sockets() <= before)
+
+
+async def test_an_agent_that_is_slow_to_answer_has_longer_than_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dialling, "CONNECT_TIMEOUT_S", 0.5)
+    credentials, protocol = PeerCredentials(KeyRing((KEY,)), BOB), Recording()
+    async with AsyncExitStack() as stack:
+        bob = PeerNetwork(BOB, credentials, a_free_address(), lambda _: None)
+        await bob.start()
+        stack.push_async_callback(bob.close)
+        asyncio.get_running_loop().call_later(1.0, bob.inbound.open)
+
+        await dial(BOB, bob.address, credentials.client_context, protocol)
+
+        assert protocol.heard == ["made"]
+    await until(lambda: protocol.heard == ["made", "lost"])
+
+
+@pytest.mark.parametrize(("turn_s", "begun"), [(3_600.0, DIALS_AT_ONCE), (0.01, 20)])
+async def test_a_few_dials_begin_at_a_time_and_those_that_wait_give_way(
+    turn_s: float, begun: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dialling, "TURN_S", turn_s)
+    turns, answered, under_way = DialTurns(), asyncio.Event(), list[int]()
+
+    async def waiting_dial(number: int) -> None:
+        async with turns.taken():
+            under_way.append(number)
+            await answered.wait()
+
+    async with asyncio.TaskGroup() as group:
+        for number in range(20):
+            group.create_task(waiting_dial(number))
+        await until(lambda: len(under_way) == begun)
+        answered.set()
+
+    assert under_way == list(range(20))
+    assert turns._free._value == DIALS_AT_ONCE, "each turn is given back once"

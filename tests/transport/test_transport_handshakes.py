@@ -1,6 +1,6 @@
 """Who may begin a handshake when many want to."""
 
-from swarmlet.transport.handshakes import BURST, MEMBER_HANDSHAKES_MAX, NETWORKS_MAX, RATE_PER_S, Handshakes
+from swarmlet.transport.handshakes import BURST, MEMBER_HANDSHAKES_MAX, NETWORKS_MAX, PATIENCE_S, RATE_PER_S, Handshakes
 
 
 def test_a_member_gets_through_however_many_strangers_say_nothing() -> None:
@@ -25,6 +25,16 @@ def test_one_who_says_nothing_makes_room_for_the_next_and_one_who_speaks_does_no
 
     handshakes.end(speaking)
     assert handshakes.begin("10.4.0.1", False, 0.0).begun
+
+
+def test_one_who_has_spoken_and_does_not_get_on_makes_room_after_a_while() -> None:
+    handshakes = Handshakes(strangers_max=1)
+    slow = handshakes.begin("10.1.0.1", False, 0.0).begun
+    assert slow
+    handshakes.spoke(slow)
+
+    assert handshakes.begin("10.2.0.1", False, PATIENCE_S).begun is None
+    assert handshakes.begin("10.2.0.1", False, PATIENCE_S + 0.1).ousted is slow
 
 
 def test_a_network_of_strangers_has_a_rate_which_others_do_not_feel() -> None:
