@@ -184,7 +184,8 @@ class RaftTiming(ConfigSection):
     heartbeat_s: Seconds = RAFT.heartbeat_interval_s
     """The leader sends to every peer this often."""
     election_min_s: Seconds = RAFT.election_timeout_min_s
-    """A voter without word from the leader calls an election after a random time, no shorter than this."""
+    """A voter without word from the leader calls an election after a random time, no shorter than this.
+    Beyond 32 nodes both times grow with the logarithm of their number: 2.6 times with 100."""
     election_max_s: Seconds = RAFT.election_timeout_max_s
     """And not longer than this. Random, so that voters seldom call one together."""
     reads: Literal["read-index", "lease"] = "read-index"

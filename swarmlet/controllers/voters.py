@@ -32,7 +32,7 @@ from swarmlet.model.objects import VOTERS, VoterList
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, write
-from swarmlet.model.voting import AddLearner, ChangeVoters, MembershipChange, Remove, majority
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove, majority
 
 Zone = tuple[str, str]
 GONE = (Liveness.DEAD, Liveness.LEFT)
@@ -105,7 +105,7 @@ def next_change(
     scene = _Scene(consensus, members, now, settings)
     outsiders = scene.live - consensus.voters - consensus.learners
     if outsiders:
-        return AddLearner(min(outsiders))
+        return AddLearners(outsiders)
     if listed is None:
         target = _chosen(scene)
     else:  # when everybody on the list can vote; till then the present voters

@@ -1,8 +1,13 @@
-"""Who votes: what a majority is, and how a cluster's voters and learners are changed."""
+"""Who votes: what a majority is, what a large cluster is, and how a cluster's voters and learners are changed."""
+
+from math import log2
 
 from msgspec import Struct
 
 from swarmlet.model.ids import NodeId
+
+SMALL_CLUSTER = 32
+"""Nodes. Beyond it what costs each node work for every other one is done less often (decision 153)."""
 
 
 def majority(voters: int) -> int:
@@ -10,8 +15,15 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-class AddLearner(Struct, frozen=True):
-    node: NodeId
+def scale_of(nodes: int) -> float:
+    """What pauses and timeouts are multiplied by: 1 in a small cluster, and one more each time that it doubles."""
+    return 1.0 + log2(nodes / SMALL_CLUSTER) if nodes > SMALL_CLUSTER else 1.0
+
+
+class AddLearners(Struct, frozen=True):
+    """Any number at once: learners touch no quorum."""
+
+    nodes: frozenset[NodeId]
 
 
 class ChangeVoters(Struct, frozen=True):
@@ -29,4 +41,4 @@ class Remove(Struct, frozen=True):
     node: NodeId
 
 
-MembershipChange = AddLearner | ChangeVoters | Remove
+MembershipChange = AddLearners | ChangeVoters | Remove

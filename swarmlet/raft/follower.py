@@ -64,7 +64,8 @@ class Follower:
             return None
         if server.may_campaign:
             return StartElection(pre_vote=True)
-        server.leader_id = None
+        if server.may_be_needed or server.leader_silent_s >= server.settings.learner_patience_s * server.scale:
+            server.leader_id = None
         server.restart_election_timer()
         return None
 

@@ -6,11 +6,13 @@ Rules:
 - An entry of its own term is committed when a quorum has it on disk, its own disk counting like any other; entries
   of earlier terms only through one of its own (§5.4.2).
 - A joint membership that is committed, by whomever it was begun, is left at once (§6).
+- Voters get every heartbeat. Many learners take turns, and none is asked for a read: no quorum counts them.
 - It steps down when no quorum has answered for the shortest election timeout, when its disk has stalled, and when
   the membership without it as a voter is committed.
 """
 
 from collections.abc import Mapping
+from math import ceil
 
 from msgspec import Struct
 
@@ -55,6 +57,7 @@ class Leader:
         self._reads = PendingReads()
         self._handover: Handover | None = None
         self._heartbeat_at = server.now
+        self._beats = 0
         self._silent: set[NodeId] = set()
         self._uncommitted_bytes = 0
         self._term_start_index = self._append(EntryKind.NOOP, b"")
@@ -67,15 +70,14 @@ class Leader:
 
     def tick(self) -> Transition | None:
         server = self._server
-        if self._rounds.unanswered_s() >= server.settings.election_timeout_min_s:
+        if self._rounds.unanswered_s() >= server.settings.election_timeout_min_s * server.scale:
             return StepDown(server.term, None)
         if server.disk_is_stalled:
             return self.abdicate()
         if self._handover is not None and server.now >= self._handover.deadline:
             self._handover = None
         if server.now >= self._heartbeat_at:
-            self._tell_silence()
-            self._begin_round()
+            self._beat()
         return None
 
     def receive(self, sender: NodeId, message: messages.Message) -> Transition | None:
@@ -246,23 +248,44 @@ class Leader:
                 server.outbox.answer(ready)
             if not self._reads.wants_round:
                 return
-            self._begin_round()
+            self._begin_round(self._voters())
 
-    def _tell_silence(self) -> None:
-        """Of who has said nothing since the last round began. Where several fall silent, the fault may be ours."""
-        begun_at = self._heartbeat_at - self._server.settings.heartbeat_interval_s
-        silent = {node for node, progress in self._replication if progress.active_at < begun_at}
+    def _beat(self) -> None:
+        """A round for the voters, and for those learners whose turn it is."""
+        server = self._server
+        self._heartbeat_at = server.now + server.settings.heartbeat_interval_s
+        self._replication.forget_former()
+        learners = self._learners()
+        turns = min(server.settings.learner_turns, ceil(len(learners) / server.settings.learners_a_turn))
+        self._beats += 1
+        receivers = self._voters() + (learners[self._beats % turns :: turns] if learners else [])
+        self._tell_silence(receivers)
+        self._begin_round(receivers)
+
+    def _voters(self) -> list[NodeId]:
+        return [node for node, _ in self._replication if self._server.membership.is_voter(node)]
+
+    def _learners(self) -> list[NodeId]:
+        """Former members, too."""
+        return [node for node, _ in self._replication if not self._server.membership.is_voter(node)]
+
+    def _tell_silence(self, receivers: list[NodeId]) -> None:
+        """Of who has said nothing since its last heartbeat. Where several fall silent, the fault may be ours."""
+        asked = {node: progress for node in receivers if (progress := self._replication.get(node))}
+        silent = {node for node, progress in asked.items() if progress.active_at < progress.beaten_at}
         if len(newly := silent - self._silent) == 1:
             self._server.outbox.answer(FollowerSilent(*newly))
-        self._silent = silent
+        self._silent = self._silent - asked.keys() | silent
+        for progress in asked.values():
+            progress.beaten_at = self._server.now
 
-    def _begin_round(self) -> None:
+    def _begin_round(self, receivers: list[NodeId]) -> None:
         server = self._server
         round_number = self._rounds.begin()
         self._reads.join(round_number, max(server.commit_index, self._term_start_index))
-        self._heartbeat_at = server.now + server.settings.heartbeat_interval_s
-        self._replication.forget_former()
-        for node, progress in self._replication:
+        for node in receivers:
+            progress = self._replication.get(node)
+            assert progress is not None
             commit_index = min(server.commit_index, progress.match_index)
             progress.commit_sent = max(progress.commit_sent, commit_index)
             server.outbox.send(node, messages.Heartbeat(server.term, round_number, commit_index))

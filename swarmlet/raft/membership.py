@@ -16,7 +16,7 @@ from enum import StrEnum
 from operator import itemgetter
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearner, ChangeVoters, MembershipChange, Remove, majority
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove, majority
 from swarmlet.raft.durable import Entry, EntryKind, Membership, Snapshot, decode_membership
 
 
@@ -25,8 +25,8 @@ def changed(membership: Membership, change: MembershipChange) -> Membership:
     assert not membership.is_joint, "one change at a time"
     voters, learners, outgoing = membership.voters, membership.learners, membership.outgoing
     match change:
-        case AddLearner(node) if node not in voters:
-            learners |= {node}
+        case AddLearners(nodes):
+            learners |= nodes - voters
         case Remove(node):
             voters, learners = voters - {node}, learners - {node}
         case ChangeVoters(wanted, removed):

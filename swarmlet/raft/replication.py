@@ -10,6 +10,7 @@ Rules:
 from collections import deque
 from collections.abc import Iterator
 from enum import Enum, auto
+from math import inf
 from typing import NamedTuple
 
 from msgspec import Struct, field
@@ -60,6 +61,8 @@ class Progress(Struct):
     """Of the entry that is sent next."""
     active_at: float
     """When it last answered, or when this leader first sent to it."""
+    beaten_at: float = -inf
+    """When its last regular heartbeat was sent."""
     match_index: int = 0
     sending: Sending = Sending.PROBE
     waiting: bool = False

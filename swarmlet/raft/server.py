@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.pieces import SnapshotData
+from swarmlet.model.voting import scale_of
 from swarmlet.raft.durable import Entry, HardState, LostTail, Membership, RestoredState, Snapshot
 from swarmlet.raft.events import ApplyEntries, ApplySnapshot
 from swarmlet.raft.log import RaftLog
@@ -84,8 +85,8 @@ class Server:
 
     @property
     def awake_max_s(self) -> float:
-        """The longest time between two steps of a server that runs."""
-        return self.settings.election_timeout_min_s / 2
+        """The longest time between two steps of a server that runs. A learner blames nobody, so it may sleep long."""
+        return self.settings.election_timeout_min_s / 2 if self.may_be_needed else self.settings.learner_patience_s
 
     # Membership
 
@@ -135,7 +136,7 @@ class Server:
             return
         if not self.settings.lease_reads:
             self._leader_contact_at = -inf
-        free_at = max(self.now, self._leader_contact_at + self.settings.election_timeout_min_s)
+        free_at = max(self.now, self._leader_contact_at + self.settings.election_timeout_min_s * self.scale)
         soon = free_at + self.rng.uniform(0.0, self.settings.suspected_leader_delay_max_s)
         self.election_deadline = min(self.election_deadline, soon)
 
@@ -146,12 +147,21 @@ class Server:
         A leader's lease counts on it, so where leases are used nothing but time ends it: neither a later term that was
         heard of meanwhile nor a restart, before which the leader may have been heard.
         """
-        return self.now - self._leader_contact_at < self.settings.election_timeout_min_s
+        return self.leader_silent_s < self.settings.election_timeout_min_s * self.scale
+
+    @property
+    def scale(self) -> float:
+        """What election timeouts, but not leases, are multiplied by: a leader of many works in longer turns."""
+        return scale_of(len(self.membership.voters) + len(self.membership.learners))
+
+    @property
+    def leader_silent_s(self) -> float:
+        return self.now - self._leader_contact_at
 
     def restart_election_timer(self) -> None:
         settings = self.settings
         timeout_s = self.rng.uniform(settings.election_timeout_min_s, settings.election_timeout_max_s)
-        self.election_deadline = self.now + timeout_s
+        self.election_deadline = self.now + timeout_s * self.scale
 
     # The log
 

@@ -17,6 +17,9 @@ class RaftSettings(Struct, frozen=True):
     """A follower with evidence that its leader's process is gone campaigns after a random part of this. Long enough for
     an election between the first two who do."""
 
+    learners_a_turn: int = 8
+    """Where there are more learners, they take turns at the heartbeats."""
+
     lease_reads: bool = False
     """A leader whose lease holds answers reads without a round of heartbeats (see `rounds`). Safe only as far as
     clocks run at rates that `lease_margin` allows for; without it reads are safe whatever clocks do. To be the same
@@ -56,6 +59,16 @@ class RaftSettings(Struct, frozen=True):
     """A learner that is further behind than this many entries is not promoted."""
     disk_stall_s: float = 2.0
     """A server whose disk has not finished a write for so long neither leads nor campaigns."""
+
+    @property
+    def learner_turns(self) -> int:
+        """The most turns that learners take: each hears its leader a heartbeat before it would miss it."""
+        return max(1, int(self.election_timeout_min_s / self.heartbeat_interval_s) - 1)
+
+    @property
+    def learner_patience_s(self) -> float:
+        """For how long a learner goes by a silent leader: it may wait for its turn, and has no other to ask."""
+        return 2 * self.election_timeout_max_s
 
     @property
     def lease_s(self) -> float:

@@ -4,7 +4,7 @@ import pytest
 from raft_builders import B, C, D, Driven, E, a_follower, a_leader, a_membership, of_kind, sent, the
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearner, ChangeVoters
+from swarmlet.model.voting import AddLearners, ChangeVoters
 from swarmlet.raft.durable import Entry, EntryKind, Membership, decode_membership, encode_membership
 from swarmlet.raft.events import (
     Persist,
@@ -316,7 +316,7 @@ def test_one_change_after_another_goes_on_as_before():
     acknowledge(leader, index, B, D, E)
     acknowledge(leader, index + 1, D, E)
 
-    accepted = the(leader.step(ProposeMembership(9, AddLearner(F))), ProposalAccepted)
+    accepted = the(leader.step(ProposeMembership(9, AddLearners(frozenset({F})))), ProposalAccepted)
 
     assert accepted.index == index + 2
     assert leader.raft.membership == a_membership("ade", "f")

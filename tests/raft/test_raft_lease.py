@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from raft_builders import B, C, Driven, a_follower, a_leader, of_kind, sent, the
 
-from swarmlet.model.voting import AddLearner, ChangeVoters
+from swarmlet.model.voting import AddLearners, ChangeVoters
 from swarmlet.raft.events import (
     Effect,
     ProposeMembership,
@@ -190,7 +190,7 @@ def test_during_a_change_of_voters_both_majorities_renew_the_lease():
 
 def test_a_learners_answer_renews_no_lease():
     leader = a_leader_with_a_lease()
-    leader.step(ProposeMembership(1, AddLearner("d")))
+    leader.step(ProposeMembership(1, AddLearners(frozenset({"d"}))))
 
     leader.now += 0.3
     heartbeat = sent(leader.step(Tick()), Heartbeat, B)[-1]

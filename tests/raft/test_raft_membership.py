@@ -2,7 +2,7 @@ import pytest
 from raft_builders import A, B, C, D, a_follower, a_leader, a_membership, of_kind, sent, the
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearner, ChangeVoters, MembershipChange, Remove
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove
 from swarmlet.raft.durable import Entry, EntryKind, encode_membership
 from swarmlet.raft.events import ProposalAccepted, ProposeMembership, Refusal, RequestRefused, Role
 from swarmlet.raft.membership import changed
@@ -40,8 +40,8 @@ def a_settled_leader(voters: str = "abc", learners: str = "", settings: RaftSett
 @pytest.mark.parametrize(
     ("change", "voters", "learners"),
     [
-        (AddLearner(D), "abc", "d"),
-        (AddLearner(A), "abc", ""),
+        (AddLearners(frozenset({D})), "abc", "d"),
+        (AddLearners(frozenset({A})), "abc", ""),
         (Remove(C), "ab", ""),
         (Remove(D), "abc", ""),
     ],
@@ -53,7 +53,7 @@ def test_a_change_moves_one_node(change, voters, learners):
 def test_a_membership_holds_from_the_moment_it_is_appended():
     leader = a_settled_leader()
 
-    accepted = the(leader.step(ProposeMembership(7, AddLearner(D))), ProposalAccepted)
+    accepted = the(leader.step(ProposeMembership(7, AddLearners(frozenset({D})))), ProposalAccepted)
 
     assert (accepted.request, accepted.index) == (7, 3)
     assert leader.raft.membership == a_membership("abc", "d")
@@ -72,12 +72,12 @@ def test_a_membership_that_is_cut_off_never_held():
 
 
 def test_a_leader_changes_nothing_before_the_first_commit_of_its_term():
-    assert refusal(a_leader(), AddLearner(D)) is Refusal.TERM_TOO_YOUNG
+    assert refusal(a_leader(), AddLearners(frozenset({D}))) is Refusal.TERM_TOO_YOUNG
 
 
 def test_one_change_at_a_time():
     leader = a_settled_leader()
-    leader.step(ProposeMembership(1, AddLearner(D)))
+    leader.step(ProposeMembership(1, AddLearners(frozenset({D}))))
 
     assert refusal(leader, Remove(C)) is Refusal.CHANGE_IN_PROGRESS
 
@@ -88,7 +88,7 @@ def test_one_change_at_a_time():
 def test_what_changes_nothing_is_refused():
     leader = a_settled_leader(learners="d")
 
-    assert refusal(leader, AddLearner(D)) is Refusal.NO_CHANGE
+    assert refusal(leader, AddLearners(frozenset({D}))) is Refusal.NO_CHANGE
     assert refusal(leader, with_voter(leader, B)) is Refusal.NO_CHANGE
     assert refusal(leader, with_voter(leader, NodeId("x"))) is Refusal.NOT_A_MEMBER
 

@@ -17,7 +17,7 @@ from sim_violation import Violation
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.transaction import Put, Transaction
-from swarmlet.model.voting import AddLearner, ChangeVoters, MembershipChange
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange
 from swarmlet.raft.core import Raft
 from swarmlet.raft.durable import RestoredState, bootstrap_state
 from swarmlet.raft.events import Event, MessageReceived, Propose, ProposeMembership, RoleChanged, Tick
@@ -130,7 +130,9 @@ class SimCluster:
         """Grow from the first server to so many voters; all others stay outside."""
         leader = self.elect()
         for node in list(self.servers)[1:voters]:
-            self.change_until(AddLearner(node), lambda node=node: node in running(leader).membership.members)
+            self.change_until(
+                AddLearners(frozenset({node})), lambda node=node: node in running(leader).membership.members
+            )
             voters = running(leader).membership.voters | {node}
             self.change_until(ChangeVoters(voters), lambda voters=voters: running(leader).membership.voters == voters)
         self.commit_everywhere()

@@ -12,13 +12,13 @@ from sim_server import SimServer
 from sim_watchers import Watcher
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearner, ChangeVoters, MembershipChange, Remove
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove
 from swarmlet.raft.events import Compact, LeaderUnreachable, TransferLeadership
 from swarmlet.raft.settings import RaftSettings
 
 CHANGES: tuple[Callable[[NodeId, frozenset[NodeId]], MembershipChange], ...] = (
-    lambda node, _: AddLearner(node),
-    lambda node, _: AddLearner(node),
+    lambda node, _: AddLearners(frozenset({node})),
+    lambda node, _: AddLearners(frozenset({node})),
     lambda node, voters: ChangeVoters(voters | {node}),
     lambda node, voters: ChangeVoters(voters | {node}),
     lambda node, voters: ChangeVoters(voters - {node}),

@@ -6,7 +6,7 @@ from sim_schedule import run_schedule
 from sim_server import SimServer
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearner, ChangeVoters
+from swarmlet.model.voting import AddLearners, ChangeVoters
 from swarmlet.raft.core import Raft
 
 
@@ -24,7 +24,7 @@ def with_learners(seed: int) -> SimCluster:
     cluster = SimCluster(seed, size=6)
     leader = cluster.form(voters=3)
     for node in names(4, 5, 6):
-        cluster.change_until(AddLearner(node), lambda node=node: node in raft(leader).membership.members)
+        cluster.change_until(AddLearners(frozenset({node})), lambda node=node: node in raft(leader).membership.members)
     cluster.commit_everywhere()
     return cluster
 

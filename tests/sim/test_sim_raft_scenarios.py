@@ -9,7 +9,7 @@ from sim_server import SimServer
 from sim_service import Refused
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.voting import AddLearner
+from swarmlet.model.voting import AddLearners
 from swarmlet.raft.core import Raft
 from swarmlet.raft.events import LeaderUnreachable, Role, TransferLeadership
 from swarmlet.store import Store
@@ -264,7 +264,9 @@ def test_a_learner_that_went_back_to_the_old_version_is_understood_again():
         server.start()
     leader = cluster.form(voters=1)
     learner = cluster.servers[NodeId("n3")]
-    cluster.change_until(AddLearner(learner.node_id), lambda: learner.node_id in raft(leader).membership.learners)
+    cluster.change_until(
+        AddLearners(frozenset({learner.node_id})), lambda: learner.node_id in raft(leader).membership.learners
+    )
     cluster.commit_everywhere()
 
     learner.crash()

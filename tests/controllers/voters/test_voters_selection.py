@@ -15,7 +15,7 @@ from swarmlet.controllers.voters import (
 )
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
-from swarmlet.model.voting import AddLearner, ChangeVoters, MembershipChange, Remove
+from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, Remove
 
 NOW = 1000.0
 
@@ -66,7 +66,7 @@ def change(voters: str, learners: str = "", listed: str | None = None, **more: o
 
 
 def test_a_new_live_member_becomes_a_learner_first() -> None:
-    assert change("a", outside="cb") == AddLearner(NodeId("b"))
+    assert change("a", outside="cb") == AddLearners(frozenset({NodeId("b"), NodeId("c")}))
 
 
 def test_a_dead_stranger_is_left_alone() -> None:
@@ -222,7 +222,7 @@ def test_voters_are_not_spread_better_while_one_is_not_well() -> None:
 def test_a_list_is_followed_in_one_change_when_all_on_it_can_vote() -> None:
     assert change("abc", learners="de", listed="ade") == voting("ade")
     assert change("abc", learners="de", listed="ade", behind="e") is None
-    assert change("abc", listed="ade", outside="de") == AddLearner(NodeId("d"))
+    assert change("abc", listed="ade", outside="de") == AddLearners(frozenset({NodeId("d"), NodeId("e")}))
 
 
 def test_a_list_may_leave_the_leader_out_and_may_be_even() -> None:
@@ -291,8 +291,8 @@ def test_no_change_breaks_a_quorum_and_changes_come_to_an_end(
 
 def carried_out(consensus: ConsensusStatus, found: MembershipChange) -> ConsensusStatus:
     match found:
-        case AddLearner(node):
-            return replace(consensus, learners=consensus.learners | {node})
+        case AddLearners(nodes):
+            return replace(consensus, learners=consensus.learners | nodes)
         case Remove(node):
             return replace(consensus, learners=consensus.learners - {node})
         case ChangeVoters(voters, removed):
