@@ -40,7 +40,7 @@ def without_awareness(settings: GossipSettings) -> GossipSettings:
 
 
 def without_dynamic_suspicion(settings: GossipSettings) -> GossipSettings:
-    return replace(settings, suspicion_max_s=settings.suspicion_min_s, suspicion_confirmations=0, prompted_probes=0.0)
+    return replace(settings, suspicion_max_s=settings.suspicion_min_s, suspicion_confirmations=0, prompted_peers=0.0)
 
 
 def without_buddies(settings: GossipSettings) -> GossipSettings:
@@ -49,7 +49,7 @@ def without_buddies(settings: GossipSettings) -> GossipSettings:
 
 def without_own_parts(settings: GossipSettings) -> GossipSettings:
     """Leave Lifeguard as it was published."""
-    return replace(settings, stall_s=inf, isolation_max_s=0.0, evidence_s=0.0, stream_probes=False, prompted_probes=0.0)
+    return replace(settings, stall_s=inf, isolation_max_s=0.0, evidence_s=0.0, stream_probes=False, prompted_peers=0.0)
 
 
 def plain_swim(settings: GossipSettings) -> GossipSettings:
@@ -72,9 +72,7 @@ VARIANTS: dict[str, Change] = {
     "without buddies": without_buddies,
     "without noticing stalls": lambda settings: replace(settings, stall_s=inf),
     "without noticing isolation": lambda settings: replace(settings, isolation_max_s=0.0),
-    "without streams, evidence, prompts": lambda s: replace(
-        s, stream_probes=False, evidence_s=0.0, prompted_probes=0.0
-    ),
+    "without streams, evidence, prompts": lambda s: replace(s, stream_probes=False, evidence_s=0.0, prompted_peers=0.0),
 }
 
 

@@ -384,7 +384,7 @@ class GossipNetwork:
             if not peer.running:
                 if peer.refuses:
                     outcome, at = StreamOutcome.REFUSED, self._arrival()
-            elif peer.node_id == probe.node_id and answers_at < gives_up_at:
+            elif probe.asks_agent and peer.node_id == probe.node_id and answers_at < gives_up_at:
                 outcome, at = StreamOutcome.ANSWERED, answers_at
         if outcome is StreamOutcome.SILENT and peer is not None and peer.running and self._takes_connection(node, peer):
             outcome = StreamOutcome.ACCEPTED

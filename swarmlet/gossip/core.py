@@ -90,11 +90,13 @@ class Gossip(GossipPart):
                 part.on_time(now)
             self._align_generation()
             due_at = min([part.deadline() for part in self._timed])
-        self.counters.news_dropped = self._broadcaster.news.dropped
+        self.counters.news_dropped = self._broadcaster.dropped
         self._due_at = max(now, min(now + SLEEP_S_MAX, due_at))
 
     def _notice_stall(self, now: float) -> None:
         late_s = now - self._due_at
+        if late_s >= 0:
+            self._pace.woken(late_s)
         if late_s >= self._settings.stall_s:
             self.counters.stalls += 1
             self._awareness.apply(1)
@@ -165,7 +167,7 @@ class Gossip(GossipPart):
         self._verdicts.heard(now)
         entry = self._members.get(sender)
         if entry is None:
-            self._exchanger.want(sender, source)
+            self._exchanger.catch_up(sender, source)
         else:
             entry.heard_at = now
 
@@ -197,7 +199,7 @@ class Gossip(GossipPart):
     def _react(self, turn: Turn | None, node_id: NodeId, now: float) -> None:
         if turn is Turn.SUSPECTED:
             self._detector.prompt(node_id, now)
-        elif turn is Turn.RETURNED:
+        elif turn is Turn.RETURNED and self._members.is_one_of(self._settings.prompted_peers):
             self._exchanger.want(node_id, self._members.view[node_id].address)
 
     def _align_generation(self) -> None:

@@ -6,6 +6,9 @@ probe, it is accused. Those asked say `Nack` when they got no answer either: if 
 ours, and our awareness rises. A peer whose host takes a connection while its agent says nothing stands still: it is
 probed again, and accused when that lasts. A suspicion that is heard prompts a few peers to probe the suspect at once:
 that confirms it soon, or tells the suspect.
+
+Late answers must not make more work, which makes more answers late. So they raise our awareness, too, and a stream,
+whose handshake costs as much as fifty datagrams, is tried only for a peer that has missed a whole probe.
 """
 
 from math import inf
@@ -29,6 +32,10 @@ PROBE_TIMEOUTS = 3
 """A probe ends after this many timeouts (one to wait, one each way over another peer) or one interval."""
 NACK_AT = 0.8
 """Of the timeout: so early that the nack is back before the probe ends."""
+LATE_ANSWER = 2
+"""What it adds to our awareness: more than a timely one takes away, so that few are late in the end."""
+REFUSED_PROBERS = 9
+"""So many of all, on average, probe a peer that refused them: each asks three more, who are refused in their turn."""
 STREAM_SHARE = 0.9
 """Of what is left of the probe: so early that the stream's outcome has the last word before it ends."""
 
@@ -46,8 +53,14 @@ class Probe(Struct):
     still_since: float = inf
     """When the first of the probes began that found it standing still, one after the other."""
     asked: bool = False
+    resent: int | None = None
+    """The sequence of its second ping, so that a late answer to the first is told from a lost one (RFC 3522)."""
     relays: set[NodeId] = field(default_factory=set)
     nacks: int = 0
+
+    @property
+    def is_repeated(self) -> bool:
+        return self.still_since < self.started_at
 
     @property
     def due_at(self) -> float:
@@ -99,7 +112,9 @@ class Detector(GossipPart):
         for sequence in [sequence for sequence, relay in self._relays.items() if relay.due_at <= now]:
             self._relay_due(sequence, now)
         if now >= self._probe_at and self._members.live:
-            self._probe_at = now + self._settings.probe_interval_s * self._awareness.multiplier
+            # Where there are many others, their probes make up for those that a starved node leaves out.
+            stretch = max(self._awareness.multiplier, min(self._pace.multiplier, self._members.scale))
+            self._probe_at = now + self._settings.probe_interval_s * stretch
             self._probe_next(now)
 
     def postpone(self, delay_s: float) -> None:
@@ -112,7 +127,7 @@ class Detector(GossipPart):
 
     def prompt(self, node_id: NodeId, now: float) -> None:
         """A suspicion of this node was heard."""
-        if self._rng.random() < self._settings.prompted_probes / max(1, len(self._members.live) - 1):
+        if self._members.is_one_of(self._settings.prompted_peers):
             self.probe(node_id, now)
 
     def probe(self, node_id: NodeId, now: float) -> None:
@@ -125,7 +140,9 @@ class Detector(GossipPart):
         """Nobody listens there: go on with the others' help at once."""
         for entry in self._members.at_address(address):
             self._counters.refused_ports += 1
-            probe = self._probe_of(entry.node_id) or self._start(entry, now)
+            probe = self._probe_of(entry.node_id)
+            if probe is None and self._members.is_one_of(REFUSED_PROBERS):
+                probe = self._start(entry, now)
             if probe is not None:
                 self._take_refusal(probe, now)
 
@@ -139,6 +156,9 @@ class Detector(GossipPart):
         if outcome is StreamOutcome.ANSWERED:
             del self._probes[sequence]
             self._counters.stream_rescues += 1
+            self._awareness.apply(-1)
+            if (entry := self._members.get(probe.target)) is not None:
+                entry.needs_stream = True
         elif outcome is StreamOutcome.REFUSED:
             self._take_refusal(probe, now)
         elif outcome is StreamOutcome.ACCEPTED:
@@ -146,14 +166,11 @@ class Detector(GossipPart):
             probe.still_since = min(probe.still_since, probe.started_at)
 
     def on_ack(self, sender: NodeId, ack: Ack, now: float) -> None:
-        probe = self._probes.get(ack.sequence)
-        if probe is not None and (sender == probe.target or sender in probe.relays):
-            del self._probes[ack.sequence]
-            self._awareness.apply(-1)
-            entry = self._members.get(sender)
-            if sender == probe.target and not probe.asked and entry is not None:
-                # Not after a second ping: it can't be known which one this answers (Karn's rule).
-                entry.round_trip.measured(now - probe.started_at)
+        if (probe := self._probe_of(sender)) is not None and ack.sequence in (probe.sequence, probe.resent):
+            self._answered(probe, now - probe.started_at if ack.sequence == probe.sequence else None)
+            return
+        if (probe := self._probes.get(ack.sequence)) is not None and sender in probe.relays:
+            self._answered(probe, None)
             return
         relay = self._relays.get(ack.sequence)
         if relay is not None and sender == relay.target:
@@ -164,6 +181,23 @@ class Detector(GossipPart):
         probe = self._probes.get(nack.sequence)
         if probe is not None and sender in probe.relays:
             probe.nacks += 1
+
+    def _answered(self, probe: Probe, round_trip_s: float | None) -> None:
+        """`round_trip_s`: of its first ping; None where another way led to the answer."""
+        del self._probes[probe.sequence]
+        entry, settings = self._members.get(probe.target), self._settings
+        if entry is None:
+            return
+        entry.needs_stream = False
+        if round_trip_s is None:
+            self._awareness.apply(-1)
+        elif probe.asked:
+            self._counters.late_answers += 1
+            self._awareness.apply(LATE_ANSWER)
+        else:
+            entry.round_trip.measured(round_trip_s)
+            if round_trip_s <= settings.probe_timeout_max_s:  # else it was in time only as our waits are stretched
+                self._awareness.apply(-1)
 
     def _probe_next(self, now: float) -> None:
         node_id = self._members.probe_order.next([entry.node_id for entry in self._members.live], self._probeable)
@@ -209,11 +243,13 @@ class Detector(GossipPart):
             request = PingRequest(probe.sequence, probe.target, entry.address)
             self._broadcaster.send(peer.address, peer.node_id, [request])
         if not probe.refused:
-            self._ping(entry.address, entry.node_id, probe.sequence)
+            probe.resent = self._next_sequence()
+            self._ping(entry.address, entry.node_id, probe.resent)
         if self._settings.stream_probes:
             self._counters.probes_by_stream += 1
             timeout_s = STREAM_SHARE * (probe.ends_at - now)
-            self._effects.append(ProbeStream(probe.sequence, entry.node_id, entry.address, timeout_s))
+            asks_agent = probe.is_repeated or entry.needs_stream
+            self._effects.append(ProbeStream(probe.sequence, entry.node_id, entry.address, timeout_s, asks_agent))
 
     def _fail(self, probe: Probe, now: float) -> None:
         del self._probes[probe.sequence]
@@ -222,7 +258,9 @@ class Detector(GossipPart):
             missing = len(probe.relays) - probe.nacks
             self._awareness.apply(missing if probe.relays and self._settings.nacks else 1)
         stands_still = probe.accepted and not probe.refused
-        if stands_still and now - probe.still_since < self._settings.stall_patience_s:
+        # In a large cluster a wrong suspicion is work for many, so a node that seems slow itself is more patient there.
+        patience_s = self._settings.stall_patience_s * min(self._awareness.multiplier, self._members.scale**2)
+        if stands_still and now - probe.still_since < patience_s:
             self._probe_again(probe, now)
         else:
             self._verdicts.accuse(probe.target, probe.refused, now)

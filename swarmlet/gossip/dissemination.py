@@ -13,7 +13,7 @@ from math import inf
 from swarmlet.gossip.codec import LIST_HEADER_BYTES, encode_message, encode_packet, packet_prefix
 from swarmlet.gossip.events import SendDatagram
 from swarmlet.gossip.members import MemberEntry
-from swarmlet.gossip.messages import Message, Verdict
+from swarmlet.gossip.messages import Message, Record, Verdict
 from swarmlet.gossip.settings import DATAGRAM_SIZE_BYTES_MAX
 from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.model.ids import NodeId
@@ -32,7 +32,7 @@ def transmit_limit(retransmit_mult: int, nodes: int) -> int:
 
 class Dissemination:
     def __init__(self, items_max: int) -> None:
-        self._items_max = items_max
+        self.items_max = items_max
         self._rounds: list[dict[Subject, bytes]] = [{}]
         """By number of transmissions so far; within one, the oldest first."""
         self._round_of: dict[Subject, int] = {}
@@ -41,9 +41,13 @@ class Dissemination:
     def __len__(self) -> int:
         return len(self._round_of)
 
+    def has_sent_less_than(self, times: int) -> bool:
+        """Whether it holds any such item."""
+        return any(self._rounds[:times])
+
     def put(self, subject: Subject, item: bytes) -> None:
         self.drop(subject)
-        if len(self._round_of) >= self._items_max:
+        while len(self._round_of) >= self.items_max:
             self._drop_most_sent()
         self._rounds[0][subject] = item
         self._round_of[subject] = 0
@@ -102,6 +106,9 @@ class Broadcaster(GossipPart):
 
     - News rides on every probe and answer (SWIM, section 4.1). While there is any it also travels on its own, each
       gossip interval to a few random peers; this node's own news goes out at once.
+    - News of members goes first: a refutation must not wait behind the statuses of a thousand tasks.
+    - In a large cluster records get fewer rounds of their own, and at longer intervals; at still longer ones while
+      their queue overflows, since exchanges carry a flood more cheaply (decision 153).
     - Whoever is not held for alive is told so in every datagram to it, so that it can refute (Lifeguard's buddy
       system, section IV-C). News goes to the recently dead too: they may be alive behind a cut that just healed.
     """
@@ -110,48 +117,74 @@ class Broadcaster(GossipPart):
         super().__init__(shared)
         self._version, self._prefix = self._local.versions.lowest, b""
         self._speak(self._version)
-        self._gossip_at = -inf
+        self._sent_at = self._gossip_at = -inf
         self._urgent = False
         self._urgent_at = -inf
-        self.news = Dissemination(self._settings.queue_max)
+        self._dropped_before = 0
+        self._of_members = Dissemination(self._settings.queue_max)
+        self._of_records = Dissemination(self._settings.queue_max)
 
     # News
 
-    def spread(self, subject: Hashable, message: Message) -> bool:
+    @property
+    def has_news(self) -> bool:
+        """Whether any is worth a datagram of its own."""
+        sends = self._settings.own_sends
+        of_records = max(self._settings.gossip_fanout, round(sends / self._members.scale))
+        return self._of_members.has_sent_less_than(sends) or self._of_records.has_sent_less_than(of_records)
+
+    @property
+    def dropped(self) -> int:
+        return self._of_members.dropped + self._of_records.dropped
+
+    def spread(self, subject: Subject, message: Message) -> bool:
         """Send this to everyone, in time. False if it is too large to travel as news."""
-        item = encode_message(message)
+        item, queue = encode_message(message), self._of_records if isinstance(message, Record) else self._of_members
         if len(item) > self._room_bytes - VERDICT_BYTES_MAX:
-            self.news.drop(subject)
+            queue.drop(subject)
             return False
-        self.news.put(subject, item)
+        self._of_records.items_max = self._settings.records_queued_max(self._members.node_count)
+        queue.put(subject, item)
+        if queue is self._of_members:
+            self._gossip_at = min(self._gossip_at, self._sent_at + self._settings.gossip_interval_s)
         return True
+
+    def withdraw(self, subject: Subject) -> None:
+        """News of a member that is no longer true."""
+        self._of_members.drop(subject)
 
     def hurry(self) -> None:
         """What was spread just now is to go out in this step, or as soon as the last urgent round is over."""
         self._urgent = True
 
     def deadline(self) -> float:
-        if not self.news or not (self._members.live or self._members.dead):
+        if not self.has_news or not (self._members.live or self._members.dead):
             return inf
         return min(self._gossip_at, self._urgent_at) if self._urgent else self._gossip_at
 
     def on_time(self, now: float) -> None:
-        if not self.news or not (now >= self._gossip_at or (self._urgent and now >= self._urgent_at)):
+        if not self.has_news or not (now >= self._gossip_at or (self._urgent and now >= self._urgent_at)):
             return
         for target in self._targets(now):
-            if not self.news:
+            if not self.has_news:
                 break
             self.send(target.address, target.node_id, ())
         self._urgent = False
         self._urgent_at = now + self._settings.gossip_urgent_gap_s
-        self._gossip_at = now + self._settings.gossip_interval_s
+        self._sent_at, self._gossip_at = now, now + self._interval_s()
+        self._dropped_before = self.dropped
+
+    def _interval_s(self) -> float:
+        stretch = self._members.scale
+        if self.dropped > self._dropped_before:
+            stretch *= stretch
+        elif self._of_members.has_sent_less_than(self._settings.own_sends):
+            stretch = 1.0
+        return max(stretch, self._pace.multiplier) * self._settings.gossip_interval_s
 
     def _targets(self, now: float) -> list[MemberEntry]:
         recently_dead = [e for e in self._members.dead if now - e.changed_at < self._settings.gossip_to_dead_s]
-        targets = self._members.some_live(self._settings.gossip_fanout)
-        if recently_dead:
-            targets = self._members.sample(targets + recently_dead, self._settings.gossip_fanout)
-        return targets
+        return self._members.sample(self._members.live + recently_dead, self._settings.gossip_fanout)
 
     # Datagrams
 
@@ -164,7 +197,9 @@ class Broadcaster(GossipPart):
         if self._settings.buddy_system and entry is not None and entry.liveness is not Liveness.ALIVE:
             parts.append(encode_message(Verdict.on(entry.member, self._local.node_id)))
         budget = self._room_bytes - sum(map(len, parts))
-        parts += self.news.take(budget, transmit_limit(self._settings.retransmit_mult, self._members.node_count))
+        limit = transmit_limit(self._settings.retransmit_mult, self._members.node_count)
+        of_members = self._of_members.take(budget, limit)
+        parts += of_members + self._of_records.take(budget - sum(map(len, of_members)), limit)
         self._effects.append(SendDatagram(address, encode_packet(self._prefix, parts)))
 
     def _speak(self, version: int) -> None:

@@ -118,13 +118,14 @@ class SendDatagram(Struct, frozen=True):
 
 
 class ProbeStream(Struct, frozen=True):
-    """Ask this node over the peers' streams whether it lives, as datagrams don't reach it; feed the outcome within the
-    time."""
+    """Find out whether this node's host takes a connection, as datagrams don't reach it; feed the outcome in time."""
 
     probe: int
     node_id: NodeId
     address: Address
     timeout_s: float
+    asks_agent: bool
+    """Ask its agent, too, over the peers' streams."""
 
 
 class Exchange(Struct, frozen=True):

@@ -8,8 +8,9 @@ This repairs whatever datagrams lost. It happens after a random time, when joini
 a peer that came back, a stranger's datagram, a digest that differs.
 """
 
+from collections import deque
 from collections.abc import Iterable
-from math import inf, log2
+from math import inf
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -85,10 +86,9 @@ def _size_bytes(entry: RecordEntry) -> int:
 
 WANTED_MAX = 16
 PROMPTED_AT_ONCE = 4
+PARTNERS = 3
 FORWARDED_MAX = 128
 """Claims against live peers that are told to them after one exchange; the next one brings the rest."""
-SMALL_CLUSTER = 32
-"""Beyond so many nodes there is more time between exchanges, with log2(N), as each exchange grows with N."""
 
 
 class Exchanger(GossipPart):
@@ -104,6 +104,8 @@ class Exchanger(GossipPart):
         super().__init__(shared)
         self._verdicts, self._records, self._record_news, self._decoder = verdicts, records, record_news, decoder
         self._wanted: dict[NodeId, Address] = {}
+        self._ahead: tuple[NodeId, Address] | None = None
+        self._partners: deque[NodeId] = deque(maxlen=PARTNERS)
         self._prompted_at = -inf
         self._next_at = now + self._interval_s()
 
@@ -118,28 +120,41 @@ class Exchanger(GossipPart):
         for peer in self._members.some_live(PROMPTED_AT_ONCE - 1):
             self.want(peer.node_id, peer.address)
 
+    def catch_up(self, node_id: NodeId, address: Address) -> None:
+        """This peer knows more. Of several such the last is asked: one exchange brings most of what is lacking."""
+        self._ahead = node_id, address
+
     def deadline(self) -> float:
         due = self._next_at if self._members.live else inf
-        return min(due, self._prompted_at) if self._wanted else due
+        return min(due, self._prompted_at) if self._wanted or self._ahead else due
 
     def on_time(self, now: float) -> None:
-        if self._wanted and now >= self._prompted_at:
-            self._prompted_at = now + self.scale * self._settings.exchange_gap_s
+        if (self._wanted or self._ahead) and now >= self._prompted_at:
+            if self._ahead:
+                self.want(*self._instead_of(*self._ahead))
+                self._ahead = None
+            self._prompted_at = now + self._members.scale * self._pace.multiplier * self._settings.exchange_gap_s
             for node_id in list(self._wanted)[:PROMPTED_AT_ONCE]:
                 self.ask(self._wanted.pop(node_id), now)
         if now >= self._next_at and self._members.live:
             self._next_at = now + self._interval_s()
             for peer in self._members.some_live(1):
+                self._partners.append(peer.node_id)
                 self.ask(peer.address, now)
 
-    @property
-    def scale(self) -> float:
-        """What waits are multiplied by in a large cluster."""
-        nodes = self._members.node_count
-        return 1.0 if nodes <= SMALL_CLUSTER else 1.0 + log2(nodes / SMALL_CLUSTER)
+    def _instead_of(self, node_id: NodeId, address: Address) -> tuple[NodeId, Address]:
+        """In a large cluster a few partners in turn: a connection to each peer that is ahead costs more than the
+        exchanges, and what one knows most know. One partner gives way with each regular exchange."""
+        if self._members.scale == 1:
+            return node_id, address
+        known = self._members.get(self._partners.popleft()) if len(self._partners) == PARTNERS else None
+        if known is not None and known.liveness in LIVE:
+            node_id, address = known.node_id, known.address
+        self._partners.append(node_id)
+        return node_id, address
 
     def _interval_s(self) -> float:
-        return self.scale * self._rng.uniform(self._settings.exchange_min_s, self._settings.exchange_max_s)
+        return self._members.scale * self._rng.uniform(self._settings.exchange_min_s, self._settings.exchange_max_s)
 
     # The three steps
 
@@ -270,7 +285,7 @@ class Digests(GossipPart):
                 self._counters.copies_diverged += 1
                 copy.known.clear()
             if copy.lacks(entry) and entry.node_id not in self._differences and len(self._differences) < WATCHED_MAX:
-                due_at = now + self._exchanger.scale * self._settings.digest_patience_s
+                due_at = now + self._members.scale * self._settings.digest_patience_s
                 self._differences[entry.node_id] = Difference(entry, sender, due_at)
 
     def deadline(self) -> float:
@@ -283,4 +298,4 @@ class Digests(GossipPart):
             del self._differences[node_id]
             peer = self._members.get(difference.peer)
             if peer is not None and peer.liveness in LIVE and self._records.copy_of(node_id).lacks(difference.entry):
-                self._exchanger.want(peer.node_id, peer.address)
+                self._exchanger.catch_up(peer.node_id, peer.address)

@@ -15,6 +15,7 @@ from swarmlet.gossip.messages import Member, VersionRange
 from swarmlet.gossip.settings import MEMBERS_MAX
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
+from swarmlet.model.voting import scale_of
 
 GAIN = 1 / 8
 VARIATION_GAIN = 1 / 4
@@ -53,6 +54,8 @@ class MemberEntry(Struct):
     heard_at: float = float("-inf")
     """When a datagram of its own came last."""
     round_trip: RoundTrip = field(default_factory=RoundTrip)
+    needs_stream: bool = False
+    """Its last probe was answered over a stream alone."""
     moved_from: Address | None = None
     moved_at: float = float("-inf")
 
@@ -145,6 +148,10 @@ class Members:
         """Live nodes, this one included: the N of every log(N)."""
         return len(self.live) + 1
 
+    @property
+    def scale(self) -> float:
+        return scale_of(self.node_count)
+
     def some_live(self, count: int, excluded: NodeId | None = None, alive_only: bool = False) -> list[MemberEntry]:
         """Up to `count` random live peers."""
         candidates = self.live
@@ -153,6 +160,10 @@ class Members:
                 e for e in candidates if e.node_id != excluded and (not alive_only or e.liveness is Liveness.ALIVE)
             ]
         return self.sample(candidates, count)
+
+    def is_one_of(self, peers: float) -> bool:
+        """By lot: whether this node is among so many, on average, who turn to a node that all have heard of."""
+        return self._rng.random() < peers / max(1, len(self.live) - 1)
 
     def sample(self, entries: list[MemberEntry], count: int) -> list[MemberEntry]:
         return self._rng.sample(entries, min(count, len(entries)))

@@ -71,7 +71,7 @@ class Reaper(GossipPart):
 
     def on_time(self, now: float) -> None:
         if now >= self._reclaim_at and self._members.dead:
-            self._reclaim_at = now + self._settings.reclaim_interval_s
+            self._reclaim_at = now + self._members.scale * self._settings.reclaim_interval_s
             peer = self._rng.choice(self._members.dead)
             self._broadcaster.send(peer.address, peer.node_id, [Ping(NO_PROBE, peer.node_id)])
         if now >= self._sweep_at:

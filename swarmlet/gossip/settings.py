@@ -26,6 +26,7 @@ RECORDS_BYTES_MAX = 1 << 20
 """Keys and values of one node's records together; several nodes fit one exchange."""
 TOMBSTONES_MAX = 1024
 """Of one node; beyond it the oldest are let go before their time."""
+RECORDS_QUEUED_MIN = 64
 DIGEST_ENTRIES_MAX = 8
 """In one datagram: the sender's own and a random few."""
 
@@ -48,8 +49,9 @@ class GossipSettings(Struct, frozen=True):
     """The same when the suspect's port was refused: its host answers, its agent is gone."""
     suspicion_confirmations: int = 3
     """How many independent confirmations bring the wait down to its minimum."""
-    prompted_probes: float = 3.0
-    """How many peers, on average, probe a suspect at once because they heard of the suspicion."""
+    prompted_peers: float = 3.0
+    """How many peers, on average, probe a suspect at once, and exchange with a node that is back from the dead. All of
+    them at once would silence it again."""
     evidence_s: float = 0.5
     """A node heard from this recently is not dead because somebody says so: it becomes a suspect."""
     awareness_max: int = 8
@@ -59,8 +61,12 @@ class GossipSettings(Struct, frozen=True):
     stands still comes back more often than not, a host that is lost takes no connections."""
     isolation_max_s: float = 20.0
     """A node that hears nobody at all declares nobody dead for so long. 0: it trusts its own silence."""
-    stall_s: float = 0.3
+    stall_s: float = 0.1
     """Woken later than this, we stood still ourselves: every running wait gets that time back."""
+
+    pace_step_s: float = 0.004
+    """A node that is usually woken n times so late leaves n times the pauses between its news and its exchanges."""
+    pace_max: float = 10.0
 
     gossip_interval_s: float = 0.1
     """While there is news, it is sent to `gossip_fanout` random peers each interval."""
@@ -71,6 +77,9 @@ class GossipSettings(Struct, frozen=True):
     """News goes to a dead peer too for this long, so that one wrongly declared dead hears of it."""
     retransmit_mult: int = 4
     """Each piece of news is sent this many times ceil(log10(N + 1))."""
+    own_sends: int = 6
+    """Only so many of these are worth datagrams of their own: then one peer in 400 has yet to hear it, and will by the
+    rest, which ride on probes."""
     queue_max: int = 4096
     """Pieces of news waiting; beyond it those sent most often are let go (exchanges carry them)."""
     leave_fanout: int = 10
@@ -106,6 +115,10 @@ class GossipSettings(Struct, frozen=True):
     """Whether a suspect is told so in every datagram to it (Lifeguard, section IV-C)."""
     stream_probes: bool = True
     """Whether a peer that no datagram reached is asked over a stream before it is accused."""
+
+    def records_queued_max(self, nodes: int) -> int:
+        """Every node passes every piece on many times, so in a large cluster a flood is left to exchanges sooner."""
+        return min(self.queue_max, max(RECORDS_QUEUED_MIN, 2 * self.queue_max // nodes))
 
     def kept_s(self, liveness: Liveness) -> float:
         """For how long a node in this state is remembered."""

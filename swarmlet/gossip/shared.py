@@ -42,7 +42,7 @@ class Awareness:
     """Local health: a node that seems slow itself gives others more time (Lifeguard, section IV-A).
 
     The score rises when probes fail without the nacks that should have come, when this node had to refute a suspicion
-    or found that it had stood still; it falls with every probe that succeeds.
+    or found that it had stood still, and when an answer comes late; it falls with every probe that succeeds in time.
     """
 
     def __init__(self, score_max: int) -> None:
@@ -56,6 +56,30 @@ class Awareness:
     def multiplier(self) -> int:
         """What this node's probe waits and interval are multiplied by."""
         return self.score + 1
+
+
+LATENESS_GAIN = 1 / 8
+
+
+class GossipPace:
+    """Congestion control for the processor: a node that is woken late leaves longer pauses in what can wait.
+
+    A host that is short of processor time shows it by small delays long before any answer is missed. The delay is the
+    signal, as in TCP Vegas (Brakmo, Peterson 1995) and LEDBAT (RFC 6817). Decision record 0153.
+    """
+
+    def __init__(self, settings: GossipSettings) -> None:
+        self._step_s, self._multiplier_max = settings.pace_step_s, settings.pace_max
+        self._lateness_s = 0.0
+
+    def woken(self, late_s: float) -> None:
+        """One long stall counts for little: it is over."""
+        self._lateness_s += LATENESS_GAIN * (min(late_s, self._step_s * self._multiplier_max) - self._lateness_s)
+
+    @property
+    def multiplier(self) -> float:
+        """What the pauses between rounds of news and between prompted exchanges are multiplied by; 1 or more."""
+        return max(1.0, self._lateness_s / self._step_s)
 
 
 class GossipCounters(Struct):
@@ -73,6 +97,8 @@ class GossipCounters(Struct):
 
     probes: int = 0
     probes_failed: int = 0
+    late_answers: int = 0
+    """Came after others had been asked to help: this host, that one or the network is overloaded."""
     probes_by_stream: int = 0
     stream_rescues: int = 0
     """Peers that no datagram reached and that answered over a stream: look at the network's UDP."""
@@ -103,6 +129,7 @@ class Shared:
         self.local = LocalNode(local, cluster)
         self.members = Members(self.local.node_id, rng)
         self.awareness = Awareness(settings.awareness_max)
+        self.pace = GossipPace(settings)
         self.effects: list[Effect] = []
         """Where all parts leave theirs; each step takes them along."""
         self.counters = GossipCounters()
@@ -112,6 +139,6 @@ class GossipPart:
     """One of the core's parts: they all work on the same things."""
 
     def __init__(self, shared: Shared) -> None:
-        self._settings, self._rng = shared.settings, shared.rng
+        self._settings, self._rng, self._pace = shared.settings, shared.rng, shared.pace
         self._local, self._members, self._awareness = shared.local, shared.members, shared.awareness
         self._effects, self._counters = shared.effects, shared.counters

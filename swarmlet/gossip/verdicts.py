@@ -210,7 +210,7 @@ class Verdicts(GossipPart):
         if suspicion is not None:
             self._due_at = None
             for accuser in suspicion.accusers:
-                self._broadcaster.news.drop(("suspect", entry.node_id, accuser))
+                self._broadcaster.withdraw(("suspect", entry.node_id, accuser))
         self._put(member, now)
         if before.address != member.address:
             entry.round_trip = RoundTrip()

@@ -49,7 +49,7 @@ def hear(core: Gossip, sender: str, messages: Iterable[Message], now: float = ST
 
 
 def wait(core: Gossip, since: float, for_s: float) -> list[Effect]:
-    """GossipTick whenever the core asks for it."""
+    """A tick whenever the core asks for it."""
     effects: list[Effect] = []
     now = since
     while now < since + for_s:

@@ -24,14 +24,18 @@ from swarmlet.model.observed import Address, ObservedNode, ObservedState
 from swarmlet.model.releases.features import FeatureLevel, at_level
 from swarmlet.model.releases.reading import read
 from swarmlet.model.releases.versions import LEVEL, LEVEL_OF_THE_SILENT
+from swarmlet.model.voting import SMALL_CLUSTER
 from swarmlet.transport import CallFailed, PeerNetwork
 from swarmlet.transport.datagrams import DatagramEndpoint
 from swarmlet.transport.task_scope import TaskScope
 
 EXCHANGE = "gossip.exchange"
-EXCHANGE_TIMEOUT_S = 3.0
+EXCHANGE_TIMEOUT_S = 10.0
+"""A join address may have a hundred to answer at once."""
 EXCHANGES_MAX = 16
-"""Full exchanges under way at once; the core asks again later for one that was not begun."""
+"""Full exchanges under way at once, one with each address; the core asks again later for one that was not begun."""
+FIRST_STEPS = (records.Phase.PULLING, records.Phase.STARTING)
+FIRST_STEPS_HELD_S = 1.0
 
 log = structlog.get_logger()
 RecordT = TypeVar("RecordT", bound=Frozen)
@@ -57,8 +61,11 @@ class Memberlist:
         self._observed: ObservedState | None = None
         self._own: dict[str, Frozen] = {}
         """This node's records, as they are meant."""
+        self._held: dict[str, Frozen] = {}
+        """Statuses that wait."""
         self._level = LEVEL_OF_THE_SILENT
         self._exchanges = TaskScope("gossip")
+        self._asked: set[Address] = set()
         self._stream_probes = StreamProbes(network, self._step)
         self._alarm = Alarm()
         datagrams.on_datagram = lambda source, payload: self._step(events.DatagramReceived(source, payload))
@@ -121,7 +128,19 @@ class Memberlist:
             log.error("gossip_record_refused", key=key, error=str(error))
 
     def publish_task(self, task: TaskId, status: records.TaskStatus | None) -> None:
-        self.publish(records.TASK_KEY_PREFIX + task, status)
+        """In a large cluster a new task's first steps wait a moment: most are overtaken by then, and never travel."""
+        key = records.TASK_KEY_PREFIX + task
+        if status and status.phase in FIRST_STEPS and key not in self._own and len(self.members()) > SMALL_CLUSTER:
+            if key not in self._held:
+                asyncio.get_running_loop().call_later(FIRST_STEPS_HELD_S, self._publish_held, key)
+            self._held[key] = status
+        else:
+            self._held.pop(key, None)
+            self.publish(key, status)
+
+    def _publish_held(self, key: str) -> None:
+        if key in self._held:
+            self.publish(key, self._held.pop(key))
 
     def publish_problem(self, service: ServiceId, problem: records.ServiceProblem | None) -> None:
         self.publish(records.PROBLEM_KEY_PREFIX + service, problem)
@@ -135,6 +154,7 @@ class Memberlist:
                 self._step(events.GossipTick())
                 await self._alarm.wait()
         finally:
+            self._held.clear()
             await asyncio.gather(self._exchanges.close(), self._stream_probes.tasks.close())
 
     # The core's effects
@@ -176,19 +196,21 @@ class Memberlist:
                 log.error("node_incompatible", problem=str(effect))
 
     def _begin_exchange(self, address: Address, payload: bytes) -> None:
-        if len(self._exchanges) >= EXCHANGES_MAX:
+        if len(self._asked) >= EXCHANGES_MAX or address in self._asked:
             self._step(events.ExchangeFailed(address))
         else:
+            self._asked.add(address)
             self._exchanges.spawn(self._exchange(address, payload))
 
     async def _exchange(self, address: Address, payload: bytes) -> None:
+        outcome: events.Event = events.ExchangeFailed(address)
         try:
-            answer = await self._network.call(address, EXCHANGE, payload, EXCHANGE_TIMEOUT_S)
+            outcome = events.ExchangeAnswered(await self._network.call(address, EXCHANGE, payload, EXCHANGE_TIMEOUT_S))
         except CallFailed as error:
             log.debug("gossip_exchange_failed", address=str(address), error=str(error))
-            self._step(events.ExchangeFailed(address))
-        else:
-            self._step(events.ExchangeAnswered(answer))
+        finally:
+            self._asked.remove(address)
+        self._step(outcome)
 
     async def _on_exchange(self, _sender: NodeId, payload: bytes) -> bytes:
         effects = self._step(events.ExchangeRequested(payload))

@@ -33,7 +33,7 @@ class StreamProbes:
         if len(self.tasks) >= PROBES_MAX:
             self._tell(StreamProbed(probe.probe, StreamOutcome.SILENT))
         else:
-            self.tasks.spawn(self._probe(probe))
+            self.tasks.spawn(self._probe(probe) if probe.asks_agent else self._probe_host(probe))
 
     async def _probe(self, probe: ProbeStream) -> None:
         connecting = asyncio.create_task(self._probe_host(probe))
