@@ -157,7 +157,9 @@ class Agent:
         self.network.permit(partial(may_ask, self.consensus, self.membership))
         self.log_positions = LogPositionCalls(self.consensus, self.network)
         self.rotation = KeyRotation(self.keyring, self.network, self.membership, lambda: self.consensus.replica)
-        self.formation = Formation(config.bootstrap_expect, data, self.consensus, self.membership, self.network)
+        self.formation = Formation(
+            config.bootstrap_expect, config.join, data, self.consensus, self.membership, self.network
+        )
         transfer = StateTransfer(self.consensus, self.network)
         self.state_guard = StateGuard(self.consensus, self.membership, transfer)
         self.state_refresh = StateRefresh(self.consensus, transfer)
@@ -254,7 +256,7 @@ class Agent:
             VipKeeper(address, KernelBinding(address), vip_calls, self._why_no_vip, self.facts.take_vip)
             for address in (config.ingress.vip if config.takes_ingress else ())
         ]
-        self.watchdog = Watchdog()
+        self.watchdog = Watchdog(is_urgent=lambda: self.consensus.votes)
         self._open_api: Callable[[], None] = lambda: None
         self.task_calls = TaskCalls(self.node_id, self.node_loop, self.network)
         self.traffic_calls = TrafficCalls(self.node_id, self.traffic, self.network)

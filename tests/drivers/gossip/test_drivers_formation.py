@@ -1,12 +1,16 @@
 """The right to form a cluster, given once by each node."""
 
+import asyncio
+from contextlib import AsyncExitStack
 from pathlib import Path
 
-from drivers_builders import RING, Node
+from drivers_builders import RING, Node, until
+from structlog.testing import capture_logs
 
 from lab.ports import a_free_address
-from swarmlet.drivers.gossip.formation import GRANT, Formation, all_lead_to
-from swarmlet.model.ids import NodeId
+from swarmlet.drivers.gossip.formation import GRANT, Formation, backers
+from swarmlet.model.ids import Address, NodeId
+from swarmlet.model.observed import FACTS_KEY, NodeFacts
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.storage import DataDirectory
 from swarmlet.transport import PeerNetwork
@@ -15,10 +19,42 @@ LOST, NEW = NodeId("b" * 16), NodeId("c" * 16)
 
 
 def test_a_grant_counts_for_the_node_that_its_chain_ends_at() -> None:
-    assert all_lead_to("a", {"a": "a", "b": "a", "c": "b", "d": "c"})
-    assert not all_lead_to("a", {"a": "a", "b": "b", "c": "b"}), "b is still a candidate"
-    assert not all_lead_to("a", {"a": "a", "c": "b"}), "b may have formed a cluster out of sight"
-    assert not all_lead_to("a", {"a": "a", "b": None, "c": "b"})
+    assert backers("a", {"a": "a", "b": "a", "c": "b", "d": "c"}) == {"a", "b", "c", "d"}
+    assert backers("a", {"a": "a", "b": "b", "c": "b"}) == {"a"}, "b is still a candidate"
+    assert backers("a", {"a": "a", "c": "b"}) == {"a"}, "b may have formed a cluster out of sight"
+    assert backers("a", {"a": "a", "b": None, "c": "b"}) == {"a"}
+
+
+async def test_two_who_have_not_heard_of_each_other_form_one_cluster_if_they_share_a_join_address(
+    tmp_path: Path,
+) -> None:
+    addresses: dict[NodeId, Address] = {}
+    nodes = [Node(name, tmp_path, addresses, snapshot_every=1_000) for name in "ab"]
+    join = (*addresses.values(), a_free_address())  # nobody is at the last one
+    async with AsyncExitStack() as stack:
+        formations = []
+        for node in nodes:
+            stack.callback(node.storage.close)
+            data = stack.enter_context(DataDirectory.open(tmp_path / node.id, "test", "node1"))
+            formations.append(Formation(1, join, data, node.consensus, node.membership, node.network))
+            node.membership.publish(FACTS_KEY, a_waiting_node())
+            await stack.enter_async_context(node.network)
+
+        with capture_logs() as told:
+            running = [asyncio.create_task(formation.run()) for formation in formations]
+            await until(lambda: any(task.done() for task in running))
+            for task in running:
+                task.cancel()
+            await asyncio.gather(*running, return_exceptions=True)
+
+        assert [each["node"] for each in told if each["event"] == "cluster_bootstrapped"] == [nodes[0].id]
+        assert data.granted_to() == nodes[0].id
+
+
+def a_waiting_node() -> NodeFacts:
+    return NodeFacts(
+        name="node1", version="0", runtime="process", architecture="x86_64", cpus=1, memory_bytes=1, bootstrap_expect=1
+    )
 
 
 async def test_a_grant_to_a_node_that_will_not_come_back_is_told_with_its_remedy(tmp_path: Path) -> None:
@@ -26,7 +62,7 @@ async def test_a_grant_to_a_node_that_will_not_come_back_is_told_with_its_remedy
     new = PeerNetwork(NEW, PeerCredentials(RING, NEW), a_free_address(), lambda _: None)
     with DataDirectory.open(tmp_path / "data", "test", "node1") as data:
         data.grant(LOST)
-        formation = Formation(2, data, asked.consensus, asked.membership, asked.network)
+        formation = Formation(2, (), data, asked.consensus, asked.membership, asked.network)
         assert formation.problems() == ()
 
         async with asked.network, new:
