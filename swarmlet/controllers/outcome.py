@@ -1,6 +1,6 @@
 """What a pass is made from, and what it results in: changes to propose, and what people should know."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -116,6 +116,10 @@ class Decisions(Struct):
     problems: dict[ServiceId, ServiceProblem] = field(default_factory=dict)
 
 
+BATCH_OPERATIONS_MAX = 100
+"""Of transactions that are proposed at once: every node applies them in one turn of its event loop, some 10 ms."""
+
+
 class Outcome(Struct, frozen=True):
     """Transactions are to be proposed in their order: the nodes' first, then each service's, then the others.
 
@@ -134,3 +138,16 @@ class Outcome(Struct, frozen=True):
     @property
     def transactions(self) -> list[Transaction]:
         return [*self.of_nodes, *(each for turn in self.of_services.values() for each in turn), *self.others]
+
+    def batches(self) -> Iterator[list[ServiceId]]:
+        """Services whose turns go side by side: a lost node's tasks then take one round of the log, not one each."""
+        batch, operations = list[ServiceId](), 0
+        for service, turn in self.of_services.items():
+            count = sum(len(transaction.operations) for transaction in turn)
+            if batch and operations + count > BATCH_OPERATIONS_MAX:
+                yield batch
+                batch, operations = [], 0
+            batch.append(service)
+            operations += count
+        if batch:
+            yield batch

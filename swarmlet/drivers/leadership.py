@@ -94,17 +94,25 @@ class Leadership:
 
     async def run(self) -> None:
         consensus = self._consensus
-        observed = (self._membership.changed, self._deaths.changed, self._hosts.changed)
-        with listening(consensus.role_changed, consensus.replica.changed, *observed) as woken:
+        with listening(consensus.role_changed, self._membership.liveness_changed) as woken:
             while True:
                 woken.clear()
-                wait_s = RESYNC_S
-                self._sightings.observe(self._liveness(), time.monotonic())
                 if consensus.is_leader:
-                    wait_s = await self._round()
-                    await asyncio.sleep(min(self._pass_took_s, REST_S_MAX))
-                else:
+                    await self._lead()
                     self._publish({})
+                self._sightings.observe(self._liveness(), time.monotonic())
+                await woken.wait()
+
+    async def _lead(self) -> None:
+        """Until this peer leads no more. Those who only follow are not woken by every task's status."""
+        consensus = self._consensus
+        observed = (self._membership.changed, self._deaths.changed, self._hosts.changed)
+        with listening(consensus.role_changed, consensus.replica.changed, *observed) as woken:
+            while consensus.is_leader:
+                woken.clear()
+                self._sightings.observe(self._liveness(), time.monotonic())
+                wait_s = await self._round()
+                await asyncio.sleep(min(self._pass_took_s, REST_S_MAX))
                 await wait_at_most(woken, wait_s)
 
     async def _round(self) -> float:
@@ -214,17 +222,16 @@ class Leadership:
         """Whose transactions were refused, which is noted."""
         refused = set[ServiceId]()
         are_nodes_settled = await self._propose(outcome.of_nodes)
-        if are_nodes_settled:
-            for service, transactions in outcome.of_services.items():
-                try:
-                    await self._propose(transactions)
-                except INTERRUPTED:
-                    raise
-                except SwarmletError as error:
+        for services in outcome.batches() if are_nodes_settled else ():
+            turns = (self._propose(outcome.of_services[service]) for service in services)
+            for service, ended in zip(services, await asyncio.gather(*turns, return_exceptions=True), strict=True):
+                if isinstance(ended, SwarmletError) and not isinstance(ended, INTERRUPTED):
                     # Beyond the store's limits, mostly: the others' may fit.
-                    log.error("transaction_refused", service=service, error=str(error))
-                    self._faults.note(service, str(error), self._consensus.replica.state, time.monotonic())
+                    log.error("transaction_refused", service=service, error=str(ended))
+                    self._faults.note(service, str(ended), self._consensus.replica.state, time.monotonic())
                     refused.add(service)
+                elif isinstance(ended, BaseException):
+                    raise ended
         self._publish(outcome.problems)
         for transaction in outcome.others if are_nodes_settled else ():
             await self._propose([transaction])

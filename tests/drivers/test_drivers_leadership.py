@@ -160,3 +160,35 @@ async def test_a_whole_pass_over_many_tasks_runs_off_the_loop_and_a_partial_one_
 
     (thread,) = threads
     assert thread is not threading.current_thread()
+
+
+async def test_the_small_transactions_of_several_services_are_proposed_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    under_way, most = 0, 0
+    async with nodes(tmp_path, count=1) as made:
+        consensus = (await made.led()).consensus
+        submit = consensus.submit
+
+        async def counted(transaction: Transaction) -> object:
+            nonlocal under_way, most
+            under_way += 1
+            most = max(most, under_way)
+            try:
+                return await submit(transaction)
+            finally:
+                under_way -= 1
+
+        monkeypatch.setattr(consensus, "submit", counted)
+        await submit(stacks.deploy(consensus.replica.state, a_stack(*"abcde"), now=1.0))
+
+        await until(lambda: len(consensus.replica.state.rollouts) == 5)
+
+    assert most == 5
+
+
+def test_a_batch_of_services_is_bounded_by_its_operations_and_keeps_their_order() -> None:
+    counts = {"a": 40, "b": 40, "c": 40, "d": 500, "e": 1}
+    turns = {ServiceId(name): [Transaction((), (Put("x", b""),) * count)] for name, count in counts.items()}
+
+    assert list(Outcome([], turns).batches()) == [["a", "b"], ["c"], ["d"], ["e"]]
