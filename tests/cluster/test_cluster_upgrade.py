@@ -24,6 +24,8 @@ pytestmark = pytest.mark.cluster
 
 EARLIER = {1: "17ace7e", 2: "f7e9cf0", 3: "0ec7848"}
 """All releases before this one, by their feature levels."""
+SAME_LEVEL = "d8731078"
+"""An earlier commit at feature level 6, which has names and an ingress."""
 LEVEL_BEFORE = max(EARLIER)
 LEVEL_OF_TRAFFIC_PROCESS = 3
 """In releases below it, a host's ports are closed while its agent restarts, and requests go on to the next host."""
@@ -63,8 +65,7 @@ services:
 """
 
 
-def release_of(level: int) -> Release:
-    commit = EARLIER[level]
+def release_of(commit: str) -> Release:
     if (reason := why_not_in_history(commit)) is not None:
         pytest.skip(reason)
     return earlier(commit)
@@ -172,7 +173,7 @@ def nothing_lost(three: Cluster, writer: Writer, *load_options: str) -> Iterator
 
 @pytest.mark.parametrize("turn", LEADERS_TURNS)
 def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(turn: int, tmp_path: Path) -> None:
-    before = release_of(LEVEL_BEFORE)
+    before = release_of(EARLIER[LEVEL_BEFORE])
     file, everywhere = tmp_path / "compose.yaml", tmp_path / "everywhere.yaml"
     file.write_text(STACK)
     new = tmp_path / "new.yaml"
@@ -212,6 +213,28 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(turn:
         assert running.items() <= containers(three).items(), "what is stored in another way from now on runs on"
 
 
+def test_an_upgrade_within_one_feature_level_and_a_step_back_lose_nothing(tmp_path: Path) -> None:
+    before, file = release_of(SAME_LEVEL), tmp_path / "compose.yaml"
+    file.write_text(STACK)
+    with cluster(3, "podman", before) as three:
+        three.start()
+        first, second, last = in_order(three, leaders_turn=1)
+        first.cli("deploy", "web", str(file))
+        running = containers(three)
+
+        with nothing_lost(three, Writer(three.agents)):
+            for agent, release in (
+                (first, PRESENT),
+                (second, PRESENT),
+                (first, before),
+                (first, PRESENT),
+                (last, PRESENT),
+            ):
+                run_release(three, agent, release)
+
+        assert containers(three) == running and len(running) == REPLICAS
+
+
 @pytest.mark.skipif(
     not os.environ.get("SWARMLET_TEST_ALL_RELEASES"),
     reason="the first two releases bear this load on an idle machine only: there, set SWARMLET_TEST_ALL_RELEASES=1",
@@ -221,7 +244,7 @@ def test_a_cluster_of_the_first_release_comes_through_all_later_ones(turn: int, 
     """This release then has logs, objects and containers that the one before it never would have made."""
     if not run("podman", "--version").split()[-1].startswith("4."):
         pytest.skip("the first release runs with Podman 4 only")
-    releases = {level: release_of(level) for level in EARLIER} | {LEVEL: PRESENT}
+    releases = {level: release_of(commit) for level, commit in EARLIER.items()} | {LEVEL: PRESENT}
     file, everywhere = tmp_path / "compose.yaml", tmp_path / "everywhere.yaml"
     file.write_text(STACK)
     with cluster(3, "podman", releases[1]) as three:
