@@ -1,14 +1,17 @@
-"""A large fleet of real agents on one machine, with plain processes as tasks: formed, deployed, one of them lost."""
+"""A large fleet of real agents on one machine, with plain processes as tasks: formed, deployed, some of them lost."""
 
 import json
 import time
 from collections.abc import Callable
+from functools import partial
 
 from benchmarks.report import Row, row
 from lab.cluster import Agent, Cluster, cluster, eventually
 
 SERVICES = 10
 DEADLINE_S = 300.0
+LOSSES = 5
+"""One after the other; the first comes in the moment in which the last task is seen to run."""
 REPLACED_S_MAX = 5.0
 STACK = "fleet"
 LOOK_EVERY_S = 0.5
@@ -19,19 +22,29 @@ def agents_rows(agents: int, tasks: int) -> list[Row]:
     with cluster(agents, "process") as fleet:
         formed_s = _took_s(lambda: _form(fleet))
         deployed_s = _took_s(lambda: _deploy(fleet, tasks))
-        lost = next(agent for agent in fleet.agents[3:] if agent is not fleet.leader())
-        replaced_s = _took_s(lambda: _lose(fleet, lost, tasks))
-        leader = fleet.leader().name
-        stalls = [line for line in fleet.stalls() if line.startswith(f"{leader}:")]
+        replaced_s = []
+        for _ in range(LOSSES):
+            leader = fleet.leader()
+            lost = next(agent for agent in fleet.alive()[3:] if agent is not leader)
+            replaced_s.append(_took_s(partial(_lose, fleet, lost, tasks)))
+            eventually("the stack converges", partial(_has_converged, fleet), DEADLINE_S, LOOK_EVERY_S)
+        terms = {agent.name: agent.log_file.read_text(errors="replace").count("role=leader") for agent in fleet.agents}
+        stalls = [line for line in fleet.stalls() if terms[line.partition(":")[0]]]
     for line in stalls:
         print(line)
     size = f"{agents} agents, {tasks:,} tasks"
     return [
         row(f"all started and formed, {size}", [formed_s], "s"),
-        row(f"deployed and converged, {size}", [deployed_s], "s"),
-        row(f"one agent and its host lost, its tasks run elsewhere, {size}", [replaced_s], "s", at_most=REPLACED_S_MAX),
-        row(f"times that the leader stood still for 100 ms, {size}", [len(stalls)], "", at_most=0),
+        row(f"deployed and running, {size}", [deployed_s], "s"),
+        row(f"one agent and its host lost, its tasks run elsewhere, {size}", replaced_s, "s", at_most=REPLACED_S_MAX),
+        row(f"the slowest of these, {size}", [max(replaced_s)], "s"),
+        row(f"leaders elected, {size}", [sum(terms.values())], ""),
+        row(f"times that one who ever led stood still for 100 ms, {size}", [len(stalls)], "", at_most=0),
     ]
+
+
+def _has_converged(fleet: Cluster) -> bool:
+    return bool(fleet.agents[0].get(f"/v1/stacks/{STACK}")["state"] == "converged")
 
 
 def _form(fleet: Cluster) -> None:
