@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from swarmlet.controllers.addresses import given_addresses, given_subnets
 from swarmlet.controllers.changes.clocks import taken_back
-from swarmlet.controllers.changes.collection import collected
+from swarmlet.controllers.changes.garbage_collection import collected
 from swarmlet.controllers.changes.steps import StopDecision, pack
 from swarmlet.controllers.dependencies import init_ends
 from swarmlet.controllers.outcome import Decisions, Outcome, Situation, legible

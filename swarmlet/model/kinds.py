@@ -2,7 +2,7 @@
 
 Who reads it, so that nobody has to be told of a new kind:
 - `ClusterState` keeps the objects, by name and by each index, and with it every peer is woken by their changes;
-- the garbage collector (`controllers.changes.collection`) deletes what has lost its owner;
+- the garbage collector (`controllers.changes.garbage_collection`) deletes what has lost its owner;
 - `write_gate` writes nothing of a kind before all members understand it, and a leader takes from others only what
   they may write;
 - `GET /v1/objects/KIND` lists it; a backup holds it, and a restored one leaves out what belongs to the old nodes.

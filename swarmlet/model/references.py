@@ -7,7 +7,7 @@ Rules:
 - A shared object's name is a digest of its content, salted by the template's own salt: names are public, and a digest
   of a secret alone would let anybody try words. So files stay in templates that have no salt. A file that is there
   already keeps its name, whatever the salt.
-- A shared object to which nothing refers is garbage (`controllers.changes.collection`). So that it can't go while
+- A shared object to which nothing refers is garbage (`changes.garbage_collection`). So that it can't go while
   somebody begins to refer to it, a transaction that does so either compares an object that refers to it already, or
   writes it again, which the collector's own comparison sees. So nothing is referred to anew that may be gone.
 """

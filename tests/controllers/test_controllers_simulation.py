@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import initialize, invariant, rule
 from leader_builders import SlowLeaders
 
-from swarmlet.controllers.changes.collection import COLLECTED
+from swarmlet.controllers.changes.garbage_collection import COLLECTED
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.view.task import SlotKey, slot_key
 from swarmlet.model.ids import NodeId, StackName

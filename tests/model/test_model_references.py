@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from swarmlet.controllers.changes.collection import collected
+from swarmlet.controllers.changes.garbage_collection import collected
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
 from swarmlet.model.objects import FILES, SERVICES, TASKS, TEMPLATES, Service, Task

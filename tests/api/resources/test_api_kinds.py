@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from api_builders import a_peer, an_api
 
-from swarmlet.controllers.changes.collection import collected
+from swarmlet.controllers.changes.garbage_collection import collected
 from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
