@@ -1,7 +1,7 @@
 """Two plain sockets joined, without the event loop's transports: a client and a task on this very host.
 
 It does what `pipe` does for any two transports. But these take a task and several turns of the loop to make and to
-end, which is nearly a quarter of what a short connection costs (decision 153). The event loop watches one epoll(7)
+end, which is nearly a quarter of what a short connection costs (decision 154). The event loop watches one epoll(7)
 descriptor for all of them.
 
 Rules:
