@@ -53,10 +53,17 @@ class _Undecided(asyncio.Protocol):
 
 
 async def dial(
-    target: Target, address: Address, context: ssl.SSLContext, protocol: PeerProtocol, *, is_encrypted: bool = True
+    target: Target,
+    address: Address,
+    context: ssl.SSLContext,
+    protocol: PeerProtocol,
+    *,
+    is_encrypted: bool = True,
+    is_patient: bool = True,
 ) -> None:
     """Connects the protocol to the target. Raises `PeerUnavailable` within the two time-outs; `StaysEncrypted` where
-    the connection can't be without encryption."""
+    the connection can't be without encryption. `is_patient`: else the handshake has no more time than the host."""
+    handshake_s = HANDSHAKE_TIMEOUT_S if is_patient else CONNECT_TIMEOUT_S
     undecided = _Undecided()
     shake_hands = _shake_hands if is_encrypted else unencrypted.shake_hands
     missed = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"
@@ -65,11 +72,11 @@ async def dial(
         # both, uvloop and us; in between its number may be another's, and libuv aborts when that is closed under it.
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             plain, _ = await asyncio.get_running_loop().create_connection(lambda: undecided, *address)
-        missed = f"{address} took the connection and did not answer within {HANDSHAKE_TIMEOUT_S:g} s"
+        missed = f"{address} took the connection and did not answer within {handshake_s:g} s"
         try:
             if plain.is_closing():
                 raise ConnectionResetError("it closed the connection at once")
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            async with asyncio.timeout(handshake_s):
                 transport, proof = await shake_hands(plain, context)
         except BaseException:
             plain.abort()

@@ -228,7 +228,8 @@ class RelayPool:
         self.connections.add(fresh)
         try:
             context = credentials.relay_context if is_encrypted else credentials.unencrypted_relay_context
-            await dial(target, address, context, fresh, is_encrypted=is_encrypted)
+            # A client waits, and there may be another way: by the agent's port, or by a third node.
+            await dial(target, address, context, fresh, is_encrypted=is_encrypted, is_patient=False)
         except StaysEncrypted as error:
             self.connections.discard(fresh)
             self._encrypt(target, address, error)
