@@ -27,6 +27,8 @@ log = structlog.get_logger()
 def raft_settings(config: Config) -> RaftSettings:
     timing = config.raft
     return RaftSettings(
+        # The lease of a floating address is too short to outlast a longer election.
+        election_scale_max=1.0 if config.ingress.vip else RaftSettings().election_scale_max,
         heartbeat_interval_s=timing.heartbeat_s,
         election_timeout_min_s=timing.election_min_s,
         election_timeout_max_s=timing.election_max_s,

@@ -185,7 +185,7 @@ class RaftTiming(ConfigSection):
     """The leader sends to every peer this often."""
     election_min_s: Seconds = RAFT.election_timeout_min_s
     """A voter without word from the leader calls an election after a random time, no shorter than this.
-    Beyond 32 nodes both times grow with the logarithm of their number: 2.6 times with 100."""
+    Beyond 32 nodes both times grow with their number, up to 2.7 times from about 100 on; not with `ingress.vip`."""
     election_max_s: Seconds = RAFT.election_timeout_max_s
     """And not longer than this. Random, so that voters seldom call one together."""
     reads: Literal["read-index", "lease"] = "read-index"

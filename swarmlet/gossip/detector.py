@@ -7,8 +7,8 @@ ours, and our awareness rises. A peer whose host takes a connection while its ag
 probed again, and accused when that lasts. A suspicion that is heard prompts a few peers to probe the suspect at once:
 that confirms it soon, or tells the suspect.
 
-Late answers must not make more work, which makes more answers late. So they raise our awareness, too, and a stream,
-whose handshake costs as much as fifty datagrams, is tried only for a peer that has missed a whole probe.
+Late answers must not make more work, which makes more answers late. So in a large cluster they raise our awareness,
+too; and a stream, whose handshake costs as much as a dozen datagrams, is tried only after a whole probe was missed.
 """
 
 from math import inf
@@ -193,7 +193,8 @@ class Detector(GossipPart):
             self._awareness.apply(-1)
         elif probe.asked:
             self._counters.late_answers += 1
-            self._awareness.apply(LATE_ANSWER)
+            # Of a few peers one may simply be far away, and that must not slow the verdicts on the others.
+            self._awareness.apply(LATE_ANSWER if self._members.scale > 1 else -1)
         else:
             entry.round_trip.measured(round_trip_s)
             if round_trip_s <= settings.probe_timeout_max_s:  # else it was in time only as our waits are stretched
@@ -260,7 +261,7 @@ class Detector(GossipPart):
         stands_still = probe.accepted and not probe.refused
         # In a large cluster a wrong suspicion is work for many, so a node that seems slow itself is more patient there.
         patience_s = self._settings.stall_patience_s * min(self._awareness.multiplier, self._members.scale**2)
-        if stands_still and now - probe.still_since < patience_s:
+        if stands_still and (not probe.is_repeated or now - probe.still_since < patience_s):  # one asks its agent
             self._probe_again(probe, now)
         else:
             self._verdicts.accuse(probe.target, probe.refused, now)

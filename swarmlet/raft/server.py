@@ -152,7 +152,8 @@ class Server:
     @property
     def scale(self) -> float:
         """What election timeouts, but not leases, are multiplied by: a leader of many works in longer turns."""
-        return scale_of(len(self.membership.voters) + len(self.membership.learners))
+        members = len(self.membership.voters) + len(self.membership.learners)
+        return min(scale_of(members), self.settings.election_scale_max)
 
     @property
     def leader_silent_s(self) -> float:

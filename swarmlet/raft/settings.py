@@ -13,6 +13,9 @@ class RaftSettings(Struct, frozen=True):
     the two end together. The shell ticks several times in it; time between two steps beyond half of it counts as
     this node's own sleep, not as its peers' silence."""
     election_timeout_max_s: float = 1.0
+    election_scale_max: float = 2.7
+    """The most that a large cluster's election timeouts are multiplied by: as with 100 nodes. Leases of exclusive tasks
+    outlast an election that long."""
     suspected_leader_delay_max_s: float = 0.1
     """A follower with evidence that its leader's process is gone campaigns after a random part of this. Long enough for
     an election between the first two who do."""

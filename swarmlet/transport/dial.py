@@ -16,7 +16,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
 from swarmlet.security.peer_tls import Proof, proof_of
 from swarmlet.transport import unencrypted
-from swarmlet.transport.errors import ForeignPeer, PeerRefused, PeerUnavailable, Target, in_words
+from swarmlet.transport.errors import ForeignPeer, NoConnection, PeerRefused, PeerUnavailable, Target, in_words
 from swarmlet.transport.protocol import PeerProtocol
 
 CONNECT_TIMEOUT_S = 2.0
@@ -66,12 +66,14 @@ async def dial(
     handshake_s = HANDSHAKE_TIMEOUT_S if is_patient else CONNECT_TIMEOUT_S
     undecided = _Undecided()
     shake_hands = _shake_hands if is_encrypted else unencrypted.shake_hands
+    failure: type[PeerUnavailable] = NoConnection
     missed = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"
     try:
         # The loop makes the socket itself. One of ours that is handed over while the dial is called off is closed by
         # both, uvloop and us; in between its number may be another's, and libuv aborts when that is closed under it.
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             plain, _ = await asyncio.get_running_loop().create_connection(lambda: undecided, *address)
+        failure = PeerUnavailable
         missed = f"{address} took the connection and did not answer within {handshake_s:g} s"
         try:
             if plain.is_closing():
@@ -84,13 +86,13 @@ async def dial(
     except unencrypted.StaysEncrypted:
         raise
     except TimeoutError as error:
-        raise PeerUnavailable(target, missed) from error
+        raise failure(target, missed) from error
     except ssl.SSLCertVerificationError as error:
         raise ForeignPeer(target, address) from error
     except ConnectionRefusedError as error:
         raise PeerRefused(target, f"{address}: {in_words(error)}") from error
     except (OSError, SwarmletError) as error:
-        raise PeerUnavailable(target, f"{address}: {in_words(error)}") from error
+        raise failure(target, f"{address}: {in_words(error)}") from error
     if not isinstance(target, Address) and proof.node != target:
         transport.abort()
         raise PeerUnavailable(target, f"{address} belongs to node {proof.node} now")

@@ -34,7 +34,11 @@ class PeerUnavailable(CallFailed):
         super().__init__(f"peer {target} is unavailable: {reason}")
 
 
-class PeerRefused(PeerUnavailable):
+class NoConnection(PeerUnavailable):
+    """No TCP connection came about, so no agent has heard anything."""
+
+
+class PeerRefused(NoConnection):
     """Its host answers, but nobody listens on its port: the peer's process is gone, or not up yet."""
 
 

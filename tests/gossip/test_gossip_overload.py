@@ -3,7 +3,9 @@
 from collections.abc import Callable
 from typing import TypeVar
 
+import pytest
 from gossip_builders import START, a_core, a_core_with, alive, hear, node, sent, wait
+from msgspec.structs import replace
 
 from swarmlet.gossip.core import Gossip
 from swarmlet.gossip.events import (
@@ -62,10 +64,13 @@ def time_to_ask_others_s(core: Gossip, now: float) -> float:
     return until(core, now, stream_probes)[1] - now
 
 
-def test_a_late_answer_stretches_the_next_wait_and_a_lost_one_does_not() -> None:
+@pytest.mark.parametrize(("peers", "stretches"), [(MANY, True), (["b", "c"], False)], ids=["large", "small"])
+def test_a_late_answer_stretches_the_next_wait_in_a_large_cluster_and_a_lost_one_does_not(
+    peers: list[str], stretches: bool
+) -> None:
     waits_s = {}
     for answered in ("first", "second"):
-        core, now = a_quiet_core(["b", "c"])
+        core, now = a_quiet_core(peers)
         (first,) = sent(core.step(Missed(node("b")), now), Ping)
         second, now = until(core, now, lambda effects: sent(effects, Ping, to="b"))
 
@@ -73,7 +78,19 @@ def test_a_late_answer_stretches_the_next_wait_and_a_lost_one_does_not() -> None
 
         assert core.counters.late_answers == (answered == "first")
         waits_s[answered] = time_to_ask_others_s(core, now)
-    assert waits_s["first"] > 2 * waits_s["second"]
+    assert (waits_s["first"] > 2 * waits_s["second"]) == stretches
+
+
+def test_a_peer_whose_host_is_there_is_asked_over_a_stream_before_it_is_accused_however_long_probes_take() -> None:
+    core = a_core(settings=replace(QUIET, stall_patience_s=0.01))
+    hear(core, "b", [alive("b")])
+    core.step(Missed(node("b")), START)
+    first, now = until(core, START, stream_probes)
+
+    core.step(StreamProbed(first.probe, StreamOutcome.ACCEPTED), now)
+
+    assert until(core, now, stream_probes)[0].asks_agent
+    assert core.counters.suspicions == 0
 
 
 def test_only_a_peer_that_has_missed_a_whole_probe_is_asked_over_a_stream_and_from_then_on_at_once() -> None:

@@ -11,6 +11,7 @@ from swarmlet.raft.durable import Membership
 from swarmlet.raft.events import Effect, FollowerSilent, ReadRequest, Role, Send
 from swarmlet.raft.membership import changed
 from swarmlet.raft.messages import AppendAccepted, Heartbeat, HeartbeatAnswer
+from swarmlet.raft.settings import RaftSettings
 
 LEARNERS = "".join(chr(code) for code in range(0x100, 0x100 + 97))
 ONE = NodeId(LEARNERS[0])
@@ -91,3 +92,10 @@ def test_a_learner_sleeps_between_heartbeats_and_forgets_a_silent_leader_late() 
     assert learner.raft.leader_id == A
     learner.tick(1.6)
     assert learner.raft.leader_id is None
+
+
+def test_the_election_timeouts_of_any_cluster_grow_no_further_than_the_settings_allow() -> None:
+    learners = "".join(chr(code) for code in range(0x100, 0x100 + 1_000))
+
+    assert a_leader(learners=learners).raft.scale == RaftSettings().election_scale_max
+    assert a_leader(learners=learners, settings=RaftSettings(election_scale_max=1.0)).raft.scale == 1.0

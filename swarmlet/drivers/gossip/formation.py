@@ -27,7 +27,8 @@ from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.storage import DataDirectory
-from swarmlet.transport import CallFailed, PeerNetwork, PeerUnavailable
+from swarmlet.transport import CallFailed, PeerNetwork
+from swarmlet.transport.errors import ForeignPeer, NoConnection
 
 GRANT = "cluster.grant"
 GRANTED, REFUSED = b"granted", b"refused"
@@ -58,7 +59,7 @@ class Formation:
         self._holder = data.granted_to()
         """Who has this node's grant."""
         self._grants: dict[NodeId, NodeId | None] = {}
-        """Who has each node's, as it said last. One that leads to this node does so for good."""
+        """Who has each node's, as it said last."""
         self._deciding = asyncio.Lock()
         """A candidate either forms the cluster or gives up."""
         network.on_call(GRANT, self._on_grant)
@@ -103,16 +104,16 @@ class Formation:
 
     async def _granted_by_all(self) -> bool:
         own = self._consensus.node_id
-        missing = sorted(self._alive().keys() - backers(own, self._grants))
+        # One that waits no longer may have been taken into a cluster since it answered.
+        missing = sorted(self._alive().keys() - backers(own, self._grants).intersection(self._waiting()))
         for first in range(0, len(missing), ASKED_AT_ONCE):
             asked = missing[first : first + ASKED_AT_ONCE]
             holders = await asyncio.gather(*map(self._ask, asked))
             self._grants.update(zip(asked, holders, strict=True))
             if any(holder is None or holder < own for holder in holders):
                 return False
-        alive = self._alive()
-        of_strangers = await asyncio.gather(*map(self._ask, set(self._join) - set(alive.values())))
-        return backers(own, self._grants) >= {*alive, *of_strangers}
+        of_strangers = await asyncio.gather(*map(self._ask, set(self._join) - set(self._alive().values())))
+        return backers(own, self._grants) >= {*self._alive(), *of_strangers}  # also who was heard of meanwhile
 
     def _alive(self) -> dict[NodeId, Address]:
         members = self._membership.members().values()
@@ -124,7 +125,7 @@ class Formation:
         try:
             answer = await self._network.call(node, GRANT, own.encode(), GRANT_TIMEOUT_S)
         except CallFailed as error:
-            if isinstance(node, Address) and isinstance(error, PeerUnavailable):
+            if isinstance(node, Address) and isinstance(error, NoConnection | ForeignPeer):
                 return own
             log.info("formation_grant_not_given", node=str(node), error=str(error))
             return None

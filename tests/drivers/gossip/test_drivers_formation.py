@@ -1,9 +1,11 @@
 """The right to form a cluster, given once by each node."""
 
 import asyncio
+import socket
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
 from drivers_builders import RING, Node, until
 from structlog.testing import capture_logs
 
@@ -74,3 +76,25 @@ async def test_a_grant_to_a_node_that_will_not_come_back_is_told_with_its_remedy
             assert await new.call(asked.network.address, GRANT, b"", 5.0) == b"granted"
             assert formation.problems() == ()
     asked.storage.close()
+
+
+async def test_whoever_takes_the_connection_at_a_join_address_and_does_not_answer_has_not_agreed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarmlet.transport.dial.HANDSHAKE_TIMEOUT_S", 0.05)
+    node = Node("a", tmp_path, {}, snapshot_every=1_000)
+    async with AsyncExitStack() as stack:
+        stack.callback(node.storage.close)
+        data = stack.enter_context(DataDirectory.open(tmp_path / "data", "test", "node1"))
+        busy = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        formation = Formation(1, [Address(*busy.getsockname())], data, node.consensus, node.membership, node.network)
+        node.membership.publish(FACTS_KEY, a_waiting_node())
+        await stack.enter_async_context(node.network)
+
+        with capture_logs() as told:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(formation.run())
+                await until(lambda: told)
+                assert told[0]["event"] == "formation_grant_not_given" and not node.consensus.formed
+                busy.close()
+                await until(lambda: node.consensus.formed)
