@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -67,6 +68,7 @@ class SimServer:
         self._led_term = 0
         self._gathers = cluster.rng.random() < cluster.gathering
         self._posted: list[Event] = []
+        self._tick_at = inf
 
     @property
     def is_leader(self) -> bool:
@@ -97,7 +99,8 @@ class SimServer:
         self._wire = wire_of(self.later_version)
         self.raft = Raft(self.node_id, self.settings, restored, Random(self.cluster.rng.random()), self._clock())
         self.asleep_until = 0.0
-        self.cluster.timeline.after(self.cluster.rng.uniform(0, TICK_S), partial(self._tick, self.incarnation))
+        self._tick_at = inf
+        self._tick_within(self.cluster.rng.uniform(0, TICK_S))
 
     def crash(self) -> None:
         self.raft, self.crash_while_writing = None, False
@@ -159,6 +162,8 @@ class SimServer:
             self._carry_out(effect, led)
         if self.is_leader and self.raft.commit_index > commit_before:
             self._check_commit(self.raft)
+        if self.raft is not None:
+            self._tick_within(self.raft.tick_within_s)  # any event may bring it forward, as the real shell knows
         return effects
 
     def receive(self, sender: NodeId, data: bytes) -> None:
@@ -183,12 +188,19 @@ class SimServer:
     def _clock(self) -> float:
         return 1_000.0 + self.cluster.timeline.now * self._clock_rate
 
-    def _tick(self, incarnation: int) -> None:
-        if incarnation == self.incarnation and self.raft is not None:
+    def _tick_within(self, delay_s: float) -> None:
+        delay_s = max(delay_s, TICK_S_MIN)
+        if (at := self.cluster.timeline.now + delay_s) < self._tick_at - TICK_S_MIN:
+            self._tick_at = at
+            self.cluster.timeline.after(delay_s, partial(self._tick, self.incarnation, at))
+
+    def _tick(self, incarnation: int, at: float) -> None:
+        if incarnation == self.incarnation and self.raft is not None and at == self._tick_at:
+            self._tick_at = inf
             if self.is_awake:
                 self.step(Tick())
-            within_s = TICK_S if self.raft is None else max(self.raft.tick_within_s, TICK_S_MIN)
-            self.cluster.timeline.after(within_s, partial(self._tick, incarnation))
+            else:
+                self._tick_within(TICK_S)
 
     def _when_awake(self, happening: Callable[[], object]) -> None:
         wait_s = self.asleep_until - self.cluster.timeline.now
