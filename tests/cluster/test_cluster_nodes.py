@@ -165,7 +165,7 @@ def test_what_cant_leave_is_stopped_at_the_drains_deadline(hello: Cluster, tmp_p
 
     shown = asked.cli("node", "drain", drained.name, "--deadline", "6s")
 
-    assert "pinned.app 1 (the relocation waits: no room for new tasks beside the old ones)" in shown.stdout
+    assert "1 task of pinned.app (the relocation waits: no room for new tasks beside the old ones)" in shown.stdout
     assert f"{drained.name}: drained after" in shown.stdout
     assert hello.tasks("pinned.app") == []
     no_place = "no node can take 1 of 1 tasks"
