@@ -8,11 +8,9 @@ What many routes cost is measured otherwise, since turns differ by a third on a 
 an engine with few routes and one with many work at the same time on the same core, so that noise hits both alike.
 """
 
-import argparse
 import asyncio
 import os
 import re
-import resource
 import subprocess
 import sys
 import time
@@ -21,8 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from benchmarks.proxy import BIG_BYTES, DESCRIPTORS, NGINX, answers
-from benchmarks.report import Row, compared_row, finish, ratio_row, row
+from benchmarks.proxy import BIG_BYTES, DESCRIPTORS, NGINX, answers, main
+from benchmarks.report import Row, compared_row, ratio_row, row
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
@@ -242,19 +240,5 @@ async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
             ingress.close()
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench ingress", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--seconds", type=int, default=2, help="of each measurement")
-    options = parser.parse_args()
-    resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
-    workspace = Workspace.create()
-    try:
-        rows = asyncio.run(run(workspace, options.rounds, options.seconds))
-    finally:
-        workspace.close()
-    return finish("ingress", rows)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main("ingress", __doc__, run, rounds=7, seconds=2))

@@ -13,7 +13,7 @@ import socket
 import statistics
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -223,19 +223,26 @@ async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
             host.process.wait()
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench proxy", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=5, help="of each measurement")
+def main(
+    name: str,
+    description: str | None,
+    work: Callable[[Workspace, int, int], Awaitable[list[Row]]],
+    rounds: int,
+    seconds: int,
+) -> int:
+    """Of a benchmark that measures in rounds, with many descriptors; `rounds` and `seconds` are its defaults."""
+    parser = argparse.ArgumentParser(prog=f"scripts/bench {name}", description=description)
+    parser.add_argument("--rounds", type=int, default=rounds)
+    parser.add_argument("--seconds", type=int, default=seconds, help="of each measurement")
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
     workspace = Workspace.create()
     try:
-        rows = asyncio.run(run(workspace, options.rounds, options.seconds))
+        rows = asyncio.run(work(workspace, options.rounds, options.seconds))
     finally:
         workspace.close()
-    return finish("proxy", rows)
+    return finish(name, rows)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main("proxy", __doc__, run, rounds=3, seconds=5))
