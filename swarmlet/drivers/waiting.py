@@ -13,6 +13,7 @@ EARLY_S_MAX = 0.02
 TIMER_STEP_S = 0.001
 """Timers of the event loop are rounded to it: without it they would ring too early, and again and again."""
 STARTED_AT = time.monotonic()
+"""Multiples are counted from here, so that several agents on one machine do not wake together."""
 
 
 class Alarm:

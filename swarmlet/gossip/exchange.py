@@ -87,6 +87,7 @@ def _size_bytes(entry: RecordEntry) -> int:
 WANTED_MAX = 16
 PROMPTED_AT_ONCE = 4
 PARTNERS = 3
+"""With so many random ones each, every node is a few steps from every other."""
 FORWARDED_MAX = 128
 """Claims against live peers that are told to them after one exchange; the next one brings the rest."""
 

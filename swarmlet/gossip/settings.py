@@ -27,6 +27,7 @@ RECORDS_BYTES_MAX = 1 << 20
 TOMBSTONES_MAX = 1024
 """Of one node; beyond it the oldest are let go before their time."""
 RECORDS_QUEUED_MIN = 64
+"""Some ten datagrams of news: the statuses of a lost node's tasks fit."""
 DIGEST_ENTRIES_MAX = 8
 """In one datagram: the sender's own and a random few."""
 
@@ -67,6 +68,7 @@ class GossipSettings(Struct, frozen=True):
     pace_step_s: float = 0.004
     """A node that is usually woken n times so late leaves n times the pauses between its news and its exchanges."""
     pace_max: float = 10.0
+    """The most that these pauses are multiplied by."""
 
     gossip_interval_s: float = 0.1
     """While there is news, it is sent to `gossip_fanout` random peers each interval."""

@@ -25,6 +25,7 @@ SHUTDOWN_TIMEOUT_S = 1.0
 """How long a closed connection may wait for the peer's own goodbye."""
 DIALS_AT_ONCE = 4
 TURN_S = 0.05
+"""Longer than a handshake on a local network takes."""
 
 
 class DialTurns:

@@ -55,7 +55,7 @@ class Formation:
         self._expect, self._join, self._data = expect, join, data
         self._consensus, self._membership, self._network = consensus, membership, network
         self._bound_to: NodeId | None = None
-        """Who has this node's grant, where another one asked for it last."""
+        """Who has this node's grant, where another one asked for it last: for `problems`."""
         self._holder = data.granted_to()
         """Who has this node's grant."""
         self._grants: dict[NodeId, NodeId | None] = {}
