@@ -23,7 +23,7 @@ from swarmlet.raft.durable import Entry, EntryKind, Membership, encode_membershi
 from swarmlet.raft.events import FollowerSilent, ProposalAccepted, ReadReady, Refusal, RequestRefused, Role
 from swarmlet.raft.log import size_bytes
 from swarmlet.raft.membership import changed, committed_index
-from swarmlet.raft.replication import PeerProgress, Replication
+from swarmlet.raft.replication import PeerProgress, Progress, Replication
 from swarmlet.raft.rounds import HeartbeatRounds, PendingReads
 from swarmlet.raft.server import Server, StepDown, Transition
 
@@ -255,23 +255,19 @@ class Leader:
         server = self._server
         self._heartbeat_at = server.now + server.settings.heartbeat_interval_s
         self._replication.forget_former()
-        learners = self._learners()
+        # Former members count among them.
+        learners = [(node, each) for node, each in self._replication if not server.membership.is_voter(node)]
         turns = min(server.settings.learner_turns, ceil(len(learners) / server.settings.learners_a_turn))
         self._beats += 1
-        receivers = self._voters() + (learners[self._beats % turns :: turns] if learners else [])
+        receivers = self._voters() | dict(learners[self._beats % turns :: turns] if learners else ())
         self._tell_silence(receivers)
         self._begin_round(receivers)
 
-    def _voters(self) -> list[NodeId]:
-        return [node for node, _ in self._replication if self._server.membership.is_voter(node)]
+    def _voters(self) -> dict[NodeId, Progress]:
+        return {node: each for node, each in self._replication if self._server.membership.is_voter(node)}
 
-    def _learners(self) -> list[NodeId]:
-        """Former members, too."""
-        return [node for node, _ in self._replication if not self._server.membership.is_voter(node)]
-
-    def _tell_silence(self, receivers: list[NodeId]) -> None:
+    def _tell_silence(self, asked: Mapping[NodeId, Progress]) -> None:
         """Of who has said nothing since its last heartbeat. Where several fall silent, the fault may be ours."""
-        asked = {node: progress for node in receivers if (progress := self._replication.get(node))}
         silent = {node for node, progress in asked.items() if progress.active_at < progress.beaten_at}
         if len(newly := silent - self._silent) == 1:
             self._server.outbox.answer(FollowerSilent(*newly))
@@ -279,13 +275,11 @@ class Leader:
         for progress in asked.values():
             progress.beaten_at = self._server.now
 
-    def _begin_round(self, receivers: list[NodeId]) -> None:
+    def _begin_round(self, receivers: Mapping[NodeId, Progress]) -> None:
         server = self._server
         round_number = self._rounds.begin()
         self._reads.join(round_number, max(server.commit_index, self._term_start_index))
-        for node in receivers:
-            progress = self._replication.get(node)
-            assert progress is not None
+        for node, progress in receivers.items():
             commit_index = min(server.commit_index, progress.match_index)
             progress.commit_sent = max(progress.commit_sent, commit_index)
             server.outbox.send(node, messages.Heartbeat(server.term, round_number, commit_index))
