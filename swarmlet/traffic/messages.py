@@ -22,7 +22,7 @@ import structlog
 
 from swarmlet.model.ids import Address, NodeId
 
-FORMAT = 4
+FORMAT = 5
 """Of what an agent tells; another number for each change of it."""
 ALIVE_EVERY_S = 5.0
 SOCKET_NAME = "traffic.sock"

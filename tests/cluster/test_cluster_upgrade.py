@@ -24,7 +24,7 @@ pytestmark = pytest.mark.cluster
 
 EARLIER = {1: "17ace7e", 2: "f7e9cf0", 3: "0ec7848"}
 """All releases before this one, by their feature levels."""
-SAME_LEVEL = "d8731078"
+WITH_NAMES = "d8731078"
 """An earlier commit at feature level 6, which has names and an ingress."""
 LEVEL_BEFORE = max(EARLIER)
 LEVEL_OF_TRAFFIC_PROCESS = 3
@@ -213,8 +213,9 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(turn:
         assert running.items() <= containers(three).items(), "what is stored in another way from now on runs on"
 
 
-def test_an_upgrade_within_one_feature_level_and_a_step_back_lose_nothing(tmp_path: Path) -> None:
-    before, file = release_of(SAME_LEVEL), tmp_path / "compose.yaml"
+def test_an_upgrade_of_a_cluster_with_names_and_a_step_back_lose_nothing(tmp_path: Path) -> None:
+    """Traffic processes of both releases take over each other's names and rules."""
+    before, file = release_of(WITH_NAMES), tmp_path / "compose.yaml"
     file.write_text(STACK)
     with cluster(3, "podman", before) as three:
         three.start()
@@ -223,14 +224,11 @@ def test_an_upgrade_within_one_feature_level_and_a_step_back_lose_nothing(tmp_pa
         running = containers(three)
 
         with nothing_lost(three, Writer(three.agents)):
-            for agent, release in (
-                (first, PRESENT),
-                (second, PRESENT),
-                (first, before),
-                (first, PRESENT),
-                (last, PRESENT),
-            ):
+            for agent, release in (first, PRESENT), (second, PRESENT), (first, before), (first, PRESENT):
                 run_release(three, agent, release)
+            assert first.get("/v1/status")["feature_level"] == 6
+            run_release(three, last, PRESENT)
+            wait_for_level(three, LEVEL)
 
         assert containers(three) == running and len(running) == REPLICAS
 
