@@ -228,6 +228,7 @@ class Agent:
             lambda: self.keyring.ring.ids,
             lambda: self.storage.lineage,
         )
+        self.traffic.ingress_ports = config.ingress.ports
         vault = Vault(lambda: self.keyring.ring)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now

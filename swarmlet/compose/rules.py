@@ -284,6 +284,9 @@ def _with_way_out(service: WrittenService, reading: StackReading) -> WrittenServ
     joined = service.spec.networks or {own_network(reading.stack): ()}
     if not reading.internal_networks.issuperset(joined):
         return service
+    if service.spec.allow_to_nodes:
+        message = "a service in internal networks alone reaches no node: remove this, or join another network"
+        service.keys.ours.refuse("allow_to_nodes", message)
     return replace(service, spec=service.spec.model_copy(update={"isolated": True}))
 
 

@@ -159,6 +159,8 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
     notes.add_if(spec.isolated, "networks", "they have ways out there: write a NetworkPolicy")
     notes.add_if(any(spec.networks.values()) or spec.links, "networks", "other names than its own can't be said")
     notes.add_if(spec.allow_from is not None, "x-swarmlet.allow_from", "anybody may call it: write a NetworkPolicy")
+    notes.add_if(spec.allow_to_nodes, "x-swarmlet.allow_to_nodes", "pods reach all ports of nodes there")
+    notes.add_if(spec.fixed_addresses, "networks", "fixed addresses are left out: call the service by its name")
     notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")
     told = spec.template.proxy_protocol
     notes.add_if(

@@ -29,6 +29,7 @@ from swarmlet.model.service.rollout import RolloutPolicy
 Name = Annotated[str, Field(pattern=NAME_PATTERN)]
 ServiceName = Annotated[str, Field(pattern=SERVICE_NAME_PATTERN)]
 
+IPV4_PATTERN = r"^([0-9]{1,3}\.){3}[0-9]{1,3}$"
 REPLICAS_MAX = 10_000
 """More than the largest cluster we aim at can run; a typing error above it is refused, not scheduled."""
 
@@ -377,6 +378,10 @@ class ServiceSpec(Frozen):
     """Its name stands for its tasks' own addresses instead of one of its own, and clients choose."""
     allow_from: tuple[Caller, ...] | None = None
     """Who may call it; None: whoever shares a network with it, and at its published ports everybody."""
+    allow_to_nodes: tuple[Port, ...] = ()
+    """Ports of nodes that its tasks may call, though no service publishes them."""
+    fixed_addresses: dict[str, Annotated[str, Field(pattern=IPV4_PATTERN)]] = Field(default_factory=dict)
+    """By network: a further address at which the tasks of that network reach it."""
     idle_s: float = Field(default=0.0, ge=0)
     """It sleeps, without tasks, when nobody has used it for so long, until somebody does; 0: never."""
     balancing: Balancing = Balancing()

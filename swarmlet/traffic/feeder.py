@@ -32,6 +32,8 @@ from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, TaskS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.subnets import own_subnet
 from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.traffic.egress.declared import EgressBuilder
+from swarmlet.traffic.egress.policy import EGRESS_SINCE
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environment, launch
@@ -84,6 +86,7 @@ class Traffic:
         self._directory, self._setup, self._contexts = directory, setup, contexts
         self._keys, self._lineage = keys, lineage
         self._routes, self._table = RouteTableBuilder(setup.node), RouteTable()
+        self._egress = EgressBuilder(setup.node)
         self._here_from: tuple[object, ...] = ()
         self._here = route_to_all_here(ClusterState(), ObservedState(), setup.node)
         self._clients: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
@@ -119,6 +122,8 @@ class Traffic:
         """By the ingress."""
         self.certificates: HostCertificates | None = None
         """Of the ingress."""
+        self.ingress_ports: tuple[int, ...] = ()
+        """Of the cluster, also where this node does not answer."""
         self.on_use: Callable[[ServiceId], None] = lambda _service: None
         """Told each second of a service that is used and sleeps otherwise."""
         self.on_counted: Callable[[CountsByTask], None] = lambda _counts: None
@@ -220,6 +225,7 @@ class Traffic:
                 self._told_level = state.level
                 write(self._process, ControlKind.LEVEL, state.level)
             if self._setup.virtual:
+                self._tell_egress(self._process, state, observed)
                 self._tell_names(self._process, Stamp(self._lineage(), state.revision))
                 if self._is_certain:  # else this agent has yet to hear of most
                     self._tell_node_names(self._process, observed.nodes.values())
@@ -249,6 +255,14 @@ class Traffic:
             self._told_names[ControlKind.INGRESS] = rules
         for news in certificates:
             write(process, *news)
+
+    def _tell_egress(self, process: asyncio.StreamWriter, state: ClusterState, observed: ObservedState) -> None:
+        """Before the clients: a task that is known without its policy would be refused."""
+        if state.level >= EGRESS_SINCE:
+            told = self._egress.update(state, observed, self._table, self.ingress_ports), self._is_certain
+            if self._told_names.get(ControlKind.EGRESS) != told:
+                write(process, ControlKind.EGRESS, *told)
+                self._told_names[ControlKind.EGRESS] = told
 
     def _tell_names(self, process: asyncio.StreamWriter, stamp: Stamp) -> None:
         """Services first: clients are found among them."""

@@ -51,6 +51,8 @@ class ControlKind(StrEnum):
     """whose task on this node has which address, whether these are all, and the subnet of this node's containers"""
     NODES = "nodes"
     """addresses of all in the cluster, by their names"""
+    EGRESS = "egress"
+    """what this node's tasks reach beside services (`egress.policy.EgressPolicy`), and whether the agent is certain"""
     INGRESS = "ingress"
     """which hosts and paths lead to which service (`ingress.rules.Rule`), with the stamp that tables have"""
     HOST_CERTIFICATES = "host_certificates"

@@ -106,7 +106,9 @@ class DataPlane:
         if start.table:
             self.hear(ControlKind.UPDATE, (start.table,))
         for kind, what in zip(
-            (ControlKind.SERVICES, ControlKind.CLIENTS, ControlKind.NODES), start.names, strict=False
+            (ControlKind.SERVICES, ControlKind.CLIENTS, ControlKind.NODES, ControlKind.EGRESS),
+            start.names,
+            strict=False,
         ):
             self.hear(kind, what)
         if self._names is not None:
@@ -144,8 +146,8 @@ class DataPlane:
                 self._names.learn_services(Stamp(*stamp), is_certain, services)
             case ControlKind.CLIENTS:
                 self._learn_clients(*what)
-            case ControlKind.NODES if self._names is not None:
-                self._names.learn_nodes(*what)
+            case ControlKind.NODES | ControlKind.EGRESS if self._names is not None:
+                (self._names.learn_nodes if kind == ControlKind.NODES else self._names.learn_egress)(*what)
             case ControlKind.LEVEL:
                 self._level = what[0]
                 self.proxy.tasks.tells_clients = self._level >= CLIENTS_TOLD_SINCE

@@ -7,15 +7,17 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from swarmlet.model.ids import NodeId, is_ip_address
+from swarmlet.model.ids import Address, NodeId, is_ip_address
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Liveness, ObservedState, Phase
-from swarmlet.model.service.container import NetworkMode
+from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
 from swarmlet.model.state import ClusterState
 from swarmlet.traffic.callers import may_call
+from swarmlet.traffic.egress.declared import EgressBuilder
+from swarmlet.traffic.egress.policy import EGRESS_SINCE
 from swarmlet.traffic.names.directory import ALL_TASKS, DOMAIN, NODES, Directory, NamedService
 from swarmlet.traffic.routes import RouteTable
-from swarmlet.traffic.table import ANY_PORT, NO_ROUTE, PublishedAddress, Route, at_port
+from swarmlet.traffic.table import ANY_PORT, NO_ROUTE, TCP, UDP, PublishedAddress, Route, at_port
 
 
 class Step(NamedTuple):
@@ -41,16 +43,25 @@ class Destination(NamedTuple):
         return cls(host, int(port or ANY_PORT))
 
 
-def trace(state: ClusterState, observed: ObservedState, task: Task, to: Destination) -> list[Step]:
-    return list(_Trace(state, observed, task, to).steps())
+def trace(
+    state: ClusterState, observed: ObservedState, task: Task, to: Destination, ingress_ports: tuple[int, ...] = ()
+) -> list[Step]:
+    return list(_Trace(state, observed, task, to, ingress_ports).steps())
 
 
 class _Trace:
-    def __init__(self, state: ClusterState, observed: ObservedState, task: Task, to: Destination) -> None:
+    def __init__(
+        self, state: ClusterState, observed: ObservedState, task: Task, to: Destination, ingress_ports: tuple[int, ...]
+    ) -> None:
         self._observed, self._task, self._to = observed, task, to
         self._tasks = TaskSteps(state, observed, task.node)
         self._table = RouteTable.of(state, observed, task.node)
         self._directory = Directory(self._table.named)
+        self._egress = EgressBuilder(task.node).update(state, observed, self._table, ingress_ports)
+        self._are_nodes_closed = state.level >= EGRESS_SINCE
+        node, subnet = observed.nodes.get(task.node), state.subnet_of(task.node)
+        self._own_node = [*([node.address.host] if node else []), *([str(ip_address(subnet) + 1)] if subnet else [])]
+        """Its addresses, the containers' gateway last."""
         is_named = task.template.options.network is NetworkMode.BRIDGE
         self._client = next((each for each in self._table.named if is_named and each.id == task.service), None)
 
@@ -74,6 +85,7 @@ class _Trace:
             yield Step("task", f"{where}, in {_listed('network', self._client.networks)}")
         for problem in self._problems():
             yield Step("node", f"{self._tasks.name_of(task.node)}: {problem}")
+        yield from self._translations()
         if is_ip_address(self._to.host):
             yield from self._to_address()
         else:
@@ -84,6 +96,18 @@ class _Trace:
         return list(node.own_problems.messages) if node is not None else []
 
     # What the destination means
+
+    def _translations(self) -> Iterator[Step]:
+        """By `extra_hosts`, and of a fixed address."""
+        for line in self._task.template.options.extra_hosts:
+            name, _, address = line.partition(":")
+            if name.lower() == self._to.host.lower():
+                yield Step("name", f"{name} is {address}, by extra_hosts")
+                is_node = address == HOST_GATEWAY and self._own_node
+                self._to = self._to._replace(host=self._own_node[-1] if is_node else address)
+        if self._client is not None and (virtual := self._egress.of(self._client.id).fixed.get(self._to.host)):
+            yield Step("address", f"{self._to.host} is a fixed address, and stands for {virtual}")
+            self._to = self._to._replace(host=virtual)
 
     def _to_name(self) -> Iterator[Step]:
         name = self._to.host.rstrip(".").lower()
@@ -144,7 +168,7 @@ class _Trace:
             yield Step("rule", f"{what} is no task, and {self._client.id} is in internal networks alone", passes=False)
 
     def _hosts(self) -> set[str]:
-        return {node.address.host for node in self._observed.nodes.values()}
+        return {node.address.host for node in self._observed.nodes.values()}.union(self._egress.nodes, self._own_node)
 
     def _to_published(self) -> Iterator[Step]:
         host, port = self._to
@@ -158,11 +182,11 @@ class _Trace:
             yield Step("port", f"{host} is a node: write a port, as in {host}:8080")
             return
         if route is None:
-            yield Step("port", f"no service publishes port {port}: whatever else listens there on the node answers")
+            yield self._to_node()
             return
         yield Step("port", f"{port} is published by {route.service}")
         node = self._observed.nodes.get(self._task.node)
-        if node is not None and host != node.address.host and route.callers is not None:
+        if node is not None and host not in self._own_node and route.callers is not None:
             # Whoever asks another node leaves its own one by that one's address.
             is_allowed = may_call(route.callers, node.address.host, None)
             told = "has it" if is_allowed else "knows no task there: call the service by its name"
@@ -170,6 +194,18 @@ class _Trace:
         else:
             yield from self._to_callers(route)
         yield from self._tasks.of(route, self._to.port)
+
+    def _to_node(self) -> Step:
+        """At a TCP port that no service publishes."""
+        to, service = Address(*self._to), self._task.service
+        if self._client is None or not self._are_nodes_closed:
+            return Step("port", f"no service publishes port {to.port}: whatever else listens there on the node answers")
+        for protocol, which in ((TCP, "port"), (UDP, "UDP port")):
+            if found := self._egress.opening(service, to, protocol, is_own_node=to.host in self._own_node):
+                return Step("rule", f"{which} {to.port} of that node is open to the task: {found.reason}")
+        why = "is the agent's" if to.port in self._egress.agent_ports else "is not published"
+        remedy = f"write 'x-swarmlet: {{allow_to_nodes: [{to.port}]}}' in {service}"
+        return Step("rule", f"port {to.port} of that node {why}, so it is closed to tasks: {remedy}", passes=False)
 
     # Whether it gets there
 

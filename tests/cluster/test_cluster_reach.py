@@ -146,9 +146,9 @@ def may_answer(client: Client, call: Call, places: Places) -> str:
     if asks is not None and asks.is_internal:
         return ""
     if port == OWN_PROGRAM:
-        return host
+        return host if asks is None or host == places.outside else ""
     if host in places.hosts and call.protocol == "tcp" and port in ANSWERED_BY_TLS:
-        return AN_AGENT
+        return AN_AGENT if asks is None else ""
     for name, first in PUBLISHED.items():
         if host in places.hosts and first <= port < first + 10 * len(STACKS) and (port - first) % 10 == 0:
             service = places.services[f"{STACKS[(port - first) // 10]}.{name}"]
@@ -369,7 +369,7 @@ def test_no_first_packet_passes_of_a_task_that_may_not_call(three_hosts: Cluster
     with answering(three_hosts) as heard:
         start(
             "strange",
-            stranger=({"replicas": 100}, "default", at_tasks),
+            stranger=({"replicas": 100}, "default", [*((host, OWN_PROGRAM) for host in others[1:]), *at_tasks]),
             shut_in=({"replicas": 100}, "vault", [*((host, OWN_PROGRAM) for host in others), *at_tasks]),
         )
         assert [task for task in found if heard_by(task)] == []

@@ -62,7 +62,7 @@ def trace_connection(moment: Moment, request: web.Request) -> TraceView:
     """`to=HOST[:PORT]`: a name, or an address."""
     task, to = named_task(request, moment.state), request.query.get("to", "")
     try:
-        steps = trace(moment.state, moment.observed, task, Destination.of(to))
+        steps = trace(moment.state, moment.observed, task, Destination.of(to), moment.http_ports)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
     arrives = all(step.passes for step in steps)

@@ -315,3 +315,4 @@ class Extension(Fields):
     proxy_protocol = key(each(read.port_number), ())
     balance = key(Balance.read, Balancing())
     allow_from = items(CallerFields.read, short=caller, means_empty=True)
+    allow_to_nodes = key(each(read.port_number), ())

@@ -21,11 +21,9 @@ from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.scalars import PORT_MAX, address, checked, matching, one_of, port_number, sequence, string, text
 from swarmlet.compose.tree.marks import Mapping, Node, Scalar, Sequence, is_null
 from swarmlet.errors import shown
-from swarmlet.model.service.container import NetworkMode
+from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
 from swarmlet.model.spec import PublishedPort
 
-HOST_GATEWAY = "host-gateway"
-"""Compose's word for the host itself, which engines know too."""
 _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?"
 """RFC 1123 and RFC 1035, with `_` allowed as engines do."""
 _EXAMPLE = "10.0.0.53"

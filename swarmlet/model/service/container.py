@@ -12,6 +12,8 @@ from pydantic import Field
 
 from swarmlet.model.frozen import Frozen
 
+HOST_GATEWAY = "host-gateway"
+"""Compose's word for the node itself, as an address in `extra_hosts`."""
 UNLIMITED = -1
 Mode = Annotated[int, Field(ge=0, le=0o7777)]
 

@@ -205,6 +205,7 @@ class Pod(EngineAnswer):
 class ListedNetwork(EngineAnswer):
     class Subnet(EngineAnswer):
         subnet: str = Field(alias="subnet")
+        gateway: str = Field("", alias="gateway")
 
     name: str = Field(alias="name")
     subnets: Sequence[Subnet] = Field((), alias="subnets")

@@ -81,7 +81,6 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
     wanted: dict[str, Any] = {
         "init": options.init,
         "hostname": options.hostname,
-        "hostadd": list(options.extra_hosts),
         "dns_server": list(options.dns),
         "dns_search": list(options.dns_search),
         "dns_option": list(options.dns_options),

@@ -18,6 +18,9 @@ from pathlib import Path
 
 import structlog
 
+from swarmlet.model.service.container import HOST_GATEWAY, ContainerOptions, NetworkMode
+from swarmlet.runtime.interface import LOOPBACK
+from swarmlet.runtime.podman.answers import ListedNetwork
 from swarmlet.runtime.podman.engine import Engine, EngineRefused
 
 IPV6 = Path("/proc/sys/net/ipv6")
@@ -80,6 +83,18 @@ class StackNetworks:
                 return DEFAULT
         self._refused.pop(subnet, None)
         return name
+
+    async def extra_hosts(self, options: ContainerOptions, network: str) -> list[str]:
+        """With an address in place of `host-gateway`, which Podman 4.3 refuses. Raises `EngineRefused`."""
+        lines = [line.partition(":") for line in options.extra_hosts]
+        host = HOST_GATEWAY
+        if options.network is not NetworkMode.BRIDGE:
+            host = LOOPBACK
+        # Without root a bridge's gateway is not the host: only the engine knows the way there.
+        elif os.geteuid() == 0 and any(address == HOST_GATEWAY for _, _, address in lines):
+            found = (await self._engine.call("GET", f"/networks/{network}/json")).read(ListedNetwork)
+            host = next((each.gateway for each in found.subnets if each.gateway), HOST_GATEWAY)
+        return [f"{name}:{host if address == HOST_GATEWAY else address}" for name, _, address in lines]
 
     async def settle_bridges(self) -> None:
         """After a container has started. Each bridge of ours is given the link address (MAC) that it has.

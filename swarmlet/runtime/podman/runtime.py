@@ -141,6 +141,8 @@ class PodmanRuntime:
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {**self._networks.sysctls(network), **payload.get("sysctl", {})}
+            if spec.template.options.extra_hosts:
+                payload["hostadd"] = await self._networks.extra_hosts(spec.template.options, network)
             await self._make_mounted_volumes(spec.template.mounts)
             payload["volumes"] = await self._with_predecessors(payload["volumes"], spec)
             if spec.template.command == () and spec.template.entrypoint is None:

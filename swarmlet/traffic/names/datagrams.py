@@ -68,7 +68,9 @@ class VirtualDatagrams:
 
     def _on_datagram(self, asked: Address, data: bytes, origin: Origin, send: Answer) -> None:
         host = origin.client[0]
-        service, client = self._known.at(asked.host), self._known.directory.client(host)
+        client = self._known.directory.client(host)
+        asked = self._known.translated(asked, client)
+        service = self._known.at(asked.host)
         if service is None:
             return
         if client is not None or ip_address(origin.asked_host).is_loopback:  # it is the node itself

@@ -10,6 +10,7 @@ from ipaddress import IPv4Network
 import structlog
 
 from swarmlet.model.ids import Address, ServiceId
+from swarmlet.traffic.egress.policy import EgressPolicy
 from swarmlet.traffic.names.datagrams import TakeDatagram, VirtualDatagrams
 from swarmlet.traffic.names.direct import NOTHING, straight
 from swarmlet.traffic.names.directory import Directory, NamedService
@@ -72,6 +73,7 @@ class HostNames:
         self._nodes: dict[str, str] = {}
         self._clients: dict[str, ServiceId] = {}
         self._subnet, self._knows_all = "", False
+        self._is_egress_certain = False
         self._held: DesiredRules | None = None
         """What the kernel was last told."""
         self._firewall_at = 0.0
@@ -142,7 +144,8 @@ class HostNames:
         # Without an agent nobody says which tasks are gone: then this process tries several.
         if self._is_direct and not self._rules.is_forwarding_shut and time.monotonic() < self._led_at + UNLED_S_MAX:
             found = straight(self._known.routes, self._directory, self._subnet) if tasks else NOTHING
-        return DesiredRules(self._listener is not None, datagrams, self._subnet, tasks, self._callers(), found)
+        egress = self._known.egress if self._is_egress_certain else None
+        return DesiredRules(self._listener is not None, datagrams, self._subnet, tasks, self._callers(), found, egress)
 
     def _callers(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
         """Of services with tasks here that name them."""
@@ -180,12 +183,13 @@ class HostNames:
 
     @property
     def told(self) -> tuple[tuple[object, ...], ...]:
-        """For another process that is to go on with it: what `learn_services`, `learn_clients`, `learn_nodes` take."""
+        """For another process that is to go on with it: what the `learn_` methods take, in their order."""
         if self._stamp is None:
             return ()
         services = tuple(trimmed(each) for each in self._services)
         subnet = (self._knows_all, self._subnet) if self._subnet else ()  # the release before knows of none
-        return (self._stamp, False, services), (self._clients, *subnet), (self._nodes,)
+        egress = self._known.egress, self._is_egress_certain
+        return (self._stamp, False, services), (self._clients, *subnet), (self._nodes,), egress
 
     # What it is told
 
@@ -206,6 +210,12 @@ class HostNames:
         """Their addresses, by their names."""
         self._nodes = nodes
         self._learn()
+
+    def learn_egress(self, policy: tuple[object, ...], is_certain: bool) -> None:
+        """An agent that has just started knows less than the one before it did."""
+        if is_certain or not self._is_egress_certain:
+            self._known.egress, self._is_egress_certain = EgressPolicy.unpack(policy), is_certain
+            self._changed.set()
 
     def note_agent(self) -> None:
         """There is one; to be called every second or so."""

@@ -10,6 +10,8 @@ from ipaddress import IPv4Network
 from typing import NamedTuple
 
 from swarmlet.model.ids import ServiceId
+from swarmlet.traffic.egress.policy import EgressPolicy
+from swarmlet.traffic.egress.rules import egress_rules, fixed_addresses
 from swarmlet.traffic.names import direct
 from swarmlet.traffic.names.answers_home import answers_come_home, lead_answers_home
 from swarmlet.traffic.names.directory import NamedService
@@ -30,10 +32,11 @@ from swarmlet.traffic.table import AllowedCaller
 
 NAMES = "services can't be reached by name on this node"
 APART = "tasks on this node can reach each other whatever their networks"
+EGRESS = "tasks on this node can reach all ports of nodes, and no fixed addresses"
 SEEN = "tasks on this node see its own address instead of their clients'"
 DIRECT = "connections to services' names pass the traffic process, though proxy.direct is set"
 
-TABLES = (("ip", ""), ("ip", "_answers"), ("bridge", ""), ("ip", "_tasks"), ("ip", "_direct"))
+TABLES = (("ip", ""), ("ip", "_answers"), ("bridge", ""), ("ip", "_tasks"), ("ip", "_egress"), ("ip", "_direct"))
 """Families, and what their names end with."""
 
 
@@ -49,6 +52,8 @@ class DesiredRules(NamedTuple):
     callers: Mapping[ServiceId, tuple[AllowedCaller, ...]]
     """Of those services here that name them."""
     straight: direct.Straight = direct.NOTHING
+    egress: EgressPolicy | None = None
+    """None where it is not known (yet): then those rules stay that there are."""
 
 
 _Table = tuple[str, str, str, str, frozenset[SetPart]]
@@ -138,6 +143,8 @@ class HostRules:
         yield SEEN, "ip", "_answers", answers(subnet) if subnet else "", NO_PARTS
         if tasks is not None:
             yield from self._apart(wanted, tasks)
+        if tasks is not None and wanted.egress is not None:
+            yield EGRESS, "ip", "_egress", egress_rules(wanted.egress, subnet, tasks, port, wanted.datagrams), NO_PARTS
         # After those that say who may meet: whoever is taken past this process has to get through them. Always, since a
         # process before this one may have left some.
         yield self._direct(wanted)
@@ -153,6 +160,7 @@ class HostRules:
             routes = ROUTES.read_text()
             others = {network_of(address, routes) for address in tasks if not _is_in(subnet, address)} - {None}
         ranges = [*filter(None, (self._virtual, self._containers))]
+        ranges += fixed_addresses(wanted.egress) if wanted.egress is not None else []
         for family, name in (("bridge", ""), ("ip", "_tasks")):
             text = ""
             if subnet or others:

@@ -14,7 +14,9 @@ from contextlib import suppress
 
 from dnslib import RCODE, DNSRecord
 
+from swarmlet.model.ids import Address
 from swarmlet.traffic.callers import may_call
+from swarmlet.traffic.egress.policy import EgressPolicy
 from swarmlet.traffic.names.answers import Elsewhere, answer, failed, fitting
 from swarmlet.traffic.names.directory import Directory, NamedService
 from swarmlet.traffic.names.upstream import LENGTH, UpstreamResolver
@@ -40,6 +42,7 @@ class Known:
 
     def __init__(self, table: ReceivedTable) -> None:
         self.directory = Directory()
+        self.egress = EgressPolicy()
         self._table = table
         self._changed = asyncio.Event()
 
@@ -57,6 +60,11 @@ class Known:
         """Whom connections to it are meant for: a service, or one task of it."""
         owner = self._table.owners.get(address)
         return self.directory.at(owner.host_address if owner else address)
+
+    def translated(self, asked: Address, client: NamedService | None) -> Address:
+        """With the virtual address in place of a fixed one."""
+        virtual = self.egress.of(client.id).fixed.get(asked.host) if client is not None else None
+        return asked if virtual is None else Address(virtual, asked.port)
 
     def callers_of(self, service: NamedService) -> tuple[AllowedCaller, ...] | None:
         route = self._table.routes.get(PublishedAddress(service.address, ANY_PORT))

@@ -66,6 +66,7 @@ class VirtualAddresses:
 
     def _admit(self, asked: Address, accepted: socket.socket, source: str, client: NamedService | None) -> None:
         """`client`: None for the node itself."""
+        asked = self._known.translated(asked, client)
         service = self._known.at(asked.host)
         if service is not None and self._known.may_call(service, asked.port, source, client):
             self._take(asked, accepted)
