@@ -18,7 +18,20 @@ from collections.abc import Mapping as MappingOf
 from typing import Any
 
 from swarmlet.compose.forms import resolved
-from swarmlet.compose.keys import EMPTY, Fields, Key, Options, each_named, elsewhere, key, needed, unsupported, warned
+from swarmlet.compose.ipam import Ipam
+from swarmlet.compose.keys import (
+    EMPTY,
+    Fields,
+    Key,
+    Options,
+    each_named,
+    elsewhere,
+    key,
+    needed,
+    part,
+    unsupported,
+    warned,
+)
 from swarmlet.compose.reading import DEFAULT_NETWORK, VOLUME_NAME, DeclaredVolume, StackReading, refused
 from swarmlet.compose.scalars import any_string, boolean, mapping, matching, one_of, pairs, string, texts
 from swarmlet.compose.service.mounts import moved, path_on_nodes
@@ -105,10 +118,7 @@ class NetworkFields(MayBeExternal):
     name = key(string, "")
     driver = warned("has no effect, networks reach over all nodes")
     driver_opts = warned("have no effect, networks reach over all nodes")
-    ipam = warned(
-        "has no effect, each node gives its tasks addresses of its own",
-        ".driver .config .options .config[].subnet .config[].ip_range .config[].gateway .config[].aux_addresses",
-    )
+    ipam = part(Ipam, nullable=True)
     external = key(_external, None, below=ExternalName)
     internal = key(boolean, False)
     enable_ipv4 = warned("has no effect, each node's own network decides", reader=boolean)
@@ -126,6 +136,7 @@ def read_networks(node: Node, reading: StackReading) -> MappingOf[str, str]:
             return own
         fields = NetworkFields(entry.value, reading)
         name = fields.name or (own if fields.external is None else fields.external or entry.key)
+        reading.subnets[name] = fields.ipam.subnets
         if fields.internal:
             reading.internal_networks.add(name)
         return name

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from enum import StrEnum
+from ipaddress import IPv4Network
 
 from swarmlet.compose.tree.marks import MappingEntry, Node, Place
 from swarmlet.errors import SwarmletError, one_line, shown
@@ -243,6 +244,8 @@ class StackReading:
     """Full names of those that services may name."""
     internal_networks: set[str] = field(default_factory=set)
     """Of these, by which nobody gets out; filled while they are read."""
+    subnets: dict[str, list[IPv4Network]] = field(default_factory=dict)
+    """Of each network's `ipam`; filled likewise."""
     contents: Mapping[str, Mapping[str, str | None]] = field(default_factory=dict)
     """In base64, by `configs` or `secrets` and then by name; None for a faulty one, or where it is not here yet."""
     ports: ReadingBudget = field(default_factory=lambda: ReadingBudget(PORTS_MAX, _MANY_PORTS))

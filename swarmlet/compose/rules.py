@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
+from swarmlet.compose.ipam import why_outside
 from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.service.lifecycle import Dependency
 from swarmlet.compose.service.service import ServiceFields, WrittenService
@@ -288,6 +289,18 @@ def _with_way_out(service: WrittenService, reading: StackReading) -> WrittenServ
         message = "a service in internal networks alone reaches no node: remove this, or join another network"
         service.keys.ours.refuse("allow_to_nodes", message)
     return replace(service, spec=service.spec.model_copy(update={"isolated": True}))
+
+
+def check_fixed_addresses(services: Services, reading: StackReading) -> None:
+    holders: dict[tuple[str, str], str] = {}
+    for name, service in services.items():
+        for network, said in service.keys.networks.items():
+            if said is None or not said.ipv4_address:
+                continue
+            if (holder := holders.setdefault((network, said.ipv4_address), name)) != name:
+                said.refuse("ipv4_address", f"services.{holder} has {said.ipv4_address} already, write another address")
+            elif message := why_outside(said.ipv4_address, reading.subnets.get(network, ())):
+                said.refuse("ipv4_address", message)
 
 
 def check_pods(services: Services, specs: Iterable[ServiceSpec], reading: StackReading) -> None:

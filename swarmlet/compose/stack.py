@@ -27,6 +27,7 @@ from swarmlet.compose.reading import (
 )
 from swarmlet.compose.rules import (
     Services,
+    check_fixed_addresses,
     check_pods,
     check_together,
     dependencies_of,
@@ -141,6 +142,7 @@ def _services(reading: StackReading) -> tuple[Services, dict[str, ServiceSpec]]:
     wanted = with_shared_networks(wanted, names, reading)
     published = {name: each.ports for name, each in wanted.items() if each.spec.template.published_ports}
     refuse_clashes(published, reading)
+    check_fixed_addresses(wanted, reading)
     wanted = with_callers(wanted, [*names, *written], reading)
     wanted = with_ingress(wanted, written, reading)
     depends_on = dependencies_of(wanted, names, left_out, reading)

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.compose.forms import as_list, as_mapping, name_of, null, text_of, value_at
+from swarmlet.compose.ipam import fixed_address
 from swarmlet.compose.keys import EMPTY, Fields, Section, each, items, key, needed, warned
 from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.scalars import PORT_MAX, address, checked, matching, one_of, port_number, sequence, string, text
@@ -167,7 +168,7 @@ class JoinedNetwork(Fields):
     """What a service says of a network that it is in."""
 
     aliases = key(each(lambda item: _host_name(item, string(item))), ())
-    ipv4_address = warned("has no effect, others reach the service by its names", reader=string)
+    ipv4_address = key(fixed_address, "")
     ipv6_address = warned("has no effect, others reach the service by its names", reader=string)
     link_local_ips = warned("have no effect, others reach the service by its names")
     interface_name = warned("has no effect, a container has one interface for all of its networks")
@@ -177,17 +178,17 @@ class JoinedNetwork(Fields):
     gw_priority = warned("has no effect, a container has one interface for all of its networks")
 
 
-def _networks(node: Node, reading: StackReading) -> dict[str, tuple[str, ...]]:
-    """By their full names, and what the service is called there beside its own name."""
+def _networks(node: Node, reading: StackReading) -> dict[str, JoinedNetwork | None]:
+    """By their full names, and what the service says of each."""
     if isinstance(node, Mapping):
         named = [(entry.key, entry.value) for entry in node.entries]
     else:
         named = [(string(item), null(item)) for item in sequence(node).items]
-    found: dict[str, tuple[str, ...]] = {}
+    found: dict[str, JoinedNetwork | None] = {}
     for name, said in named:
         with reading.collecting():
             full_name = full_network_name(said, name, reading)
-            found[full_name] = () if is_null(said) else JoinedNetwork(said, reading).aliases
+            found[full_name] = None if is_null(said) else JoinedNetwork(said, reading)
     return found
 
 
@@ -275,6 +276,15 @@ class Networking(Fields):
     dns = key(_name_servers, (), form=as_list, unique=name_of)
     dns_search = key(_search_domains, (), form=as_list, unique=name_of)
     dns_options = key(each(_RESOLVER_OPTION), (), name="dns_opt", form=as_list, unique=name_of)
+
+    @property
+    def aliases(self) -> dict[str, tuple[str, ...]]:
+        """By network: what the service is called there beside its own name."""
+        return {name: said.aliases if said else () for name, said in self.networks.items()}
+
+    @property
+    def fixed_addresses(self) -> dict[str, str]:
+        return {name: said.ipv4_address for name, said in self.networks.items() if said and said.ipv4_address}
 
     @property
     def network_owner(self) -> tuple[str, str]:

@@ -108,6 +108,7 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
             mode=deploy.mode,
             replicas=unsaid if replicas is None else replicas,
             networks=self._joined(),
+            fixed_addresses=self.fixed_addresses,
             links=self.links,
             has_dns_round_robin=deploy.endpoint_mode == "dnsrr",
             allow_from=ours.allow_from if ours.has("allow_from") else None,
@@ -136,11 +137,11 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
     def _joined(self) -> dict[str, tuple[str, ...]]:
         """Its networks, in all of which it also has the name that its container would have in Compose."""
         if self.network_owner[1]:
-            return dict(self.networks)  # it has those of the other one
+            return self.aliases  # it has those of the other one
         own = own_network(self.reading.stack)
         default = (self.reading.networks or {}).get(DEFAULT_NETWORK, own)
         is_said = bool(self.networks) or default != own or bool(self.container_name)
-        joined: dict[str, tuple[str, ...]] = dict(self.networks or {default: ()}) if is_said else {}
+        joined: dict[str, tuple[str, ...]] = (self.aliases or {default: ()}) if is_said else {}
         if not self.container_name:
             return joined
         return {network: (*aliases, self.container_name) for network, aliases in joined.items()}

@@ -113,7 +113,7 @@ def test_a_pull_policy_is_read(keys: str, policy: PullPolicy) -> None:
         ("logging: {options: {max-size: 1g}}", "no more than 10m of a task's output are kept"),
         ("ports: [{target: 5, published: 5, protocol: sctp}]", "sctp is not carried"),
         ("volumes: ['/a:/b:z']", "the option z has no effect, the path keeps its label"),
-        ("networks: {default: {ipv4_address: 10.0.0.5}}", "services.web.networks.default.ipv4_address: has no effect"),
+        ("networks: {default: {ipv6_address: fd00::5}}", "services.web.networks.default.ipv6_address: has no effect"),
     ],
 )
 def test_what_is_taken_otherwise_than_written_is_said(keys: str, part: str) -> None:
