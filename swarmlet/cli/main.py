@@ -56,7 +56,6 @@ HINTS = {
     **dict.fromkeys(("ps", "task"), "`swarmlet tasks`"),
     **dict.fromkeys(("ls", "list", "service"), "`swarmlet services`"),
     "stack": "`swarmlet stacks`",
-    "network": "`swarmlet networks`",
     **dict.fromkeys(("up", "apply"), "`swarmlet deploy STACK compose.yaml`"),
     "run": "`swarmlet deploy STACK compose.yaml`, or `swarmlet job run STACK.JOB`",
     "start": "`swarmlet scale STACK.SERVICE 1`",
@@ -70,6 +69,7 @@ HINTS = {
     "init": "`bootstrap` in the first node's configuration: see 'swarmlet config example'",
 }
 """What people type who know other tools, and what it is called here: hidden commands that name the right one."""
+ALIASES = {"network": "networks"}
 
 
 @cache
@@ -135,7 +135,8 @@ class Tree(TyperGroup):
         self.commands = dict.fromkeys([*PLACES, *HINTS])  # type: ignore[assignment]
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        return _loaded(cmd_name) if cmd_name in self.commands else None
+        name = ALIASES.get(cmd_name, cmd_name)
+        return _loaded(name) if name in self.commands else None
 
 
 def _hint(context: typer.Context) -> None:

@@ -105,3 +105,10 @@ def test_who_asks_for_help_with_completion_gets_nothing_installed(tmp_path: Path
 
     assert "Usage" in done.stdout
     assert list(tmp_path.iterdir()) == []
+
+
+def test_network_is_another_word_for_networks() -> None:
+    result = CliRunner().invoke(main.app, ["network", "--help"])
+
+    assert result.exit_code == 0
+    assert "Which services find each other" in result.output
