@@ -118,6 +118,7 @@ KINDS: Mapping[str, Kind] = {
         Kind(objects.PORTS, objects.PortsTaken),
         Kind(objects.ADDRESSES, objects.VirtualAddress, owners=(OF_SERVICE,), writer=Writer.LEADER, since=4),
         Kind(objects.SUBNETS, objects.Subnet, owners=(OF_NODE,), writer=Writer.LEADER, since=5, of_nodes=True),
+        Kind(objects.RELEASED, objects.ReleasedAddress, (Index("kind"),), writer=Writer.LEADER, since=7),
         Kind(objects.ASLEEP, objects.Asleep, owners=(OF_SERVICE,), since=5),
         Kind(ROLLOUTS, Rollout, owners=(OF_SERVICE,)),
         Kind(HISTORY, Revision, (Index("service", by="number"),), (OF_SERVICE,), OF_SPEC),

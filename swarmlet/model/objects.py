@@ -24,6 +24,7 @@ VOTERS = "voters/"
 PORTS = "ports/"
 ADDRESSES = "addresses/"
 SUBNETS = "subnets/"
+RELEASED = "released/"
 ASLEEP = "asleep/"
 TEMPLATES = "templates/"
 """Of tasks, and in services and their revisions; and the files in them: see `references`."""
@@ -159,6 +160,15 @@ class Subnet(Stored, key=SUBNETS + "{subnet}"):
     subnet: str
     """Its first address, as in 10.210.7.0; it has `SUBNET_ADDRESSES`."""
     node: NodeId
+
+
+class ReleasedAddress(Stored, key=RELEASED + "{address}"):
+    """A virtual address or a subnet whose owner is gone. Somebody may remember it, so other owners get it last."""
+
+    address: str
+    kind: str
+    """`ADDRESSES` or `SUBNETS`."""
+    owner: str
 
 
 class Asleep(Stored, key=ASLEEP + "{service}"):

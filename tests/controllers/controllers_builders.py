@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmlet.admission import Refused
 from swarmlet.controllers import Outcome
 from swarmlet.controllers.isolation import ServiceFault, isolated
-from swarmlet.controllers.outcome import Situation
+from swarmlet.controllers.outcome import DEFAULT_SETTINGS, ControllerSettings, Situation
 from swarmlet.controllers.passes import Passes
 from swarmlet.controllers.reconcile import reconcile
 from swarmlet.controllers.stacks import commands as stacks_controller
@@ -136,6 +136,7 @@ class FakeCluster:
     leapt_at: float = 0.0
     unused_s: dict[ServiceId, float] = field(default_factory=dict)
     """For how long nobody has used services that may sleep."""
+    settings: ControllerSettings = DEFAULT_SETTINGS
     level: int = LEVEL
     """The feature level that was agreed on before; one in the store comes after it."""
     refused: list[Transaction] = field(default_factory=list)
@@ -208,6 +209,7 @@ class FakeCluster:
             hosts_there=frozenset(self.hosts_there),
             listening_since=listening_since,
             leases=leases,
+            settings=self.settings,
             unused_s=self.unused_s,
             leapt_at=self.leapt_at,
         )

@@ -1,12 +1,15 @@
 """Which service has which virtual address."""
 
+import pytest
 from controllers_builders import FakeCluster, a_service, a_stack
+from msgspec.structs import replace
 
+from swarmlet.controllers import addresses as giving
 from swarmlet.controllers.addresses import given_addresses, given_subnets
-from swarmlet.model.ids import ServiceId
-from swarmlet.model.objects import ADDRESSES
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import ADDRESSES, RELEASED, Subnet
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Delete
+from swarmlet.model.transaction import Delete, write
 
 SMALL = "10.211.0.0/29"
 """Five addresses besides the network's own, the name server's and the last one."""
@@ -70,3 +73,55 @@ def test_another_range_brings_other_addresses() -> None:
     assert after.keys() == before.keys()
     assert all(address.startswith("10.212.0.") for address in after.values())
     assert not given_addresses(state, "10.212.0.0/24")
+
+
+def only(cluster: FakeCluster, names: str) -> dict[str, str]:
+    """Deploys a service for each letter. Their addresses, once the leader has nothing left to do."""
+    cluster.deploy(a_stack(*map(a_service, names)))
+    cluster.settle()
+    return {service[-1]: address for service, address in addresses(cluster.state).items()}
+
+
+def with_ranges() -> FakeCluster:
+    cluster = FakeCluster.of("one")
+    cluster.settings = replace(cluster.settings, virtual_addresses=SMALL, task_addresses="10.210.0.0/23")
+    return cluster
+
+
+def test_a_removed_services_address_is_given_to_others_last_and_the_oldest_first() -> None:
+    cluster = with_ranges()
+
+    given = [only(cluster, name)[name] for name in "abcdefg"]
+
+    assert len(set(given[:5])) == 5
+    assert given[5:] == given[:2]
+
+
+def test_a_service_that_comes_back_has_its_address_again() -> None:
+    cluster = with_ranges()
+    before = only(cluster, "vwxyz")
+    only(cluster, "v")
+
+    assert only(cluster, "abcvz")["z"] == before["z"]
+    assert not cluster.state.tables[RELEASED].objects
+
+
+def test_only_the_latest_released_addresses_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(giving, "RELEASED_MAX", 2)
+    cluster = with_ranges()
+
+    for name in "abcde":
+        only(cluster, name)
+
+    assert {each.value.owner for each in cluster.state.tables[RELEASED].objects.values()} == {"web.c", "web.d"}
+
+
+@pytest.mark.parametrize("forgotten", ["10.210.0.0", "10.210.1.0"])
+def test_a_forgotten_nodes_subnet_is_not_the_next_nodes(forgotten: str) -> None:
+    cluster = with_ranges()
+    assert cluster.commit(write(Subnet(subnet=forgotten, node=NodeId("gone")), None))
+
+    cluster.settle()
+
+    assert cluster.state.tables[RELEASED].objects.keys() == {forgotten}
+    assert [cluster.state.subnet_of(node) in (None, forgotten) for node in cluster.state.nodes] == [False]
