@@ -71,6 +71,7 @@ from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.security.seal import DatagramSealer
 from swarmlet.security.vault import Vault
 from swarmlet.storage import DataDirectory, RaftStorage, finish_setting_aside
+from swarmlet.traffic.egress.policy import EGRESS_SINCE
 from swarmlet.traffic.feeder import Traffic
 from swarmlet.traffic.messages import Setup, version_of
 from swarmlet.traffic.names.fences import SHUT_IN_LINKS
@@ -401,7 +402,8 @@ class Agent:
             return ENGINES_CHOICE  # an older agent may come back here
         stored = state.services.get(service)
         links = SHUT_IN_LINKS if stored is not None and stored.value.spec.isolated else ""
-        return ContainerNetwork(self._names_at, own_subnet(state, self.node_id, self._containers), links)
+        subnet = own_subnet(state, self.node_id, self._containers)
+        return ContainerNetwork(self._names_at, subnet, links, forwards_dns=state.level >= EGRESS_SINCE)
 
     def _why_no_vip(self, address: str) -> str:
         state, observed = self.consensus.replica.state, self.membership.observed()

@@ -140,7 +140,9 @@ class _Trace:
                 yield Step("name", f"{other.id} is called so, but is in {theirs}: name one in both", passes=False)
                 return
         yield from self._to_outside(name)
-        yield Step("name", f"no service is called {name}: the node's own name servers are asked")
+        own = ", ".join(self._task.template.options.dns)
+        servers = f"the name servers of its dns ({own})" if own else "the node's own name servers"
+        yield Step("name", f"no service is called {name}: {servers} are asked")
 
     def _to_address(self) -> Iterator[Step]:
         host = self._to.host

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from podman_service import KNOWN_TO_THE_HOST, PodmanService
 from runtime_builders import World, a_spec, all_lines, eventually, seen, started, texts
 
+from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.runtime.interface import ContainerNetwork, ContainerSpec
 
 SUBNET = ContainerNetwork(subnet="10.210.7.0/24")
@@ -146,3 +147,44 @@ async def test_a_service_may_be_called_as_another_machine_in_the_hosts_file(
     await eventually(is_over)
     assert "localhost" in await hosts()
     assert KNOWN_TO_THE_HOST not in await hosts()
+
+
+async def test_the_engine_does_not_give_a_removed_containers_address_to_the_next_one(podman: World) -> None:
+    """It goes round the subnet, also where the bridge was gone meanwhile. We rely on that (decision 160)."""
+    given = set()
+    for _ in range(3):
+        container = await started(podman, a_networked(podman))
+        given.add((await seen(podman.runtime, container)).address)
+        await podman.runtime.remove(container)
+
+    assert len(given) == 3
+
+
+async def lines_of(world: World, path: str, network: ContainerNetwork, options: ContainerOptions) -> list[list[str]]:
+    """The words of a file in a container."""
+    spec = a_spec(world, f"cat {path}; echo end; exec sleep 600", options=options)
+    container = await started(world, replace(spec, network=network))
+
+    async def is_printed() -> bool:
+        return "end" in texts(await all_lines(world.runtime, container))
+
+    await eventually(is_printed)
+    return [line.split() for line in texts(await all_lines(world.runtime, container))[:-1]]
+
+
+@pytest.mark.parametrize(("mode", "address"), [(NetworkMode.BRIDGE, "10.210.7.1"), (NetworkMode.HOST, "127.0.0.1")])
+async def test_host_gateway_is_the_node(podman: World, mode: NetworkMode, address: str) -> None:
+    options = ContainerOptions(network=mode, extra_hosts=("host.docker.internal:host-gateway",))
+
+    lines = await lines_of(podman, "/etc/hosts", SUBNET, options)
+
+    assert [words[0] for words in lines if "host.docker.internal" in words] == [address]
+
+
+async def test_the_nodes_name_server_is_the_only_one_and_names_are_asked_as_they_are(podman: World) -> None:
+    network = replace(SUBNET, name_server="10.211.0.1", forwards_dns=True)
+    options = ContainerOptions(dns=("192.0.2.53",), dns_search=("corp.example",), dns_options=("timeout:1",))
+
+    lines = await lines_of(podman, "/etc/resolv.conf", network, options)
+
+    assert sorted(map(" ".join, lines)) == ["nameserver 10.211.0.1", "options timeout:1 ndots:0", "search corp.example"]

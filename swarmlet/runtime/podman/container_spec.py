@@ -21,7 +21,6 @@ from swarmlet.model.spec import Mount, MountKind, Resources, TaskTemplate
 from swarmlet.runtime.interface import (
     LOG_BYTES_MAX,
     NAME_SERVER_LABEL,
-    ContainerNetwork,
     ContainerSpec,
     identity_labels,
     target_ports,
@@ -61,8 +60,8 @@ def container_payload(
         "restart_policy": "no",
         "healthconfig": {"Test": ["NONE"]},
         "stop_timeout": math.ceil(template.stop_grace_period_s),
-        **(name_resolution(spec.network) if template.options.network is NetworkMode.BRIDGE and not spec.pod else {}),
         **_options(template.options, spec.devices),
+        **(name_resolution(spec) if template.options.network is NetworkMode.BRIDGE and not spec.pod else {}),
         **(on_bridge(network, spec) if template.options.network is NetworkMode.BRIDGE else _without_own(template)),
     }
     if template.entrypoint is not None:
@@ -107,13 +106,16 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
     return _asked_for(wanted)
 
 
-def name_resolution(network: ContainerNetwork) -> dict[str, Any]:
+def name_resolution(spec: ContainerSpec) -> dict[str, Any]:
     """Of a container or a pod. As Docker has it, a name without dots is asked for as it is, before the host's search
     domains are tried, and the host's /etc/hosts is for the host alone: older engines pass that over."""
+    network, options = spec.network, spec.template.options
     if not network.name_server:
         return {}
     of_container, of_pod = {"base_hosts_file": "none"}, {"hostsFile": "none"}  # since Podman 5.0, and 5.4
-    return {"dns_server": [network.name_server], "dns_option": ["ndots:0"], **of_container, **of_pod}
+    servers = [network.name_server] if network.forwards_dns or not options.dns else list(options.dns)
+    ndots = [] if any(each.startswith("ndots:") for each in options.dns_options) else ["ndots:0"]
+    return {"dns_server": servers, "dns_option": [*options.dns_options, *ndots], **of_container, **of_pod}
 
 
 def on_bridge(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:

@@ -208,7 +208,7 @@ class PodmanRuntime:
     async def _make_at_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> Reply:
         if not spec.pod:
             return await self._engine.call("POST", "/containers/create", body=payload)
-        own = {**name_resolution(spec.network), "sysctl": self._networks.sysctls(network), **on_bridge(network, spec)}
+        own = {**name_resolution(spec), "sysctl": self._networks.sysctls(network), **on_bridge(network, spec)}
         async with self._pods.present(spec.pod, network, own) as name:
             return await self._engine.call("POST", "/containers/create", body=in_pod(payload, name))
 

@@ -18,11 +18,17 @@ from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.service.container import HOST_GATEWAY
 from swarmlet.model.spec import WILDCARDS
 from swarmlet.model.state import ClusterState
-from swarmlet.traffic.egress.policy import ANY_NODE, NOTHING_ASKED, OWN_NODE, EgressPolicy, OpenPort, ServiceEgress
+from swarmlet.traffic.egress.policy import (
+    ANY_NODE,
+    DNS_PORT,
+    NOTHING_ASKED,
+    OWN_NODE,
+    EgressPolicy,
+    OpenPort,
+    ServiceEgress,
+)
 from swarmlet.traffic.routes import RouteTable
 from swarmlet.traffic.table import ANY_PORT, BACKEND, NO_ROUTE, PublishedAddress
-
-DNS_PORT = 53
 
 
 class EgressBuilder:

@@ -16,6 +16,7 @@ from swarmlet.traffic.table import ANY_PORT
 
 EGRESS_SINCE = 7
 """The feature level from which on nodes have a policy: below it no file can ask for a node's port."""
+DNS_PORT = 53
 ANY_NODE, OWN_NODE = "", "own"
 
 

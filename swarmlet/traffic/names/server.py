@@ -16,7 +16,7 @@ from dnslib import RCODE, DNSRecord
 
 from swarmlet.model.ids import Address
 from swarmlet.traffic.callers import may_call
-from swarmlet.traffic.egress.policy import EgressPolicy
+from swarmlet.traffic.egress.policy import DNS_PORT, EgressPolicy
 from swarmlet.traffic.names.answers import Elsewhere, answer, failed, fitting
 from swarmlet.traffic.names.directory import Directory, NamedService
 from swarmlet.traffic.names.upstream import LENGTH, UpstreamResolver
@@ -33,6 +33,8 @@ ANSWERS_KEPT_MAX = 10_000
 STREAM_IDLE_S = 10.0
 STREAMS_OF_A_TASK_MAX = 64
 """Resolvers have one for each question that is open."""
+DOCKERS_NAME_SERVER = "127.0.0.11"
+"""Stands for this one."""
 RECORDS = slice(6, 8)
 """Where an answer says how many it has (RFC 1035, section 4.1.1)."""
 
@@ -65,6 +67,18 @@ class Known:
         """With the virtual address in place of a fixed one."""
         virtual = self.egress.of(client.id).fixed.get(asked.host) if client is not None else None
         return asked if virtual is None else Address(virtual, asked.port)
+
+    def name_servers(self, client: NamedService, at: str) -> list[str]:
+        """Those of its `dns`, as this node reaches them: loopback is the task at `at` itself. The node reaches all
+        services, so those are left out that the task may not call."""
+        found = []
+        for written in self.egress.of(client.id).name_servers:
+            host = self.translated(Address(written, DNS_PORT), client).host
+            if (service := self.at(host)) is not None:
+                found += [service.address] if self.may_call(service, DNS_PORT, at, client) else []
+            elif host != DOCKERS_NAME_SERVER and not self.directory.has(host):
+                found.append(at if host.startswith("127.") or host == "::1" else host)
+        return found
 
     def callers_of(self, service: NamedService) -> tuple[AllowedCaller, ...] | None:
         route = self._table.routes.get(PublishedAddress(service.address, ANY_PORT))
@@ -195,7 +209,8 @@ class NameServer:
         """None: there is nothing to say."""
         found = self._answer(data, client, at)
         if found is Elsewhere.FORWARD:
-            found = await self._upstream.ask(data, by_stream=by_stream) or failed(DNSRecord.parse(data), RCODE.SERVFAIL)
+            said = await self._upstream.ask(data, by_stream=by_stream, servers=self._known.name_servers(client, at))
+            found = said or failed(DNSRecord.parse(data), RCODE.SERVFAIL)
         return found if isinstance(found, bytes) else None
 
     def _answer(self, data: bytes, client: NamedService, at: str) -> bytes | Elsewhere:

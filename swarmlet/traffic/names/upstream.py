@@ -2,6 +2,7 @@
 
 Rules:
 - They are those of /etc/resolv.conf, in their order, each for `ANSWER_WITHIN_S`, all of them `ROUNDS` times.
+- A service's own servers (`dns`) take their place. What these answer is kept apart from what others do.
 - Equal questions are asked once while they wait for an answer, and for as long as that may be kept: `KEPT_S_MAX`.
 - An answer that was too long for a datagram goes on as it is, marked as cut off: the client asks again by a stream.
 """
@@ -9,6 +10,7 @@ Rules:
 import asyncio
 import struct
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from dnslib import DNSError, DNSRecord
@@ -44,16 +46,16 @@ class UpstreamResolver:
     async def close(self) -> None:
         await self._scope.close()
 
-    async def ask(self, query: bytes, *, by_stream: bool = False) -> bytes | None:
-        """None where nobody answers."""
-        key = bytes([by_stream]) + query[2:]
+    async def ask(self, query: bytes, *, by_stream: bool = False, servers: Sequence[str] = ()) -> bytes | None:
+        """None where nobody answers. `servers`: instead of the host's."""
+        key = " ".join(servers).encode() + bytes([by_stream]) + query[2:]
         until, answer = self._kept.get(key, (0.0, b""))
         if until < time.monotonic():
             found = self._waiting.get(key)
             if found is None:
                 if len(self._waiting) >= WAITING_MAX:
                     return None
-                found = self._waiting[key] = self._scope.spawn(self._ask_all(query, by_stream))
+                found = self._waiting[key] = self._scope.spawn(self._ask_all(query, by_stream, servers))
                 found.add_done_callback(lambda task: self._answered(key, task))
             answer = await asyncio.shield(found) or b""  # type: ignore[arg-type]  # typeshed wants no None there
         return query[:2] + answer if answer else None
@@ -67,9 +69,9 @@ class UpstreamResolver:
             if len(self._kept) > KEPT_MAX:
                 del self._kept[next(iter(self._kept))]
 
-    async def _ask_all(self, query: bytes, by_stream: bool) -> bytes | None:
+    async def _ask_all(self, query: bytes, by_stream: bool, servers: Sequence[str]) -> bytes | None:
         ask = _ask_by_stream if by_stream else _ask
-        for server in self._servers() * ROUNDS:
+        for server in ([*servers] or self._servers()) * ROUNDS:
             try:
                 async with asyncio.timeout(ANSWER_WITHIN_S):
                     return (await ask(query, server, self._port))[2:]

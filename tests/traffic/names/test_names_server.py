@@ -13,6 +13,7 @@ from test_names_directory import DB, WEB
 from traffic_builders import until
 
 from lab.ports import a_free_port
+from swarmlet.traffic.egress.policy import EgressPolicy, ServiceEgress
 from swarmlet.traffic.names import server as name_server
 from swarmlet.traffic.names import upstream
 from swarmlet.traffic.names.directory import Directory
@@ -97,6 +98,29 @@ async def test_services_are_answered_here_and_all_else_elsewhere(tmp_path: Path)
         assert str((await bench.ask("example.org")).rr[0].rdata) == "192.0.2.1"
         await asyncio.gather(*(bench.ask("example.org") for _ in range(20)))
         assert bench.elsewhere.asked == 1, "one answer serves all who ask the same at once"
+
+
+async def test_a_services_own_name_servers_are_asked_instead_of_the_nodes(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        await bench.ask("example.org")
+        (tmp_path / "resolv.conf").write_text("")
+        bench.known.egress = EgressPolicy(services={WEB.id: ServiceEgress(name_servers=(HOME,))})
+
+        assert str((await bench.ask("db")).rr[0].rdata) == DB.address
+        assert str((await bench.ask("example.org")).rr[0].rdata) == "192.0.2.1"
+        assert bench.elsewhere.asked == 2, "what one server said is not taken for another one's answer"
+
+
+def test_own_name_servers_are_those_that_the_task_itself_would_reach() -> None:
+    known, stranger = Known(ReceivedTable()), DB._replace(networks={"elsewhere": ()})
+    written = ("172.20.0.2", "127.0.0.1", "127.0.0.11", "192.0.2.53")
+    known.egress = EgressPolicy(services={WEB.id: ServiceEgress((), {"172.20.0.2": DB.address}, written)})
+
+    known.learn(Directory((WEB, DB)))
+    assert known.name_servers(WEB, "10.210.7.2") == [DB.address, "10.210.7.2", "192.0.2.53"]
+
+    known.learn(Directory((WEB, stranger)))
+    assert known.name_servers(WEB, "10.210.7.2") == ["10.210.7.2", "192.0.2.53"]
 
 
 async def test_a_task_that_is_not_known_yet_is_waited_for(tmp_path: Path) -> None:
