@@ -105,15 +105,15 @@ class Agent:
         virtual, self._names_problem = virtual_addresses(config), ""
         if virtual and (own := network_within(virtual, ROUTES.read_text())):
             self._names_problem = (
-                f"services have no names on this node: proxy.virtual_addresses ({virtual}) has a network of this host "
-                f"in it ({own}), choose another range on all nodes"
+                f"services have no names on this node: proxy.virtual_addresses ({virtual}) overlaps a network of this "
+                f"host ({own}), choose another range on all nodes"
             )
             virtual = ""
         self._containers = config.proxy.task_addresses if virtual else ""
         if self._containers and (own := network_within(self._containers, ROUTES.read_text())):
             self._names_problem = (
-                f"tasks here have no addresses that other nodes know: proxy.task_addresses ({self._containers}) has a "
-                f"network of this host in it ({own}), choose another range on all nodes"
+                f"tasks here have no addresses that other nodes know: proxy.task_addresses ({self._containers}) "
+                f"overlaps a network of this host ({own}), choose another range on all nodes"
             )
             self._containers = ""
         self._names_at = name_server_of(virtual) if virtual else ""
@@ -385,6 +385,8 @@ class Agent:
             except SwarmletError as error:
                 log.info("waiting_for_a_leader", error=str(error))
                 await asyncio.sleep(LEADER_RETRY_S)
+        if self._containers:
+            await self.traffic.wait_for_process()
         is_first = True
         with listening(self.consensus.replica.changed) as changed:
             while True:

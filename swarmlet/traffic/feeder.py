@@ -105,6 +105,7 @@ class Traffic:
         if setup.virtual:
             self._has_ports.set()  # tasks ask for names from their first moment
         self._needs_pass = Signal()
+        self._has_met_process = asyncio.Event()
         self._process: asyncio.StreamWriter | None = None
         self._outdated: asyncio.StreamWriter | None = None
         """The process that is to have a successor; it may be the one that is told all."""
@@ -151,6 +152,11 @@ class Traffic:
         """This agent has made sure that it knows all that is agreed."""
         self._is_certain = True
         self._needs_pass.set()
+
+    async def wait_for_process(self) -> None:
+        """After a host's boot the kernel has no rules for containers until the process runs. Waits `PATIENCE_S` at
+        most: tasks have to run without it, too, and `problems` says then that it is missing."""
+        await wait_at_most(self._has_met_process, PATIENCE_S)
 
     def renew_certificates(self) -> None:
         if self._process is not None:
@@ -412,6 +418,7 @@ class Traffic:
 
     def _on_setup(self, process: asyncio.StreamWriter, setup: tuple[Any, ...]) -> None:
         self._is_expected = False
+        self._has_met_process.set()
         self._outdated = process if setup != self._setup else None
         self._ask_for_successor()
         if setup[0].partition("/")[2] == self._setup.version.partition("/")[2]:

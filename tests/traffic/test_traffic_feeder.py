@@ -74,6 +74,27 @@ async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_the
             await running
 
 
+async def test_tasks_wait_for_the_process_that_holds_their_rules_but_not_for_ever(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
+    contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
+    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: (), lambda: ("log", 1, ""))
+    monkeypatch.setattr(feeder, "PATIENCE_S", 0.0)
+    await traffic.wait_for_process()
+
+    monkeypatch.setattr(feeder, "PATIENCE_S", 30.0)
+    traffic._has_ports.set()
+    running = asyncio.create_task(traffic.run(ClusterState, ObservedState, dict))
+    try:
+        await traffic.wait_for_process()
+        assert traffic._process is not None
+    finally:
+        running.cancel()
+        with suppress(asyncio.CancelledError):
+            await running
+
+
 def _status(port: int, name: str) -> int | None:
     """None: nobody listens."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)

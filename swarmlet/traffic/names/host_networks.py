@@ -4,18 +4,19 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
+CATCH_ALL_BITS = 8
 ROUTES = Path("/proc/net/route")
 OWN = "sw-"
 """What the names of tasks' bridges begin with (`runtime.podman.networks`)."""
 
 
 def network_within(virtual: str, routes: str) -> str:
-    """The first one in the range; empty where none is.
+    """The first one that overlaps the range; empty where none is.
 
-    A wider route, as to all of 10.0.0.0/8, says of no address that it is in use.
+    A route to all of 10.0.0.0/8, or a wider one, says of no address that it is in use.
     """
-    within = (found for link, found in _networks(routes) if found.subnet_of(IPv4Network(virtual)) and link[:3] != OWN)
-    return str(next(within, ""))
+    used = (found for link, found in _networks(routes) if found.prefixlen > CATCH_ALL_BITS and link[:3] != OWN)
+    return str(next((each for each in used if each.overlaps(IPv4Network(virtual))), ""))
 
 
 def network_of(address: str, routes: str) -> IPv4Network | None:

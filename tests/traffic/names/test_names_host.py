@@ -3,6 +3,7 @@
 from own_network import said_in_own_network
 
 from swarmlet.model.ids import ServiceId
+from swarmlet.traffic.egress.policy import EgressPolicy
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.host import HostNames
 from swarmlet.traffic.table import ReceivedTable, Stamp
@@ -20,6 +21,17 @@ async def test_nobody_is_forgotten_for_an_agent_that_has_just_started() -> None:
 
     names.learn_clients({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
     assert names.told[1] == ({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
+
+
+async def test_an_agent_that_has_just_started_does_not_replace_the_egress_policy() -> None:
+    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
+    names.learn_services(Stamp(("log", 1, ""), 1), True, (tuple(WEB),))
+    policy = EgressPolicy(nodes=("192.0.2.1",))
+    names.learn_egress(policy, True)
+
+    names.learn_egress(EgressPolicy(), False)
+
+    assert names.told[3] == (policy, True)
 
 
 ASKS_AT_ONCE = """

@@ -89,7 +89,10 @@ eth1	0005D30A	00000000	0001	0	0	0	00FFFFFF	0	0	0
 """
 
 
-@pytest.mark.parametrize(("virtual", "found"), [("10.211.0.0/16", "10.211.5.0/24"), ("10.212.0.0/16", "")])
+@pytest.mark.parametrize(
+    ("virtual", "found"),
+    [("10.211.0.0/16", "10.211.5.0/24"), ("10.211.5.64/26", "10.211.5.0/24"), ("10.212.0.0/16", "")],
+)
 def test_a_range_that_the_host_uses_itself_is_found(virtual: str, found: str) -> None:
     assert network_within(virtual, ROUTES) == found
 
