@@ -1,90 +1,128 @@
 """Connections that the kernel takes from task to task by a service's name, beside HAProxy and beside no proxy.
 
-`scripts/bench direct`, as root, in a network of its own: wrk in one container calls nginx in another. The rules are
-those that a traffic process writes where `proxy.direct` is set. All take turns within a round.
+`scripts/bench direct`, as root, in a network of its own: wrk in one container calls nginx in another. By name it meets
+all rules that a traffic process writes where `proxy.direct` is set, and no process that could carry it instead. HAProxy
+and the call by address meet none of these rules, only an engine's masquerade. All take turns each second.
 """
 
 import argparse
 import os
+import statistics
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from functools import partial
 
+import uvloop
+
+from benchmarks.dns import address_of
 from benchmarks.proxy import HAPROXY_CONFIG, NGINX, requests_per_s
 from benchmarks.report import Row, finish, row
 from lab.bridge import inside, join
 from lab.cluster import eventually
 from lab.workspace import Workspace
-from swarmlet.model.ids import Address
-from swarmlet.traffic.names.direct import DirectClient, Straight, Way
-from swarmlet.traffic.names.host_rules import DesiredRules, HostRules
+from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
+from swarmlet.traffic.egress.policy import EgressPolicy
+from swarmlet.traffic.kernel_path.keeper import KernelPath
+from swarmlet.traffic.names.directory import Directory, NamedService
+from swarmlet.traffic.names.host_rules import DesiredRules, HostRules, remove_rules
+from swarmlet.traffic.names.nftables import Nftables
+from swarmlet.traffic.table import ANY_PORT, PublishedAddress, ReceivedTable, Route, RoutedEndpoint, Stamp, Update
 
 OWN_NETWORK = "SWARMLET_BENCH_NETWORK"
-SUBNET, VIRTUAL = "10.210.7.0/24", "10.211.0.0/16"
+SUBNET, CONTAINERS, VIRTUAL, PORT = "10.210.7.0/24", "10.210.0.0/16", "10.211.0.0/16", 8423
 CALLER, CALLED = 2, 3
-NAMED, HAPROXY, STRAIGHT = Address("10.211.0.1", 80), Address("10.210.7.1", 9101), Address("10.210.7.3", 80)
+NAMED, HAPROXY, STRAIGHT = Address(address_of(0), 80), Address("10.210.7.1", 9101), Address("10.210.7.3", 80)
 MANY, FEW, TASKS_EACH, CHANGES = 1_000, 10, 10, 100
-CLIENTS = {DirectClient(f"10.210.7.{number}", 0) for number in range(2, 250)}
+LINKED = frozenset(f"10.210.{number}.0/24" for number in range(100, 200))
+STAMP = Stamp(("bench", 0, ""), 1)
+EGRESS = EgressPolicy(nodes=("192.0.2.1",))
 NEW = ("-H", "Connection: close")
+OF_AN_ENGINE = f"""table ip engine {{
+  chain out {{ type nat hook postrouting priority 100; ip saddr {SUBNET} ip daddr != {SUBNET} masquerade; }}
+}}"""
 
 
-def told(services: int, changed: str = "") -> DesiredRules:
-    """The first service is the one that is asked; `changed` is a task of the last one."""
-    ways = {Way(NAMED.host, (STRAIGHT.host,), (0,))}
-    for number in range(1, services):
-        tasks = [f"10.210.8.{number % 200 + task}" for task in range(TASKS_EACH)]
-        if changed and number == services - 1:
-            tasks[0] = changed
-        ways.add(Way(f"10.211.{1 + number // 250}.{1 + number % 250}", tuple(tasks), (0,)))
-    return DesiredRules(False, 0, SUBNET, None, {}, Straight(1, frozenset((*ways, *CLIENTS))))
+def route_of(service: int, changed: str = "") -> dict[PublishedAddress, Route]:
+    """The first service is nginx; all others have their tasks on a hundred other nodes. `changed`: its first task."""
+    numbers = range(service * TASKS_EACH, (service + 1) * TASKS_EACH)
+    first, *others = (
+        (f"10.210.{100 + each % 100}.{2 + each // 100}" for each in numbers) if service else [STRAIGHT.host]
+    )
+    tasks = (
+        RoutedEndpoint(NodeId(""), TaskId(at), ANY_PORT, None, own_address=at) for at in (changed or first, *others)
+    )
+    return {PublishedAddress(address_of(service), ANY_PORT): Route(ServiceId(f"bench.s{service}"), tuple(tasks))}
 
 
-def milliseconds_a_change(rules: HostRules) -> list[float]:
-    """Of one task's address, until the kernel has it."""
-    wanted = [told(MANY, f"10.210.9.{number + 1}") for number in range(CHANGES)]
-    found = []
-    for each in wanted:
+class ProgrammedHost:
+    """What a traffic process does to the kernel."""
+
+    def __init__(self, services: int) -> None:
+        routes = {published: route for each in range(services) for published, route in route_of(each).items()}
+        named = [NamedService(route.service, at.host_address, {"bench": ()}) for at, route in routes.items()]
+        self._directory = Directory(named, {f"10.210.7.{CALLER}": named[1].id, STRAIGHT.host: named[0].id})
+        self._table, self._rules = ReceivedTable(), HostRules(VIRTUAL, CONTAINERS, PORT, is_direct=True)
+        self._table.take(Update(STAMP, True, True, routes))
+        self._path = KernelPath(self._rules, self._table)
+        self._path.learn_tasks(self._directory, SUBNET, is_on=True)
+        self._path.learn_links(LINKED, LINKED)
+
+    async def program(self) -> None:
+        self._rules.hold(DesiredRules(True, PORT + 1, SUBNET, self._directory.clients, {}, egress=EGRESS))
+        assert not self._rules.problems, self._rules.problems
+        await self._path.write()
+
+    async def milliseconds_a_change(self, number: int) -> float:
+        """From the update of the table until the kernel has it."""
+        address = f"10.210.100.{150 + number}"
+        update = Update(STAMP, True, False, route_of(1 + number, address))
         began = time.perf_counter()
-        rules.hold(each)
-        found.append(1000 * (time.perf_counter() - began))
-    assert not rules.problems, rules.problems
-    return found
+        self._table.take(update)
+        await self._path.write()
+        took_ms = 1000 * (time.perf_counter() - began)
+        asked = f"list map ip swarmlet_{PORT}_direct endpoints"
+        assert f"{address_of(1 + number)} . 0 : {address}" in Nftables().run(asked)
+        return took_ms
 
 
-def measure(rounds: int, seconds: int) -> list[Row]:
-    rules, enter = HostRules(VIRTUAL, "10.210.0.0/16", 8423), inside(CALLER)
-    samples: dict[str, list[float]] = {}
-
-    def take(name: str, at: Address, *words: str) -> None:
-        value = requests_per_s(at, seconds, *words, enter=enter)
-        samples.setdefault(name, []).append(value)
-        print(f"  {name}: {value:.0f}", flush=True)
-
+async def measure(rounds: int, seconds: int) -> list[Row]:
+    many, few = ProgrammedHost(MANY), ProgrammedHost(FEW)
+    turns = (
+        (None, {"kept, HAProxy": (HAPROXY,), "kept, straight": (STRAIGHT,)}),
+        (many, {"kept": (NAMED,), "new, many": (NAMED, *NEW)}),
+        (few, {"new, few": (NAMED, *NEW)}),
+    )
+    Nftables().run(OF_AN_ENGINE)
+    samples = defaultdict[str, list[float]](list)
     for _ in range(rounds):
-        rules.hold(told(MANY))
-        take("kept", NAMED)
-        take("kept, HAProxy", HAPROXY)
-        take("kept, straight", STRAIGHT)
-        take("new, many", NAMED, *NEW)
-        take("new, HAProxy", HAPROXY, *NEW)
-        rules.hold(told(FEW))
-        take("new, few", NAMED, *NEW)
-    rules.hold(told(MANY))
+        taken = defaultdict[str, list[float]](list)
+        for host, calls in turns * seconds:
+            remove_rules(PORT)
+            if host is not None:
+                await host.program()
+            for name, (at, *words) in calls.items():
+                taken[name].append(requests_per_s(at, 1, *words, enter=inside(CALLER)))
+        for name, values in taken.items():
+            samples[name].append(statistics.mean(values))
+        print(*(f"  {name}: {values[-1]:.0f}" for name, values in samples.items()), flush=True)
+    await many.program()
+    changes = [await many.milliseconds_a_change(number) for number in range(CHANGES)]
 
     def beside(title: str, one: str, other: str, peer: str, at_least: float) -> Row:
-        ratios = sorted(ours / theirs for ours, theirs in zip(samples[one], samples[other], strict=True))
-        value = ratios[len(ratios) // 2]
-        return Row(title, round(value, 3), "×", peer, 1.0, f"≥ {at_least:g} ×", value >= at_least, ratios)
+        ratios = [round(ours / theirs, 3) for ours, theirs in zip(samples[one], samples[other], strict=True)]
+        value = statistics.median(ratios)
+        return Row(title, value, "×", peer, 1.0, f"≥ {at_least:g} ×", value >= at_least, ratios)
 
-    kept, new = "requests, connections kept", "requests, a connection each"
+    kept = "requests, connections kept"
     return [
         row(kept, samples["kept"], "/s", peer="HAProxy", peer_samples=samples["kept, HAProxy"]),
         beside(f"{kept}, ratio", "kept", "kept, HAProxy", "HAProxy", 1.6),
-        beside("the same beside no name at all", "kept", "kept, straight", "direct", 0.9),
-        row(new, samples["new, many"], "/s", peer="HAProxy", peer_samples=samples["new, HAProxy"]),
+        beside("the same beside no name and no rules", "kept", "kept, straight", "direct", 0.9),
+        row("requests, a connection each", samples["new, many"], "/s"),
         beside("with 1,000 services beside 10", "new, many", "new, few", "", 0.95),
-        row("a task's address changed among 10,000", milliseconds_a_change(rules), "ms", at_most=2.0),
+        row("a task's address changed among 10,000", changes, "ms", at_most=2.0),
     ]
 
 
@@ -99,7 +137,7 @@ def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
     for at in (STRAIGHT, HAPROXY):
         words = [*inside(CALLER), "busybox", "nc", "-w", "1", at.host, str(at.port)]
         eventually(f"{at} answers", partial(_succeeds, words))
-    return measure(rounds, seconds)
+    return uvloop.run(measure(rounds, seconds))
 
 
 def _succeeds(words: list[str]) -> bool:

@@ -248,6 +248,7 @@ class Agent:
             partial(self.membership.publish, HOST_PORTS_KEY),
         )
         self.sleepers = Sleepers(self.consensus, partial(self.membership.publish, USES_KEY))
+        self.traffic.on_rules_mended = self.node_loop.check_network
         self.traffic.on_use = self.sleepers.used
         self.canaries = CanaryReporter(
             self.traffic.poll_canaries, self.membership.publish_canary, lambda: len(self.membership.members())

@@ -9,6 +9,7 @@ Now and then it also has the engine's firewall rules put back, without which con
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 import structlog
 
@@ -36,6 +37,8 @@ class EngineWatch:
         self._engine_problem = ""
         """Words that stay the same while it lasts; empty while the engine answers."""
         self._network_problem = ""
+        self.network_suspected = asyncio.Event()
+        """Set it to have the engine's rules checked at once."""
         self.networks_mended = 0
         """How often somebody had removed the rules by which containers reach others."""
 
@@ -49,7 +52,10 @@ class EngineWatch:
 
     async def keep_network(self) -> None:
         while True:
-            await asyncio.sleep(NETWORK_INTERVAL_S)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(NETWORK_INTERVAL_S):
+                    await self.network_suspected.wait()
+            self.network_suspected.clear()
             if self._has_tasks() and not self._engine_problem:
                 await self.mend_network()
 

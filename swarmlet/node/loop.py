@@ -158,6 +158,10 @@ class NodeLoop:
             raise NoContainerYet(task, status.message if status else "")
         return self._runtime.logs(runner.known.container, tail, follow)
 
+    def check_network(self) -> None:
+        """Somebody has changed this host's firewall rules: the engine's may be gone."""
+        self._engine.network_suspected.set()
+
     async def run(self) -> None:
         try:
             async with self._around.group as group:

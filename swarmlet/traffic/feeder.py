@@ -39,6 +39,7 @@ from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environment, launch
 from swarmlet.traffic.messages import (
     ALIVE_EVERY_S,
+    RULES_MENDED,
     SOCKET_NAME,
     ControlKind,
     Setup,
@@ -127,6 +128,7 @@ class Traffic:
         """Of the cluster, also where this node does not answer."""
         self.on_use: Callable[[ServiceId], None] = lambda _service: None
         """Told each second of a service that is used and sleeps otherwise."""
+        self.on_rules_mended: Callable[[], None] = lambda: None
         self.on_counted: Callable[[CountsByTask], None] = lambda _counts: None
         self._asked: list[asyncio.Future[tuple[tuple[Any, ...], ...]]] = []
 
@@ -408,7 +410,12 @@ class Traffic:
             case ControlKind.SHOWN:
                 self._on_shown(what[0])
             case ControlKind.LOG:
-                log_told(*what)
+                self._on_log(*what)
+
+    def _on_log(self, level: str, event: str, fields: dict[str, str]) -> None:
+        log_told(level, event, fields)
+        if event == RULES_MENDED:
+            self.on_rules_mended()
 
     def _on_shown(self, ports: tuple[tuple[Any, ...], ...]) -> None:
         asked, self._asked = self._asked, []

@@ -29,6 +29,8 @@ SOCKET_NAME = "traffic.sock"
 MESSAGE_BYTES_MAX = 64 << 20
 """A table of a hundred thousand endpoints has 10 MB."""
 LENGTH = struct.Struct("!I")
+RULES_MENDED = "nftables_mended"
+"""An event of the log on which the agent acts."""
 LOG_LEVELS = frozenset({"debug", "info", "warning", "error", "critical"})
 
 

@@ -23,7 +23,7 @@ from swarmlet.traffic.names.host_rules import remove_rules
 from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.relay import RelayServer
 from swarmlet.traffic.relay_ports import PeerPlace
-from swarmlet.traffic.shown import ShownPort, marked
+from swarmlet.traffic.shown import ShownPort, marked, together
 from swarmlet.traffic.table import ANY_PORT, BACKEND, HERE, PortProblem, PublishedAddress, ReceivedTable, Stamp, Update
 from swarmlet.traffic.to_nodes import ToNodes
 from swarmlet.transport import CannotListen, PeerNetwork
@@ -241,8 +241,9 @@ class DataPlane:
         return {self._setup.relays: self._relay_listener}
 
     def show(self) -> list[ShownPort]:
-        """What the proxy carries."""
-        return marked(self.proxy.show(), self._nodes.unencrypted)
+        """What the proxy carries, and the kernel."""
+        by_kernel = self._names.show() if self._names is not None else []
+        return marked(together((self.proxy.show(), by_kernel)), self._nodes.unencrypted)
 
     # Now and then
 
@@ -250,6 +251,7 @@ class DataPlane:
         counters = counters_of(self.proxy.counters) | counters_of(self._network.counters.relays, "relays_")
         problems = self._budget.problems(time.monotonic())
         if self._names is not None:
+            counters |= self._names.counters
             problems += self._names.problems
         ports = self.proxy.problems()
         if self._envoy is not None and self._envoy.problem:
@@ -271,7 +273,7 @@ class DataPlane:
             sleepers |= self._ingress.sleepers_in_use()
         for service in sleepers:
             self._used(service)
-        self.proxy.tasks.here.tick(self._subnet)
+        self.proxy.tasks.here.tick(self._subnet, self._setup.containers)
         now = time.monotonic()
         if now >= self._lost_check_at:
             self._lost_check_at = now + LOST_CHECK_EVERY_S

@@ -1,7 +1,7 @@
 """Connects to tasks on this node, as their clients where it can: then a task sees who calls, and not this node.
 
 The kernel lets a socket have a foreign address (ip(7), IP_TRANSPARENT); `names.answers_home` brings the answers here.
-Whoever is on one network with the task can't be shown to it: the answers would go there directly, and be a stranger's.
+A task that gets to itself sees this node: it would take its own address for a forged one.
 
 A firewall may still take such packets for forged ones. Where a task again and again answers this node at once, and its
 clients not at all, all tasks see this node for a while.
@@ -13,12 +13,13 @@ import os
 import socket
 import time
 from contextlib import suppress
+from ipaddress import IPv4Network
 
 import structlog
 
 from swarmlet.model.ids import Address
 from swarmlet.traffic.callers import plain
-from swarmlet.traffic.names.answers_home import answers_come_home
+from swarmlet.traffic.names.answers_home import alias_of, answers_come_home
 
 IP_BIND_ADDRESS_NO_PORT = 24
 """linux/in.h: any port, chosen for the very connection."""
@@ -37,16 +38,20 @@ class TasksHere:
         self._loop = asyncio.get_running_loop()
         self._own = ""
         """What the addresses begin with of tasks that can see their clients; empty: none do."""
+        self._tasks = range(0)
+        """The addresses of all tasks, as numbers."""
         self._as_node_until, self._in_a_row = 0.0, 0
         self._answered_at = float("-inf")
         """A client, by its own address."""
 
-    def tick(self, subnet: str) -> None:
-        """To be called now and then. `subnet`: of this node's containers."""
+    def tick(self, subnet: str, containers: str) -> None:
+        """To be called now and then. `subnet`: of this node's containers; `containers`: the range of all."""
         self._own = ""
         with suppress(OSError):  # the kernel can't be asked now
-            if subnet and time.monotonic() >= self._as_node_until and answers_come_home():
+            if subnet and containers and time.monotonic() >= self._as_node_until and answers_come_home():
                 self._own = subnet.removesuffix("0/24")
+                network = IPv4Network(containers)
+                self._tasks = range(int(network[0]), int(network[-1]))
 
     def connect_at_once(self, address: Address, client: str) -> socket.socket | None:
         """None where it would take a wait, or fails: `connect` sees to all that.
@@ -125,7 +130,8 @@ class TasksHere:
             not own
             or not client
             or not address.host.startswith(own)
-            or client.startswith((own, "127."))
+            or client == address.host
+            or client.startswith("127.")
             or ":" in client
         ):
             return None
@@ -134,7 +140,8 @@ class TasksHere:
             made.setblocking(False)
             made.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
             made.setsockopt(socket.SOL_IP, IP_BIND_ADDRESS_NO_PORT, 1)
-            made.bind((client, 0))
+            is_task = int.from_bytes(socket.inet_aton(client)) in self._tasks
+            made.bind((alias_of(client) if is_task else client, 0))
         except OSError:
             made.close()
             return None

@@ -340,7 +340,7 @@ def test_the_kernel_alone_takes_tasks_of_one_node_to_each_other(three_hosts: Clu
     (at,) = (each["address"] for each in agent.get("/v1/networks")["items"] if each["service"] == "shop.cache")
 
     shown = [*agent.host.enter(), "nft", "list", "table", "ip", "swarmlet_8423_direct"]
-    eventually("the kernel knows the way", lambda: f"{at} : goto" in run(*shown, check=False), 60)
+    eventually("the kernel knows the way", lambda: f"{at} . 0 :" in run(*shown, check=False), 60)
     stopped = traffic_processes(agent.data_directory)
     for process in stopped:
         os.kill(process, signal.SIGSTOP)

@@ -97,7 +97,7 @@ async def look():
     assert await reaches_out("friend") and not await reaches_out("web")
     rules.hold(DesiredRules(True, 8424, SUBNET, {}, {}))
     assert not rules.problems, rules.problems
-    proxy.tasks.here.tick(SUBNET)
+    proxy.tasks.here.tick(SUBNET, CONTAINERS)
     proxy.update({})
     proxy.update({PublishedAddress("", 8080): route, PublishedAddress("", 8080, UDP): route})
     after = await seen_through(proxy)
@@ -105,7 +105,7 @@ async def look():
     proxy.tasks.here._answered_at = float("-inf")
     run("sysctl", "-qw", "net.ipv4.conf.all.src_valid_mark=1")
     lost = [await asked("tcp", "198.51.100.1", "ip", "netns", "exec", "client") for _ in range(3)]
-    proxy.tasks.here.tick(SUBNET)
+    proxy.tasks.here.tick(SUBNET, CONTAINERS)
     lost.append(await asked("udp", "198.51.100.1", "ip", "netns", "exec", "client"))
     rules.hold(DesiredRules(True, 8424, SUBNET, {}, {}))
     assert "src_valid_mark" in str(rules.problems)
@@ -122,12 +122,12 @@ finally:
     server.kill()
 NODE = "10.210.7.1"
 assert before == {"tcp": [NODE] * 3, "udp": [NODE] * 3}, before
-assert after == {"tcp": ["198.51.100.9", NODE, NODE], "udp": ["198.51.100.9", NODE, NODE]}, after
+assert after == {"tcp": ["198.51.100.9", "10.210.7.3", NODE], "udp": ["198.51.100.9", "10.210.7.3", NODE]}, after
 print("seen")
 """
 
 
-def test_a_task_sees_its_client_but_for_those_beside_it() -> None:
+def test_a_task_sees_its_client_also_one_on_its_own_bridge() -> None:
     Path("/run/netns").mkdir(exist_ok=True)
     program = f"SERVE, ASK = {SERVE!r}, {ASK!r}\n{HOST}"
     said = said_in_own_network(program)

@@ -120,6 +120,7 @@ class CarriedView(Schema):
     """What it takes to connect, on average."""
     state: str = ""
     """`passed over` after a failure; `silent` where nobody vouches for its node; `unready`; else it has its share:
+    `direct` where the kernel has lately taken clients there (`proxy.direct`; they count in `connected` alone),
     `unencrypted` where the way to its node is (`proxy.unencrypted_networks`), or empty."""
 
 

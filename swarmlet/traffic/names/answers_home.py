@@ -1,9 +1,12 @@
 """Brings answers to this host's foreign sockets home.
 
 What a task says to a client in whose name this host has called it (`tasks_here`) is meant for that client's address,
-and would leave the host. `kernel` marks such packets; a rule and a route of their own make the host take them. Others
+and would leave the host. nftables marks such packets; a rule and a route of their own make the host take them. Others
 may remove these (systemd-networkd does when it starts), so the kernel is asked now and then where it would send such a
 packet: rtnetlink(7).
+
+A client on the task's own bridge would get the answers without the host seeing them. So the bridge hands all that one
+task sends to another to the host, which routes it. Decision record 0156.
 """
 
 import socket
@@ -11,8 +14,12 @@ import struct
 import subprocess
 from pathlib import Path
 
+from swarmlet.traffic.names.conntrack import KERNEL_PATH
+
+ALIASES = "240"
+"""What they begin with: a reserved range (RFC 1112, section 4)."""
 MARK, ROUTES = 0x5377, 5377
-"""Of such packets; and the number of the routing table that is for them."""
+"""Of answers; and the number of the routing table that is for them."""
 FIRST = "1"
 """The rule's place, before those of others, which may be for all packets; none but these packets are its business."""
 ANYWHERE = "192.0.2.1"
@@ -26,6 +33,52 @@ HEAD, ROUTE, ADDRESS, WORD = struct.Struct("IHHII"), struct.Struct("8BI"), struc
 ANSWER_BYTES_MAX = 4_096
 VALID_MARKS = Path("/proc/sys/net/ipv4/conf/all/src_valid_mark")
 WITHIN_S = 10.0
+
+
+def answers(subnet: str) -> str:
+    """For a table of nftables: marks what this node's tasks say to foreign sockets. `subnet`: theirs."""
+    return f"""
+  chain answers {{
+    type filter hook prerouting priority -150;
+    ct mark {KERNEL_PATH:#x} return
+    ip saddr {subnet} ip daddr != {subnet} socket transparent 1 meta mark set {MARK:#x}
+  }}
+"""
+
+
+def alias_of(task: str) -> str:
+    """The address that a foreign socket has in place of a task's own; of a range, the range of these.
+
+    A task's own connections pass this host, too. Where a socket here had the same addresses and ports, even one in
+    TIME_WAIT, the kernel would take the answers for that socket's, and drop them.
+    """
+    return f"{ALIASES}.{task.partition('.')[2]}"
+
+
+def aliases(subnet: str, containers: str) -> str:
+    """For a table of nftables: shows an alias as the task's own address, at a port that is free, and marks the answers.
+    `containers`: the range of all tasks."""
+    own = f"ip saddr & 0.255.255.255 | {containers.partition('.')[0]}.0.0.0"
+    return f"""
+  chain calls {{
+    type nat hook postrouting priority 89;
+    ip saddr {alias_of(containers)} ip daddr {subnet} snat to {own}
+  }}
+  chain answers {{
+    type filter hook prerouting priority -90;
+    ip daddr {alias_of(containers)} ip saddr {subnet} ct direction reply meta mark set {MARK:#x}
+  }}
+"""
+
+
+def by_way_of_the_host(subnet: str, bridge: str) -> str:
+    """For a table of the bridge family. `bridge`: its link address (MAC)."""
+    return f"""
+  chain to_the_host {{
+    type filter hook prerouting priority -300;
+    meta pkttype other ip saddr {subnet} ip daddr {subnet} meta pkttype set host ether daddr set {bridge}
+  }}
+"""
 
 
 def answers_come_home() -> bool:

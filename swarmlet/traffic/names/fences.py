@@ -1,7 +1,7 @@
 """Which containers of one host may talk to each other directly: those whose services share a network. Pure.
 
-Containers of a host have addresses on a bridge, where packets pass between them without ever meeting the host's own
-rules. So these are rules of the bridge, and of the way to it from elsewhere: another bridge, or the host's network. In
+Containers of a host have addresses on a bridge, where packets can pass between them without meeting the host's own
+rules. So these are rules of the bridge, and of the way through the host (`answers_home` sends most packets there). In
 the node's subnet, which is the tasks' alone, a container that is not known (yet) reaches nobody and is reached by
 nobody. Names and published ports lead through the host itself, and are not concerned.
 
@@ -17,6 +17,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.callers import is_one
+from swarmlet.traffic.names.conntrack import KERNEL_PATH
 from swarmlet.traffic.names.directory import Directory, NamedService
 from swarmlet.traffic.table import AllowedCaller
 
@@ -99,6 +100,7 @@ def _on_host(here: str, tasks: Mapping[str, NamedService], ranges: Collection[st
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
     yield "ct state established,related accept"
+    yield f"ct mark {KERNEL_PATH:#x} accept"
     yield f"ip daddr != {here} jump shut_in"
     yield f"ip daddr != {here} accept"
 

@@ -11,25 +11,27 @@ import structlog
 
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.traffic.egress.policy import EgressPolicy
+from swarmlet.traffic.kernel_path.keeper import KernelPath
+from swarmlet.traffic.messages import RULES_MENDED
 from swarmlet.traffic.names.datagrams import TakeDatagram, VirtualDatagrams
-from swarmlet.traffic.names.direct import NOTHING, straight
 from swarmlet.traffic.names.directory import Directory, NamedService
-from swarmlet.traffic.names.host_rules import NAMES, DesiredRules, HostRules
+from swarmlet.traffic.names.host_rules import NAMES, READ_BACK_EVERY_S, DesiredRules, HostRules
 from swarmlet.traffic.names.kernel import name_server_of
 from swarmlet.traffic.names.server import Known, NameServer
 from swarmlet.traffic.names.upstream import UpstreamResolver
 from swarmlet.traffic.names.virtual import VirtualAddresses
+from swarmlet.traffic.shown import ShownPort
 from swarmlet.traffic.table import AllowedCaller, ReceivedTable, Stamp, is_not_older, trimmed
 from swarmlet.transport import CannotListen
 from swarmlet.transport.sockets import open_listener
 from swarmlet.transport.task_scope import TaskScope
 
 ALL_ADDRESSES = "0.0.0.0"
-TICK_S, FIREWALL_EVERY_S = 1.0, 60.0
+FIREWALL_EVERY_S = 60.0
 UNLED_S_MAX = 5.0
-DIRECT_SHUT = (
-    "connections between tasks of this node pass the traffic process, though proxy.direct is set: a firewall of the "
-    "node lets nothing through from one container to another"
+FORWARDING_SHUT = (
+    "a firewall of this node lets nothing through from one task to another, so they don't reach each other's own "
+    "addresses: add 'ip saddr {containers} accept' to its forward chain"
 )
 
 log = structlog.get_logger()
@@ -53,7 +55,7 @@ class HostNames:
         `is_direct`: the kernel may take connections past this process.
         `shared`: as for `VirtualDatagrams`."""
         self.at = Address(ALL_ADDRESSES, port)
-        self._known, self._is_direct = Known(table), is_direct
+        self._known, self._containers = Known(table), containers
         self._directory = self._known.directory
         """As it was told last. It is known once the kernel lets its tasks meet: who is given an address calls it."""
         self._ranges = tuple(IPv4Network(each) for each in (virtual, containers) if each)
@@ -63,7 +65,10 @@ class HostNames:
         self._addresses = VirtualAddresses(self._known, self._server, name_server_of(virtual), take)
         self._datagrams = VirtualDatagrams(self._known, Address(ALL_ADDRESSES, port + 1), take_datagram, shared=shared)
         self._listener: socket.socket | None = None
-        self._rules = HostRules(virtual, containers, port)
+        self._rules = HostRules(virtual, containers, port, is_direct=is_direct)
+        self._kernel_path = KernelPath(self._rules, table) if is_direct else None
+        self._keeping_path: asyncio.Task[None] | None = None
+        self._mended = 0
         self._scope = TaskScope("names")
         self._changed = asyncio.Event()
         self._lacking: dict[str, str] = {}
@@ -73,7 +78,7 @@ class HostNames:
         self._nodes: dict[str, str] = {}
         self._clients: dict[str, ServiceId] = {}
         self._subnet, self._knows_all = "", False
-        self._is_egress_certain = False
+        self._has_egress = self._is_egress_certain = False
         self._held: DesiredRules | None = None
         """What the kernel was last told."""
         self._firewall_at = 0.0
@@ -85,12 +90,14 @@ class HostNames:
             self._listen(inherited)
         await self._reconcile()
         self._scope.spawn(self._keep())
+        if self._kernel_path is not None:
+            self._keeping_path = self._scope.spawn(self._kernel_path.keep())
 
     async def _keep(self) -> None:
-        """Once a second, and at once where tasks come and go."""
+        """Twice a second, and at once where tasks come and go."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(TICK_S):
+                async with asyncio.timeout(READ_BACK_EVERY_S):
                     await self._changed.wait()
             self._changed.clear()
             if self._is_over:
@@ -98,6 +105,7 @@ class HostNames:
             try:
                 await self._reconcile()
                 await self._check_firewall()
+                self._lead_kernel_path()
             except Exception:  # whatever this host's rules are like, the next pass may understand them
                 log.exception("names_not_looked_after")
 
@@ -123,9 +131,13 @@ class HostNames:
             self._datagrams.open()
         except (CannotListen, OSError) as error:
             lacking["services can't be reached by UDP at their names on this node"] = str(error)
-        self._held = self._wanted()
+        had_tasks, self._held = self._held is not None and bool(self._held.tasks), self._wanted()
+        if self._held.tasks and not had_tasks:
+            self._firewall_at = 0.0  # the engine has written its rules by now
         if await asyncio.to_thread(self._rules.hold, self._held):
-            log.warning("nftables_mended", hint="somebody had changed the rules for tasks and virtual addresses")
+            self._mended += 1
+            self._firewall_at = 0.0  # it may have been loaded anew
+            log.warning(RULES_MENDED, hint="somebody had changed the rules for tasks and virtual addresses")
         lacking |= self._rules.problems
         for what, why in lacking.items():
             if self._lacking.get(what) != why:
@@ -139,13 +151,15 @@ class HostNames:
 
     def _wanted(self) -> DesiredRules:
         datagrams = self.at.port + 1 if self._datagrams.is_open else 0
-        tasks = self._directory.clients if self._knows_all else None
-        found = NOTHING
-        # Without an agent nobody says which tasks are gone: then this process tries several.
-        if self._is_direct and not self._rules.is_forwarding_shut and time.monotonic() < self._led_at + UNLED_S_MAX:
-            found = straight(self._known.routes, self._directory, self._subnet) if tasks else NOTHING
-        egress = self._known.egress if self._is_egress_certain else None
-        return DesiredRules(self._listener is not None, datagrams, self._subnet, tasks, self._callers(), found, egress)
+        is_listening, tasks = self._listener is not None, self._directory.clients
+        egress = self._known.egress if self._has_egress else None
+        return DesiredRules(is_listening, datagrams, self._subnet, tasks, self._callers(), self._knows_all, egress)
+
+    def _lead_kernel_path(self) -> None:
+        if self._kernel_path is not None:
+            # Without an agent nobody says which tasks are gone: then this process tries several.
+            is_on = not self._rules.is_forwarding_shut and time.monotonic() < self._led_at + UNLED_S_MAX
+            self._kernel_path.learn_tasks(self._known.directory if self._knows_all else None, self._subnet, is_on=is_on)
 
     def _callers(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
         """Of services with tasks here that name them."""
@@ -154,9 +168,20 @@ class HostNames:
 
     @property
     def problems(self) -> list[str]:
-        shut = DIRECT_SHUT if self._is_direct and self._rules.is_forwarding_shut and self._firewall_at else ""
+        shut = FORWARDING_SHUT.format(containers=self._containers) if self._rules.is_forwarding_shut else ""
         found = (f"{what}: {why}" for what, why in self._lacking.items())
-        return [*found, *filter(None, [self._rules.firewall_problem or shut])]
+        of_path = self._kernel_path.problem if self._kernel_path is not None else ""
+        return [*found, *filter(None, [self._rules.firewall_problem, shut, of_path])]
+
+    @property
+    def counters(self) -> dict[str, int]:
+        path = self._kernel_path
+        of_path = {"direct_rules_mended": path.mended, "direct_flows_flushed": path.flushed} if path else {}
+        return {"rules_mended": self._mended, **of_path}
+
+    def show(self) -> list[ShownPort]:
+        """What the kernel carries by itself."""
+        return self._kernel_path.show() if self._kernel_path is not None else []
 
     def _listen(self, listener: socket.socket) -> None:
         self._listener = listener
@@ -171,6 +196,8 @@ class HostNames:
 
     def stop_accepting(self) -> None:
         self._is_over = True
+        if self._keeping_path is not None:
+            self._keeping_path.cancel()
         self._addresses.stop_accepting()
         self._server.stop_listening()
         self._datagrams.stop_listening()
@@ -215,7 +242,13 @@ class HostNames:
         """An agent that has just started knows less than the one before it did."""
         if is_certain or not self._is_egress_certain:
             self._known.egress, self._is_egress_certain = EgressPolicy.unpack(policy), is_certain
+            self._has_egress = True
             self._changed.set()
+
+    def learn_links(self, agreed: frozenset[str], open_: frozenset[str]) -> None:
+        """As `KernelPath.learn_links`."""
+        if self._kernel_path is not None:
+            self._kernel_path.learn_links(agreed, open_)
 
     def note_agent(self) -> None:
         """There is one; to be called every second or so."""
@@ -229,6 +262,8 @@ class HostNames:
         """Services may have named other callers, or have other tasks."""
         if self._held is not None and self._wanted() != self._held:
             self._changed.set()
+        if self._kernel_path is not None:
+            self._kernel_path.table_changed()
 
     def _learn(self) -> None:
         self._directory = Directory(self._services, self._clients, self._nodes, self._ranges)

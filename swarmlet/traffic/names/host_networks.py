@@ -1,6 +1,10 @@
-"""Which networks this host is on, by its routes (/proc/net/route). Pure."""
+"""Which networks this host is on, by its routes (/proc/net/route)."""
 
+import fcntl
+import socket
+import struct
 from collections.abc import Iterator
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
@@ -8,6 +12,8 @@ CATCH_ALL_BITS = 8
 ROUTES = Path("/proc/net/route")
 OWN = "sw-"
 """What the names of tasks' bridges begin with (`runtime.podman.networks`)."""
+SIOCGIFHWADDR, IFREQ, LINK_ADDRESS = 0x8927, struct.Struct("16s24x"), slice(18, 24)
+"""See netdevice(7)."""
 
 
 def network_within(virtual: str, routes: str) -> str:
@@ -23,6 +29,20 @@ def network_of(address: str, routes: str) -> IPv4Network | None:
     """The one that an address is on; None where no route but the default one leads to it."""
     found = [each for _, each in _networks(routes) if each.prefixlen and IPv4Address(address) in each]
     return max(found, key=lambda each: each.prefixlen, default=None)
+
+
+def link_address_on(subnet: str) -> str:
+    """This host's own (MAC); empty while it has no link there. Blocks, and raises `OSError`."""
+    link = _link_to(subnet, ROUTES.read_text())
+    if not link:
+        return ""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel:
+        return fcntl.ioctl(kernel, SIOCGIFHWADDR, IFREQ.pack(link.encode()))[LINK_ADDRESS].hex(":")
+
+
+@lru_cache(maxsize=1)
+def _link_to(subnet: str, routes: str) -> str:
+    return next((link for link, found in _networks(routes) if str(found) == subnet), "")
 
 
 def _networks(routes: str) -> Iterator[tuple[str, IPv4Network]]:

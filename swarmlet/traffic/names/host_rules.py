@@ -6,37 +6,54 @@ Somebody may remove rules (`nft flush ruleset`, a firewall that starts anew): al
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.egress.policy import EgressPolicy
 from swarmlet.traffic.egress.rules import egress_rules, fixed_addresses
-from swarmlet.traffic.names import direct
-from swarmlet.traffic.names.answers_home import answers_come_home, lead_answers_home
+from swarmlet.traffic.names.answers_home import (
+    aliases,
+    answers,
+    answers_come_home,
+    by_way_of_the_host,
+    lead_answers_home,
+)
+from swarmlet.traffic.names.conntrack import KERNEL_PATH, Conntrack
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.fences import fences
-from swarmlet.traffic.names.host_networks import ROUTES, network_of
+from swarmlet.traffic.names.host_networks import ROUTES, link_address_on, network_of
 from swarmlet.traffic.names.kernel import (
     NO_PARTS,
     KernelTable,
     SetPart,
-    answers,
     firewall_problem,
     generation,
     is_forwarding_shut,
     rules,
 )
 from swarmlet.traffic.names.nftables import CannotProgram, Nftables, quickest_nftables
-from swarmlet.traffic.table import AllowedCaller
+from swarmlet.traffic.table import TCP, UDP, AllowedCaller
 
 NAMES = "services can't be reached by name on this node"
 APART = "tasks on this node can reach each other whatever their networks"
 EGRESS = "tasks on this node can reach all ports of nodes, and no fixed addresses"
 SEEN = "tasks on this node see its own address instead of their clients'"
-DIRECT = "connections to services' names pass the traffic process, though proxy.direct is set"
+STRAYS = "clients that have called a service while its rules were missing may get no answer"
+READ_BACK_EVERY_S = 0.5
 
-TABLES = (("ip", ""), ("ip", "_answers"), ("bridge", ""), ("ip", "_tasks"), ("ip", "_egress"), ("ip", "_direct"))
+OUTBOUND, INBOUND = ("ip", "_direct"), ("ip", "_direct_in")
+"""`kernel_path` writes these two."""
+TABLES = (
+    ("ip", ""),
+    ("ip", "_answers"),
+    ("ip", "_aliases"),
+    ("bridge", ""),
+    ("ip", "_tasks"),
+    ("ip", "_egress"),
+    OUTBOUND,
+    INBOUND,
+)
 """Families, and what their names end with."""
 
 
@@ -47,11 +64,12 @@ class DesiredRules(NamedTuple):
     """The port that takes those for virtual addresses; 0 for none."""
     subnet: str
     """Of this node's containers; empty where the engine chooses their addresses."""
-    tasks: Mapping[str, NamedService] | None
-    """By their addresses; None where they are not all known yet: then those rules stay that there are."""
+    tasks: Mapping[str, NamedService]
+    """By their addresses."""
     callers: Mapping[ServiceId, tuple[AllowedCaller, ...]]
     """Of those services here that name them."""
-    straight: direct.Straight = direct.NOTHING
+    knows_all: bool = True
+    """Of the tasks. Until then, fences stay that a process before this one has written."""
     egress: EgressPolicy | None = None
     """None where it is not known (yet): then those rules stay that there are."""
 
@@ -63,10 +81,15 @@ _Table = tuple[str, str, str, str, frozenset[SetPart]]
 class HostRules:
     """Make it before the process takes connections. Its methods block, and are for one thread at a time."""
 
-    def __init__(self, virtual: str, containers: str, port: int) -> None:
+    def __init__(self, virtual: str, containers: str, port: int, *, is_direct: bool = False) -> None:
         """`virtual`, `containers`: the ranges of services' and of all containers' addresses. `port`: where the traffic
-        process takes connections to them."""
+        process takes connections to them. `is_direct`: somebody keeps a kernel path; else an old one is removed."""
         self._virtual, self._containers, self._port = virtual, containers, port
+        self._is_direct = is_direct
+        self._bridge = ""
+        """The link address of the tasks' bridge; empty while there is none."""
+        self._writes_fences = False
+        self._may_have_strays = True
         self._nftables = quickest_nftables()
         self._tables: dict[tuple[str, str], KernelTable] = {}
         self._wanted: DesiredRules | None = None
@@ -78,20 +101,19 @@ class HostRules:
         """What of it this host can't have, and why."""
         self.firewall_problem = ""
         """What a firewall of the host does to tasks that ask for names, or why that is not known."""
-        self.is_forwarding_shut = True
-        """Or that is not known yet: then tasks don't reach each other without this process."""
+        self.is_forwarding_shut = False
+        """Then tasks don't reach each other without this process."""
 
     def hold(self, wanted: DesiredRules) -> bool:
         """Make the kernel's rules those that are wanted. Whether somebody else had changed them."""
         if wanted.subnet and not _is_within(wanted.subnet, self._containers):
             wanted = wanted._replace(subnet="")  # the range is another one by now
-        before, self._wanted = self._wanted, wanted
+        before, self._wanted = (self._wanted, self._bridge), wanted
+        with suppress(OSError):  # it has just gone with its last container
+            self._bridge = wanted.subnet and link_address_on(wanted.subnet)
         found = b""  # then all are read the next time, too
-        if wanted != before:
+        if (wanted, self._bridge) != before:
             self._generation = b""
-            if before is not None and wanted._replace(straight=before.straight) == before:
-                # Tasks come and go, which is urgent. The next pass reads all.
-                return self._hold_tables([self._direct(wanted)])
         else:
             with suppress(OSError):
                 found = generation()  # which waits for the kernel to clear up what was written before
@@ -102,6 +124,13 @@ class HostRules:
             # What is written here makes another one: all are read once more.
             self._generation = b"" if self._refused else found
         self.problems = dict(self._refused)
+        self._may_have_strays |= was_changed
+        if self._may_have_strays and wanted.subnet and NAMES not in self._refused:
+            try:
+                self._delete_strays(wanted.subnet)
+                self._may_have_strays = False
+            except OSError as error:
+                self.problems[STRAYS] = str(error)
         if wanted.subnet:
             try:
                 if not answers_come_home():
@@ -110,11 +139,23 @@ class HostRules:
                 self.problems[SEEN] = str(error)
         return was_changed
 
+    def _delete_strays(self, subnet: str) -> None:
+        """Flows that began while the rules were missing lead nowhere, and the kernel keeps them as long as their
+        clients go on sending (kubernetes/kubernetes#48370). Nobody looks after those of a former kernel path."""
+        ranges = IPv4Network(self._virtual), IPv4Network(self._containers)
+        with Conntrack() as conntrack:
+            for flow in (*conntrack.tracked(UDP), *conntrack.tracked(TCP, with_answered=False)):
+                asked = flow.asked.host
+                is_ours = not _is_in(subnet, asked) and any(IPv4Address(asked) in each for each in ranges)
+                is_stray = not self._is_direct if flow.mark == KERNEL_PATH else flow.asked == flow.answerer
+                if is_ours and is_stray and (flow.protocol == UDP or not flow.is_answered):
+                    conntrack.delete(flow)
+
     def _hold_tables(self, tables: Iterable[_Table]) -> bool:
         was_changed = False
         for what, family, name, text, parts in tables:
             try:
-                was_changed |= self._table(family, name).hold(text, parts)
+                was_changed |= self.table(family, name).hold(text, parts)
             except (CannotProgram, OSError) as error:
                 if text:  # else there is nothing to be had
                     self._refused[what] = str(error)
@@ -128,9 +169,10 @@ class HostRules:
             return
         subnet = (self._wanted.subnet if self._wanted is not None else "") or "10.88.0.0/16"
         self.firewall_problem = firewall_problem(ruleset, self._port, subnet)
-        self.is_forwarding_shut = is_forwarding_shut(ruleset, subnet)
+        # The engine writes its exceptions with the first container.
+        self.is_forwarding_shut = bool(self._bridge) and is_forwarding_shut(ruleset, subnet)
 
-    def _table(self, family: str, name: str) -> KernelTable:
+    def table(self, family: str, name: str) -> KernelTable:
         found = self._tables.get((family, name))
         if found is None:
             found = self._tables[family, name] = KernelTable(self._nftables, family, _table(self._port, name))
@@ -140,19 +182,16 @@ class HostRules:
         subnet, tasks, port = wanted.subnet, wanted.tasks, self._port if wanted.is_listening else 0
         names = rules(self._virtual, port, wanted.datagrams, self._containers, subnet)
         yield NAMES, "ip", "", names, NO_PARTS
+        yield SEEN, "ip", "_aliases", aliases(subnet, self._containers) if subnet else "", NO_PARTS
         yield SEEN, "ip", "_answers", answers(subnet) if subnet else "", NO_PARTS
-        if tasks is not None:
+        # Fences for some tasks are better than none: after a boot, nobody knows all until there is a quorum.
+        self._writes_fences = self._writes_fences or wanted.knows_all or not self.table("ip", "_tasks").exists()
+        if self._writes_fences:
             yield from self._apart(wanted, tasks)
-        if tasks is not None and wanted.egress is not None:
+        if self._writes_fences and wanted.egress is not None:
             yield EGRESS, "ip", "_egress", egress_rules(wanted.egress, subnet, tasks, port, wanted.datagrams), NO_PARTS
-        # After those that say who may meet: whoever is taken past this process has to get through them. Always, since a
-        # process before this one may have left some.
-        yield self._direct(wanted)
-
-    @staticmethod
-    def _direct(wanted: DesiredRules) -> _Table:
-        groups, parts = wanted.straight
-        return DIRECT, "ip", "_direct", direct.rules(wanted.subnet, groups) if parts else "", parts
+        if not self._is_direct:
+            yield from ((NAMES, family, name, "", NO_PARTS) for family, name in (OUTBOUND, INBOUND))
 
     def _apart(self, wanted: DesiredRules, tasks: Mapping[str, NamedService]) -> Iterator[_Table]:
         subnet, others = wanted.subnet, set()
@@ -166,6 +205,8 @@ class HostRules:
             if subnet or others:
                 known = filter(None, others)
                 text = fences(subnet, known, tasks, wanted.callers, ranges=ranges, is_bridged=family == "bridge")
+            if family == "bridge" and self._bridge:
+                text += by_way_of_the_host(subnet, self._bridge)
             yield APART, family, name, text, NO_PARTS
 
 

@@ -11,15 +11,16 @@ from collections.abc import Hashable, Iterable, Iterator
 from ipaddress import IPv4Network
 from typing import Protocol
 
-from swarmlet.traffic.names.answers_home import MARK
 from swarmlet.traffic.names.conntrack import (
     ANSWER_BYTES_MAX,
+    KERNEL_PATH,
     MESSAGE_HEAD,
     NETFILTER_HEAD,
     NETLINK_NETFILTER,
     REQUEST,
     attributes,
 )
+from swarmlet.traffic.names.host_networks import OWN
 from swarmlet.traffic.names.nftables import CannotProgram, Nftables
 
 GET_GENERATION, GENERATION_ID = 10 << 8 | 16, 1
@@ -61,19 +62,10 @@ def rules(virtual: str, port: int, datagrams: int, containers: str = "", subnet:
   }}
   chain passing {{
     type filter hook forward priority -10;
+    ct mark {KERNEL_PATH:#x} return
     {of_others}
     ct state new ip daddr {virtual} reject
     {f"ct state new ip saddr {subnet} ip daddr {others} reject" if elsewhere else ""}
-  }}
-"""
-
-
-def answers(subnet: str) -> str:
-    """Marks what this node's tasks say to this host's foreign sockets (`answers_home`)."""
-    return f"""
-  chain answers {{
-    type filter hook prerouting priority -150;
-    ip saddr {subnet} socket transparent 1 meta mark set {MARK:#x}
   }}
 """
 
@@ -107,10 +99,18 @@ def _is_named(ruleset: str, port: int, containers: str) -> bool:
 
 
 def is_forwarding_shut(ruleset: str, subnet: str) -> bool:
-    """Whether this host takes nothing from containers of its own to others, as far as its rules can be understood."""
-    if "drop" not in re.findall(r"hook forward [^;]*;\s*policy (\w+)", ruleset):
+    """Whether this host takes nothing from containers of its own to others, as far as its rules can be understood.
+
+    Each table has its own say: what the engine's table accepts, a firewall's may still drop.
+    """
+    tables = re.split(r"^table (?=\w)", ruleset, flags=re.MULTILINE)
+    return any(_shuts_forwarding(each, subnet) for each in tables if each.startswith(("ip ", "inet ")))
+
+
+def _shuts_forwarding(table: str, subnet: str) -> bool:
+    if "drop" not in re.findall(r"hook forward [^;]*;\s*policy (\w+)", table) or f'"{OWN}' in table:
         return False
-    accepted = re.findall(r"ip saddr (\d+\.\d+\.\d+\.\d+(?:/\d+)?) [^\n]*accept", ruleset)
+    accepted = re.findall(r"ip saddr (\d+\.\d+\.\d+\.\d+(?:/\d+)?) [^\n]*accept", table)
     return not any(IPv4Network(source, strict=False).overlaps(IPv4Network(subnet)) for source in accepted)
 
 
@@ -132,7 +132,6 @@ class SetPart(Hashable, Protocol):
 
 
 NO_PARTS = frozenset[SetPart]()
-ELEMENTS = re.compile(r"\s*elements = \{[^}]*\}")
 EXPIRING = re.compile(r"\s*elements = \{[^}]* expires [^}]*\}")
 """What the kernel itself adds."""
 
@@ -145,6 +144,8 @@ class KernelTable:
         self._rules: str | None = None
         """As they were written; None before the first time."""
         self._parts = NO_PARTS
+        self._has_parts = False
+        """It has, or has had: its elements may be thousands, and are not read back."""
         self._seen = ""
         """How the kernel shows the table when it is right; empty where there is none."""
 
@@ -155,24 +156,36 @@ class KernelTable:
         Raises `CannotProgram`, and all stays as it was.
         """
         with self._nftables.one_at_a_time:
-            is_known = rules == self._rules
+            is_known = rules == self._rules and (self._has_parts or not parts)
             if is_known and (self._amend(parts) if parts != self._parts else self._is_right()):
                 return False
             # `destroy` is not known to older releases.
             commands = [f"add table {self._name}", f"delete table {self._name}"]
             if rules:
-                commands += [f"table {self._name} {{\n{rules}\n}}", *self._changes("add", parts)]
+                commands += [f"table {self._name} {{\n{rules}\n}}", *self._changes("add", _elements(parts))]
             self._nftables.run("\n".join(commands))
-            self._rules, self._parts = rules, parts
+            self._rules, self._parts, self._has_parts = rules, parts, bool(parts)
             self._seen = self._shown()
         return is_known
+
+    def exists(self) -> bool:
+        """Whoever has written it."""
+        return bool(self._shown())
+
+    def listed(self, set_: str) -> str:
+        """One of its sets, as nftables prints it; empty while somebody has removed the table."""
+        try:
+            return self._nftables.run(f"list set {self._name} {set_}")
+        except CannotProgram:
+            return ""
 
     def _is_right(self) -> bool:
         return self._shown() == self._seen and bool(self._seen) == bool(self._rules)
 
     def _amend(self, parts: frozenset[SetPart]) -> bool:
         """False: the table is not what it was."""
-        changes = *self._changes("delete", self._parts - parts), *self._changes("add", parts - self._parts)
+        before, after = _elements(self._parts - parts), _elements(parts - self._parts)
+        changes = *self._changes("delete", before - after), *self._changes("add", after - before)
         try:
             self._nftables.run("\n".join(changes))
         except CannotProgram:
@@ -180,9 +193,9 @@ class KernelTable:
         self._parts = parts
         return True
 
-    def _changes(self, verb: str, parts: Iterable[SetPart]) -> Iterator[str]:
+    def _changes(self, verb: str, changed: Iterable[tuple[str, str]]) -> Iterator[str]:
         found: dict[str, list[str]] = {}
-        for name, element in (each for part in parts for each in part.elements()):
+        for name, element in changed:
             found.setdefault(name, []).append(element)
         for name, elements in found.items():
             yield f"{verb} element {self._name} {name} {{ {', '.join(elements)} }}"
@@ -190,7 +203,12 @@ class KernelTable:
     def _shown(self) -> str:
         """Without parts and whatever else comes and goes."""
         try:
-            shown = self._nftables.run(f"list table {self._name}")
+            if self._has_parts:
+                return self._nftables.outline(self._name)
+            return EXPIRING.sub("", self._nftables.run(f"list table {self._name}"))
         except CannotProgram:
             return ""
-        return (ELEMENTS if self._parts else EXPIRING).sub("", shown)
+
+
+def _elements(parts: Iterable[SetPart]) -> set[tuple[str, str]]:
+    return {each for part in parts for each in part.elements()}

@@ -20,6 +20,8 @@ LIBRARY = "libnftables.so.1"
 SYSTEM_PROGRAMS = "/usr/sbin:/sbin"
 FD_SETSIZE = 1024
 PROGRAM_TIMEOUT_S = 30.0
+WITH_HANDLES, TERSE = 1 << 3, 1 << 11
+"""NFT_CTX_OUTPUT_HANDLE and _TERSE: libnftables(3)"""
 
 
 class CannotProgram(SwarmletError):
@@ -36,6 +38,11 @@ class Nftables:
         """One transaction; what it says. Raises `CannotProgram`, also where this process may not change anything."""
         with self.one_at_a_time:
             return _run_program("--file", "-", commands=commands)
+
+    def outline(self, table: str) -> str:
+        """Without the elements of its sets. It has its handle, so a copy that took its place looks different.
+        Raises `CannotProgram`."""
+        return _run_program("--terse", "--handle", f"list table {table}")
 
     def ruleset(self) -> str:
         """Without the elements of named sets: a long block list takes seconds, and each change starts the reading anew.
@@ -60,6 +67,14 @@ class _ByLibrary(Nftables):
             output = self._library.nft_ctx_get_output_buffer(self._context)
             problem = self._library.nft_ctx_get_error_buffer(self._context)
         return _outcome(status, output, problem)
+
+    def outline(self, table: str) -> str:
+        with self.one_at_a_time:
+            self._library.nft_ctx_output_set_flags(self._context, WITH_HANDLES | TERSE)
+            try:
+                return self.run(f"list table {table}")
+            finally:
+                self._library.nft_ctx_output_set_flags(self._context, 0)
 
 
 def quickest_nftables() -> Nftables:

@@ -55,6 +55,14 @@ def test_a_firewall_that_drops_what_tasks_ask_is_told(ruleset: str, is_in_the_wa
     assert ("ufw allow" in firewall_problem(ruleset, 8423, "10.210.7.0/24")) is is_in_the_way
 
 
+OWN_FIREWALL = """
+table inet filter {
+	chain forward {
+		type filter hook forward priority filter; policy drop;
+		ct state established accept
+	}
+}
+"""
 DOCKER = """
 table ip filter {
 	chain FORWARD {
@@ -75,6 +83,9 @@ table ip filter {
         (DOCKER.replace("7.0/24", "7.3"), False),
         (DOCKER.replace("10.210", "10.88"), True),
         (UFW, False),
+        (DOCKER + OWN_FIREWALL, True),
+        (DOCKER + OWN_FIREWALL.replace("inet", "ip6"), False),
+        (DOCKER + OWN_FIREWALL.replace("ct state established", 'iifname "sw-*"'), False),
     ],
 )
 def test_a_firewall_that_forwards_nothing_between_containers_is_found(ruleset: str, is_shut: bool) -> None:
@@ -132,7 +143,7 @@ print(len(tables.splitlines()))
 
 @pytest.mark.parametrize("containers", ["10.210.0.0/16", "10.210.7.0/24"])
 def test_a_firewall_that_flushes_twice_while_it_starts_anew_leaves_no_rule_out(containers: str) -> None:
-    assert said_in_own_network(RESTARTED.format(containers=containers)) == "4\n"
+    assert said_in_own_network(RESTARTED.format(containers=containers)) == "5\n"
 
 
 LEFT_BY_ANOTHER = """

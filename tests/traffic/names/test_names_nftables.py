@@ -20,7 +20,7 @@ def say_whether_there_are_tables():
 """
 WAYS = ["Nftables()", "quickest_nftables()"]
 USES = {
-    "names": ('HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)', 'hold(DesiredRules(True, 8424, "", None, {}))'),
+    "names": ('HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)', 'hold(DesiredRules(True, 8424, "", {}, {}))'),
     "floating address": ('KernelBinding("192.0.2.7")', "start_timer(2.0)"),
 }
 
