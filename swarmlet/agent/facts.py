@@ -9,6 +9,7 @@ import structlog
 
 import swarmlet
 from swarmlet.agent.from_config import offered
+from swarmlet.agent.process_names import ProcessNames
 from swarmlet.config import Config, address_now
 from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.memberlist import Memberlist
@@ -98,7 +99,10 @@ async def keep_address(config: Config, membership: Memberlist, data: DataDirecto
 
 
 async def tell_problems(
-    node_loop: NodeLoop, formation: Formation, traffic: Traffic, consensus: Consensus, membership: Memberlist
+    parts: tuple[NodeLoop | Formation | ProcessNames, ...],
+    traffic: Traffic,
+    consensus: Consensus,
+    membership: Memberlist,
 ) -> None:
     """To the others; what is asked of this node itself is answered by the agent, and is more."""
     told, disk_failed_at = NodeProblems(), -inf
@@ -106,7 +110,7 @@ async def tell_problems(
         if not consensus.takes_part:
             disk_failed_at = time.monotonic()
         found = NodeProblems(
-            messages=(*node_loop.problems(), *formation.problems(), *consensus.disk_problems()),
+            messages=(*(line for part in parts for line in part.problems()), *consensus.disk_problems()),
             ports={each.published.port: each.reason for each in traffic.port_problems()},
             disk_failed=time.monotonic() - disk_failed_at < DISK_STEADY_S,
         )

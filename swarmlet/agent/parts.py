@@ -19,6 +19,7 @@ from swarmlet.agent.facts import Facts, keep_address, tell_problems
 from swarmlet.agent.from_config import gossip_settings, open_runtime, ordering_of, raft_settings, virtual_addresses
 from swarmlet.agent.peer_calls import TaskCalls, TrafficCalls, may_ask
 from swarmlet.agent.peers import KnownPeers
+from swarmlet.agent.process_names import ProcessNames
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app, serve
 from swarmlet.config import Config, advertised_address
@@ -230,6 +231,7 @@ class Agent:
             lambda: self.storage.lineage,
         )
         self.traffic.ingress_ports = config.ingress.ports
+        self.process_names = ProcessNames(config, runtime, self.traffic, self.consensus)
         vault = Vault(lambda: self.keyring.ring)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now
@@ -302,6 +304,7 @@ class Agent:
             served=lambda: self.traffic.served,
             free_ports=range(self.config.proxy.free_ports[0], self.config.proxy.free_ports[1] + 1),
             http_ports=self.config.ingress.ports,
+            has_names=bool(self.config.proxy.virtual_addresses),
         )
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -336,6 +339,7 @@ class Agent:
             self.canaries.run(lambda: self.consensus.replica.state, self.consensus.replica.changed),
             self.image_cache.run(),
             self._feed_node_loop(),
+            self.process_names.run(),
             self.traffic.run(
                 lambda: self.consensus.replica.state,
                 self.membership.observed,
@@ -346,7 +350,9 @@ class Agent:
             self._feed_membership(),
             self.facts.run(),
             keep_address(self.config, self.membership, self.data),
-            tell_problems(self.node_loop, self.formation, self.traffic, self.consensus, self.membership),
+            tell_problems(
+                (self.node_loop, self.formation, self.process_names), self.traffic, self.consensus, self.membership
+            ),
             self.host_ports.run(),
             interpreter.give_memory_back(),
             self.peers.run(self.membership, self.consensus, self.network),
@@ -445,7 +451,7 @@ class Agent:
         problems += without_subnet(self.consensus.replica.state, self.node_id, self._containers)
         problems += self._budget.problems(asyncio.get_running_loop().time())
         problems += [problem for vip in self.vips for problem in vip.problems()]
-        problems += self.consensus.problems()
+        problems += [*self.process_names.problems(), *self.consensus.problems()]
         problems += self.consensus.replica.problems()
         problems += feature_level.problems(self.consensus.replica.state, self.membership.observed())
         if (filling := self.consensus.quota.problem(self.consensus.store)) is not None:

@@ -67,6 +67,13 @@ class PublishedPort(Frozen):
         return (":" in one) == (":" in two) and not WILDCARDS.isdisjoint((one, two))
 
 
+class ExposedPort(Frozen):
+    """Where other services call a task. Only plain processes need to be told: all ports of a container answer."""
+
+    target: Port
+    protocol: Literal["tcp", "udp"] = "tcp"
+
+
 class MountKind(StrEnum):
     BIND = "bind"
     VOLUME = "volume"
@@ -274,6 +281,7 @@ class TaskTemplate(Frozen):
     command: tuple[str, ...] | None = None
     environment: dict[str, str] = Field(default_factory=dict)
     ports: tuple[PublishedPort, ...] = ()
+    exposed_ports: tuple[ExposedPort, ...] = ()
     mounts: tuple[Mount, ...] = ()
     health_check: HealthCheck | None = None
     """None: the image's own counts, if it has one and `image_health_check` is enabled."""

@@ -14,10 +14,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmlet.model.loopback import is_loopback_vip
 from swarmlet.runtime.processes import processes
 
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 TCP_LISTEN = 10
+IPV4_DIGITS = 8
 
 # From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
 NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, REQUEST_DUMP = 4, 20, 0x301
@@ -25,8 +27,8 @@ HEADER = struct.Struct("=IHH8x")
 """Of `nlmsghdr`: length, type, flags."""
 REQUEST = struct.Struct("=BB2xI48x")
 """Of `inet_diag_req_v2`: family, protocol, states."""
-ANSWER = struct.Struct("=4x2s62xI")
-"""Of `inet_diag_msg`: the local port in network order, the inode."""
+ANSWER = struct.Struct("=4x2s2x4s56xI")
+"""Of `inet_diag_msg`: the local port in network order, the local address if it is of IPv4, the inode."""
 END = struct.Struct("=i")
 """Of the message that ends the answers: 0, or an error's negative number."""
 ANSWERS_BYTES_MAX = 32_768
@@ -39,7 +41,10 @@ class ListeningSocket(NamedTuple):
 
 
 def listening_sockets() -> list[ListeningSocket]:
-    """Blocks. Where the kernel tells it in neither way, none is known."""
+    """Blocks. Where the kernel tells it in neither way, none is known.
+
+    Listeners at the virtual addresses of plain processes are left out: they take no port from a service.
+    """
     try:
         return [*asked_of_the_kernel(socket.AF_INET), *asked_of_the_kernel(socket.AF_INET6)]
     except OSError:
@@ -61,8 +66,9 @@ def asked_of_the_kernel(family: int) -> Iterator[ListeningSocket]:
                     if error:
                         raise OSError(-error, "the kernel does not list sockets")
                     return
-                port, inode = ANSWER.unpack_from(answers, at + HEADER.size)
-                yield ListeningSocket(int.from_bytes(port), inode)
+                port, host, inode = ANSWER.unpack_from(answers, at + HEADER.size)
+                if family != socket.AF_INET or not is_loopback_vip(socket.inet_ntoa(host)):
+                    yield ListeningSocket(int.from_bytes(port), inode)
                 at += length
 
 
@@ -75,7 +81,9 @@ def read_from(tables: Iterable[Path]) -> Iterator[ListeningSocket]:
                 _number, local, _remote, state, *others = line.split()
                 if int(state, 16) != TCP_LISTEN:
                     break
-                yield ListeningSocket(int(local.rpartition(":")[2], 16), int(others[5]))
+                host, _, port = local.partition(":")
+                if len(host) > IPV4_DIGITS or not is_loopback_vip(socket.inet_ntoa(struct.pack("=I", int(host, 16)))):
+                    yield ListeningSocket(int(port, 16), int(others[5]))
 
 
 def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:

@@ -25,7 +25,8 @@ from swarmlet.model.ids import Address, NodeId, ServiceId
 from swarmlet.traffic.connecting import ProxyCounters, ProxyListener, TcpPort
 from swarmlet.traffic.datagrams.carrier import Answer, DatagramCarrier
 from swarmlet.traffic.datagrams.listener import DatagramListener
-from swarmlet.traffic.datagrams.sockets import Origin, open_published
+from swarmlet.traffic.datagrams.sockets import Origin
+from swarmlet.traffic.loopback.sharing import PortOpener
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.relay import OpenRelay
 from swarmlet.traffic.shown import ShownPort
@@ -33,7 +34,7 @@ from swarmlet.traffic.socket_pipe import Poller
 from swarmlet.traffic.table import NO_ROUTE, TCP, UDP, PortProblem, PublishedAddress, Route, RoutesByPort, at_port
 from swarmlet.traffic.to_tasks import ToTasks
 from swarmlet.transport.errors import CannotListen
-from swarmlet.transport.sockets import MayBeLost, open_listener, refuse
+from swarmlet.transport.sockets import MayBeLost, refuse
 from swarmlet.transport.task_scope import TaskScope
 
 RETRY_INTERVAL_S = 1.0
@@ -78,6 +79,7 @@ class Proxy:
         self._account = account
         self._scope = TaskScope("proxy")
         self._poller = Poller()
+        self._opener = PortOpener()
         self._routes: dict[PublishedAddress, Route] = {}
         """Also of those ports of virtual addresses that somebody has asked for. Nobody listens for them here."""
         self._published: RoutesByPort = {}
@@ -344,9 +346,7 @@ class Proxy:
         grant = self._grant()
         address = self._address(published)
         try:
-            opened = self._inherited.pop(address, None) or open_listener(
-                address, leaves_ipv4_free=bool(published.host_address)
-            )
+            opened = self._opener.open(published, address, self._inherited.pop(address, None))
         except CannotListen:
             grant.let_go()
             raise
@@ -365,8 +365,8 @@ class Proxy:
         """Raises `TooManyPorts` and `CannotListen`."""
         grant = self._grant()
         try:
-            address, is_one = self._address(published), bool(published.host_address)
-            opened = open_published(address, leaves_ipv4_free=is_one, is_shared=address in self._shared)
+            address = self._address(published)
+            opened = self._opener.open(published, address, is_shared=address in self._shared)
         except CannotListen:
             grant.let_go()
             raise

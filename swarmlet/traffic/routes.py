@@ -35,6 +35,7 @@ from swarmlet.model.spec import Mode, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.traffic.ingress.declared import ingress_ports, rules_of, with_living
 from swarmlet.traffic.ingress.rules import Rule
+from swarmlet.traffic.loopback.plan import LoopbackVip
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.table import (
     ANY_PORT,
@@ -104,6 +105,12 @@ class RouteTableBuilder:
         self._claims: dict[ServiceId, _Claims] = {}
         self._faults: dict[ServiceId, RouteFault] = {}
         self._table = RouteTable()
+        self._vips: Mapping[ServiceId, LoopbackVip] = {}
+
+    def listen_at(self, vips: Mapping[ServiceId, LoopbackVip]) -> list[ServiceId]:
+        """For plain processes. Returns the services that the next update has to derive again."""
+        before, self._vips = self._vips, vips
+        return [] if vips is before else [id_ for id_ in {*before, *vips} if before.get(id_) != vips.get(id_)]
 
     def update(self, state: ClusterState, observed: ObservedState, again: Collection[ServiceId] = ()) -> RouteTable:
         """The same object as before where nothing is another. `again`: derived anew, whether dirty or not."""
@@ -136,7 +143,7 @@ class RouteTableBuilder:
             self._claims.pop(service, None)
             return
         try:
-            routes = _routes_of(service, state, observed, self._local)
+            routes = _routes_of(service, state, observed, self._local, self._vips.get(service))
             rules = rules_of(service, state.services[service].value.spec)
             self._claims[service] = _Claims(state.services[service].created, routes, _named(service, state), rules)
         except Exception as error:  # noqa: BLE001 - whatever it is, it is this service's alone
@@ -171,12 +178,12 @@ class _Claims(NamedTuple):
 
 
 def _routes_of(
-    service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId
+    service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId, vip: LoopbackVip | None
 ) -> dict[PublishedAddress, Route]:
     spec = state.services[service].value.spec
     addresses, ports = state.tables[ADDRESSES].by["service"].get(service, {}), ingress_ports(spec)
     tasks = [each.value for each in state.tasks_of(service)]
-    if not (addresses or ports or spec.template.ports or any(task.template.ports for task in tasks)):
+    if not (addresses or ports or vip or spec.template.ports or any(task.template.ports for task in tasks)):
         return {}
     running = [task for task in tasks if task.desired is Desired.RUN and _has_traffic(state, task)]
     running.sort(key=lambda task: task.id)
@@ -194,10 +201,11 @@ def _routes_of(
         ]
         route = _balanced(route, spec.balancing, state, observed, local)
         routes[published] = route._replace(callers=callers_at(callers, *targets), sleeps=spec.idle_s > 0)
-    if addresses or ports:
+    if addresses or ports or vip:
         route = _virtual_route(service, running, state, observed, local)
         route = _balanced(route, spec.balancing, state, observed, local)._replace(sleeps=spec.idle_s > 0)
         routes |= {PublishedAddress(address, ANY_PORT): route._replace(callers=callers) for address in addresses}
+        routes |= {at: at_port(route, target) for at, target in vip.ports.items()} if vip else {}
         ready = route._replace(endpoints=tuple(each for each in route.endpoints if not each.is_unready))
         routes |= {backend(service, port): at_port(ready, port) for port in ports}
     return routes

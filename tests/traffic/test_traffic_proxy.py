@@ -19,6 +19,7 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address
 from swarmlet.traffic import balancer, endpoints
 from swarmlet.traffic import proxy as proxying
+from swarmlet.traffic.loopback import sharing
 from swarmlet.traffic.pipe import reset
 from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.table import ANY_PORT, PortProblem, PublishedAddress, Route
@@ -403,14 +404,14 @@ async def test_one_port_that_fails_in_an_unforeseen_way_costs_the_others_nothing
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bad_port, port = sorted((a_free_port(), a_free_port()))
-    open_listener = proxying.open_listener
+    open_listener = sharing.open_listener
 
     def fail_once(address: Address, **options: bool) -> socket.socket:
         if address.port == bad_port and not proxy.problems():
             raise RuntimeError("nobody thought of this")
         return open_listener(address, **options)
 
-    monkeypatch.setattr(proxying, "open_listener", fail_once)
+    monkeypatch.setattr(sharing, "open_listener", fail_once)
     async with a_backend("1") as one, a_proxy({}) as proxy:
         routes = [a_table(each, an_endpoint("a", one.address)) for each in (bad_port, port)]
         proxy.update(routes[0] | routes[1])

@@ -5,16 +5,24 @@ from collections import defaultdict
 from aiohttp import web
 
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import ApiRoutes
+from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.schema.services import NetworkMember
 from swarmlet.model.state import ClusterState
+from swarmlet.traffic.loopback.plan import LoopbackPlan
+from swarmlet.traffic.loopback.tracing import runs_processes
 
 routes = ApiRoutes()
 
 
 @routes.shows("/v1/networks")
-def list_networks(moment: Moment, _request: web.Request) -> list[NetworkMember]:
-    return network_members(moment.state)
+def list_networks(moment: Moment, request: web.Request) -> list[NetworkMember]:
+    """A node with plain processes says the addresses at which they call services there."""
+    peer, members = request.app[PEER], network_members(moment.state)
+    if not runs_processes(moment.observed, peer.node_id):
+        return members
+    vips = LoopbackPlan(moment.state, peer.node_id).vips if peer.has_names else {}
+    addresses = {str(id_): vip.address for id_, vip in vips.items()}
+    return [each.model_copy(update={"address": addresses.get(each.service, "")}) for each in members]
 
 
 def network_members(state: ClusterState) -> list[NetworkMember]:

@@ -8,15 +8,17 @@ from aiohttp import web
 from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, flag, seconds, streamed, whole_number
+from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, flag, read, seconds, streamed, whole_number
 from swarmlet.api.resources.nodes import nodes_called
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
+from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.state import ClusterState
 from swarmlet.runtime.interface import LogLine
+from swarmlet.traffic.loopback.tracing import runs_processes, trace_process
 from swarmlet.traffic.tracing import Destination, trace
 
 routes = ApiRoutes()
@@ -57,18 +59,28 @@ def get_task(moment: Moment, request: web.Request) -> TaskView:
     return task_view(moment, named_task(request, moment.state))
 
 
-@routes.shows("/v1/tasks/{task}/trace", takes_long=True)
-def trace_connection(moment: Moment, request: web.Request) -> TraceView:
+@routes.get("/v1/tasks/{task}/trace")
+async def trace_connection(request: web.Request) -> web.Response:
     """`to=HOST[:PORT]`: a name, or an address."""
-    task, to = named_task(request, moment.state), request.query.get("to", "")
+    moment = await read(request)
+    task, written = named_task(request, moment.state), request.query.get("to", "")
     try:
-        steps = trace(moment.state, moment.observed, task, Destination.of(to), moment.http_ports)
+        to = Destination.of(written)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
-    arrives = all(step.passes for step in steps)
-    return TraceView(
-        task=task.id, destination=to, arrives=arrives, steps=[TraceStep(**each._asdict()) for each in steps]
-    )
+    if runs_processes(moment.observed, task.node):
+        try:
+            carried, problem = await request.app[PEER].traffic(task.node), ""
+        except SwarmletError as error:
+            carried, problem = [], str(error)
+        moment, steps = await aside(
+            request, lambda at: trace_process(at.state, at.observed, task, to, carried, problem)
+        )
+    else:
+        moment, steps = await aside(request, lambda at: trace(at.state, at.observed, task, to, at.http_ports))
+    told = [TraceStep(**each._asdict()) for each in steps]
+    view = TraceView(task=task.id, destination=written, arrives=all(step.passes for step in steps), steps=told)
+    return answer(view, moment.state.revision)
 
 
 @routes.post("/v1/tasks/{task}/retry")

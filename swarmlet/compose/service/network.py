@@ -8,6 +8,7 @@ Source: https://docs.docker.com/reference/compose-file/services/#ports; what it 
 (`nat.ParsePortSpec`).
 """
 
+import re
 from collections.abc import Mapping as MappingOf
 from difflib import get_close_matches
 from functools import partial
@@ -23,11 +24,13 @@ from swarmlet.compose.scalars import PORT_MAX, address, checked, matching, one_o
 from swarmlet.compose.tree.marks import Mapping, Node, Scalar, Sequence, is_null
 from swarmlet.errors import shown
 from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
-from swarmlet.model.spec import PublishedPort
+from swarmlet.model.spec import ExposedPort, PublishedPort
 
 _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?"
 """RFC 1123 and RFC 1035, with `_` allowed as engines do."""
 _EXAMPLE = "10.0.0.53"
+EXPOSED_MAX = 64
+"""Ports of one service that are kept: a plain process gets a port of its node for each."""
 KERNEL_NAME_MAX = 64
 """What sethostname(2) and setdomainname(2) take."""
 _RESOLVER_OPTION = matching(r"[a-z0-9-]+(:[0-9]+)?", "is no option of resolv.conf(5), write one like ndots:2")
@@ -291,6 +294,16 @@ class Networking(Fields):
         """Whose network it shares: a `service` or `container`, and its name; that is empty where it shares none."""
         kind, _, name = text_of(self.node_of("network_mode")).partition(":")
         return kind, name
+
+    def exposed(self) -> tuple[ExposedPort, ...]:
+        """Containers do without `expose`, so an item that names no TCP or UDP port is no fault."""
+        found: dict[ExposedPort, None] = {}
+        for written in self.expose[:EXPOSED_MAX]:
+            if parts := re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp))?", written.lower()):
+                targets = range(max(int(parts[1]), 1), min(int(parts[2] or parts[1]), PORT_MAX) + 1)
+                for target in targets[: EXPOSED_MAX - len(found)]:
+                    found[ExposedPort(target=target, protocol="udp" if parts[3] == "udp" else "tcp")] = None
+        return tuple(found)
 
     def published(self, on_host: bool) -> tuple[WrittenPort, ...]:
         """`on_host`: the service's tasks are on their node's own network."""

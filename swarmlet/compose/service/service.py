@@ -160,6 +160,7 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
             image=self.image or f"{self.reading.stack}-{name}".lower(),
             environment=self.all_variables(),
             ports=tuple(written.port for written in ports),
+            exposed_ports=self.exposed(),
             mounts=tuple(written.mount for written in mounts.values()),
             health_check=check,
             image_health_check=of_image,

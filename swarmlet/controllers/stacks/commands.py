@@ -31,7 +31,8 @@ def deploy(
     """Make the stack what the file says. `salt`: random, for the revisions that are new. Raises `Refused`."""
     name = StackName(spec.name)
     found = admitted(state, DesiredChange.of_stack(spec), Who.PERSON, context)
-    salted = {each.name: _salted(state, id_, each, salt) for id_, each in found.change.services.items()}
+    lowered = {id_: at_level(each, state.level) for id_, each in found.change.services.items()}
+    salted = {each.name: _salted(state, id_, each, salt) for id_, each in lowered.items()}
     spec = as_stored(at_level(spec.model_copy(update={"services": salted}), state.level))
     before = services_of(state, name)
     wanted = (_wanted(name, each, before) for _, each in sorted(spec.services.items()))

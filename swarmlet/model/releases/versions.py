@@ -92,6 +92,7 @@ ADDED: Mapping[str, Added] = {
     "NodeFacts.takes_ingress": Added(6, "nodes without an ingress", instead=Instead.DEFAULT),
     "NodeFacts.vips": Added(6, "floating addresses", instead=Instead.DEFAULT),
     "NodeFacts.is_new": Added(5, "agents that have just started", instead=Instead.DEFAULT),
+    "TaskTemplate.exposed_ports": Added(7, "expose", instead=Instead.DEFAULT),
     "TaskTemplate.ingress_ports": Added(6, "an ingress"),
     "TaskTemplate.proxy_protocol": Added(5, "the PROXY protocol"),
     "TaskStatus.early": Added(6, "tasks that are healthy early", instead=Instead.DEFAULT),

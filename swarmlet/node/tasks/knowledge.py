@@ -346,7 +346,7 @@ class TaskKnowledge:
             self.readiness = (
                 HealthTracker(readiness, self._settings, now, called="readiness check") if readiness else None
             )
-            if self._settings.has_names or target_ports(self.task.template):
+            if self._settings.has_names or target_ports(self.task.template) or self.task.template.exposed_ports:
                 self.doubt = True  # its addresses are new with each start
 
     def _ended(self, exit_code: int | None, reason: str, now: float) -> None:

@@ -9,8 +9,7 @@ import os
 import secrets
 import signal
 import subprocess
-import sys
-from collections.abc import AsyncGenerator, Iterable, Set
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Set
 from contextlib import ExitStack
 from pathlib import Path
 from socket import create_server
@@ -45,12 +44,12 @@ from swarmlet.runtime.process.command import account_of, command_of, environment
 from swarmlet.runtime.process.exec import run_beside
 from swarmlet.runtime.process.folder import ContainerFolder, Run, folders_in, format_ports
 from swarmlet.runtime.process.log_files import read_lines
+from swarmlet.runtime.process.names import NO_NAMES, SUPERVISOR, TaskNames, hosts_file_wrapper
 from swarmlet.runtime.process.supervisor import NO_LEASE, STAY
 from swarmlet.runtime.processes import ExitWatch, processes
 
 START_TIMEOUT_S = 30.0
 KILL_WITHIN_S = 30.0
-SUPERVISOR = Path(__file__).with_name("supervisor.py")
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -66,6 +65,8 @@ class _Held(Struct):
     exit_code: int | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     starting: asyncio.Task[str] | None = None
+    names: TaskNames | None = None
+    """None: an earlier agent started it, and no command has run beside it since."""
 
 
 class ProcessRuntime:
@@ -81,6 +82,8 @@ class ProcessRuntime:
         self._adopted = False
         self._fanout = EventFanout(connected=True)
         self._exits = ExitWatch(self._supervisor_ended)
+        self.names: Callable[[ContainerSpec], Awaitable[TaskNames]] | None = None
+        """Says how a process finds other services."""
 
     async def ping(self) -> None:
         """There is no engine that could be away."""
@@ -114,6 +117,9 @@ class ProcessRuntime:
     async def start(self, container_id: ContainerId) -> None:
         """A start that is under way goes on when its caller is cancelled, and whoever asks next waits for it."""
         held = self._find(container_id)
+        if not held.running and held.starting is None:
+            held.names = await self._names_of(held)
+            self._find(container_id)  # it may have been removed meanwhile
         if held.running:
             return
         if held.starting is None:
@@ -170,8 +176,11 @@ class ProcessRuntime:
         if not held.running or held.run is None:
             raise ContainerFailed(f"container {container_id} is not running")
         image = image_folder(self._images, held.spec.template.image)
-        environment = environment_of(held.spec, image, held.run.ports)
-        return await run_beside(argv, environment, self._working_dir(held, image), held.spec.template.user, timeout_s)
+        names = held.names = held.names or await self._names_of(held)
+        environment = {**names.environment, **environment_of(held.spec, image, held.run.ports)}
+        user = held.spec.template.user
+        wrapper = hosts_file_wrapper(names.hosts_file, user) if names.hosts_file else ()
+        return await run_beside(argv, environment, self._working_dir(held, image), user, timeout_s, wrapper)
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         """Each was given a port that nobody had."""
@@ -214,19 +223,23 @@ class ProcessRuntime:
             raise NoSuchContainer(container_id)
         return self._held[container_id]
 
+    async def _names_of(self, held: _Held) -> TaskNames:
+        return await self.names(held.spec) if self.names is not None else NO_NAMES
+
     def _supervised(self, held: _Held) -> tuple[tuple[str, ...], dict[str, str]]:
         template = held.spec.template
         image = image_folder(self._images, template.image)
         uid, gid = account_of(template.user) or (STAY, STAY)
-        ports = free_ports(target_ports(template))
+        ports = free_ports((*target_ports(template), *(port.target for port in template.exposed_ports)))
+        names = held.names or NO_NAMES
         number = held.run.number + 1 if held.run else 1
         lease = str(self._leases.folder_of(held.spec.task) / UNTIL) if template.exclusive else NO_LEASE
         argv = (
-            *(sys.executable, "-I", "-S", "-E", str(SUPERVISOR)),
+            *SUPERVISOR,
             *(str(held.folder.path), str(number), str(uid), str(gid), self._working_dir(held, image)),
-            *(format_ports(ports), str(LOG_BYTES_MAX), lease, *command_of(template)),
+            *(format_ports(ports), str(LOG_BYTES_MAX), lease, names.hosts_file, *command_of(template)),
         )
-        return argv, environment_of(held.spec, image, ports)
+        return argv, {**names.environment, **environment_of(held.spec, image, ports)}
 
     def _working_dir(self, held: _Held, image: Path | None) -> str:
         template = held.spec.template

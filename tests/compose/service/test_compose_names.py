@@ -25,6 +25,14 @@ networks:
 """
 
 
+def test_exposed_ports_are_kept_up_to_a_limit() -> None:
+    stack = parse("services: {db: {image: db, expose: [80, 80/tcp, 53/udp, 9/sctp, 0, 1000-60000]}}")
+
+    ports = [(each.target, each.protocol) for each in stack.spec.services["db"].template.exposed_ports]
+
+    assert ports[:4] == [(80, "tcp"), (53, "udp"), (1000, "tcp"), (1001, "tcp")] and len(ports) == 64
+
+
 def test_networks_have_full_names_and_services_aliases_there() -> None:
     services = parse(STACK).spec.services
 

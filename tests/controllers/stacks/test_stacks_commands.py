@@ -16,9 +16,11 @@ from controllers_builders import (
 from swarmlet.admission import AdmissionRefusal, Refused
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
 from swarmlet.model.service.container import FileMount
-from swarmlet.model.spec import DependencyCondition, Mode, PublishedPort, StackSpec
+from swarmlet.model.spec import DependencyCondition, ExposedPort, Mode, PublishedPort, StackSpec
 from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, put
 
 
 def deployed(*specs: StackSpec) -> FakeCluster:
@@ -177,6 +179,16 @@ def test_a_revision_tells_nothing_of_its_secrets_and_the_same_file_is_still_the_
     assert one.revision != other.revision != a_template().revision()
     assert stacks.deploy(clusters[0].state, spec, START, salt="3d").operations == ()
     assert set(one.spec.template.bound_to.values()).isdisjoint(other.spec.template.bound_to.values())
+
+
+def test_the_same_file_changes_nothing_while_older_nodes_keep_a_part_of_it_out() -> None:
+    spec = a_stack(a_service(template=a_template().model_copy(update={"exposed_ports": (ExposedPort(target=80),)})))
+    cluster = FakeCluster()
+    cluster.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=6)),)))
+    assert cluster.commit(stacks.deploy(cluster.state, spec, START, salt="1f"))
+
+    assert not cluster.state.services[APP].value.spec.template.exposed_ports
+    assert stacks.deploy(cluster.state, spec, START, salt="2e").operations == ()
 
 
 def test_a_version_that_comes_back_is_the_revision_that_it_was() -> None:

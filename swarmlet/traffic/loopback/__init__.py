@@ -1,0 +1,1 @@
+"""Names and virtual addresses for plain processes, without root. Decision record 0164."""
