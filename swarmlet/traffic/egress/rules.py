@@ -51,6 +51,7 @@ def egress_rules(
         "chain entering {\ntype filter hook input priority -190;",
         *(f"ip saddr {source} goto to_node" for source in sources),
         "}\nchain passing {\ntype filter hook forward priority -190;",
+        "ct state established accept",
         *(f"ip saddr {source} ip daddr @nodes goto to_node" for source in sources),
         "}",
         *_redirects(fixed_addresses(policy), subnet, {TCP: port, UDP: datagrams}),

@@ -5,8 +5,8 @@ and would leave the host. nftables marks such packets; a rule and a route of the
 may remove these (systemd-networkd does when it starts), so the kernel is asked now and then where it would send such a
 packet: rtnetlink(7).
 
-A client on the task's own bridge would get the answers without the host seeing them. So the bridge hands all that one
-task sends to another to the host, which routes it. Decision record 0156.
+A client on the task's own bridge would get the answers without the host's rules seeing them, unless br_netfilter is on.
+So the bridge hands all that one task sends to another to the host, which routes it. Decision record 0156.
 """
 
 import socket
@@ -35,17 +35,6 @@ VALID_MARKS = Path("/proc/sys/net/ipv4/conf/all/src_valid_mark")
 WITHIN_S = 10.0
 
 
-def answers(subnet: str) -> str:
-    """For a table of nftables: marks what this node's tasks say to foreign sockets. `subnet`: theirs."""
-    return f"""
-  chain answers {{
-    type filter hook prerouting priority -150;
-    ct mark {KERNEL_PATH:#x} return
-    ip saddr {subnet} ip daddr != {subnet} socket transparent 1 meta mark set {MARK:#x}
-  }}
-"""
-
-
 def alias_of(task: str) -> str:
     """The address that a foreign socket has in place of a task's own; of a range, the range of these.
 
@@ -55,9 +44,9 @@ def alias_of(task: str) -> str:
     return f"{ALIASES}.{task.partition('.')[2]}"
 
 
-def aliases(subnet: str, containers: str) -> str:
-    """For a table of nftables: shows an alias as the task's own address, at a port that is free, and marks the answers.
-    `containers`: the range of all tasks."""
+def foreign(subnet: str, containers: str) -> str:
+    """For a table of nftables: marks what tasks say to foreign sockets, and shows them an alias as the task's own
+    address, at a port that is free. `subnet`: of this node's tasks. `containers`: the range of all."""
     own = f"ip saddr & 0.255.255.255 | {containers.partition('.')[0]}.0.0.0"
     return f"""
   chain calls {{
@@ -66,7 +55,7 @@ def aliases(subnet: str, containers: str) -> str:
   }}
   chain answers {{
     type filter hook prerouting priority -90;
-    ip daddr {alias_of(containers)} ip saddr {subnet} ct direction reply meta mark set {MARK:#x}
+    ip daddr != {subnet} ct mark != {KERNEL_PATH:#x} ip saddr {subnet} socket transparent 1 meta mark set {MARK:#x}
   }}
 """
 

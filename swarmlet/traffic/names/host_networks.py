@@ -10,6 +10,7 @@ from pathlib import Path
 
 CATCH_ALL_BITS = 8
 ROUTES = Path("/proc/net/route")
+BRIDGES_FILTERED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 OWN = "sw-"
 """What the names of tasks' bridges begin with (`runtime.podman.networks`)."""
 SIOCGIFHWADDR, IFREQ, LINK_ADDRESS = 0x8927, struct.Struct("16s24x"), slice(18, 24)
@@ -29,6 +30,11 @@ def network_of(address: str, routes: str) -> IPv4Network | None:
     """The one that an address is on; None where no route but the default one leads to it."""
     found = [each for _, each in _networks(routes) if each.prefixlen and IPv4Address(address) in each]
     return max(found, key=lambda each: each.prefixlen, default=None)
+
+
+def are_bridges_filtered() -> bool:
+    """Whether the host's rules for IPv4 see bridged packets, too (br_netfilter). Raises `OSError`."""
+    return BRIDGES_FILTERED.exists() and BRIDGES_FILTERED.read_text().strip() == "1"
 
 
 def link_address_on(subnet: str) -> str:

@@ -6,23 +6,18 @@ Somebody may remove rules (`nft flush ruleset`, a firewall that starts anew): al
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.egress.policy import EgressPolicy
 from swarmlet.traffic.egress.rules import egress_rules, fixed_addresses
-from swarmlet.traffic.names.answers_home import (
-    aliases,
-    answers,
-    answers_come_home,
-    by_way_of_the_host,
-    lead_answers_home,
-)
+from swarmlet.traffic.names.answers_home import answers_come_home, by_way_of_the_host, foreign, lead_answers_home
 from swarmlet.traffic.names.conntrack import KERNEL_PATH, Conntrack
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.fences import fences
-from swarmlet.traffic.names.host_networks import ROUTES, link_address_on, network_of
+from swarmlet.traffic.names.host_networks import ROUTES, are_bridges_filtered, link_address_on, network_of
 from swarmlet.traffic.names.kernel import (
     NO_PARTS,
     KernelTable,
@@ -47,7 +42,7 @@ OUTBOUND, INBOUND = ("ip", "_direct"), ("ip", "_direct_in")
 TABLES = (
     ("ip", ""),
     ("ip", "_answers"),
-    ("ip", "_aliases"),
+    ("ip", "_foreign"),
     ("bridge", ""),
     ("ip", "_tasks"),
     ("ip", "_egress"),
@@ -88,7 +83,7 @@ class HostRules:
         self._is_direct = is_direct
         self._bridge = ""
         """The link address of the tasks' bridge; empty while there is none."""
-        self._writes_fences = False
+        self._are_bridges_filtered = self._writes_fences = False
         self._may_have_strays = True
         self._nftables = quickest_nftables()
         self._tables: dict[tuple[str, str], KernelTable] = {}
@@ -108,11 +103,12 @@ class HostRules:
         """Make the kernel's rules those that are wanted. Whether somebody else had changed them."""
         if wanted.subnet and not _is_within(wanted.subnet, self._containers):
             wanted = wanted._replace(subnet="")  # the range is another one by now
-        before, self._wanted = (self._wanted, self._bridge), wanted
-        with suppress(OSError):  # it has just gone with its last container
+        before, self._wanted = (self._wanted, self._bridge, self._are_bridges_filtered), wanted
+        with suppress(OSError):  # the bridge has just gone with its last container
+            self._are_bridges_filtered = are_bridges_filtered()
             self._bridge = wanted.subnet and link_address_on(wanted.subnet)
         found = b""  # then all are read the next time, too
-        if (wanted, self._bridge) != before:
+        if (wanted, self._bridge, self._are_bridges_filtered) != before:
             self._generation = b""
         else:
             with suppress(OSError):
@@ -182,8 +178,8 @@ class HostRules:
         subnet, tasks, port = wanted.subnet, wanted.tasks, self._port if wanted.is_listening else 0
         names = rules(self._virtual, port, wanted.datagrams, self._containers, subnet)
         yield NAMES, "ip", "", names, NO_PARTS
-        yield SEEN, "ip", "_aliases", aliases(subnet, self._containers) if subnet else "", NO_PARTS
-        yield SEEN, "ip", "_answers", answers(subnet) if subnet else "", NO_PARTS
+        yield SEEN, "ip", "_foreign", foreign(subnet, self._containers) if subnet else "", NO_PARTS
+        yield SEEN, "ip", "_answers", "", NO_PARTS  # what releases before feature level 7 had in its place
         # Fences for some tasks are better than none: after a boot, nobody knows all until there is a quorum.
         self._writes_fences = self._writes_fences or wanted.knows_all or not self.table("ip", "_tasks").exists()
         if self._writes_fences:
@@ -200,14 +196,14 @@ class HostRules:
             others = {network_of(address, routes) for address in tasks if not _is_in(subnet, address)} - {None}
         ranges = [*filter(None, (self._virtual, self._containers))]
         ranges += fixed_addresses(wanted.egress) if wanted.egress is not None else []
-        for family, name in (("bridge", ""), ("ip", "_tasks")):
-            text = ""
-            if subnet or others:
-                known = filter(None, others)
-                text = fences(subnet, known, tasks, wanted.callers, ranges=ranges, is_bridged=family == "bridge")
-            if family == "bridge" and self._bridge:
-                text += by_way_of_the_host(subnet, self._bridge)
-            yield APART, family, name, text, NO_PARTS
+        on_host = on_bridge = ""
+        if subnet or others:
+            fenced = partial(fences, subnet, [*filter(None, others)], tasks, wanted.callers, ranges=ranges)
+            on_host = fenced(is_bridged=False)
+            if not self._are_bridges_filtered:
+                on_bridge = fenced(is_bridged=True) + (self._bridge and by_way_of_the_host(subnet, self._bridge))
+        yield APART, "ip", "_tasks", on_host, NO_PARTS
+        yield APART, "bridge", "", on_bridge, NO_PARTS
 
 
 def remove_rules(port: int) -> None:

@@ -13,7 +13,6 @@ from typing import Protocol
 
 from swarmlet.traffic.names.conntrack import (
     ANSWER_BYTES_MAX,
-    KERNEL_PATH,
     MESSAGE_HEAD,
     NETFILTER_HEAD,
     NETLINK_NETFILTER,
@@ -49,23 +48,20 @@ def rules(virtual: str, port: int, datagrams: int, containers: str = "", subnet:
     {streams}
     {sent}
   }}
+  chain of_tasks {{
+    jump redirected
+    reject
+  }}
   chain arriving {{
     type nat hook prerouting priority -110;
     fib daddr type local return
     {of_others}
-    ip daddr {virtual} jump redirected
-    {f"ip saddr {subnet} ip daddr {others} jump redirected" if elsewhere else ""}
+    ip daddr {virtual} goto of_tasks
+    {f"ip saddr {subnet} ip daddr {others} goto of_tasks" if elsewhere else ""}
   }}
   chain own {{
     type nat hook output priority -110;
     ip daddr {virtual} jump redirected
-  }}
-  chain passing {{
-    type filter hook forward priority -10;
-    ct mark {KERNEL_PATH:#x} return
-    {of_others}
-    ct state new ip daddr {virtual} reject
-    {f"ct state new ip saddr {subnet} ip daddr {others} reject" if elsewhere else ""}
   }}
 """
 

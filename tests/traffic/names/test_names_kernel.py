@@ -137,13 +137,13 @@ rules.hold(wanted)
 rules.hold(wanted)
 assert not rules.hold(wanted)
 tables = subprocess.run(["nft", "list", "tables"], check=True, capture_output=True, text=True).stdout
-print(len(tables.splitlines()))
+print(tables.count("table ip "))
 """
 
 
 @pytest.mark.parametrize("containers", ["10.210.0.0/16", "10.210.7.0/24"])
 def test_a_firewall_that_flushes_twice_while_it_starts_anew_leaves_no_rule_out(containers: str) -> None:
-    assert said_in_own_network(RESTARTED.format(containers=containers)) == "5\n"
+    assert said_in_own_network(RESTARTED.format(containers=containers)) == "3\n"
 
 
 LEFT_BY_ANOTHER = """
