@@ -2,7 +2,7 @@
 
 `scripts/bench direct`, as root, in a network of its own: wrk in one container calls nginx in another. By name it meets
 all rules that a traffic process writes where `proxy.direct` is set, and no process that could carry it instead. HAProxy
-and the call by address meet none of these rules, only an engine's masquerade. All take turns each second.
+and the bare bridge have none of these rules, only an engine's masquerade. All take turns each second.
 """
 
 import argparse
@@ -19,7 +19,7 @@ import uvloop
 from benchmarks.dns import address_of
 from benchmarks.proxy import HAPROXY_CONFIG, NGINX, requests_per_s
 from benchmarks.report import Row, finish, row
-from lab.bridge import inside, join
+from lab.bridge import filter_bridges, inside, join
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
@@ -90,8 +90,8 @@ class ProgrammedHost:
 async def measure(rounds: int, seconds: int) -> list[Row]:
     many, few = ProgrammedHost(MANY), ProgrammedHost(FEW)
     turns = (
-        (None, {"kept, HAProxy": (HAPROXY,), "kept, straight": (STRAIGHT,)}),
-        (many, {"kept": (NAMED,), "new, many": (NAMED, *NEW)}),
+        (None, {"kept, HAProxy": (HAPROXY,), "kept, bare": (STRAIGHT,)}),
+        (many, {"kept": (NAMED,), "kept, straight": (STRAIGHT,), "new, many": (NAMED, *NEW)}),
         (few, {"new, few": (NAMED, *NEW)}),
     )
     Nftables().run(OF_AN_ENGINE)
@@ -119,7 +119,10 @@ async def measure(rounds: int, seconds: int) -> list[Row]:
     return [
         row(kept, samples["kept"], "/s", peer="HAProxy", peer_samples=samples["kept, HAProxy"]),
         beside(f"{kept}, ratio", "kept", "kept, HAProxy", "HAProxy", 1.6),
-        beside("the same beside no name and no rules", "kept", "kept, straight", "direct", 0.9),
+        beside("the same beside the task's own address", "kept", "kept, straight", "direct", 0.9),
+        row(
+            "the same beside a bare bridge", samples["kept"], "/s", peer="no rules", peer_samples=samples["kept, bare"]
+        ),
         row("requests, a connection each", samples["new, many"], "/s"),
         beside("with 1,000 services beside 10", "new, many", "new, few", "", 0.95),
         row("a task's address changed among 10,000", changes, "ms", at_most=2.0),
@@ -150,14 +153,18 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench direct", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=3, help="of each measurement")
+    parser.add_argument("--plain-bridge", action="store_true", help="as on a host without br_netfilter")
     options = parser.parse_args()
     if OWN_NETWORK not in os.environ:
         alone = ["unshare", "--net", "--mount", "--propagation", "private", "--fork"]
         words = [*alone, sys.executable, "-m", "benchmarks.direct", *sys.argv[1:]]
         return subprocess.run(words, env={**os.environ, OWN_NETWORK: "1"}, check=False).returncode
+    filter_bridges(not options.plain_bridge)
     workspace = Workspace.create()
     try:
-        return finish("direct", run(workspace, options.rounds, options.seconds))
+        return finish(
+            "direct_plain" if options.plain_bridge else "direct", run(workspace, options.rounds, options.seconds)
+        )
     finally:
         workspace.close()
 

@@ -28,6 +28,13 @@ def join(subnet: str, bits: int, numbers: Iterable[int]) -> None:
         run(*there, "route", "add", "default", "via", f"{subnet}.1")
 
 
+def filter_bridges(is_on: bool, *enter: str) -> None:
+    """Turns br_netfilter on or off, where the kernel has it. Hosts with Docker mostly have it on, others don't."""
+    switch = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
+    if switch.exists():
+        run(*enter, "sh", "-c", f"echo {int(is_on)} > {switch}")
+
+
 def inside(number: int) -> list[str]:
     """The words before a command that runs in that container."""
     return ["ip", "netns", "exec", f"c{number}"]

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab import image
+from lab.bridge import filter_bridges
 from lab.workspace import Workspace, end_supervised, end_traffic, kill_monitored, run
 
 PODMAN_PACKAGES = (
@@ -219,6 +220,7 @@ class NamespaceHost(Host):
         run(*inside, "link", "set", "eth0", "up")
         run(*inside, "link", "set", "lo", "up")
         run(*inside, "route", "add", "default", "via", self._network.gateway)
+        filter_bridges(self.index % 2 == 0, *self.enter())  # users have hosts of both kinds
 
     def _boot(self) -> None:
         """What is there from one start of a machine to the next: mounts of its own, which outlive its engine."""

@@ -94,8 +94,8 @@ class ProxySettings(ConfigSection):
     anything else. Every node should have the same. "" leaves them to each node's engine: then tasks have no addresses
     that other nodes know."""
     direct: bool = False
-    """Whether the kernel takes TCP connections between tasks of this node by itself, where it can. It is quicker; the
-    task is then chosen by chance, and no other one is tried where it does not answer."""
+    """Whether the kernel carries connections between tasks by itself, where it can: on this node, and over links to
+    other nodes. It is quicker; the task is then chosen by chance."""
     unencrypted_networks: tuple[values.Network, ...] = Field(default=(), strict=False, max_length=NETWORKS_MAX)
     """Networks between hosts, as in ["10.1.0.0/16"], on which nobody else listens, or where all is encrypted already.
     What tasks on two nodes say to each other is not encrypted there, where both nodes name a network that has the other

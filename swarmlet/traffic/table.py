@@ -204,7 +204,7 @@ class ReceivedTable:
         self.stamp: Stamp | None = None
         self.routes: dict[PublishedAddress, Route] = {}
         self.owners: dict[str, PublishedAddress] = {}
-        """By tasks' own addresses: the virtual ones of their services."""
+        """By tasks' own addresses: the virtual ones of their services. A difference changes it in place."""
         self._is_followed = False
         """Whether the next difference is one to this very table."""
 
@@ -219,16 +219,18 @@ class ReceivedTable:
         )
         if not self._is_followed:
             return False
-        routes, owners = ({}, {}) if update.is_whole else (dict(self.routes), dict(self.owners))
+        routes, owners = ({}, {}) if update.is_whole else (dict(self.routes), self.owners)
         for published, told in update.routes.items():
-            for address in _own_addresses(routes.get(published)):
-                if owners.get(address) == published:
-                    del owners[address]
+            before = _own_addresses(routes.get(published))
             if told is None:
                 routes.pop(published, None)
-                continue
-            found = routes[published] = _following(self.routes.get(published), told)
-            owners |= dict.fromkeys(_own_addresses(found), published)
+            else:
+                routes[published] = _following(self.routes.get(published), told)
+            owned = dict.fromkeys(_own_addresses(routes.get(published)), published)
+            owners |= owned
+            for address in before:
+                if address not in owned and owners.get(address) == published:
+                    del owners[address]
         self.stamp, self.routes, self.owners = update.stamp, routes, owners
         return True
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from lab.bridge import join
+from lab.bridge import filter_bridges, join
 from lab.workspace import run
 from swarmlet.connection_budget import Account
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
@@ -322,7 +322,7 @@ def play(scene: Callable[[SceneHost], Awaitable[None]], filters_bridges: bool) -
         led.cancel()
 
     join("10.210.7", 24, OWNERS)
-    run("sysctl", "--ignore", "-w", f"net.bridge.bridge-nf-call-iptables={int(filters_bridges)}")
+    filter_bridges(filters_bridges)
     asyncio.run(played())
 
 

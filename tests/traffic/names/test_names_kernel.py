@@ -122,7 +122,7 @@ from swarmlet.traffic.names.kernel import KernelTable
 CONTAINERS, SUBNET = {containers!r}, "10.210.7.0/24"
 rules, flushes, hold = HostRules("10.211.0.0/16", CONTAINERS, 8423), [], KernelTable.hold
 def interrupted(table, *wanted):
-    if flushes and table._name.endswith("_answers"):
+    if flushes and table._name.endswith("_foreign"):
         flushes.pop()
         subprocess.run(["nft", "flush", "ruleset"], check=True)
     return hold(table, *wanted)
@@ -160,3 +160,18 @@ print(subprocess.run(["nft", "list", "tables"], check=True, capture_output=True,
 
 def test_an_agent_without_names_removes_the_rules_of_the_one_before_it() -> None:
     assert said_in_own_network(LEFT_BY_ANOTHER) == "table ip of_somebody_else\n"
+
+
+BEFORE_ALL_IS_KNOWN = """
+from swarmlet.traffic.names.directory import NamedService
+from swarmlet.traffic.names.host_rules import HostRules, DesiredRules
+
+for address in ("10.210.7.2", "10.210.7.3"):
+    rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
+    rules.hold(DesiredRules(True, 0, "10.210.7.0/24", {address: NamedService("a.b", "", {})}, {}, knows_all=False))
+    print(address in rules.table("ip", "_tasks").listed("tasks"))
+"""
+
+
+def test_a_process_that_knows_some_tasks_writes_fences_only_where_there_are_none() -> None:
+    assert said_in_own_network(BEFORE_ALL_IS_KNOWN) == "True\nFalse\n"
