@@ -2,17 +2,22 @@
 
 A real traffic process, told of 1,000 services as an agent would, and dnsmasq with the same names in a hosts file. Each
 has one core for itself, and the questions come from another: names in turn, so that every answer was given before.
+
+dnsperf asks as fast as they answer. A question costs it about as much as a server, so the run also says how busy each
+server was, and how many answers it gave for a second of its own processor time: that figure holds whoever the limit is.
 """
 
 import argparse
 import asyncio
 import os
+import re
 import socket
 import statistics
 import struct
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 from benchmarks.proxy import Traffic
 from benchmarks.report import Row, compared_row, finish, row
@@ -66,21 +71,8 @@ class Asking:
         assert flags & ANSWERED[0] and not flags & ANSWERED[1] and answers == 1, said
         self.latencies_s.append(time.perf_counter() - self._asked_at[id_])
 
-    def most(self, seconds: float) -> float:
-        """Answers a second, with always as many questions under way."""
-        until = time.perf_counter() + seconds
-        for _ in range(OUTSTANDING):
-            self.ask(time.perf_counter())
-        while (now := time.perf_counter()) < until:
-            self.hear()
-            self.ask(now)
-        for _ in range(OUTSTANDING):
-            self.hear()
-        return len(self.latencies_s) / seconds
-
     def offered(self, per_s: float, seconds: float) -> float:
         """The 99th percentile of milliseconds from when a question was due, whatever the answers do."""
-        self.latencies_s.clear()
         began, due, heard = time.perf_counter(), 0, 0
         while due < per_s * seconds or heard < due:
             while due < per_s * seconds and began + due / per_s <= time.perf_counter():
@@ -90,6 +82,22 @@ class Asking:
                 self.hear()
                 heard += 1
         return 1000 * statistics.quantiles(self.latencies_s, n=100)[98]
+
+
+def processor_s(pid: int) -> float:
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+
+def under_dnsperf(at: Address, pid: int, questions: Path, seconds: float) -> dict[str, float]:
+    words = ["dnsperf", "-s", at.host, "-p", at.port, "-d", questions, "-l", seconds, "-q", OUTSTANDING]
+    before_s = processor_s(pid)
+    said = subprocess.run([*map(str, words)], check=True, capture_output=True, text=True).stdout
+    used_s = processor_s(pid) - before_s
+    found = re.search(r"NOERROR (\d+) \(100.*Run time \(s\): +(\S+)", said, re.DOTALL)
+    assert found is not None, said
+    answers, took_s = map(float, found.groups())
+    return {"most": answers / took_s, "busy": 100 * used_s / took_s, "own": answers / used_s}
 
 
 def _answers(at: Address) -> bool:
@@ -102,6 +110,8 @@ def _answers(at: Address) -> bool:
 async def run(workspace: Workspace, rounds: int, seconds: float) -> list[Row]:
     hosts = workspace.path / "hosts"
     hosts.write_text("".join(f"{address_of(number)} s{number}\n" for number in range(SERVICES)))
+    questions = workspace.path / "questions"
+    questions.write_text("".join(f"s{number} A\n" for number in range(SERVICES)))
     words = ["dnsmasq", "--keep-in-foreground", "--user=root", "--conf-file=/dev/null", f"--port={THEIRS.port}"]
     words += ["--no-resolv", "--no-hosts", f"--addn-hosts={hosts}", "--cache-size=10000", "--pid-file"]
     peer = workspace.spawn(words, workspace.path / "dnsmasq.log")
@@ -113,23 +123,27 @@ async def run(workspace: Workspace, rounds: int, seconds: float) -> list[Row]:
     await traffic.writer.drain()
     os.sched_setaffinity(0, {CLIENT_CORE})
     samples: dict[tuple[str, Address], list[float]] = {}
-    for at, process in ((OURS, traffic.process), (THEIRS, peer)):
+    servers = (OURS, traffic.process), (THEIRS, peer)
+    for at, process in servers:
         os.sched_setaffinity(process.pid, {SERVER_CORE})
         await asyncio.to_thread(eventually, f"{at} answers", lambda at=at: _answers(at))
+        under_dnsperf(at, process.pid, questions, 1)
     try:
         for number in range(rounds):
-            for at in (OURS, THEIRS):
-                asking = Asking(at)
-                per_s, late_ms = asking.most(seconds), asking.offered(OFFERED_PER_S, seconds)
-                samples.setdefault(("most", at), []).append(per_s)
-                samples.setdefault(("late", at), []).append(late_ms)
+            for at, process in servers:
+                found = under_dnsperf(at, process.pid, questions, seconds)
+                per_s, late_ms = found["most"], Asking(at).offered(OFFERED_PER_S, seconds)
+                for name, value in (found | {"late": late_ms}).items():
+                    samples.setdefault((name, at), []).append(value)
                 print(f"  round {number + 1}, {at}: {per_s:.0f} answers/s, p99 {late_ms:.2f} ms", flush=True)
     finally:
         traffic.process.terminate()
-    most, late = ((samples[name, OURS], samples[name, THEIRS]) for name in ("most", "late"))
+    most, busy, own, late = ((samples[name, OURS], samples[name, THEIRS]) for name in ("most", "busy", "own", "late"))
     return [
         compared_row("answers, one core", most[0], "/s", "", [], at_least=OFFERED_PER_S),
         compared_row("the same beside a peer", most[0], "/s", "dnsmasq", most[1], at_least_ratio=1.0),
+        row("  the server's core is busy", busy[0], "%", peer="dnsmasq", peer_samples=busy[1]),
+        compared_row("  for a second of processor time", own[0], "/s", "dnsmasq", own[1], at_least_ratio=1.0),
         row(f"p99 at {OFFERED_PER_S:,} questions/s", late[0], "ms", at_most=2.0, peer="dnsmasq", peer_samples=late[1]),
     ]
 

@@ -175,6 +175,7 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
         "redirects, and conditions such as basic_auth, are annotations of your controller there: add them",
     )
     notes.add_if(spec.balancing != Balancing(), "x-swarmlet.balance", "a client may get any pod")
+    notes.add_if(spec.port_names, "ports", "their names, and so those of their SRV records, are others there")
     notes.add_if(spec.template.pod, "x-swarmlet.pod", "a new version of one member replaces the pod as a whole")
 
 

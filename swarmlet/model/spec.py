@@ -393,6 +393,8 @@ class ServiceSpec(Frozen):
     idle_s: float = Field(default=0.0, ge=0)
     """It sleeps, without tasks, when nobody has used it for so long, until somebody does; 0: never."""
     balancing: Balancing = Balancing()
+    port_names: dict[str, Port] = Field(default_factory=dict)
+    """Ports of its tasks by the labels of their SRV records, like `_http._tcp`."""
     rollout: RolloutPolicy = RolloutPolicy()
     max_unavailable: MaxUnavailable = MaxUnavailable()
     placement: Placement = Placement()

@@ -78,6 +78,7 @@ class DataPlane:
         self._may_find_rules = self._names is None and start.helps is None
         if self._names is not None:
             self.proxy.client_at = self._names.client_at
+            self._names.wake_by(self._used)
         self._ingress: Ingress | None = None
         """Loaded with the first rule."""
         self.proxy.tasks.on_use = self._used

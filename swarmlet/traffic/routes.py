@@ -328,7 +328,15 @@ def _named(service: ServiceId, state: ClusterState) -> NamedService | None:
     spec = stored.spec
     is_single = spec.mode is Mode.REPLICATED and spec.autoscale is None and state.replicas_of(stored) == 1
     return NamedService(
-        service, address, stored.networks, links, ports, spec.isolated, spec.has_dns_round_robin, is_single
+        service,
+        address,
+        stored.networks,
+        links,
+        ports,
+        spec.isolated,
+        spec.has_dns_round_robin,
+        is_single,
+        port_names=spec.port_names,
     )
 
 

@@ -339,7 +339,7 @@ def test_services_are_named_by_their_stack_unless_they_say_more() -> None:
 
     db, web = RouteTable.of(a_state(plain, joined, *addresses), observed_nodes({}), ALICE).named
 
-    assert web == (plain.id, "10.211.0.5", {f"{plain.stack}_default": ()}, {}, (8080,), False, False, True)
+    assert web[:8] == (plain.id, "10.211.0.5", {f"{plain.stack}_default": ()}, {}, (8080,), False, False, True)
     assert db.networks == {"edge": ("postgres",)}
     assert db.links == {"cache": f"{joined.stack}.redis"}
 

@@ -45,6 +45,7 @@ class WrittenPorts(Struct, frozen=True):
     host: str
     protocol: str
     node: Node
+    name: str = ""
 
 
 class WrittenPort(Struct, frozen=True):
@@ -105,13 +106,13 @@ class LongPort(Section[WrittenPorts]):
     host_ip = key(lambda node: _address(node, text(node)), "")
     protocol = key(lambda node: _protocol(node, text(node)), "tcp")
     mode = key(_check_mode, None)
-    name = warned("has no effect here, only people read it")
+    name = key(text, "")
     app_protocol = warned("has no effect here, connections are passed on as they are")
 
     def meaning(self) -> WrittenPorts:
         published = range(0) if self.published == "0" else _range(self.node, self.published)
         targets = range(self.target, self.target + 1)
-        return WrittenPorts(targets, published, self.host_ip, self.protocol, self.node)
+        return WrittenPorts(targets, published, self.host_ip, self.protocol, self.node, self.name)
 
 
 def _told_apart(node: Node) -> str:
@@ -304,6 +305,11 @@ class Networking(Fields):
                 for target in targets[: EXPOSED_MAX - len(found)]:
                     found[ExposedPort(target=target, protocol="udp" if parts[3] == "udp" else "tcp")] = None
         return tuple(found)
+
+    def port_names(self) -> dict[str, int]:
+        """By the labels of their SRV records. Compose takes any words for a name; only a DNS label gets records."""
+        named = (each for each in self.ports if re.fullmatch(r"[A-Za-z0-9_-]{1,62}", each.name))
+        return {f"_{each.name.lower()}._{each.protocol}": each.targets[0] for each in named}
 
     def published(self, on_host: bool) -> tuple[WrittenPort, ...]:
         """`on_host`: the service's tasks are on their node's own network."""

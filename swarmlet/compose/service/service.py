@@ -115,6 +115,7 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
             ingress=(),  # it follows from other services, too (`compose.ingress`)
             idle_s=ours.scale_to_zero.idle_s if ours.scale_to_zero else 0.0,
             balancing=ours.balance,
+            port_names=self.port_names(),
             rollout=rollout,
             placement=self._placement(mounts, is_single=deploy.mode is Mode.REPLICATED and replicas in (None, 1)),
             job=job,

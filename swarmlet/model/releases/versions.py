@@ -87,6 +87,7 @@ ADDED: Mapping[str, Added] = {
     "ServiceSpec.isolated": Added(5, "internal networks", instead=Instead.DEFAULT),
     "ServiceSpec.links": Added(4, "names for other services", instead=Instead.DEFAULT),
     "ServiceSpec.networks": Added(4, "networks", instead=Instead.DEFAULT),
+    "ServiceSpec.port_names": Added(7, "names of ports", instead=Instead.DEFAULT),
     "Task.data_left_on": Added(5, "data on lost nodes", instead=Instead.DEFAULT),
     "NodeProblems.disk_failed": Added(6, "disks that take no writes", instead=Instead.DEFAULT),
     "NodeFacts.takes_ingress": Added(6, "nodes without an ingress", instead=Instead.DEFAULT),

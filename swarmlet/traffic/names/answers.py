@@ -6,6 +6,7 @@ Rules:
   any that serve: at its own one a client waits, or wakes it. Which comes first changes, since most clients take that.
 - While no task of a service serves, `tasks.NAME` stands for all that run: members of a cluster look for each other so.
 - A task that asks for its own service, and is its only one, gets its own address: programs listen at their names.
+- `_PORT._PROTOCOL.NAME` has the SRV records of one port, by its name or its number (RFC 2782).
 - Where there is no record of the kind that is asked for the answer is empty, not "no such name", after which resolvers
   would forget the address as well (RFC 2308, section 2.2).
 - Below `DOMAIN`, and about the cluster's own addresses, nobody else is asked. All other names that mean no service are
@@ -16,14 +17,15 @@ Rules:
 from collections.abc import Iterable, Iterator
 from enum import Enum
 
-from dnslib import AAAA, PTR, QTYPE, RCODE, RR, SRV, A, DNSError, DNSHeader, DNSLabel, DNSRecord
+from dnslib import AAAA, EDNS0, PTR, QTYPE, RCODE, RR, SRV, A, DNSError, DNSHeader, DNSLabel, DNSRecord
 
 from swarmlet.traffic.names.directory import ALL_TASKS, DOMAIN, Directory, NamedService
-from swarmlet.traffic.table import ANY_PORT, PublishedAddress, RoutedEndpoint, RoutesByPort
+from swarmlet.traffic.table import ANY_PORT, TCP, UDP, PublishedAddress, RoutedEndpoint, RoutesByPort
 
 TTL_S, TASK_TTL_S = 5, 1
 DATAGRAM_BYTES = 512
 """What all clients take."""
+QUESTION_BYTES_MAX = 4_096
 NO_ROUTES: RoutesByPort = {}
 REVERSE = ".in-addr.arpa"
 
@@ -57,8 +59,10 @@ def answer(
         if service.has_dns_round_robin and tasks:
             return _packed(asked, [*_own_addresses(asked, tasks), *_places(asked, service, tasks)])
         return _packed(asked, [_address(asked.q.qname, service.address, TTL_S), *_places(asked, service, tasks)])
-    which, _, of = name.partition(".")
-    service = directory.find(of, client) if which == ALL_TASKS or which.isdecimal() else None
+    which, service = _below_service(name, client, directory)
+    if service is not None and (port := _port(which, service)):
+        tasks = _tasks(service, routes)
+        return _packed(asked, _places(asked, service._replace(ports=(port,)), _serving(tasks) or tasks))
     if service is not None:
         tasks = [each for each in _tasks(service, routes) if which in (ALL_TASKS, str(each.slot))]
         tasks = _serving(tasks) or tasks
@@ -66,6 +70,28 @@ def answer(
     if node := directory.node(name):
         return _packed(asked, [_address(asked.q.qname, node, TTL_S)])
     return failed(asked, RCODE.NXDOMAIN) if f".{name}".endswith(f".{DOMAIN}") else _elsewhere(asked, client)
+
+
+def subject(query: bytes, client: NamedService, directory: Directory) -> tuple[NamedService | None, bool]:
+    """The service that a question is about, and whether the answer lists its tasks. `answer` has read the question."""
+    asked = DNSRecord.parse(query).q
+    name = str(asked.qname).lower().rstrip(".")
+    if (service := directory.find(name, client)) is not None:
+        return service, asked.qtype == QTYPE.SRV
+    return _below_service(name, client, directory)[1], True
+
+
+def _below_service(name: str, client: NamedService | None, directory: Directory) -> tuple[str, NamedService | None]:
+    """Splits the name of a service's tasks, slot or port. No service: it is none of these."""
+    *labels, of = name.split(".", 2 if name.startswith("_") else 1)
+    which, service = ".".join(labels), directory.find(of, client)
+    return which, service if service and (which == ALL_TASKS or which.isdecimal() or _port(which, service)) else None
+
+
+def _port(labels: str, service: NamedService) -> int | None:
+    """The one that `_http._tcp` or `_80._tcp` means."""
+    numbered = {f"_{port}._{protocol}": port for port in service.ports for protocol in (TCP, UDP)}
+    return service.port_names.get(labels) or numbered.get(labels)
 
 
 def _whose(
@@ -129,12 +155,16 @@ def fitting(reply: bytes, query: bytes) -> bytes:
     """What a datagram may have of it (RFC 6891). For the rest the client has to ask by a stream; some never do."""
     if len(reply) <= DATAGRAM_BYTES:
         return reply
-    asked, whole = DNSRecord.parse(query), DNSRecord.parse(reply)
+    asked = DNSRecord.parse(query)
     most = max([DATAGRAM_BYTES, *(each.edns_len for each in asked.ar if each.rtype == QTYPE.OPT)])
     if len(reply) <= most:
         return reply
+    try:
+        whole = DNSRecord.parse(reply)
+    except DNSError:  # another server's, with a record that dnslib can't read
+        whole = _reply(asked)
     whole.header.tc = 1
-    whole.auth, whole.ar = [], []
+    whole.auth, whole.ar = [], _edns(asked)
     while len(cut := bytes(whole.pack())) > most and whole.rr:
         del whole.rr[len(whole.rr) * most // len(cut) :]
     return cut
@@ -155,4 +185,9 @@ def _packed(asked: DNSRecord, records: Iterable[RR]) -> bytes:
 
 def _reply(asked: DNSRecord) -> DNSRecord:
     header = DNSHeader(id=asked.header.id, qr=1, aa=1, ra=1, rd=asked.header.rd)
-    return DNSRecord(header, q=asked.q)
+    return DNSRecord(header, q=asked.q, ar=_edns(asked))
+
+
+def _edns(asked: DNSRecord) -> list[RR]:
+    """The answer to a question with an OPT record has one, also when it is truncated (RFC 6891, section 7)."""
+    return [EDNS0(udp_len=QUESTION_BYTES_MAX)] if any(each.rtype == QTYPE.OPT for each in asked.ar) else []

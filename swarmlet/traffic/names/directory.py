@@ -37,6 +37,8 @@ class NamedService(NamedTuple):
     """Its name stands for its tasks' own addresses."""
     is_single: bool = False
     """It has one task, but for a moment of a rollout."""
+    port_names: Mapping[str, int] = {}
+    """Ports of its tasks by the labels of their SRV records, like `_http._tcp`."""
 
     @property
     def names(self) -> tuple[str, str]:

@@ -254,12 +254,17 @@ class HostNames:
         """There is one; to be called every second or so."""
         self._led_at = time.monotonic()
 
+    def wake_by(self, wake: Callable[[ServiceId], None]) -> None:
+        """`wake` hears of each question about a service that sleeps."""
+        self._server.wake = wake
+
     def client_at(self, address: str) -> NamedService | None:
         """Whose task on this node has it."""
         return self._known.directory.client(address)
 
     def table_changed(self) -> None:
         """Services may have named other callers, or have other tasks."""
+        self._known.note_change()
         if self._held is not None and self._wanted() != self._held:
             self._changed.set()
         if self._kernel_path is not None:

@@ -4,20 +4,32 @@ Rules:
 - Only tasks of this node are answered. One that has just started may ask before its node has told of it: it is waited
   for, `INTRODUCED_WITHIN_S` at most.
 - The same question of the same task has the same answer until a service or a task comes, goes or changes.
-- A task has `STREAMS_OF_A_TASK_MAX` connections at most, so that none takes those of all others.
+- A task has `STREAMS_OF_A_TASK_MAX` connections and `WAITING_OF_A_TASK_MAX` open questions at most, so that none takes
+  those of all others (moby/moby#22185).
+- A question about a service that sleeps wakes it, and its answer is not kept. An answer that lists tasks waits for the
+  first one, `WOKEN_WITHIN_S` at most. Questions keep no service awake (decision 163).
 """
 
 import asyncio
 import socket
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 
 from dnslib import RCODE, DNSRecord
 
-from swarmlet.model.ids import Address
+from swarmlet.model.ids import Address, ServiceId
 from swarmlet.traffic.callers import may_call
 from swarmlet.traffic.egress.policy import DNS_PORT, EgressPolicy
-from swarmlet.traffic.names.answers import Elsewhere, answer, failed, fitting
+from swarmlet.traffic.names.answers import (
+    DATAGRAM_BYTES,
+    QUESTION_BYTES_MAX,
+    Elsewhere,
+    answer,
+    failed,
+    fitting,
+    subject,
+)
 from swarmlet.traffic.names.directory import Directory, NamedService
 from swarmlet.traffic.names.upstream import LENGTH, UpstreamResolver
 from swarmlet.traffic.table import ANY_PORT, AllowedCaller, PublishedAddress, ReceivedTable, RoutesByPort, callers_at
@@ -25,10 +37,11 @@ from swarmlet.transport.sockets import refuse
 from swarmlet.transport.task_scope import TaskScope
 
 INTRODUCED_WITHIN_S = 3.0
-WAITING_MAX = 1_000
+WOKEN_WITHIN_S = 2.0
+"""musl asks again after 2.5 s, glibc after 5 s."""
+WAITING_MAX, WAITING_OF_A_TASK_MAX = 1_000, 500
 AT_ONCE = 32
 """Questions, before others have their turn."""
-QUESTION_BYTES_MAX = 4_096
 ANSWERS_KEPT_MAX = 10_000
 STREAM_IDLE_S = 10.0
 STREAMS_OF_A_TASK_MAX = 64
@@ -50,6 +63,10 @@ class Known:
 
     def learn(self, directory: Directory) -> None:
         self.directory = directory
+        self.note_change()
+
+    def note_change(self) -> None:
+        """Of the directory or the table."""
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
@@ -89,6 +106,17 @@ class Known:
         callers = callers_at(self.callers_of(service), port)
         return client is None or (self.directory.may_reach(client, service) and may_call(callers, host, client))
 
+    def is_asleep(self, service: NamedService) -> bool:
+        route = self._table.routes.get(PublishedAddress(service.address, ANY_PORT))
+        return route is not None and route.sleeps and not route.endpoints
+
+    async def awake(self, service: NamedService) -> None:
+        """Returns when it has a task, or the time is up."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WOKEN_WITHIN_S):
+                while self.is_asleep(service):
+                    await self._changed.wait()
+
     async def client(self, address: str) -> NamedService | None:
         """Whose task is there, also if that is told only a moment later."""
         try:
@@ -106,10 +134,12 @@ class NameServer:
         self._scope = TaskScope("name server")
         self._bound: socket.socket | None = None
         self._answers: dict[tuple[str, bytes], bytes] = {}
+        """By who asked and what, both without their ids. Each fits in any datagram."""
         self._answers_of: tuple[Directory, RoutesByPort] = known.directory, known.routes
-        self._streams = Counter[str]()
+        self._streams, self._waiting = Counter[str](), Counter[str]()
         """By the address of the task that has them."""
         self.refused = 0
+        self.wake: Callable[[ServiceId], None] = lambda _service: None
 
     def open(self, host: str, port: int) -> None:
         """Raises `OSError`. Another process may listen there still: this one gets what comes from now on."""
@@ -143,22 +173,41 @@ class NameServer:
     # Datagrams
 
     def _on_readable(self, bound: socket.socket) -> None:
+        """Answers leave one right after the other: a client is then woken once for several of them."""
+        kept_for, answers = self._kept_answers().get, []
         for _ in range(AT_ONCE):
             try:
                 data, source = bound.recvfrom(QUESTION_BYTES_MAX)
             except BlockingIOError:
-                return
+                break
             except OSError:
                 continue  # what an earlier answer met on its way
-            self._on_question(data, source)
+            if (kept := kept_for((source[0], data[2:]))) is not None:
+                answers.append((data[:2] + kept, source))
+            else:
+                self._on_question(data, source)
+        for answered, source in answers:
+            try:
+                bound.sendto(answered, source)
+            except OSError:
+                continue  # as in `_send`, without the cost of its calls
 
     def _on_question(self, data: bytes, source: tuple[str, int]) -> None:
-        client = self._known.directory.client(source[0])
-        found = None if client is None else self._answer(data, client, source[0])
+        at = source[0]
+        client = self._known.directory.client(at)
+        found = None if client is None else self._answer(data, client, at)
         if isinstance(found, bytes):
             self._send(fitting(found, data), source)
-        elif found is not Elsewhere.IGNORE and len(self._scope) < WAITING_MAX:
-            self._scope.spawn(self._answer_later(data, source))
+        elif len(self._scope) >= WAITING_MAX or self._waiting[at] >= WAITING_OF_A_TASK_MAX:
+            self.refused += 1
+        elif found is not Elsewhere.IGNORE:
+            self._waiting[at] += 1
+            self._scope.spawn(self._answer_later(data, source)).add_done_callback(lambda _: self._has_waited(at))
+
+    def _has_waited(self, at: str) -> None:
+        self._waiting[at] -= 1
+        if not self._waiting[at]:
+            del self._waiting[at]
 
     async def _answer_later(self, data: bytes, source: tuple[str, int]) -> None:
         client = await self._known.client(source[0])
@@ -208,20 +257,32 @@ class NameServer:
     async def _found(self, data: bytes, client: NamedService, at: str, *, by_stream: bool) -> bytes | None:
         """None: there is nothing to say."""
         found = self._answer(data, client, at)
+        if isinstance(found, NamedService):
+            await self._known.awake(found)
+            found = answer(data, client, self._known.directory, self._known.routes, at)
         if found is Elsewhere.FORWARD:
             said = await self._upstream.ask(data, by_stream=by_stream, servers=self._known.name_servers(client, at))
             found = said or failed(DNSRecord.parse(data), RCODE.SERVFAIL)
         return found if isinstance(found, bytes) else None
 
-    def _answer(self, data: bytes, client: NamedService, at: str) -> bytes | Elsewhere:
+    def _answer(self, data: bytes, client: NamedService, at: str) -> bytes | Elsewhere | NamedService:
+        """A service: the answer waits for its first task."""
+        known = self._known
+        found = answer(data, client, known.directory, known.routes, at)
+        if not isinstance(found, bytes) or int.from_bytes(found[RECORDS]) > 1:  # each has its turn to be the first
+            return found
+        service, lists_tasks = subject(data, client, known.directory)
+        if service is not None and known.is_asleep(service) and may_call(known.callers_of(service), at, client):
+            self.wake(service.id)
+            return service if lists_tasks else found
+        # A stream may outlast its task's place in the directory.
+        if max(len(data), len(found)) <= DATAGRAM_BYTES and known.directory.client(at) is client:
+            self._kept_answers()[at, data[2:]] = found[2:]
+        return found
+
+    def _kept_answers(self) -> dict[tuple[str, bytes], bytes]:
         directory, routes = self._known.directory, self._known.routes
         of_directory, of_routes = self._answers_of
         if of_directory is not directory or of_routes is not routes or len(self._answers) > ANSWERS_KEPT_MAX:
             self._answers, self._answers_of = {}, (directory, routes)
-        key = at, data[2:]
-        if (kept := self._answers.get(key)) is not None:
-            return data[:2] + kept
-        found = answer(data, client, directory, routes, at)
-        if isinstance(found, bytes) and int.from_bytes(found[RECORDS]) <= 1:  # else each has its turn to be the first
-            self._answers[key] = found[2:]
-        return found
+        return self._answers

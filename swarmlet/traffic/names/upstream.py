@@ -3,17 +3,20 @@
 Rules:
 - They are those of /etc/resolv.conf, in their order, each for `ANSWER_WITHIN_S`, all of them `ROUNDS` times.
 - A service's own servers (`dns`) take their place. What these answer is kept apart from what others do.
+- A server that fails or refuses is passed over like a silent one (moby/libnetwork#1664), and its answer is not kept.
+- A question goes out with a random id: a task that knew the id could forge an answer for all tasks (RFC 5452).
 - Equal questions are asked once while they wait for an answer, and for as long as that may be kept: `KEPT_S_MAX`.
 - An answer that was too long for a datagram goes on as it is, marked as cut off: the client asks again by a stream.
 """
 
 import asyncio
+import os
 import struct
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from dnslib import DNSError, DNSRecord
+from dnslib import RCODE, DNSError, DNSRecord
 
 from swarmlet.model.ids import is_ip_address
 from swarmlet.transport.task_scope import TaskScope
@@ -24,8 +27,11 @@ ANSWER_WITHIN_S = 1.5
 ROUNDS = 2
 KEPT_S_MAX = 5.0
 """So short that nobody has to count down the time that an answer says of itself."""
-KEPT_MAX = 10_000
+KEPT_MAX, KEPT_BYTES_MAX = 10_000, 2_048
+"""Answers, and the size of one with its question."""
 WAITING_MAX = 1_000
+HEADER_BYTES = 12
+FAILURES = frozenset({RCODE.SERVFAIL, RCODE.NOTIMP, RCODE.REFUSED})
 LENGTH = struct.Struct("!H")
 
 
@@ -63,7 +69,7 @@ class UpstreamResolver:
     def _answered(self, key: bytes, task: "asyncio.Task[bytes | None]") -> None:
         del self._waiting[key]
         answer = None if task.cancelled() or task.exception() else task.result()
-        if answer:
+        if answer and len(key) + len(answer) <= KEPT_BYTES_MAX:
             self._kept.pop(key, None)
             self._kept[key] = time.monotonic() + _kept_s(b"\0\0" + answer), answer
             if len(self._kept) > KEPT_MAX:
@@ -71,13 +77,21 @@ class UpstreamResolver:
 
     async def _ask_all(self, query: bytes, by_stream: bool, servers: Sequence[str]) -> bytes | None:
         ask = _ask_by_stream if by_stream else _ask
+        failures: dict[str, bytes] = {}
         for server in ([*servers] or self._servers()) * ROUNDS:
+            if server in failures:
+                continue
             try:
                 async with asyncio.timeout(ANSWER_WITHIN_S):
-                    return (await ask(query, server, self._port))[2:]
+                    answer = await ask(os.urandom(2) + query[2:], server, self._port)
             except (OSError, asyncio.IncompleteReadError):
                 continue
-        return None
+            if len(answer) < HEADER_BYTES:
+                continue
+            if not _is_failure(answer):
+                return answer[2:]
+            failures[server] = answer[2:]
+        return next(iter(failures.values()), None)
 
     def _servers(self) -> list[str]:
         try:
@@ -86,12 +100,19 @@ class UpstreamResolver:
             return []
 
 
+def _is_failure(answer: bytes) -> bool:
+    return answer[3] & 0x0F in FAILURES
+
+
 def _kept_s(answer: bytes) -> float:
+    """That a name or a record does not exist holds as long as the SOA record beside it (RFC 2308, section 5)."""
+    if _is_failure(answer):
+        return 0.0
     try:
         found = DNSRecord.parse(answer)
     except DNSError:
         return 0.0
-    return min([KEPT_S_MAX, *(float(record.ttl) for record in found.rr)])
+    return min([KEPT_S_MAX, *(float(record.ttl) for record in (*found.rr, *found.auth))])
 
 
 class _Asked(asyncio.DatagramProtocol):

@@ -155,13 +155,10 @@ def test_one_number_on_two_addresses_is_no_conflict() -> None:
     assert len(a_template("ports: ['127.0.0.1:80:80', '127.0.0.2:80:80']").ports) == 2
 
 
-def test_labels_of_ports_have_no_effect_and_say_so() -> None:
+def test_the_application_protocol_of_a_port_has_no_effect_and_says_so() -> None:
     warnings = the_warnings(a_file("ports:\n  - {target: 80, published: 80, name: http, app_protocol: http}"))
 
-    assert [warning.split(": ")[1] for warning in warnings] == [
-        "services.web.ports[0].name",
-        "services.web.ports[0].app_protocol",
-    ]
+    assert [warning.split(": ")[1] for warning in warnings] == ["services.web.ports[0].app_protocol"]
 
 
 VOLUMES = """\

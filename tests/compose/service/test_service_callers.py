@@ -48,6 +48,11 @@ def test_a_service_says_which_task_a_client_gets_and_where_it_hears_who_that_is(
     assert spec.template.proxy_protocol == (80, 443)
 
 
+def test_a_port_whose_name_is_a_dns_label_is_known_by_it() -> None:
+    ports = "ports: [{target: 53, protocol: udp, name: DNS}, {target: 80, name: for people}, 443]"
+    assert spec_of("", ports).port_names == {"_dns._udp": 53}
+
+
 def test_without_a_word_everybody_may_call() -> None:
     assert spec_of("").allow_from is None
 

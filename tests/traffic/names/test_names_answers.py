@@ -114,6 +114,26 @@ def test_services_say_at_which_ports_their_tasks_answer() -> None:
     assert str(asked(found[1].split()[-1]).rr[0].rdata) == "10.210.2.2"
 
 
+@pytest.mark.parametrize(
+    ("name", "port"), [("_sql._tcp.db", 5432), ("_9100._tcp.db.shop", 9100), ("_sql._udp.db", 0), ("_80._tcp.db", 0)]
+)
+def test_one_port_is_found_by_its_name_or_its_number(name: str, port: int) -> None:
+    directory = Directory([WEB, DB._replace(ports=(5432, 9100), port_names={"_sql._tcp": 5432})])
+
+    found = answer(DNSRecord.question(name, "SRV").pack(), WEB, directory, ROUTES)
+
+    if port:
+        assert [record.rdata.port for record in DNSRecord.parse(found).rr] == [port, port]
+    else:
+        assert found is Elsewhere.FORWARD
+
+
+def test_a_long_answer_that_can_not_be_read_is_cut_to_its_question() -> None:
+    question = DNSRecord.question("example.org")
+    cut = DNSRecord.parse(fitting(b"\xff" * 600, question.pack()))
+    assert cut.header.tc and cut.q == question.q
+
+
 def test_what_is_beside_a_long_answer_is_left_out() -> None:
     """Some name servers say more than fits in a datagram although nobody asked for it."""
     question = DNSRecord.question("nobody.example.org")

@@ -1,25 +1,30 @@
 """The name server and what stands behind it, over real sockets."""
 
 import asyncio
+import shutil
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 from dnslib import RCODE, RR, A, DNSRecord
+from test_names_answers import TASKS
 from test_names_directory import DB, WEB
 from traffic_builders import until
 
 from lab.ports import a_free_port
+from swarmlet.model.ids import Address
 from swarmlet.traffic.egress.policy import EgressPolicy, ServiceEgress
 from swarmlet.traffic.names import server as name_server
 from swarmlet.traffic.names import upstream
 from swarmlet.traffic.names.directory import Directory
 from swarmlet.traffic.names.server import STREAMS_OF_A_TASK_MAX, Known, NameServer
 from swarmlet.traffic.names.upstream import LENGTH, UpstreamResolver, servers_of
-from swarmlet.traffic.table import ReceivedTable
+from swarmlet.traffic.table import ANY_PORT, PublishedAddress, ReceivedTable, Route, Stamp, Update
+from swarmlet.transport.accepting import Acceptor
+from swarmlet.transport.sockets import open_listener
 
 HOME = "127.0.0.1"
 HERE = Directory((WEB, DB), {HOME: WEB.id})
@@ -32,29 +37,42 @@ class Elsewhere(asyncio.DatagramProtocol):
     def __init__(self) -> None:
         self.asked = 0
         self.is_silent = False
+        self.code = RCODE.NOERROR
+        self.ids: set[bytes] = set()
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
 
     def datagram_received(self, data: bytes, source: tuple[str, int]) -> None:
         self.asked += 1
+        self.ids.add(data[:2])
         if not self.is_silent:
-            self.transport.sendto(answered(data), source)
+            self.transport.sendto(answered(data, self.code), source)
 
 
-def answered(query: bytes) -> bytes:
+def answered(query: bytes, code: int = RCODE.NOERROR) -> bytes:
     reply = DNSRecord.parse(query).reply()
-    reply.add_answer(RR(reply.q.qname, rdata=A("192.0.2.1"), ttl=60))
+    reply.header.rcode = code
+    count = 0 if code else 100 if reply.q.qname == "many.example.org" else 1
+    reply.add_answer(*(RR(reply.q.qname, rdata=A(f"192.0.2.{1 + number}"), ttl=60) for number in range(count)))
     return bytes(reply.pack())
 
 
 class Bench:
-    def __init__(self, names: NameServer, known: Known, elsewhere: Elsewhere, port: int) -> None:
+    def __init__(self, names: NameServer, known: Known, elsewhere: Elsewhere, port: int, table: ReceivedTable) -> None:
         self.names, self.known, self.elsewhere, self.port = names, known, elsewhere, port
+        self._table = table
+        self.woken: list[str] = []
+        names.wake = self.woken.append
 
-    async def ask(self, name: str) -> DNSRecord:
+    def route_db(self, route: Route) -> None:
+        self._table.take(Update(Stamp(("log", 1, ""), 1), True, True, {PublishedAddress(DB.address, ANY_PORT): route}))
+        self.known.note_change()
+
+    async def ask(self, name: str, source: str = HOME) -> DNSRecord:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.setblocking(False)
+            client.bind((source, 0))
             loop = asyncio.get_running_loop()
             await loop.sock_connect(client, (HOME, self.port))
             await loop.sock_sendall(client, bytes(DNSRecord.question(name).pack()))
@@ -77,12 +95,12 @@ async def a_bench(tmp_path: Path, directory: Directory = HERE) -> AsyncIterator[
     streams = await asyncio.start_server(by_stream, HOME, port)
     config = tmp_path / "resolv.conf"
     config.write_text(f"# ours\nsearch example.org\nnameserver {HOME}\n")
-    known = Known(ReceivedTable())
+    known = Known(table := ReceivedTable())
     known.learn(directory)
     names = NameServer(known, UpstreamResolver(config, port))
     names.open(HOME, listens)
     try:
-        yield Bench(names, known, elsewhere, listens)
+        yield Bench(names, known, elsewhere, listens, table)
     finally:
         await names.close()
         transport.close()
@@ -163,6 +181,79 @@ async def test_silent_servers_are_told_as_a_failure(tmp_path: Path, monkeypatch:
         bench.elsewhere.is_silent = True
         assert (await bench.ask("example.org")).header.rcode == RCODE.SERVFAIL
         assert bench.elsewhere.asked == upstream.ROUNDS
+
+
+async def test_a_server_that_fails_is_passed_over_and_no_failure_is_kept(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        bench.elsewhere.code = RCODE.REFUSED
+        assert (await bench.ask("example.org")).header.rcode == RCODE.REFUSED
+
+        at = "127.0.0.2", bench.elsewhere.transport.get_extra_info("sockname")[1]
+        second, _ = await asyncio.get_running_loop().create_datagram_endpoint(Elsewhere, local_addr=at)
+        (tmp_path / "resolv.conf").write_text(f"nameserver {HOME}\nnameserver {at[0]}\n")
+
+        assert (await bench.ask("example.org")).rr
+        second.close()
+
+
+async def test_a_task_neither_chooses_ids_nor_takes_the_open_questions_of_all_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(name_server, "WAITING_OF_A_TASK_MAX", 5)
+    async with a_bench(tmp_path, Directory((WEB, DB), {HOME: WEB.id, "127.0.0.2": DB.id})) as bench:
+        bench.elsewhere.is_silent = True
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as greedy:
+            for number in range(8):
+                greedy.sendto(b"id" + DNSRecord.question(f"{number}.example.org").pack()[2:], (HOME, bench.port))
+        await until(lambda: bench.names.refused == 3 and len(bench.elsewhere.ids) > 1)
+        bench.elsewhere.is_silent = False
+
+        assert (await bench.ask("example.org", "127.0.0.2")).rr
+
+
+async def test_each_look_up_wakes_a_service_while_it_sleeps(tmp_path: Path) -> None:
+    asleep = Route(DB.id, (), sleeps=True)
+    async with a_bench(tmp_path) as bench:
+        for route, woken in (asleep._replace(endpoints=TASKS), 0), (asleep, 2):
+            bench.route_db(route)
+            for _ in range(2):
+                assert str((await bench.ask("db")).rr[0].rdata) == DB.address
+            assert bench.woken == [DB.id] * woken
+
+
+async def test_a_question_for_tasks_waits_for_the_one_that_it_woke(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        bench.route_db(Route(DB.id, (), sleeps=True))
+        asking = asyncio.create_task(bench.ask("tasks.db"))
+        await until(lambda: bool(bench.woken))
+
+        bench.route_db(Route(DB.id, TASKS[:1], sleeps=True))
+
+        assert str((await asking).rr[0].rdata) == TASKS[0].own_address
+
+
+@pytest.mark.skipif(not shutil.which("dig"), reason="dig is missing: apt-get install bind9-dnsutils")
+@pytest.mark.parametrize("name", ["many.example.org", "tasks.db"])
+async def test_dig_gets_as_much_as_it_takes_and_the_rest_by_a_stream(tmp_path: Path, name: str) -> None:
+    async with a_bench(tmp_path) as bench, asyncio.TaskGroup() as streams:
+
+        async def dig(*options: str) -> str:
+            words = "dig", f"@{HOME}", "-p", str(bench.port), name, *options
+            process = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
+            said = (await process.communicate())[0].decode()
+            assert "NOERROR" in said and "warning" not in said.lower(), said
+            return said
+
+        many = (TASKS[0]._replace(task=f"t{number}", own_address=f"10.210.1.{number}") for number in range(100))
+        bench.route_db(Route(DB.id, tuple(many)))
+        listener = open_listener(Address(HOME, bench.port))
+        with closing(Acceptor(listener, lambda client, _: streams.create_task(bench.names.serve(client, WEB, HOME)))):
+            for option, most in ("+noedns", 512), ("+bufsize=1232", 1232):
+                said = await dig(option, "+ignore")
+                assert " tc " in said and int(said.split()[-1]) <= most
+                assert ("EDNS: version: 0" in said) == (option != "+noedns")
+            assert "ANSWER: 100," in await dig("+bufsize=4096", "+ignore")
+            assert "ANSWER: 100," in await dig("+noedns")
 
 
 async def test_long_answers_are_had_by_a_stream(tmp_path: Path) -> None:
