@@ -157,6 +157,8 @@ def _against_exclusive(service: WrittenService) -> str:
         return "can't be updated with 'order: start-first': write 'order: stop-first'"
     if spec.rollout.canary is not None or spec.rollout.blue_green:
         return "can't be updated by canary or blue-green, which run two at once: remove 'rollout'"
+    if spec.template.drain_s:
+        return "can't be had with a drain time, which could outlast its lease: remove 'connections.drain'"
     if spec.template.pod:
         return f"can't be had in a pod (yet): remove it, or 'pod: {spec.template.pod}'"
     if Namespace.PID in spec.template.options.host_namespaces:

@@ -19,7 +19,7 @@ from swarmlet.kubernetes.placement import priority_document
 from swarmlet.kubernetes.pod import pod_of
 from swarmlet.kubernetes.storage import CLAIM, Storage, mounts_of
 from swarmlet.kubernetes.workload import autoscaler_of, budget_of, workload_of
-from swarmlet.model.service.balancing import Balancing
+from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.service.bonds import awaited_by
 from swarmlet.model.service.ingress import HttpPolicy
 from swarmlet.model.spec import WILDCARDS, MountKind, PublishedPort, ServiceSpec, StackSpec
@@ -175,6 +175,8 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
         "redirects, and conditions such as basic_auth, are annotations of your controller there: add them",
     )
     notes.add_if(spec.balancing != Balancing(), "x-swarmlet.balance", "a client may get any pod")
+    notes.add_if(spec.connections != ConnectionLimits(), "x-swarmlet.connections", "a Service has no such limits")
+    notes.add_if(spec.template.drain_s, "x-swarmlet.connections.drain", "write a preStop hook that sleeps so long")
     notes.add_if(spec.port_names, "ports", "their names, and so those of their SRV records, are others there")
     notes.add_if(spec.template.pod, "x-swarmlet.pod", "a new version of one member replaces the pod as a whole")
 

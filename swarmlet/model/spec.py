@@ -17,7 +17,7 @@ from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 from swarmlet.model.frozen import Frozen, encode
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN, RevisionHash
 from swarmlet.model.service.autoscale import Autoscale
-from swarmlet.model.service.balancing import Balancing
+from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.service.callers import Caller
 from swarmlet.model.service.container import ContainerOptions, FileMount, NetworkMode, PullPolicy
 from swarmlet.model.service.container import Mode as FileMode
@@ -291,6 +291,8 @@ class TaskTemplate(Frozen):
     labels: dict[str, str] = Field(default_factory=dict)
     restart: RestartPolicy = RestartPolicy()
     stop_grace_period_s: float = Field(default=10.0, ge=0)
+    drain_s: float = Field(default=0.0, ge=0)
+    """Between its last new connection and its stop signal; 0: as its node says (`proxy.drain_s`)."""
     user: str = ""
     working_dir: str = ""
     read_only: bool = False
@@ -316,6 +318,11 @@ class TaskTemplate(Frozen):
     """It runs only while its node holds a lease of it, and no other task of its service meanwhile (see `exclusive`)."""
     salt: str = ""
     """Random, so that its revision, which everybody may see, tells nothing of its secrets (see `stacks.deploy`)."""
+
+    @property
+    def stops_within_s(self) -> float:
+        """As far as it says itself."""
+        return self.drain_s + self.stop_grace_period_s
 
     @property
     def published_ports(self) -> tuple[PublishedPort, ...]:
@@ -393,6 +400,7 @@ class ServiceSpec(Frozen):
     idle_s: float = Field(default=0.0, ge=0)
     """It sleeps, without tasks, when nobody has used it for so long, until somebody does; 0: never."""
     balancing: Balancing = Balancing()
+    connections: ConnectionLimits = ConnectionLimits()
     port_names: dict[str, Port] = Field(default_factory=dict)
     """Ports of its tasks by the labels of their SRV records, like `_http._tcp`."""
     rollout: RolloutPolicy = RolloutPolicy()

@@ -8,6 +8,8 @@ A port that all of them refuse is nobody's, unless one has ever answered there o
 
 Where a route says so, the client's address decides instead of the number of connections (weighted rendezvous hashing:
 Schindelhauer and Schomaker 2005, section 3); and the share of one that has just come grows for a while (its weight).
+With round robin they take turns whatever their connections; a lighter one skips turns (deficit round robin: Shreedhar
+and Varghese 1995).
 Pure: time is handed in.
 """
 
@@ -153,17 +155,19 @@ class Balancer:
         """For their weights. Who has less than others gets so much of a connection each time that its turn comes."""
         weights = {load: self._weight(load, now) for load in loads}
         whole = max(weights.values())
-        for chosen in sorted(loads, key=lambda load: (load.active / weights[load], load.turn)):
+        counts = not self._choice.is_round_robin
+        for chosen in sorted(loads, key=lambda load: (load.active / weights[load] if counts else 0, load.turn)):
             chosen.credit += weights[chosen] / whole
             if chosen.credit >= 1:
                 break
             chosen.turn = self._turns
-        chosen.credit = 0.0
+            self._turns += 1
+        chosen.credit -= 1
         return chosen
 
     def _weight(self, load: EndpointLoad, now: float) -> float:
         age_s, grows_s = now - load.came_at, self._choice.slow_start_s
-        return 1.0 if age_s >= grows_s else max(age_s / grows_s, WEIGHT_MIN)
+        return load.endpoint.weight * (1.0 if age_s >= grows_s else max(age_s / grows_s, WEIGHT_MIN))
 
     def is_nobodys(self, now: float, wall_time: float) -> bool:
         """Whether all refuse the port and will go on to do so."""

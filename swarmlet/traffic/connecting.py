@@ -7,7 +7,8 @@ Rules:
   (`socket_pipe`). All other clients get an asyncio task, and transports (`pipe`).
 - A client is joined to an endpoint only after the attempt has returned. An attempt may be given up in the very turn in
   which its connection was made (a process that has stood still finds both waiting), and takes that connection with it.
-- All ports share one account of the process's budget; a client that finds it empty is reset at once.
+- All ports share one account of the process's budget; a client that finds it empty is reset at once. So is one beyond
+  the limit of its service.
 """
 
 import asyncio
@@ -25,6 +26,7 @@ from swarmlet.model.ids import Address
 from swarmlet.traffic.balancer import EndpointLoad
 from swarmlet.traffic.callers import may_call, plain
 from swarmlet.traffic.endpoints import Endpoints
+from swarmlet.traffic.idle import IdleTimer
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.pipe import Pipe, join
 from swarmlet.traffic.shown import ShownEndpoint
@@ -62,7 +64,10 @@ class ProxyCounters(Struct):
     datagram_clients: int = 0
     """Of UDP ports, at present."""
     datagrams_dropped: int = 0
-    """Since no task could take them, or their clients no answer."""
+    """Since no task or relay could take them, or their clients no answer."""
+
+    def drop_datagram(self) -> None:
+        self.datagrams_dropped += 1
 
 
 class TcpPort(ABC):
@@ -160,6 +165,7 @@ class ProxyListener(TcpPort):
         self._clients: dict[Pipe, Grant] = {}
         self._upstreams: dict[Pipe, tuple[EndpointLoad, Grant]] = {}
         self._socket_pipes: dict[SocketPipe, tuple[EndpointLoad, Grant]] = {}
+        self._idle_timers: dict[Pipe | SocketPipe, IdleTimer] = {}
         self.route = route
 
     @property
@@ -182,6 +188,10 @@ class ProxyListener(TcpPort):
             pipe.reset()
 
     def take(self, accepted: socket.socket) -> None:
+        if 0 < self.route.choice.connections_max <= self.active:
+            self._counters.over_limit += 1
+            refuse(accepted)
+            return
         grant = self._grant_for(accepted, DESCRIPTORS_A_CLIENT)
         if grant is None:
             return
@@ -210,10 +220,14 @@ class ProxyListener(TcpPort):
             self._tasks.on_use(self.route.service)
         pipe = SocketPipe(self._poller, accepted, upstream, self._socket_pipe_lost)
         self._socket_pipes[pipe] = load, grant
+        if self.route.choice.idle_s:
+            self._idle_timers[pipe] = IdleTimer(accepted, self.route.choice.idle_s, pipe.reset)
         pipe.start()
         return True
 
     def _socket_pipe_lost(self, pipe: SocketPipe) -> None:
+        if pipe in self._idle_timers:
+            self._idle_timers.pop(pipe).cancel()
         load, grant = self._socket_pipes.pop(pipe)
         load.active -= 1
         self._counters.active -= 1
@@ -226,6 +240,8 @@ class ProxyListener(TcpPort):
             self._client_lost(client)
 
     def _client_lost(self, client: Pipe) -> None:
+        if client in self._idle_timers:
+            self._idle_timers.pop(client).cancel()
         grant = self._clients.pop(client, None)
         if grant is not None:
             self._counters.active -= 1
@@ -270,6 +286,9 @@ class ProxyListener(TcpPort):
         except BaseException:
             self._upstream_lost(upstream)
             raise
+        if self.route.choice.idle_s and client.transport is not None:
+            accepted = client.transport.get_extra_info("socket")
+            self._idle_timers[client] = IdleTimer(accepted, self.route.choice.idle_s, partial(_reset, client, upstream))
         join(client, upstream)
         self._counters.connected += 1
         return None
@@ -279,6 +298,11 @@ class ProxyListener(TcpPort):
         if load is not None and grant is not None:
             load.active -= 1
             grant.let_go()
+
+
+def _reset(client: Pipe, upstream: Pipe) -> None:
+    client.reset()
+    upstream.reset()
 
 
 def _name_of(client: socket.socket) -> str:

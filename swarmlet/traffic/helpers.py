@@ -2,7 +2,8 @@
 
 Rules:
 - The first process alone has the published ports, and talks to the agent. What it is told it passes on.
-- Clients it hands out in turn, itself included, each as a descriptor. Who can't be handed out at once is its own.
+- Clients it hands out in turn, itself included, each as a descriptor. Who can't be handed out at once is its own. So
+  are all clients of a service that limits their number: one process has to count them.
 - Relays from other nodes are accepted by all: they listen at one socket.
 - A helper whose first process is gone, or has let go, ends with its last connection. One that ends is replaced.
 """
@@ -105,7 +106,7 @@ class Helpers:
 
     def _hand_out(self, published: PublishedAddress, client: socket.socket) -> bool:
         self._turn = (self._turn + 1) % (len(self._ready) + 1)
-        if self._turn == len(self._ready):
+        if self._turn == len(self._ready) or self._plane.proxy.is_limited(published):
             return False
         try:
             socket.send_fds(self._ready[self._turn].clients, [msgpack.packb(published)], [client.fileno()])

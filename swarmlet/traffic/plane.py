@@ -22,6 +22,7 @@ from swarmlet.traffic.names.host import ALL_ADDRESSES, HostNames
 from swarmlet.traffic.names.host_rules import remove_rules
 from swarmlet.traffic.proxy import Proxy
 from swarmlet.traffic.relay import RelayServer
+from swarmlet.traffic.relay_guard import RelayGuard
 from swarmlet.traffic.relay_ports import PeerPlace
 from swarmlet.traffic.shown import ShownPort, marked, together
 from swarmlet.traffic.table import ANY_PORT, BACKEND, HERE, PortProblem, PublishedAddress, ReceivedTable, Stamp, Update
@@ -38,6 +39,8 @@ LOST_CHECK_EVERY_S = 10.0
 USE_TOLD_EVERY_S = 1.0
 CLIENTS_TOLD_SINCE = 5
 """The feature level from which on all nodes understand whose connection a relay is for."""
+CALLERS_TOLD_SINCE = 7
+"""And which service calls, and whose each datagram is."""
 
 Report = tuple[dict[str, int], tuple[PortProblem, ...], list[str]]
 """Counters, published ports that don't listen, other problems."""
@@ -72,6 +75,8 @@ class DataPlane:
         """Of which routes, and the nodes whose tasks serve by them."""
         self.proxy = Proxy(node, host, self._nodes.open_relay, published, inherited, shared=self._shared)
         self._relays = RelayServer(self._endpoint, self._budget, self.proxy.tasks.here, self._nodes.pass_on)
+        self._guard = RelayGuard(self._table)
+        self._relays.admits, self.proxy.tasks.caller_at = self._guard.admits, self._guard.caller_at
         self._network.on_relay(self._relays)
         virtual = start.setup.virtual if start.helps is None else ""
         self._names = self._host_names(virtual) if virtual else None
@@ -142,9 +147,8 @@ class DataPlane:
                 (certificates.learn if kind == ControlKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
             case ControlKind.CANARIES if self._ingress is not None:
                 self.tell_counted(self._ingress.canaries.poll(what[0]))
-            case ControlKind.SERVICES if self._names is not None:
-                stamp, is_certain, services = what
-                self._names.learn_services(Stamp(*stamp), is_certain, services)
+            case ControlKind.SERVICES:
+                self._learn_services(Stamp(*what[0]), *what[1:])
             case ControlKind.CLIENTS:
                 self._learn_clients(*what)
             case ControlKind.NODES | ControlKind.EGRESS if self._names is not None:
@@ -152,6 +156,7 @@ class DataPlane:
             case ControlKind.LEVEL:
                 self._level = what[0]
                 self.proxy.tasks.tells_clients = self._level >= CLIENTS_TOLD_SINCE
+                self.proxy.tasks.tells_callers = self._level >= CALLERS_TOLD_SINCE
             case ControlKind.SILENT:
                 self._network.end_unanswered(what[0])
             case ControlKind.CERTIFICATES:
@@ -165,7 +170,13 @@ class DataPlane:
             self._nodes.ports.learn(node, PeerPlace(host, relay_port, agent_port))
         self._network.inbound.member_hosts = {place.host for place in self._nodes.ports.places.values()}
 
+    def _learn_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
+        self._guard.learn_services(stamp, is_certain, services)
+        if self._names is not None:
+            self._names.learn_services(stamp, is_certain, services)
+
     def _learn_clients(self, clients: dict[str, ServiceId], is_whole: bool = True, subnet: str = "") -> None:
+        self._guard.learn_clients(clients, is_whole)
         if is_whole or subnet:  # else its agent has just started, and does not know yet
             self._subnet = subnet
         if self._names is not None:
@@ -250,6 +261,7 @@ class DataPlane:
 
     def report(self) -> Report:
         counters = counters_of(self.proxy.counters) | counters_of(self._network.counters.relays, "relays_")
+        counters["datagrams_dropped"] += self._relays.answers_dropped
         problems = self._budget.problems(time.monotonic())
         if self._names is not None:
             counters |= self._names.counters

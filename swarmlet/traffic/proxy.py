@@ -146,6 +146,12 @@ class Proxy:
         assert isinstance(listener, TcpPort), "clients of UDP ports have no sockets"
         listener.take(client)
 
+    def is_limited(self, published: PublishedAddress) -> bool:
+        """Whether its service limits the number of its connections."""
+        owner = self._owners.get(published.host_address, published)
+        route = self._routes.get(published) or self._virtual.get(owner.host_address)
+        return route is not None and route.choice.connections_max > 0
+
     def take_datagram(self, asked: Address, data: bytes, origin: Origin, answer: Answer) -> None:
         """That was sent to a virtual address."""
         published = PublishedAddress(*asked, UDP)

@@ -2,7 +2,8 @@
 
 Rules: the header names the task and its target port; only a task that serves here now, by this node's own table, is
 connected. The local connection is made before the relay is accepted, so a refusal lets the proxy try another
-endpoint. The local connections are paid for by the relays' account.
+endpoint. The local connections are paid for by the relays' account. A caller that the header names is checked again
+(`relay_guard`).
 """
 
 import asyncio
@@ -17,9 +18,9 @@ import msgpack
 from swarmlet.connection_budget import ConnectionBudget, Grant, buffer_bytes
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId, TaskId, is_ip_address
-from swarmlet.traffic.datagrams.relay import NearTask
+from swarmlet.traffic.datagrams.relay import NearSide, NearTask
 from swarmlet.traffic.pipe import Pipe
-from swarmlet.traffic.table import TCP, UDP
+from swarmlet.traffic.table import TCP, UDP, trimmed
 from swarmlet.traffic.tasks_here import TasksHere
 from swarmlet.transport.time_limits import TimeLimits
 
@@ -28,6 +29,7 @@ CONNECT_TIMEOUT_S = 2.5
 
 DRAIN_POLL_S = 0.05
 BAD_HEADER = "the relay's header is not a task and a port"
+NOT_ALLOWED = "its service does not let this caller in"
 NOBODY_LISTENS = "the task does not listen there"
 
 OpenRelay = Callable[[NodeId, bytes, Callable[[], asyncio.Protocol], float], Awaitable[asyncio.Transport]]
@@ -58,12 +60,16 @@ class RelayHeader(NamedTuple):
     protocol: str = TCP
     client: str = ""
     """Its address; empty where the task is to see this node. Releases before feature level 5 understand no other."""
+    caller: str = ""
+    """The service whose task calls by a name or a task's own address. This and what follows came with level 7."""
+    has_addresses: bool = False
+    """Each datagram begins with its client's address."""
+    idle_s: float = 0.0
+    """Of UDP flows, where their service names a time."""
 
 
 def encode_header(asked: RelayHeader) -> bytes:
-    if asked.client:
-        return msgpack.packb(asked)
-    return msgpack.packb(asked[:2] if asked.protocol == TCP else asked[:3])
+    return msgpack.packb(trimmed(asked))
 
 
 def decode_header(header: bytes) -> RelayHeader:
@@ -79,6 +85,10 @@ def decode_header(header: bytes) -> RelayHeader:
             return RelayHeader(TaskId(task), target_port, UDP)
         case (str(task), int(target_port), "tcp", str(client)) if is_ip_address(client):
             return RelayHeader(TaskId(task), target_port, TCP, client)
+        case (str(task), int(target_port), "tcp", str(client), str(caller)) if is_ip_address(client):
+            return RelayHeader(TaskId(task), target_port, TCP, client, caller)
+        case (str(), int(), "udp", "", str(), True) | (str(), int(), "udp", "", str(), True, float()):
+            return RelayHeader(*found)
     raise RelayRefused("?", BAD_HEADER)
 
 
@@ -113,7 +123,8 @@ class RelayServer:
         don't reach them."""
         self._open_relay = open_relay
         self._local_endpoint, self._tasks_here = local_endpoint, tasks_here or TasksHere()
-        self._account, self._datagrams_account = budget.relays, budget.datagrams
+        self._account = budget.relays
+        self._near_side = NearSide(self._tasks_here, budget.datagrams, lambda: len(self._datagrams), self._drop_answer)
         self._datagrams: WeakSet[NearTask] = WeakSet()
         self._datagrams_passed_on: WeakSet[Pipe] = WeakSet()
         self._limits = TimeLimits()
@@ -121,6 +132,9 @@ class RelayServer:
         self._closed = False
         self.accepted = 0
         self.refused = 0
+        self.answers_dropped = 0
+        """Datagrams of tasks for which their relays had no room."""
+        self.admits: Callable[[RelayHeader, str], bool] = lambda _asked, _client: True
 
     @property
     def active(self) -> int:
@@ -164,7 +178,8 @@ class RelayServer:
     async def _connect(self, header: bytes) -> asyncio.Protocol:
         if (onward := decode_onward(header)) is not None:
             return await self._pass_on(*onward)
-        task, target_port, protocol, client = decode_header(header)
+        asked = decode_header(header)
+        task, target_port, protocol, client = asked[:4]
         address = self._local_endpoint(task, target_port, protocol)
         if address is None:
             raise RelayRefused(task, f"does not serve port {target_port} on this node")
@@ -172,9 +187,12 @@ class RelayServer:
             raise RelayRefused(task, "this agent is stopping")
         if protocol == UDP:
             find = partial(self._local_endpoint, task, target_port, protocol)
-            near = NearTask(find, self._datagrams_account, lambda: len(self._datagrams))
+            admits = partial(self.admits, asked)
+            near = NearTask(self._near_side, find, admits, asked.idle_s, has_addresses=asked.has_addresses)
             self._datagrams.add(near)
             return near
+        if not self.admits(asked, client):
+            raise RelayRefused(task, NOT_ALLOWED)
         local = self._paid_pipe(task)
         try:
             await self._limits.within(CONNECT_TIMEOUT_S, self._tasks_here.connect(address, local, client))
@@ -185,6 +203,9 @@ class RelayServer:
                 raise RelayRefused(task, f"{address}: {reason}") from error
             raise
         return Pipe(lambda _: None, waits_for=local, buffer_bytes=local.buffer_bytes)
+
+    def _drop_answer(self) -> None:
+        self.answers_dropped += 1
 
     def _paid_pipe(self, task: str) -> Pipe:
         """Raises `RelayRefused`."""

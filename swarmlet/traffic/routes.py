@@ -19,6 +19,7 @@ Pure: no clock, no I/O; the same states give the same table on every node (but f
 before. What of a service can't have changed is not derived again (see `model.dirty`).
 """
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
@@ -29,7 +30,7 @@ from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId, service_id
 from swarmlet.model.objects import ADDRESSES, SUBNETS, Desired, Task
 from swarmlet.model.observed import ZONE_LABEL, Health, Liveness, ObservedState, Phase, TaskStatus
 from swarmlet.model.revisions import NOBODY
-from swarmlet.model.service.balancing import Balancing, Nearness
+from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Nearness
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.spec import Mode, TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -100,8 +101,8 @@ class RouteTableBuilder:
     def __init__(self, local: NodeId) -> None:
         self._local = local
         self._dirty = DirtySets()
-        self._places: dict[NodeId, tuple[bool, str]] = {}
-        """Whether nodes are alive, and in which zone."""
+        self._places: dict[NodeId, tuple[bool, Mapping[str, str]]] = {}
+        """Whether nodes are alive, and their labels."""
         self._claims: dict[ServiceId, _Claims] = {}
         self._faults: dict[ServiceId, RouteFault] = {}
         self._table = RouteTable()
@@ -125,10 +126,10 @@ class RouteTableBuilder:
         return self._table
 
     def _moved(self, nodes: Iterable[NodeId], state: ClusterState, observed: ObservedState) -> Iterator[ServiceId]:
-        """Services with tasks on nodes that get traffic now, or get none any more, or are in another zone."""
+        """Services with tasks on nodes that get traffic now, or get none any more, or have other labels."""
         for id_ in nodes:
             is_alive = observed.liveness(id_) is Liveness.ALIVE
-            before, now = self._places.get(id_), (is_alive, _zone(id_, state, observed))
+            before, now = self._places.get(id_), (is_alive, _labels(id_, state, observed))
             if now == before:
                 continue
             self._places[id_] = now
@@ -200,12 +201,14 @@ def _routes_of(
             port for each in (spec.template, *(task.template for task in running)) for port in _targets(each, published)
         ]
         route = _balanced(route, spec.balancing, state, observed, local)
+        route = _limited(route, spec.connections)
         routes[published] = route._replace(callers=callers_at(callers, *targets), sleeps=spec.idle_s > 0)
     if addresses or ports or vip:
         route = _virtual_route(service, running, state, observed, local)
         route = _balanced(route, spec.balancing, state, observed, local)._replace(sleeps=spec.idle_s > 0)
-        routes |= {PublishedAddress(address, ANY_PORT): route._replace(callers=callers) for address in addresses}
-        routes |= {at: at_port(route, target) for at, target in vip.ports.items()} if vip else {}
+        named = _limited(route, spec.connections)
+        routes |= {PublishedAddress(address, ANY_PORT): named._replace(callers=callers) for address in addresses}
+        routes |= {at: at_port(named, target) for at, target in vip.ports.items()} if vip else {}
         ready = route._replace(endpoints=tuple(each for each in route.endpoints if not each.is_unready))
         routes |= {backend(service, port): at_port(ready, port) for port in ports}
     return routes
@@ -220,14 +223,33 @@ def _balanced(route: Route, balancing: Balancing, state: ClusterState, observed:
         here = place(local)
         near = (each._replace(is_far=place(each.node) != here) for each in route.endpoints)
         route = route._replace(endpoints=tuple(near))
-    return route._replace(choice=Choice(balancing.sticky, balancing.slow_start_s, balancing.prefer is not None))
+    if label := balancing.weight_label:
+        weights = {each.node: _weight(_labels(each.node, state, observed).get(label, "")) for each in route.endpoints}
+        route = route._replace(endpoints=tuple(each._replace(weight=weights[each.node]) for each in route.endpoints))
+    is_round_robin = balancing.method is BalancingMethod.ROUND_ROBIN
+    choice = Choice(balancing.sticky, balancing.slow_start_s, balancing.prefer is not None, is_round_robin, label != "")
+    return route._replace(choice=choice)
+
+
+def _limited(route: Route, limits: ConnectionLimits) -> Route:
+    """Not for the ingress, which has limits of its own."""
+    choice = route.choice._replace(connections_max=limits.count_max, idle_s=limits.idle_s, udp_idle_s=limits.udp_idle_s)
+    return route._replace(choice=choice)
+
+
+def _weight(label: str) -> float:
+    """1 for all but a positive number: a node's labels may be any text."""
+    return (float(label) or 1.0) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})?", label) else 1.0
 
 
 def _zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
     """A node without one is a zone of its own."""
+    return _labels(node, state, observed).get(ZONE_LABEL) or node
+
+
+def _labels(node: NodeId, state: ClusterState, observed: ObservedState) -> Mapping[str, str]:
     seen, stored = observed.nodes.get(node), state.nodes.get(node)
-    labels = {**(seen.facts.all_labels if seen and seen.facts else {}), **(stored.value.labels if stored else {})}
-    return labels.get(ZONE_LABEL) or node
+    return {**(seen.facts.all_labels if seen and seen.facts else {}), **(stored.value.labels if stored else {})}
 
 
 def _has_traffic(state: ClusterState, task: Task) -> bool:

@@ -52,15 +52,24 @@ class RoutedEndpoint(NamedTuple):
     """Where it expects connections to begin with who the client is."""
     ready_at: int = 0
     """Since when, in seconds by its node's clock; 0 where it is not, and at published ports."""
+    weight: float = 1.0
 
 
 class Choice(NamedTuple):
-    """Which endpoint a client gets, if not the one with the fewest connections."""
+    """Which endpoint a client gets, if not the one with the fewest connections; and the limits of its connection."""
 
     is_sticky: bool = False
     """The client's address decides."""
     slow_start_s: float = 0.0
     prefers_near: bool = False
+    is_round_robin: bool = False
+    is_weighted: bool = False
+    connections_max: int = 0
+    """Or UDP flows; 0: no limit of its own."""
+    idle_s: float = 0.0
+    """After which a TCP connection is reset; 0: never."""
+    udp_idle_s: float = 0.0
+    """After which a UDP flow is forgotten; 0: as `datagrams.flows` has it."""
 
 
 USUAL = Choice()
@@ -163,6 +172,7 @@ def _told(route: Route | None) -> tuple[Any, ...] | None:
     if route is None:
         return None
     service, _, *others = route[: max(ROUTE_FIELDS, len(trimmed(route)))]
+    others = [trimmed(each) if isinstance(each, Choice) else each for each in others]
     return service, tuple(each[: max(ENDPOINT_FIELDS, len(trimmed(each)))] for each in route.endpoints), *others
 
 

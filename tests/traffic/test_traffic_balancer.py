@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import pairwise
 
+import pytest
 from traffic_builders import an_endpoint
 
 from swarmlet.model.ids import TaskId
@@ -207,3 +208,25 @@ def test_a_port_is_somebodys_where_one_may_still_listen() -> None:
     balancer.succeeded(load, 0.001)
     balancer.penalize(load, 0.0, is_refused=True)
     assert not balancer.is_nobodys(later, later), "it has answered there before, and is being restarted"
+
+
+@pytest.mark.parametrize("is_round_robin", [False, True])
+@pytest.mark.parametrize("are_held", [False, True])
+def test_shares_follow_weights(is_round_robin: bool, are_held: bool) -> None:
+    balancer, weights = Balancer(), {"a": 3, "b": 2, "c": 1}
+    endpoints = [an_endpoint(name)._replace(weight=weight) for name, weight in weights.items()]
+    balancer.update(endpoints, choice=Choice(is_round_robin=is_round_robin, is_weighted=True))
+
+    short = (load.endpoint.task for _ in range(600) if (load := balancer.choose(0.0, ())))
+    shares = Counter(choose_and_hold(balancer, 600) if are_held else short)
+
+    assert shares == pytest.approx({"a": 300, "b": 200, "c": 100}, abs=2)
+
+
+def test_round_robin_does_not_count_connections() -> None:
+    balancer, choice = Balancer(), Choice(is_round_robin=True)
+    balancer.update([an_endpoint("a")], choice=choice)
+    choose_and_hold(balancer, 10)
+    balancer.update([an_endpoint("a"), an_endpoint("b")], choice=choice)
+
+    assert choose_and_hold(balancer, 4) == list("abab")

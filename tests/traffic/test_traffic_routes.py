@@ -23,7 +23,7 @@ from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
 from swarmlet.model.objects import Desired, Subnet, VirtualAddress
 from swarmlet.model.observed import Address, Health, Liveness, NodeFacts, Phase, TaskStatus
 from swarmlet.model.revisions import Rollout
-from swarmlet.model.service.balancing import Balancing, Nearness
+from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Nearness
 from swarmlet.model.service.callers import Caller
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.traffic import table as routed
@@ -256,6 +256,19 @@ def test_nodes_and_zones_are_as_near_as_they_say() -> None:
         [False, True, True],
         [False, False, True],
     )
+
+
+def test_weights_follow_the_labels_of_nodes_and_limits_reach_the_route() -> None:
+    task, service = a_task("t1", BOB, TEMPLATE), a_service("web", TEMPLATE)
+    said = {"balancing": Balancing(weight_label="power"), "connections": ConnectionLimits(count_max=7)}
+    state = a_state(service.model_copy(update={"spec": service.spec.model_copy(update=said)}), task)
+    observed, builder = observed_nodes({BOB: [a_status(task, (8080, HERE))]}), RouteTableBuilder(ALICE)
+
+    for label, weight in ("3", 3), ("0", 1), ("0.5", 0.5), ("nan", 1):
+        facts = NodeFacts(name="", version="", runtime="", cpus=1, memory_bytes=1, labels={"power": label})
+        observed = replace(observed, nodes={BOB: replace(observed.nodes[BOB], facts=facts)})
+        (route,) = builder.update(state, observed).routes.values()
+        assert (route.endpoints[0].weight, route.choice.connections_max) == (weight, 7)
 
 
 def test_a_service_is_reached_at_its_virtual_address_and_any_port() -> None:

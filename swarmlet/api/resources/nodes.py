@@ -160,9 +160,9 @@ def _drain(moment: Moment, node: Node, drain: Drain) -> DrainView:
         ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
         if task.desired is Desired.RUN or not (ended or node.status is not NodeStatus.UP):
             left[task.service] += 1
-            grace_s = max(grace_s, task.template.stop_grace_period_s)
+            grace_s = max(grace_s, task.template.stops_within_s)
             if task.desired is Desired.STOP:
-                stopping[task.service] = f"is stopping, has up to {task.template.stop_grace_period_s:g} s to end"
+                stopping[task.service] = f"is stopping, has up to {task.template.stops_within_s:g} s to end"
     problems = {service: moment.problem(ServiceId(service)).message for service in left}
     waits_for = stopping | {service: problem for service, problem in problems.items() if problem}
     return DrainView.of(drain, left=dict(sorted(left.items())), waits_for=waits_for, stop_grace_s=grace_s)

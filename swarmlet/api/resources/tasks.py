@@ -115,7 +115,7 @@ def task_view(moment: Moment, task: Task) -> TaskView:
         health=status.health if status and alive else "unknown",
         ready=moment.is_ready(task),
         message=(status.message if status else "") or task.stop_reason,
-        stop_grace_s=task.template.stop_grace_period_s,
+        stop_grace_s=task.template.stops_within_s,
         cpus_used=usage.cpu_milli / 1000 if usage else None,
         memory_used_bytes=usage.memory_bytes if usage else None,
     )

@@ -24,7 +24,7 @@ from swarmlet.errors import shown
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.service import autoscale
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalePolicy, ScalingRules, Select
-from swarmlet.model.service.balancing import Balancing, Nearness
+from swarmlet.model.service.balancing import Balancing, BalancingMethod, Nearness
 from swarmlet.model.service.job import COMPLETIONS_MAX, HISTORY_MAX, RETRIES_MAX, Concurrency, JobPolicy
 from swarmlet.model.service.placement import PRIORITY_MAX
 from swarmlet.model.service.rollout import (
@@ -41,7 +41,8 @@ from swarmlet.model.spec import REPLICAS_MAX, MaxUnavailable, Mode, RestartCondi
 
 TARGET_MAX = 1e9
 IDLE_S_MIN = 5.0
-SLOW_START_S_MAX = 3600.0
+SLOW_START_S_MAX = DRAIN_S_MAX = 3600.0
+CONNECTIONS_MAX = 1_000_000
 _STEP = read.percentage(1, 100, "a share of the tasks from 1% to 100%, like 10%")
 _SHARE = read.percentage(1, 1_000, "a share of the reservation like 70%")
 _METRIC = r"[a-zA-Z_:][a-zA-Z0-9_:]{0,199}"
@@ -294,6 +295,19 @@ class Balance(Section[Balancing]):
     prefer = key(read.one_of(*Nearness), None)
     sticky = key(read.boolean, False)
     slow_start_s = key(read.at_most(read.duration, SLOW_START_S_MAX), 0.0, name="slow_start")
+    method = key(read.one_of(*BalancingMethod), BalancingMethod.LEAST_CONNECTIONS)
+    weight_label = key(read.string, "")
+
+    def check(self) -> None:
+        if self.sticky:
+            self.refuse("method", "has no say where the client's address decides, remove this or 'sticky'")
+
+
+class ConnectionFields(Fields):
+    count_max = key(read.integer(1, CONNECTIONS_MAX), 0, name="max")
+    idle_s = key(read.at_least(read.duration, 1.0), 0.0, name="idle")
+    udp_idle_s = key(read.at_least(read.duration, 1.0), 0.0, name="udp_idle")
+    drain_s = key(read.at_most(read.positive_duration, DRAIN_S_MAX), 0.0, name="drain")
 
 
 class Extension(Fields):
@@ -314,5 +328,6 @@ class Extension(Fields):
     scale_to_zero = key(ScaleToZero, None)
     proxy_protocol = key(each(read.port_number), ())
     balance = key(Balance.read, Balancing())
+    connections = part(ConnectionFields)
     allow_from = items(CallerFields.read, short=caller, means_empty=True)
     allow_to_nodes = key(each(read.port_number), ())

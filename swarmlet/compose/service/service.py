@@ -20,6 +20,7 @@ from swarmlet.compose.service.program import Program
 from swarmlet.compose.service.resources import Bounds, DeployResources
 from swarmlet.compose.service.rights import Rights
 from swarmlet.compose.tree.marks import Node
+from swarmlet.model.service.balancing import ConnectionLimits
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.service.placement import HOSTNAME, Constraint, NodePreference, Placement
 from swarmlet.model.spec import (
@@ -115,6 +116,7 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
             ingress=(),  # it follows from other services, too (`compose.ingress`)
             idle_s=ours.scale_to_zero.idle_s if ours.scale_to_zero else 0.0,
             balancing=ours.balance,
+            connections=ours.connections.built(ConnectionLimits),
             port_names=self.port_names(),
             rollout=rollout,
             placement=self._placement(mounts, is_single=deploy.mode is Mode.REPLICATED and replicas in (None, 1)),
@@ -166,6 +168,7 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
             health_check=check,
             image_health_check=of_image,
             readiness=ours.readiness,
+            drain_s=ours.connections.drain_s,
             pod=ours.pod,
             exclusive=ours.exclusive,
             labels={**self.label_file, **self.labels},

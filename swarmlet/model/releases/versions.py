@@ -74,6 +74,8 @@ class Added(Struct, frozen=True):
 
 
 ADDED: Mapping[str, Added] = {
+    "Balancing.method": Added(7, "round robin"),
+    "Balancing.weight_label": Added(7, "weights of tasks"),
     "Canary.analysis": Added(6, "a canary analysis"),
     "Mount.create_source": Added(6, "create_host_path: false", instead=Instead.DEFAULT),
     "HttpRoute.policy": Added(6, "an ingress"),
@@ -82,6 +84,7 @@ ADDED: Mapping[str, Added] = {
     "ServiceSpec.allow_to_nodes": Added(7, "a service that calls ports of nodes"),
     "ServiceSpec.balancing": Added(5, "a service that says which of its tasks clients get"),
     "ServiceSpec.fixed_addresses": Added(7, "fixed addresses", instead=Instead.DEFAULT),
+    "ServiceSpec.connections": Added(7, "limits of connections"),
     "ServiceSpec.has_dns_round_robin": Added(5, "endpoint_mode: dnsrr", instead=Instead.DEFAULT),
     "ServiceSpec.idle_s": Added(5, "a service that sleeps while nobody uses it"),
     "ServiceSpec.isolated": Added(5, "internal networks", instead=Instead.DEFAULT),
@@ -94,6 +97,7 @@ ADDED: Mapping[str, Added] = {
     "NodeFacts.vips": Added(6, "floating addresses", instead=Instead.DEFAULT),
     "NodeFacts.is_new": Added(5, "agents that have just started", instead=Instead.DEFAULT),
     "TaskTemplate.exposed_ports": Added(7, "expose", instead=Instead.DEFAULT),
+    "TaskTemplate.drain_s": Added(7, "a drain time"),
     "TaskTemplate.ingress_ports": Added(6, "an ingress"),
     "TaskTemplate.proxy_protocol": Added(5, "the PROXY protocol"),
     "TaskStatus.early": Added(6, "tasks that are healthy early", instead=Instead.DEFAULT),

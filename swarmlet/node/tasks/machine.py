@@ -9,7 +9,8 @@ Rules:
 1. At most one operation is out. While its outcome is uncertain, look before acting.
 2. An engine that is away leaves phase, health and endpoints as they are.
 3. Endpoints are published only while the task runs, is healthy and ready, and is wanted; and a container is stopped no
-   sooner than `drain_s` after they were withdrawn, so that proxies everywhere let go first.
+   sooner than `drain_s` after they were withdrawn, so that proxies everywhere let go first. The same holds for a task
+   without ports that clients reach by name.
 4. The same container is started again in place; a new one is made only when there is none, or where the engine never
    starts it, not even once.
 5. A container is named after its task, so an engine holds at most one for it.
@@ -126,7 +127,8 @@ class TaskMachine:
     def _stop_when_let_go(self, now: float) -> None:
         known = self.known
         since = now if self._serving else self._withdrawn_at
-        if since is not None and self._waits_until(since + self._settings.drain_s, now):
+        own_s = known.task.template.drain_s if known.task and known.wanted is TaskGoal.STOP else 0.0
+        if since is not None and self._waits_until(since + (own_s or self._settings.drain_s), now):
             return
         assert known.container is not None
         known.lapsing = self._lapses
@@ -182,7 +184,8 @@ class TaskMachine:
 
     def _publish(self, now: float) -> None:
         status = None if self.finished else self._status()
-        serving = status is not None and bool(status.endpoints)
+        is_named = self._settings.has_names and status is not None and status.ready and status.address != ""
+        serving = is_named or (status is not None and bool(status.endpoints))
         if self._serving and not serving:
             self._withdrawn_at = now
         self._serving = serving

@@ -5,7 +5,8 @@ Rules:
   last datagram was not answered, where the task's node is silent.
 - Where nobody listens at a task, what was sent last and not answered goes to another one at once. One that was woken
   for its client may listen a moment later.
-- Clients beyond what this process may have open take the place of the one that has been silent for longest.
+- Clients beyond what this process may have open take the place of the one that has been silent for longest. Those
+  beyond the limit of their service get no answer.
 """
 
 import asyncio
@@ -15,11 +16,14 @@ from functools import partial
 from typing import Protocol
 
 from swarmlet.connection_budget import Account, Grant
-from swarmlet.traffic.balancer import Balancer, EndpointKey, EndpointLoad
+from swarmlet.model.ids import NodeId
+from swarmlet.traffic.balancer import Balancer, EndpointLoad
+from swarmlet.traffic.callers import plain
 from swarmlet.traffic.connecting import ProxyCounters
 from swarmlet.traffic.datagrams.flows import Flows
 from swarmlet.traffic.datagrams.relay import TICK_S, FarTask
 from swarmlet.traffic.datagrams.sockets import Origin, TaskSocket
+from swarmlet.traffic.relay import RelayHeader
 from swarmlet.traffic.shown import ShownEndpoint
 from swarmlet.traffic.table import Route, RoutedEndpoint
 from swarmlet.traffic.to_tasks import ToTasks
@@ -75,7 +79,7 @@ class DatagramCarrier:
         self._clients: Flows[Origin, DatagramClient] = Flows()
         self._waiting: dict[DatagramClient, float] = {}
         """For the first task of a service that sleeps, and until when."""
-        self._far: dict[EndpointKey, FarTask] = {}
+        self._far: dict[tuple[NodeId, RelayHeader], FarTask] = {}
         self._loop = asyncio.get_running_loop()
         self.update(route)
         self._timer = self._loop.call_later(TICK_S, self._tick)
@@ -85,7 +89,7 @@ class DatagramCarrier:
         return len(self._clients)
 
     def update(self, route: Route) -> None:
-        self.route = route
+        self.route, self._clients.idle_s = route, route.choice.udp_idle_s
         self._balancer.update(route.endpoints, self._loop.time(), route.choice)
         waiting, self._waiting = self._waiting, {}
         for client in waiting:
@@ -127,7 +131,8 @@ class DatagramCarrier:
         return load in self._balancer and not (is_doubtful and self._balancer.has_certain)
 
     def _begin(self, origin: Origin, now: float) -> DatagramClient | None:
-        grant = self._clients.room(self._account, now, self._counters.ports, self._end)
+        is_full = 0 < self.route.choice.connections_max <= len(self._clients)
+        grant = None if is_full else self._clients.room(self._account, now, self._counters.ports, self._end)
         if grant is None:
             self._counters.over_limit += 1
             return None
@@ -152,11 +157,12 @@ class DatagramCarrier:
             client.talk.send(client.unanswered)
 
     def _find_task(self, client: DatagramClient) -> None:
-        while client.talk is None and (load := self._balancer.choose(self._loop.time(), client.tried)) is not None:
+        now, host = self._loop.time(), plain(client.origin.client[0])
+        while client.talk is None and (load := self._balancer.choose(now, client.tried, host)) is not None:
             client.tried.add(load)
             with suppress(OSError):  # the next one may be reached
                 on_answer, on_refused = partial(self._answer, client), partial(self._refuse, client, load)
-                client.talk = self._talk(load.endpoint, client.origin.client[0], on_answer, on_refused)
+                client.talk = self._talk(load.endpoint, host, on_answer, on_refused)
                 client.load = load
                 load.active += 1
                 load.connected += 1
@@ -190,12 +196,12 @@ class DatagramCarrier:
         """Raises `OSError`."""
         if endpoint.local_address is not None:
             return TaskSocket(self._tasks.here.datagrams(endpoint.local_address, client), on_answer, on_refused)
-        key = endpoint.node, endpoint.task, endpoint.target_port
+        key = endpoint.node, self._tasks.datagrams_header(endpoint, client, self._clients.idle_s)
         far = self._far.get(key)
         if far is None or far.is_over:
-            way = partial(self._tasks.open_datagrams, endpoint, timeout_s=OPEN_WITHIN_S)
-            far = self._far[key] = FarTask(way, self._scope)
-        return far.talk(on_answer, on_refused)
+            way = partial(self._tasks.open_datagrams, *key, timeout_s=OPEN_WITHIN_S)
+            far = self._far[key] = FarTask(way, self._scope, self._counters.drop_datagram)
+        return far.talk(client, on_answer, on_refused)
 
     def _answer(self, client: DatagramClient, data: bytes) -> None:
         client.unanswered = None

@@ -21,7 +21,9 @@ FlowT = TypeVar("FlowT")
 
 
 class Flows(Generic[KeyT, FlowT]):
-    def __init__(self) -> None:
+    def __init__(self, idle_s: float = 0.0) -> None:
+        self.idle_s = idle_s
+        """Of all flows, where their service names a time."""
         self._flows: OrderedDict[KeyT, tuple[FlowT, int, float]] = OrderedDict()
         """With its datagrams so far, and the time when it is over should nothing more be said. The one that was silent
         for longest is first."""
@@ -30,14 +32,14 @@ class Flows(Generic[KeyT, FlowT]):
         return len(self._flows)
 
     def begin(self, key: KeyT, flow: FlowT, now: float) -> None:
-        self._flows[key] = flow, 0, now + QUESTION_IDLE_S
+        self._flows[key] = flow, 0, now + (self.idle_s or QUESTION_IDLE_S)
 
     def said(self, key: KeyT, now: float) -> FlowT | None:
         """A datagram more, whichever way. None: there is no such conversation."""
         if (found := self._flows.get(key)) is None:
             return None
         flow, datagrams, _ = found
-        idle_s = QUESTION_IDLE_S if datagrams < QUESTION_DATAGRAMS_MAX else TALK_IDLE_S
+        idle_s = self.idle_s or (QUESTION_IDLE_S if datagrams < QUESTION_DATAGRAMS_MAX else TALK_IDLE_S)
         self._flows[key] = flow, datagrams + 1, now + idle_s
         self._flows.move_to_end(key)
         return flow

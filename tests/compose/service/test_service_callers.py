@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from compose_builders import parse, the_error
 
-from swarmlet.model.service.balancing import Balancing, Nearness
+from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Nearness
 from swarmlet.model.service.callers import Caller
 
 FILE = """
@@ -53,6 +53,14 @@ def test_a_port_whose_name_is_a_dns_label_is_known_by_it() -> None:
     assert spec_of("", ports).port_names == {"_dns._udp": 53}
 
 
+def test_a_service_has_weights_limits_and_times() -> None:
+    spec = spec_of(
+        "balance: {method: round-robin, weight_label: power}, connections: {max: 9, idle: 1m, udp_idle: 5s, drain: 20s}"
+    )
+    assert spec.balancing == Balancing(method=BalancingMethod.ROUND_ROBIN, weight_label="power")
+    assert (spec.connections, spec.template.drain_s) == (ConnectionLimits(count_max=9, idle_s=60, udp_idle_s=5), 20)
+
+
 def test_without_a_word_everybody_may_call() -> None:
     assert spec_of("").allow_from is None
 
@@ -70,6 +78,8 @@ def test_without_a_word_everybody_may_call() -> None:
         ("scale_to_zero: {}", "deploy: {endpoint_mode: dnsrr}", "can't be had together with 'endpoint_mode: dnsrr'"),
         ("scale_to_zero: {}", "deploy: {mode: global}", "can't be had together with 'mode: global'"),
         ("proxy_protocol: [80]", "network_mode: host", "can't be had together with 'network_mode'"),
+        ("balance: {sticky: true, method: round-robin}", "ports: []", "remove this or 'sticky'"),
+        ("exclusive: true, connections: {drain: 1m}", "ports: []", "could outlast its lease"),
         ("balance: {slow_start: 2h}", "ports: []", "write at most 60m"),
     ],
 )

@@ -15,13 +15,14 @@ from traffic_nodes import two_nodes
 
 from lab.ports import a_free_port
 from swarmlet.connection_budget import Account
-from swarmlet.model.ids import TaskId
+from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Address
 from swarmlet.traffic.datagrams.carrier import AGAIN_S
 from swarmlet.traffic.launch import command, environment
 from swarmlet.traffic.messages import ControlKind, write
 from swarmlet.traffic.proxy import Proxy
-from swarmlet.traffic.table import UDP, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
+from swarmlet.traffic.relay import BAD_HEADER, RelayRefused, decode_header
+from swarmlet.traffic.table import UDP, USUAL, Choice, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
 
 LARGE = bytes(range(256)) * 255
 
@@ -83,8 +84,8 @@ def connect() -> Iterator[Connect]:
         client.socket.close()
 
 
-def a_table(port: int, *endpoints: RoutedEndpoint) -> dict[PublishedAddress, Route]:
-    return {PublishedAddress("", port, UDP): Route(WEB, endpoints)}
+def a_table(port: int, *endpoints: RoutedEndpoint, choice: Choice = USUAL) -> dict[PublishedAddress, Route]:
+    return {PublishedAddress("", port, UDP): Route(WEB, endpoints, choice=choice)}
 
 
 async def test_each_client_talks_to_one_task_which_tells_clients_apart(connect: Connect) -> None:
@@ -361,3 +362,71 @@ async def test_a_port_answers_all_along_while_one_process_succeeds_another(host:
             assert setup[0] == "2"
             assert (await connect(port).ask(b"?"))[2] == b"?"
             os.kill(successor, signal.SIGKILL)
+
+
+async def test_flows_from_one_address_stick_to_one_task_and_are_limited(connect: Connect) -> None:
+    port, choice = a_free_port(), Choice(is_sticky=True, connections_max=4)
+    async with an_echo("a") as a, an_echo("b") as b:
+        endpoints = an_endpoint("a", a.address), an_endpoint("b", b.address)
+        async with a_proxy(a_table(port, *endpoints, choice=choice)) as proxy:
+            assert len({(await connect(port).ask(b"?"))[0] for _ in range(4)}) == 1
+
+            connect(port).socket.send(b"?")
+
+            await until(lambda: proxy.counters.over_limit == proxy.counters.datagrams_dropped == 1)
+
+
+async def test_both_nodes_keep_a_flow_as_long_as_its_service_says(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "carrier.TICK_S", "relay.TICK_S", "flows.QUESTION_IDLE_S":
+        monkeypatch.setattr(f"swarmlet.traffic.datagrams.{name}", 0.01)
+    patient, usual, task = a_free_port(), a_free_port(), an_endpoint("t1", node=BOB)
+    async with an_echo("bob") as bob, two_nodes() as nodes:
+        nodes.serving[task.task, 80], nodes.proxy.tasks.tells_callers = bob.address, True
+        near = a_table(usual, an_endpoint("t2", bob.address), choice=Choice(udp_idle_s=0.1))
+        nodes.proxy.update(a_table(patient, task, choice=Choice(udp_idle_s=600.0)) | near)
+        client = connect(patient)
+        before = await client.ask(LARGE)
+
+        connect(usual).socket.send(b"?")
+        await until(lambda: bob.asked == 2 and nodes.proxy.counters.datagram_clients == 1)
+
+        assert await client.ask(LARGE) == before and before[2] == LARGE
+
+
+async def test_many_datagrams_wait_for_a_relay_and_those_beyond_are_counted(connect: Connect) -> None:
+    port, may_open = a_free_port(), asyncio.Event()
+    async with an_echo("bob") as bob, two_nodes(4_096) as nodes:
+
+        async def slowly(sender: NodeId, header: bytes) -> asyncio.Protocol:
+            await may_open.wait()
+            return await nodes.relay_server(sender, header)
+
+        nodes.bob.on_relay(slowly)
+        nodes.serving[TaskId("t1"), 80] = bob.address
+        nodes.proxy.update(a_table(port, an_endpoint("t1", node=BOB)))
+        asking = asyncio.gather(*(connect(port).ask(b"?") for _ in range(80)))
+        await until(lambda: nodes.proxy.counters.datagram_clients == 80)
+        flood = connect(port).socket
+        await until(lambda: flood.send(LARGE) > 0 and nodes.proxy.counters.datagrams_dropped > 0)
+
+        may_open.set()
+
+        assert {name for name, _, _ in await asking} == {"bob"}
+
+
+async def test_a_process_of_the_release_before_gets_datagrams_without_addresses(connect: Connect) -> None:
+    port = a_free_port()
+    async with an_echo("bob") as bob, two_nodes() as nodes:
+
+        async def as_before(sender: NodeId, header: bytes) -> asyncio.Protocol:
+            if decode_header(header).has_addresses:
+                raise RelayRefused("?", BAD_HEADER)
+            return await nodes.relay_server(sender, header)
+
+        nodes.bob.on_relay(as_before)
+        nodes.serving[TaskId("t1"), 80], nodes.proxy.tasks.tells_callers = bob.address, True
+        nodes.proxy.update(a_table(port, an_endpoint("t1", node=BOB)))
+
+        assert (await connect(port).ask(b"?"))[2] == b"?"
