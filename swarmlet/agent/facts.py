@@ -15,7 +15,7 @@ from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import listening, next_multiple_of, wait_at_most
-from swarmlet.model.observed import FACTS_KEY, NODE_PROBLEMS_KEY, NodeFacts, NodeProblems, VipStatus
+from swarmlet.model.observed import FACTS_KEY, NODE_PROBLEMS_KEY, LinkOffer, NodeFacts, NodeProblems, VipStatus
 from swarmlet.node.host_news import CacheKeys
 from swarmlet.node.loop import NodeLoop
 from swarmlet.storage import DataDirectory
@@ -81,6 +81,7 @@ class Facts:
                 bootstrap_expect=0 if self._consensus.formed else config.bootstrap_expect,
                 takes_ingress=config.takes_ingress,
                 vips=self._vips,
+                link=LinkOffer(is_direct=config.proxy.direct, unencrypted_networks=config.proxy.unencrypted_networks),
             ),
         )
 

@@ -74,6 +74,7 @@ from swarmlet.security.vault import Vault
 from swarmlet.storage import DataDirectory, RaftStorage, finish_setting_aside
 from swarmlet.traffic.egress.policy import EGRESS_SINCE
 from swarmlet.traffic.feeder import Traffic
+from swarmlet.traffic.links.offers import roster_of
 from swarmlet.traffic.messages import Setup, version_of
 from swarmlet.traffic.names.fences import SHUT_IN_LINKS
 from swarmlet.traffic.names.host_networks import ROUTES, network_within
@@ -232,6 +233,8 @@ class Agent:
         )
         self.traffic.ingress_ports = config.ingress.ports
         self.process_names = ProcessNames(config, runtime, self.traffic, self.consensus)
+        if config.proxy.direct and self._containers:
+            self.traffic.roster = partial(roster_of, self.node_id, self._containers, lambda: self.keyring.ring.primary)
         vault = Vault(lambda: self.keyring.ring)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now
@@ -302,6 +305,7 @@ class Agent:
             imports=self.imports,
             problems=self._problems,
             served=lambda: self.traffic.served,
+            links=lambda: self.traffic.links,
             free_ports=range(self.config.proxy.free_ports[0], self.config.proxy.free_ports[1] + 1),
             http_ports=self.config.ingress.ports,
             has_names=bool(self.config.proxy.virtual_addresses),

@@ -24,6 +24,7 @@ from swarmlet.model.observed import Liveness, ObservedState, ServiceProblem, Tas
 from swarmlet.model.state import ClusterState
 from swarmlet.runtime.interface import LogLine
 from swarmlet.traffic.ingress.measures import Measured
+from swarmlet.traffic.links.choice import LinkReport
 from swarmlet.traffic.shown import ShownPort
 
 Logs = Callable[[Task, int | None, bool], AsyncGenerator[LogLine, None]]
@@ -109,6 +110,8 @@ class Peer(Struct, frozen=True):
 
     served: Callable[[], Iterable[Measured]] = tuple
     """What this node's ingress has served."""
+    links: Callable[[], Mapping[NodeId, LinkReport]] = dict
+    """From this node to the others."""
     free_ports: range = FREE_PORTS
     """Where the ports are picked from that are published at no number of their own."""
     http_ports: tuple[int, ...] = HTTP_PORTS

@@ -153,6 +153,13 @@ class VipStatus(Frozen):
     """Why the node can't hold it."""
 
 
+class LinkOffer(Frozen):
+    """How a node lets its tasks' traffic travel between hosts: its settings of `proxy`."""
+
+    is_direct: bool = False
+    unencrypted_networks: tuple[str, ...] = ()
+
+
 class NodeFacts(Frozen):
     """What a node says of itself; changes seldom."""
 
@@ -180,6 +187,8 @@ class NodeFacts(Frozen):
     """It answers HTTP from outside (`ingress.nodes`)."""
     vips: dict[str, VipStatus] = Field(default_factory=dict)
     """By floating address (`ingress.vip`)."""
+    link: LinkOffer | None = None
+    """None where it does not say."""
 
     @property
     def all_labels(self) -> dict[str, str]:

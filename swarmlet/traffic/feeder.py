@@ -38,6 +38,7 @@ from swarmlet.traffic.egress.policy import EGRESS_SINCE
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environment, launch
+from swarmlet.traffic.links.choice import LinkReport, LinkRoster
 from swarmlet.traffic.loopback.plan import LoopbackVip
 from swarmlet.traffic.messages import (
     ALIVE_EVERY_S,
@@ -132,6 +133,9 @@ class Traffic:
         """Of the ingress."""
         self.ingress_ports: tuple[int, ...] = ()
         """Of the cluster, also where this node does not answer."""
+        self.roster: Callable[[ClusterState, ObservedState], LinkRoster] | None = None
+        """Of the nodes to which there may be links; None where this one has none."""
+        self.links: dict[NodeId, LinkReport] = {}
         self.on_use: Callable[[ServiceId], None] = lambda _service: None
         """Told each second of a service that is used and sleeps otherwise."""
         self.on_rules_mended: Callable[[], None] = lambda: None
@@ -170,6 +174,7 @@ class Traffic:
     def renew_certificates(self) -> None:
         if self._process is not None:
             write(self._process, ControlKind.CERTIFICATES, *self._contexts.pem, self._keys())
+            self._needs_pass.set()  # the keys of links follow the ring, too
 
     def poll_canaries(self, limits_s: Mapping[TaskId, float]) -> None:
         """The answers come to `on_counted`."""
@@ -252,6 +257,14 @@ class Traffic:
             if is_other or is_whole or self._told is None:
                 self._tell_routes(self._process, state.revision, is_whole)
             self._tell_ingress(self._process, state)
+            self._tell_roster(self._process, state, observed)
+
+    def _tell_roster(self, process: asyncio.StreamWriter, state: ClusterState, observed: ObservedState) -> None:
+        if self.roster is not None:
+            told = self.roster(state, observed), self._is_certain
+            if self._told_names.get(ControlKind.ROSTER) != told:
+                write(process, ControlKind.ROSTER, *told)
+                self._told_names[ControlKind.ROSTER] = told
 
     def _tell_routes(self, process: asyncio.StreamWriter, revision: int, is_whole: bool) -> None:
         routes = {**self._table.routes, HERE: self._here}
@@ -334,6 +347,7 @@ class Traffic:
                 await asyncio.sleep(START_RETRY_S)
             finally:
                 self._process = self._outdated = None
+                self.links = {}
                 self._is_expected = False
                 self._missed_since = time.monotonic()
                 writer.close()
@@ -416,6 +430,8 @@ class Traffic:
                 )
             case ControlKind.SERVED:
                 self.served = tuple(Measured(*each) for each in what[0])
+            case ControlKind.LINKS:
+                self.links = {node: LinkReport(*each) for node, each in what[0].items()}
             case ControlKind.USED:
                 self.on_use(*what)
             case ControlKind.COUNTED:

@@ -63,6 +63,8 @@ class ControlKind(StrEnum):
     """of certificate authorities, all that are open (`ingress.challenges.Challenges`)"""
     CANARIES = "canaries"
     """the tasks whose requests are to be counted (`ingress.canary_counter.CanaryCounter.poll`)"""
+    ROSTER = "roster"
+    """the nodes to which there may be links (`links.choice.LinkRoster`), and whether the agent is certain of them"""
     SHOW = "show"
     """what it carries (`SHOWN`), for people"""
     SUCCEED = "succeed"
@@ -84,6 +86,8 @@ class ControlKind(StrEnum):
     """a service that sleeps otherwise"""
     SHOWN = "shown"
     """ports and endpoints, as `proxy.ShownPort` has them: answers `SHOW`"""
+    LINKS = "links"
+    """to other nodes, by their ids (`links.choice.LinkReport`): when any of them changed"""
     LOG = "log"
     """an event for the agent's log: level, name, fields"""
 

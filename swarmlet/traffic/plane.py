@@ -182,6 +182,10 @@ class DataPlane:
         if self._names is not None:
             self._names.learn_clients(clients, is_whole, subnet)
 
+    def learn_links(self, agreed: frozenset[str], open_: frozenset[str]) -> None:
+        if self._names is not None:
+            self._names.learn_links(agreed, open_)
+
     def expect_sender(self) -> None:
         """Another one, who doesn't know yet what the table here says."""
         self._table.expect_sender()

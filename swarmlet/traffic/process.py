@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
@@ -34,7 +34,11 @@ from swarmlet.traffic.messages import (
     tell_log,
     write,
 )
+from swarmlet.traffic.names.host_networks import ROUTES, has_links
 from swarmlet.traffic.plane import DataPlane, Report
+
+if TYPE_CHECKING:
+    from swarmlet.traffic.links.keeper import LinkKeeper
 
 TICK_S = 1.0
 EVENTS_KEPT_MAX = 200
@@ -60,6 +64,8 @@ class TrafficProcess:
         self._alive_at = 0.0
         self._successor: subprocess.Popen[bytes] | None = None
         tell_log(self._tell_event)
+        self._links = _link_keeper(directory, start.setup, self._plane)
+        self._links_reported: object = None
 
     @classmethod
     async def run(cls, directory: Path, start: Start) -> None:
@@ -76,12 +82,16 @@ class TrafficProcess:
         while process._tick() is not Stage.OVER:
             await asyncio.sleep(TICK_S)
             await process._plane.tick(process._agent is not None)
+        if process._links is not None:
+            await process._links.close()
         await process._helpers.close()
         await process._plane.close()
 
     async def _open(self, start: Start) -> None:
         await self._plane.open(start)
         self._helpers.start()
+        if self._links is not None:
+            self._links.start()
         name = f"{SOCKET_NAME}.{os.getpid()}"
         control = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         with short_path(self._directory, name) as path:
@@ -123,6 +133,8 @@ class TrafficProcess:
         self._server.close()
         self._server = None
         self._helpers.let_go()
+        if self._links is not None:
+            self._links.let_go()
         self._plane.stop_accepting()  # all ports, and at once: the next process wants them
         if self._agent is not None:
             self._agent.close()
@@ -136,6 +148,7 @@ class TrafficProcess:
         before, self._agent, self._reported, self._served = self._agent, writer, None, []
         if before is not None:
             before.close()
+        self._links_reported = None
         self._plane.expect_sender()
         write(writer, ControlKind.SETUP, self._setup, os.getpid())
         while self._events:
@@ -156,6 +169,9 @@ class TrafficProcess:
             self._succeed(*what)
         elif kind == ControlKind.SHOW:
             self._helpers.show(lambda ports: write(agent, ControlKind.SHOWN, ports))
+        elif kind == ControlKind.ROSTER:
+            if self._links is not None:
+                self._links.learn(*what)
         elif self._plane.hear(kind, what):
             self._helpers.tell(kind, what)
         else:
@@ -202,6 +218,9 @@ class TrafficProcess:
         if self._agent is not None and report != self._reported:
             self._reported = report
             write(self._agent, ControlKind.REPORT, *report)
+        if self._links is not None and (links := self._links.reports()) != self._links_reported:
+            self._links_reported = links
+            self._tell_agent(ControlKind.LINKS, links)
 
     def _tell_agent(self, kind: ControlKind, what: object) -> None:
         if self._agent is not None:
@@ -212,6 +231,15 @@ class TrafficProcess:
             self._events.append(event)
         else:
             write(self._agent, ControlKind.LOG, *event)
+
+
+def _link_keeper(directory: Path, setup: Setup, plane: DataPlane) -> "LinkKeeper | None":
+    """Where the host is to have links, or has some to remove."""
+    if not (setup.is_direct and setup.containers) and not has_links(setup.relays.port - 1, ROUTES.read_text()):
+        return None
+    from swarmlet.traffic.links.keeper import LinkKeeper  # most hosts do without
+
+    return LinkKeeper(directory, setup, plane.learn_links)
 
 
 async def _is_served(directory: Path) -> bool:

@@ -15,9 +15,12 @@ from swarmlet.model.state import ClusterState
 from swarmlet.traffic.callers import may_call
 from swarmlet.traffic.egress.declared import EgressBuilder
 from swarmlet.traffic.egress.policy import EGRESS_SINCE
+from swarmlet.traffic.links.offers import is_encrypted
 from swarmlet.traffic.names.directory import ALL_TASKS, DOMAIN, NODES, Directory, NamedService
 from swarmlet.traffic.routes import RouteTable
 from swarmlet.traffic.table import ANY_PORT, NO_ROUTE, TCP, UDP, PublishedAddress, Route, at_port
+
+ENCRYPTION = {True: "encrypted", False: "in clear", None: "reached"}
 
 
 class Step(NamedTuple):
@@ -257,7 +260,8 @@ class TaskSteps:
                 yield Step("tasks", f"{tasks}, on the same node")
                 continue
             there = self._observed.nodes[node]
-            yield Step("tasks", f"{tasks} on {there.name}, encrypted by {there.address.host}")
+            how = ENCRYPTION[is_encrypted(self._observed, self._node, node)]
+            yield Step("tasks", f"{tasks} on {there.name}, {how} by {there.address.host}")
             if there.liveness is not Liveness.ALIVE:
                 yield Step("node", f"{there.name} is silent ({there.liveness}): its tasks are asked last")
         unready = {each.task for each in route.endpoints if each.is_unready}

@@ -55,7 +55,7 @@ STATE = a_state(*SERVICES, *TASKS.values(), *ADDRESSES, *SUBNETS)
     ("to", "last", "arrives"),
     [
         ("db:5432", "the task alone knows", True),
-        ("db", "task db1 on b, encrypted by 127.0.0.1", True),
+        ("db", "task db1 on b, reached by 127.0.0.1", True),
         ("1.db:5432", "the task alone knows", True),
         ("db:22", "names others, and not shop.web", False),
         ("secret", "shop.secret is called so, but is in network vault: name one in both", False),

@@ -7,9 +7,10 @@ from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.resources.nodes import node_views
 from swarmlet.api.resources.services import service_views
-from swarmlet.api.schema.cluster import RaftRole, StatusView
+from swarmlet.api.schema.cluster import LinkView, RaftRole, StatusView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.model.observed import Liveness
+from swarmlet.traffic.links.offers import way_to
 
 routes = ApiRoutes()
 
@@ -51,5 +52,10 @@ def status(moment: Moment, request: web.Request) -> StatusView:
         tasks_wanted=sum(service.wanted for service in services),
         tasks_ready=sum(service.ready for service in services),
         feature_level=moment.state.level,
+        links=[
+            LinkView(node=node.name, **way_to(moment.observed, peer.node_id, node.id, peer.links())._asdict())
+            for node in sorted(nodes, key=lambda each: each.name)
+            if node.id != peer.node_id
+        ],
         problems=[*peer.problems(), *of_others, *of_services],
     )

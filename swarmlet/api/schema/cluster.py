@@ -16,6 +16,19 @@ class RaftRole(StrEnum):
     """Not (yet) in the cluster's configuration."""
 
 
+class LinkView(Schema):
+    """The way from this peer's tasks to those of another node."""
+
+    node: str
+    way: str
+    """Through the kernel: `route`, `vxlan` (both in clear) or `wireguard`. Through the traffic processes: `tls` or
+    `unencrypted relay`; `relay` while the nodes have not told which."""
+    mtu: int | None = None
+    """Of a way through the kernel."""
+    why_not_direct: str = ""
+    """Where this peer has `proxy.direct`, and uses a relay all the same."""
+
+
 class StatusView(Schema):
     cluster: str
     node: str
@@ -34,6 +47,7 @@ class StatusView(Schema):
     tasks_ready: int
     feature_level: int = 1
     """What all members understand; it rises when the last of them is upgraded."""
+    links: list[LinkView] = Field(default_factory=list)
     problems: list[str]
     """What keeps this peer or the cluster from being as declared, a line each."""
 

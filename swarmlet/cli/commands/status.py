@@ -2,12 +2,12 @@
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView, StatusView
+from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView, LinkView, StatusView
 from swarmlet.cli.client import ApiClient, NotAPeer, may_pass, parsed
 from swarmlet.cli.output import is_for_programs, told_programs
 from swarmlet.errors import SwarmletError
@@ -15,6 +15,7 @@ from swarmlet.errors import SwarmletError
 RECONNECT_S = 1.0
 STREAM_TIMEOUT_S = 60.0
 """Longer than the server's keep-alive: silence beyond it is a dead connection."""
+NODES_NAMED_MAX = 5
 MISSED = (
     "connected again: all that was agreed meanwhile follows, but not how tasks and nodes changed (see 'swarmlet tasks')"
 )
@@ -31,8 +32,21 @@ def status() -> None:
     print(f"voters    {', '.join(view.voters) or 'none'}")
     print(f"nodes     {view.nodes_alive} of {view.nodes_total} alive")
     print(f"services  {view.services}, tasks {view.tasks_ready} of {view.tasks_wanted} ready")
+    for line in link_lines(view.links):
+        print(f"links     {line}")
     for problem in view.problems:
         print(f"problem   {problem}")
+
+
+def link_lines(links: Iterable[LinkView]) -> Iterator[str]:
+    """One for all nodes that are reached alike."""
+    alike: dict[tuple[str, int | None, str], list[str]] = {}
+    for link in links:
+        alike.setdefault((link.way, link.mtu, link.why_not_direct), []).append(link.node)
+    for (way, mtu, why), nodes in alike.items():
+        more = f" and {len(nodes) - NODES_NAMED_MAX} more" if len(nodes) > NODES_NAMED_MAX else ""
+        notes = way, "in clear" if way in ("route", "vxlan") else "", f"MTU {mtu}" if mtu else "", why
+        yield f"{', '.join(nodes[:NODES_NAMED_MAX])}{more}: {', '.join(filter(None, notes))}"
 
 
 def events(

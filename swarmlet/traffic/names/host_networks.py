@@ -15,6 +15,8 @@ OWN = "sw-"
 """What the names of tasks' bridges begin with (`runtime.podman.networks`)."""
 SIOCGIFHWADDR, IFREQ, LINK_ADDRESS = 0x8927, struct.Struct("16s24x"), slice(18, 24)
 """See netdevice(7)."""
+LINK_METRICS = range(537_900_000, 537_900_000 + (1 << 16))
+"""Of the routes to other nodes' tasks (`links`), by the agent's port. They are none of the host's own."""
 
 
 def network_within(virtual: str, routes: str) -> str:
@@ -51,11 +53,17 @@ def _link_to(subnet: str, routes: str) -> str:
     return next((link for link, found in _networks(routes) if str(found) == subnet), "")
 
 
+def has_links(agent_port: int, routes: str) -> bool:
+    """Whether a traffic process of that agent has left routes."""
+    return f"\t{LINK_METRICS[agent_port]}\t" in routes
+
+
 def _networks(routes: str) -> Iterator[tuple[str, IPv4Network]]:
     """With the names of the links."""
     for line in routes.splitlines()[1:]:
-        link, destination, _, _, _, _, _, mask, *_ = line.split()
-        yield link, IPv4Network((_address(destination), _address(mask)))
+        link, destination, _, _, _, _, metric, mask, *_ = line.split()
+        if int(metric) not in LINK_METRICS:
+            yield link, IPv4Network((_address(destination), _address(mask)))
 
 
 def _address(word: str) -> str:
