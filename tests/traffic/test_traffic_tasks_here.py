@@ -30,7 +30,7 @@ if sys.argv[1] == "udp":
 print(at.recv(99).decode())
 """
 HOST = """
-import asyncio, subprocess, sys
+import asyncio, socket, subprocess, sys
 import uvloop
 from swarmlet.connection_budget import Account
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
@@ -101,6 +101,14 @@ async def look():
     proxy.update({})
     proxy.update({PublishedAddress("", 8080): route, PublishedAddress("", 8080, UDP): route})
     after = await seen_through(proxy)
+    # That nobody listens is said to the client's address, and has to come here all the same.
+    with proxy.tasks.here.datagrams(Address("10.210.7.2", 81), "10.210.8.2") as far:
+        far.settimeout(5)
+        far.send(b"?")
+        try:
+            far.recv(9)
+        except ConnectionRefusedError:
+            assert far.getsockopt(socket.SOL_IP, socket.IP_TRANSPARENT)
     # As a firewall that takes them for forged; and long after the last answer.
     proxy.tasks.here._answered_at = float("-inf")
     run("sysctl", "-qw", "net.ipv4.conf.all.src_valid_mark=1")
