@@ -26,6 +26,7 @@ async def test_nobody_is_forgotten_for_an_agent_that_has_just_started() -> None:
 async def test_an_agent_that_has_just_started_does_not_replace_the_egress_policy() -> None:
     names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
     names.learn_services(Stamp(("log", 1, ""), 1), True, (tuple(WEB),))
+    assert names.told[3:] == (), "a successor would enforce an empty policy, and close published ports"
     policy = EgressPolicy(nodes=("192.0.2.1",))
     names.learn_egress(policy, True)
 
