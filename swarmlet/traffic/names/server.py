@@ -238,6 +238,7 @@ class NameServer:
 
     async def _answer_stream(self, accepted: socket.socket, client: NamedService, at: str) -> None:
         reader, writer = await asyncio.open_connection(sock=accepted)
+        writer.transport.set_write_buffer_limits(0)  # `drain` waits until the kernel has the whole answer
         try:
             while True:
                 async with asyncio.timeout(STREAM_IDLE_S):
@@ -250,7 +251,7 @@ class NameServer:
         except (OSError, asyncio.IncompleteReadError):
             return
         finally:
-            writer.close()
+            writer.transport.abort()  # `close` would wait without end for a client that does not read
 
     # Both
 

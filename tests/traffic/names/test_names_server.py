@@ -270,6 +270,25 @@ async def test_long_answers_are_had_by_a_stream(tmp_path: Path) -> None:
         await serving
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_a_client_that_reads_no_answers_loses_its_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_ended: bool
+) -> None:
+    monkeypatch.setattr(name_server, "STREAM_IDLE_S", 0.1)
+    ours, theirs = socket.socketpair()
+    theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
+    question = bytes(DNSRecord.question("db").pack())
+    async with a_bench(tmp_path) as bench:
+        with ours:
+            ours.sendall((LENGTH.pack(len(question)) + question) * 1000)
+            if has_ended:
+                ours.shutdown(socket.SHUT_WR)
+
+            await bench.names.serve(theirs, WEB, HOME)
+
+            await until(lambda: theirs.fileno() < 0)
+
+
 async def test_no_task_takes_the_connections_of_all_others(tmp_path: Path) -> None:
     async with a_bench(tmp_path) as bench:
         pairs = [socket.socketpair() for _ in range(STREAMS_OF_A_TASK_MAX)]
