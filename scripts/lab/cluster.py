@@ -98,6 +98,8 @@ class Agent:
         self.process: subprocess.Popen[bytes] | None = None
         self.environment: dict[str, str] = {}
         """What its process gets beside this one's own."""
+        self.own_settings: dict[str, str] = {}
+        """Configuration keys that it gets at every start."""
 
     def give_key(self, text: str) -> None:
         """Put a key file on its host, as somebody would copy it there."""
@@ -112,6 +114,7 @@ class Agent:
             "api.token_file": str(self.token_file),
             "join": json.dumps([f"{address}:8421" for address in peers if address != self.host.address]),
             **self.host.settings(),
+            **self.own_settings,
         }
         return [word for key, value in values.items() for word in ("--set", f"{key}={value}")]
 

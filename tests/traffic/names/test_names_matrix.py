@@ -49,8 +49,8 @@ for _ in sys.stdin:
 """
 MATRIX = """
 import json, random, subprocess, sys
-from ipaddress import ip_address, ip_network
 from lab.bridge import inside, join
+from lab.isolation import is_meant
 from swarmlet.model.ids import ServiceId
 from swarmlet.traffic.names.directory import Directory, NamedService
 from swarmlet.traffic.names.host_rules import HostRules, DesiredRules
@@ -79,20 +79,6 @@ def a_caller(rng, services):
     if who == 1:
         return AllowedCaller(network=rng.choice(NETWORKS), ports=ports)
     return AllowedCaller(addresses=f"10.210.7.{8 * rng.randrange(3)}/29", ports=ports)
-
-def is_meant(client, host, service, callers, port):
-    '''As docs/names.md has it.'''
-    if not {*client.networks} & {*service.networks}:
-        return False
-    return callers is None or any(
-        (not each.ports or port in each.ports)
-        and (
-            each.service == client.id
-            or each.network in client.networks
-            or bool(each.addresses and ip_address(host) in ip_network(each.addresses))
-        )
-        for each in callers
-    )
 
 decided = [0, 0]
 rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)

@@ -1,0 +1,36 @@
+"""Who may call whom, as docs/names.md says it: the reference for tests. Pure, and without any code of swarmlet's."""
+
+from collections.abc import Collection
+from ipaddress import ip_address, ip_network
+from typing import NamedTuple
+
+
+class Member(NamedTuple):
+    """A service."""
+
+    id: str
+    networks: Collection[str]
+
+
+class Caller(NamedTuple):
+    """An entry of `allow_from`."""
+
+    service: str = ""
+    network: str = ""
+    addresses: str = ""
+    ports: Collection[int] = ()
+
+
+def is_meant(client: Member, host: str, service: Member, callers: Collection[Caller] | None, port: int) -> bool:
+    """Whether a task of `client`, at the address `host`, may call a port of `service`, which names these `callers`."""
+    if not {*client.networks} & {*service.networks}:
+        return False
+    return callers is None or any(
+        (not each.ports or port in each.ports)
+        and (
+            each.service == client.id
+            or each.network in client.networks
+            or bool(each.addresses and ip_address(host) in ip_network(each.addresses))
+        )
+        for each in callers
+    )

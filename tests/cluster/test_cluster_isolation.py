@@ -1,0 +1,167 @@
+"""Who reaches whom on three hosts: by the traffic processes, by the kernel, and as the documentation says it.
+
+Every task calls every virtual IP and every task's own address, at each port, by TCP and by UDP. A call has passed when
+a task has recorded its payload, whatever the caller saw.
+"""
+
+import selectors
+import time
+from collections import Counter
+from contextlib import ExitStack, suppress
+from itertools import product
+from random import Random
+from socket import SOCK_DGRAM, SOCK_STREAM
+from typing import NamedTuple
+
+import pytest
+
+from lab.cluster import Cluster, eventually
+from lab.isolation import Caller, Member, is_meant
+from lab.modes import DIRECT, MODES, cluster_in, traffic_stopped
+from lab.tasks import Container, a_service, deploy, echoing, program, virtual_ip
+
+pytestmark = pytest.mark.cluster
+
+SEED = 4
+PORTS = (53, 80, 443, 3306, 5432, 6379, 8080, 8421, 8423, 65535)
+NETWORKS = {"a": {}, "b": {}, "c": {}, "d": {"internal": True}}
+SERVICES, EVERYWHERE = 12, 3
+"""The first few have a task on each host, the others have one task."""
+AT_ONCE = 50
+RESEND_S = 1.0
+
+Callers = dict[str, list[Caller]]
+
+
+class Call(NamedTuple):
+    source: Container
+    host: str
+    kind: int
+    port: int
+    behind: tuple[Container, ...]
+    """The tasks for which the address stands."""
+    is_allowed: bool
+
+    @property
+    def payload(self) -> str:
+        return f"{self.source.address}>{self.host}:{self.port}/{'tcp' if self.kind == SOCK_STREAM else 'udp'}"
+
+    @property
+    def way(self) -> str:
+        if self.host != self.behind[0].address:
+            return "virtual IP"
+        return "same host" if self.source.agent is self.behind[0].agent else "other host"
+
+
+def generated(subnets: list[str]) -> tuple[list[Member], Callers]:
+    """Every second service names its callers, in each of the three ways."""
+    rng = Random(SEED)
+    services = [Member(f"s{number}", rng.sample([*NETWORKS], rng.randint(1, 2))) for number in range(SERVICES)]
+
+    def ports() -> list[int]:
+        return rng.sample(PORTS, rng.choice((0, 1, 3, 5)))
+
+    def callers() -> list[Caller]:
+        return [
+            Caller(service=rng.choice(services).id, ports=ports()),
+            Caller(network=rng.choice([*NETWORKS]), ports=ports()),
+            Caller(addresses=f"{rng.choice(subnets)}/{rng.choice((24, 30))}", ports=ports()),
+        ]
+
+    return services, {each.id: callers() for each in services[::2]}
+
+
+def deploy_all(made: Cluster, services: list[Member], callers: Callers) -> None:
+    written = {}
+    for number, each in enumerate(services):
+        written[each.id] = keys = a_service(*program("echo", "--record", *PORTS), networks=each.networks)
+        if number >= EVERYWHERE:
+            keys["deploy"] = {"placement": {"constraints": [f"node.hostname == {made.agents[number % 3].name}"]}}
+        if each.id in callers:
+            named = [{key: value for key, value in one._asdict().items() if value} for one in callers[each.id]]
+            keys["x-swarmlet"] = {"allow_from": named}
+    deploy(made, "matrix", written, networks=NETWORKS)
+
+
+def all_calls(made: Cluster, services: list[Member], callers: Callers) -> list[Call]:
+    tasks = {each.id: tuple(echoing(made, f"matrix.{each.id}")) for each in services}
+    sources = [(each, task) for each in services for task in tasks[each.id]]
+    places = [(each, virtual_ip(made, f"matrix.{each.id}"), tasks[each.id]) for each in services]
+    places += [(each, task.address, (task,)) for each, task in sources]
+    calls = []
+    for (client, source), (service, host, behind), port in product(sources, places, PORTS):
+        meant = host == source.address or is_meant(client, source.address, service, callers.get(service.id), port)
+        calls += [Call(source, host, kind, port, behind, meant) for kind in (SOCK_STREAM, SOCK_DGRAM)]
+    Random(SEED).shuffle(calls)
+    return calls
+
+
+def make(calls: list[Call], within_s: float) -> None:
+    """Forbidden calls go first, and stay open for as long as any allowed one. Fails when one of these has no answer."""
+    for first in range(0, len(calls), AT_ONCE):
+        with ExitStack() as opened:
+            waiting = opened.enter_context(selectors.DefaultSelector())
+            for call in sorted(calls[first : first + AT_ONCE], key=lambda call: call.is_allowed):
+                calling = opened.enter_context(call.source.socket(call.kind))
+                calling.setblocking(False)
+                calling.connect_ex((call.host, call.port))
+                waiting.register(calling, selectors.EVENT_WRITE, call)
+            exchange(waiting, time.monotonic() + within_s)
+
+
+def exchange(waiting: selectors.BaseSelector, deadline: float) -> None:
+    """A busy host may lose a datagram, so these are sent again. Connections get one attempt."""
+    while True:
+        ready = waiting.select(RESEND_S)
+        for key, _ in ready:
+            waiting.unregister(key.fileobj)
+            with suppress(OSError):  # it is refused
+                if key.events == selectors.EVENT_WRITE:
+                    key.fileobj.send(f"{key.data.payload}\n".encode())
+                    waiting.register(key.fileobj, selectors.EVENT_READ, key.data)
+                    continue
+                if key.fileobj.recv(100):
+                    continue
+            if key.data.is_allowed:
+                raise ConnectionError(f"refused: {key.data.payload}")
+        left = list(waiting.get_map().values())
+        if not (unanswered := [key.data.payload for key in left if key.data.is_allowed]):
+            return
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"not answered: {unanswered}")
+        for key in left:
+            if not ready and key.data.kind == SOCK_DGRAM:
+                waiting.modify(key.fileobj, selectors.EVENT_WRITE, key.data)
+
+
+def passes_by_kernel(made: Cluster, calls: list[Call]) -> bool:
+    """One allowed call of each task to each address by each protocol, but for those that may lead to itself."""
+    allowed = (call for call in calls if call.is_allowed and call.source not in call.behind)
+    with traffic_stopped(made):
+        make(list({(call.source, call.host, call.kind): call for call in allowed}.values()), within_s=2.0)
+    return True
+
+
+def subnets_of(made: Cluster) -> list[str]:
+    found = sorted(each["key"] for each in made.agents[0].get("/v1/objects/subnets")["items"])
+    return found if len(found) == len(made.agents) else []
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_ten_thousand_calls_are_decided_as_the_documentation_says(mode: str) -> None:
+    with cluster_in(mode) as made:
+        services, callers = generated(eventually("each node has a subnet", lambda: subnets_of(made), 30))
+        deploy_all(made, services, callers)
+        calls = all_calls(made, services, callers)
+        if mode == DIRECT:
+            eventually("the kernel alone carries calls", lambda: passes_by_kernel(made, calls), 60, pause_s=1.0)
+
+        make(calls, within_s=30.0)
+
+        arrived = {(word, task) for task in {call.source for call in calls} for word in task.received()}
+    passed, by_payload = {word for word, _ in arrived}, {call.payload: call for call in calls}
+    assert [call.payload for call in calls if call.is_allowed != (call.payload in passed)] == []
+    assert [word for word, task in arrived if task not in by_payload[word].behind] == [], "they went astray"
+    cases = Counter((call.way, call.is_allowed) for call in calls)
+    assert len(by_payload) >= 10_000
+    assert len(cases) == 6 and min(cases.values()) > 500, "each way is tried with both verdicts"

@@ -1,0 +1,92 @@
+"""Names, virtual IPs and open connections need neither a leader nor a quorum."""
+
+from contextlib import ExitStack, suppress
+from socket import SOCK_DGRAM, SOCK_STREAM, socket
+
+import pytest
+
+from lab.cluster import eventually
+from lab.modes import DIRECT, MODES, cluster_in, wait_for_kernel_path
+from lab.tasks import IDLE, Container, a_service, containers, deploy, echoing, program, virtual_ip
+from lab.workspace import end_traffic
+
+pytestmark = pytest.mark.cluster
+
+PORT, PUBLISHED, KINDS = 7000, 17000, (SOCK_STREAM, SOCK_DGRAM)
+PATIENCE_S = 30.0
+
+
+def reaches(client: Container, name: str) -> bool:
+    """At each of its addresses, by both protocols."""
+    found = client.resolve(name)
+    return bool(found) and all(client.ask((host, PORT), b"?", kind) == b"?" for host in found for kind in KINDS)
+
+
+def echoes(connection: socket) -> bool:
+    connection.sendall(b"?")
+    return connection.recv(1) == b"?"
+
+
+def restarted(container: Container) -> Container:
+    container.kill()
+    return eventually("it runs again", container.again, PATIENCE_S, pause_s=0.1)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_tasks_find_each_other_without_a_leader_and_without_a_quorum(mode: str) -> None:
+    with cluster_in(mode) as made, ExitStack() as opened:
+        leader = made.leader()
+        follower, last = (agent for agent in made.agents if agent is not leader)
+        echo = program("echo", "--record", PORT)
+        here, there = ({"placement": {"constraints": [f"node.hostname == {each.name}"]}} for each in (last, follower))
+        services = {
+            "client": a_service(*IDLE, deploy=here),
+            "all": a_service(*echo),
+            "near": a_service(*echo, deploy=here, ports=[f"{PUBLISHED}:{PORT}"]),
+            "far": a_service(*echo, deploy=there),
+            "hidden": a_service(*echo, deploy=here, networks=["back"]),
+        }
+        deploy(made, "shop", services, networks={"back": None})
+        (client,) = containers(made, "shop.client")
+        (near,), (far,), (hidden,) = (echoing(made, f"shop.{name}") for name in ("near", "far", "hidden"))
+        living = {each.address for each in echoing(made, "shop.all") if each.agent is not leader}
+        far_at, hidden_ip = (virtual_ip(made, "shop.far"), PORT), virtual_ip(made, "shop.hidden")
+        if mode == DIRECT:
+            wait_for_kernel_path(made, [client], far_at)
+        kept = [opened.enter_context(client.socket(kind)) for kind in KINDS]
+        for each in kept:
+            each.settimeout(PATIENCE_S)
+            each.connect(far_at)
+
+        def all_answer() -> bool:
+            return all(reaches(client, name) for name in ("near", "tasks.near", "far", "tasks.far"))
+
+        assert all_answer() and all(map(echoes, kept))
+
+        leader.lose_host()
+        assert all_answer() and all(map(echoes, kept)), "during the election"
+        eventually("the lost task has no name", lambda: client.resolve("tasks.all") == living, PATIENCE_S)
+        eventually("the others answer", lambda: all(reaches(client, "all") for _ in range(10)), PATIENCE_S)
+
+        follower.kill()
+        eventually("the quorum is lost", lambda: "alone: 1 of 3" in str(last.get("/v1/status")["problems"]), PATIENCE_S)
+        assert all_answer() and all(map(echoes, kept))
+
+        near = restarted(near)
+        eventually("its name follows it", lambda: client.resolve("tasks.near") == {near.address}, PATIENCE_S)
+        eventually("it answers", all_answer, PATIENCE_S)
+        eventually("a node without an agent finds it", lambda: reaches(far, "near"), PATIENCE_S)
+        assert far.ask((last.host.address, PUBLISHED), b"?", SOCK_STREAM, PATIENCE_S) == b"?"
+
+        opened.close()
+        client = restarted(client)
+        eventually("a client that has started again is served", all_answer, PATIENCE_S)
+
+        end_traffic(last.host.directory)
+        eventually("a new traffic process serves it", all_answer, PATIENCE_S)
+
+        for host in (hidden.address, hidden_ip):
+            for kind in KINDS:
+                with suppress(OSError):
+                    client.ask((host, PORT), b"?", kind, timeout_s=0.2)
+        assert hidden.received() == []
