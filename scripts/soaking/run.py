@@ -3,7 +3,8 @@
 In a round one or two hosts at a time suffer a fault (`faults`), while somebody deploys, scales and rolls back and
 clients write and read. Then every cause is taken away, and within `PEACE_WITHIN_S` everything has to be as declared
 (`checks`). All along: no acknowledged write is lost, an exclusive service never runs twice, no event loop stalls, no
-traffic process crashes. After each round: no agent, traffic process or engine has grown.
+traffic process crashes. After each round: no agent, traffic process or engine has grown, and tasks reach by names what
+they should and nothing else (`names`).
 
 The seed decides who suffers what, until the machine's timing leads two runs apart: a run can't be replayed, so it tells
 its story.
@@ -21,13 +22,17 @@ from msgspec import Struct
 
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.hosts import why_no_namespaces
+from lab.modes import make_direct
 from soaking import checks, machines
 from soaking.faults import FAULTS, Fault
+from soaking.names import DIRECT_HOSTS, Names
 from soaking.timeline import Timeline, Violation
 from soaking.workload import REQUESTS_A_SECOND, Clients, Marks, Operator
 
 TROUBLE_S = 40.0
 PEACE_WITHIN_S = 30.0
+NAMES_WITHIN_S = 20.0
+"""One look takes a second or two, and some more where a datagram is lost."""
 FAULT_S = (1.0, 12.0)
 AT_ONCE_MAX = 2
 """Of three hosts: now and then the majority is gone."""
@@ -52,6 +57,7 @@ class Soak:
         self._rng = Random(seed)
         self._operator = Operator(made, beats, self._rng, timeline)
         self._marks = Marks(made)
+        self._names = Names()
         self._at_first: dict[tuple[str, str], int] = {}
         self._most: dict[str, int] = {}
         """That anybody had at a moment of peace, by unit."""
@@ -60,6 +66,7 @@ class Soak:
     def begin(self) -> None:
         for agent in self._cluster.agents:
             machines.prepare(agent)
+        make_direct(self._cluster.agents[:DIRECT_HOSTS])
         self._cluster.start()
         self._operator.deploy()
         self._come_to_rest(60.0)
@@ -93,6 +100,7 @@ class Soak:
                 operator_at = now + self._rng.uniform(1, 2 * OPERATOR_EVERY_S)
                 self._operator.act()
             self._check_agents_run()
+            self._names.keep_flows_busy()
             if now >= records_at:
                 records_at = now + RECORDS_EVERY_S
                 self._check_records()
@@ -118,6 +126,7 @@ class Soak:
         began = time.monotonic()
         self._wait_until_right(checks.unrest, within_s, "the last fault")
         self._timeline.tell(f"all is as declared after {time.monotonic() - began:.1f} s")
+        self._wait_until_right(self._names.unreached, NAMES_WITHIN_S, "all was as declared")
         # Apart from the rest: a run is not missing before its moment has come.
         self._wait_until_right(checks.missed_runs, checks.RUN_EVERY_S_MAX, "all was as declared")
         self._check_records()

@@ -1,5 +1,6 @@
 """What the cluster has to do meanwhile: a stack of every kind of service, and clients that write and read."""
 
+import json
 import threading
 from itertools import chain
 from pathlib import Path
@@ -10,9 +11,11 @@ from lin_clients import HttpClient
 from lin_register import check_register
 
 from lab.cluster import Agent, ApiFailure, Cluster, eventually
+from lab.tasks import a_service, program
 from soaking.timeline import Timeline, Violation
 
 STACK = "soak"
+ECHO_PORT = 7000
 REPLICAS = (4, 6, 9)
 REQUESTS_A_SECOND = 15
 """To the published port of all hosts in turn, whatever they suffer."""
@@ -54,6 +57,10 @@ services:
     image: swarmlet-demo:latest
     command: [sh, -c, "sleep 1"]
     x-swarmlet: {{job: {{schedule: "*/20 * * * * *"}}}}
+  echo: {json.dumps(a_service(*program("echo", ECHO_PORT)))}
+  hidden: {json.dumps(a_service(*program("echo", "--record", ECHO_PORT), networks=["back"]))}
+networks:
+  back:
 """
 
 

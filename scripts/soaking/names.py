@@ -1,0 +1,94 @@
+"""What tasks must reach by names in a moment of peace, and what they must not.
+
+A task on each host is the client. Each also keeps one UDP flow busy through all trouble, for as long as its container
+lives: a flow that never rests is never forgotten, so nothing but swarmlet can take it away from a task that has gone.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import product
+from socket import SOCK_DGRAM, SOCK_STREAM, socket
+from time import monotonic_ns
+
+from lab.cluster import Cluster
+from lab.modes import is_kernel_path
+from lab.tasks import Container, containers, virtual_ip
+from soaking.timeline import Violation
+from soaking.workload import ECHO_PORT, STACK
+
+DIRECT_HOSTS = 2
+"""The first ones. The third reaches them by TLS."""
+KINDS = SOCK_STREAM, SOCK_DGRAM
+ANSWERED_WITHIN_S, REFUSED_FOR_S = 2.0, 0.05
+ALLOWED, FORBIDDEN = b"allowed\n", b"forbidden\n"
+
+
+class Names:
+    def __init__(self) -> None:
+        self._flows: dict[Container, socket] = {}
+
+    def keep_flows_busy(self) -> None:
+        for client, flow in list(self._flows.items()):
+            if not client.is_running():
+                self._flows.pop(client).close()
+                continue
+            with suppress(OSError):  # nothing has to arrive during trouble
+                flow.setblocking(False)
+                flow.send(ALLOWED)
+                flow.recv(100)
+
+    def unreached(self, cluster: Cluster) -> list[str]:
+        """Raises `Violation` when a task has reached another network."""
+        clients, servers, hidden = (containers(cluster, f"{STACK}.{name}") for name in ("everywhere", "echo", "hidden"))
+        if not len(clients) == len(servers) == len(hidden) == len(cluster.agents):
+            return ["a host lacks a task that asks for names, or one that answers"]
+        echo_ip, hidden_ip = (virtual_ip(cluster, f"{STACK}.{name}") for name in ("echo", "hidden"))
+        found = []
+        for client in clients:
+            found += _unreached(client, "echo", {echo_ip})
+            found += _unreached(client, "tasks.echo", {each.address for each in servers})
+            found += _unreached(client, f"hidden.{STACK}.swarmlet.internal", set())
+            found += self._silent_flow(client, echo_ip)
+        # Tasks that nobody at all reaches would prove nothing.
+        found += _unreached(hidden[0], "tasks.hidden", {each.address for each in hidden})
+        if found:
+            return found
+        _check_apart(clients, hidden, hidden_ip)
+        is_direct = is_kernel_path(cluster, clients[1:DIRECT_HOSTS], (servers[0].address, ECHO_PORT))
+        return [] if is_direct else ["the kernel carries nothing between the hosts that are in direct mode"]
+
+    def _silent_flow(self, client: Container, host: str) -> Iterator[str]:
+        if client not in self._flows:
+            self._flows[client] = client.socket(SOCK_DGRAM)
+            self._flows[client].connect((host, ECHO_PORT))
+        flow, said = self._flows[client], b"%d" % monotonic_ns()
+        try:
+            flow.settimeout(ANSWERED_WITHIN_S)
+            flow.send(said)
+            while flow.recv(100) != said:
+                continue  # an answer from the time of trouble
+        except OSError as error:
+            yield f"the UDP flow from {flow.getsockname()} on {client.agent.name} gets no answer: {error!r}"
+
+
+def _unreached(client: Container, name: str, addresses: set[str]) -> Iterator[str]:
+    who, asked = f"task {client.task} on {client.agent.name}", "its name server"
+    try:
+        if (found := client.resolve(name)) != addresses:
+            yield f"{who} is told that {name} is at {sorted(found)}, not at {sorted(addresses)}"
+        for host, kind in product(addresses, KINDS):
+            asked = f"{name} at {host} ({kind.name})"
+            if client.ask((host, ECHO_PORT), ALLOWED, kind, ANSWERED_WITHIN_S) != ALLOWED:
+                yield f"{who} gets no echo from {asked}"
+    except OSError as error:
+        yield f"{who} does not reach {asked}: {error!r}"
+
+
+def _check_apart(clients: list[Container], hidden: list[Container], hidden_ip: str) -> None:
+    """What arrives late is found after the next round."""
+    for client, host, kind in product(clients, (hidden_ip, *(each.address for each in hidden)), KINDS):
+        with suppress(OSError):
+            client.ask((host, ECHO_PORT), FORBIDDEN, kind, REFUSED_FOR_S)
+    for each in hidden:
+        if FORBIDDEN.decode().strip() in each.received():
+            raise Violation(f"task {each.task} on {each.agent.name} was reached from another network")
