@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks import report
+from benchmarks.failover import was_in_flight
+from benchmarks.restarts import Life, gone_for_s
 from lab.cluster import EXAMPLE, ask, cluster, eventually
+from lab.programs.steady import Request
 from lab.workspace import traffic_processes
 from soaking import checks
 from soaking.timeline import Violation
@@ -56,6 +59,23 @@ def test_a_bar_whose_peer_was_not_measured_is_not_called_met(
     report.finish("some", [report.compared_row("writes", [9000.0], "/s", "etcd", [], at_least_ratio=1.0)])
 
     assert capsys.readouterr().out.splitlines()[-1] == "all measured bars are met; NOT MEASURED: writes"
+
+
+@pytest.mark.parametrize(
+    ("address", "answered_until", "gone_s"),
+    [("a", 5, []), ("a", 12, [2]), ("a", 25, []), ("b", 5, [float("inf")])],
+)
+def test_an_address_is_gone_between_its_lives(address: str, answered_until: float, gone_s: list[float]) -> None:
+    assert list(gone_for_s([(address, answered_until)], [Life("a", 0, 10), Life("a", 20)])) == gone_s
+
+
+@pytest.mark.parametrize(
+    ("connected_at", "ended_at", "is_in_flight"), [(9, 12, True), (None, 12, False), (11.1, 12, False), (8, 9, False)]
+)
+def test_only_a_request_that_was_connected_at_a_kill_is_counted_apart(
+    connected_at: float | None, ended_at: float, is_in_flight: bool
+) -> None:
+    assert was_in_flight(Request(8, connected_at, ended_at, "", "reset"), [(10, 11)]) == is_in_flight
 
 
 @pytest.mark.parametrize(("second_began", "overlaps"), [("10.3", 0), ("10.1", 1)])

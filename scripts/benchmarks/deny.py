@@ -1,0 +1,90 @@
+"""Whether the first packets of tasks that start under a deny ever pass: `scripts/bench deny`, as root.
+
+Each task at once calls a service of another network and one whose `allow_from` leaves it out: by their virtual IPs and
+at their tasks on all hosts, by TCP and UDP. Those tasks' own kernels count what arrives, so a lone SYN counts too.
+Meanwhile tasks that may call both keep ending and starting, so that the rules change all the time.
+"""
+
+import json
+import sys
+from functools import partial
+
+from benchmarks.report import Row, finish
+from benchmarks.three_hosts import control, in_mode, never, options
+from lab.cluster import Cluster, eventually
+from lab.modes import DIRECT, wait_for_kernel_path
+from lab.programs.eager import PAUSES_S
+from lab.tasks import Container, a_service, deploy, echoing, program, virtual_ip
+from lab.workspace import run
+
+PORT = 7000
+AT_ONCE = 50
+NETWORKS, BOTH = {"back": None}, ["default", "back"]
+COUNTER = f"""table ip counted {{
+  counter arrived {{ }}
+  chain arriving {{ type filter hook prerouting priority -500; th dport {PORT} counter name arrived; }}
+}}"""
+
+
+def nft(task: Container, *words: str) -> str:
+    return run("nsenter", f"--target={task.pid}", "--net", "nft", "--json", *words)
+
+
+def arrived(task: Container) -> int:
+    return json.loads(nft(task, "list counter ip counted arrived"))["nftables"][-1]["counter"]["packets"]
+
+
+def heard_from(friends: list[Container], attempt: int) -> int:
+    """Of how many tasks this attempt has arrived."""
+    return len({word for each in friends for word in each.received() if word.endswith(f"/{attempt}")})
+
+
+def measure(count: int, made: Cluster, mode: str) -> list[Row]:
+    echo = program("echo", "--record", PORT)
+    services = {
+        "friend": a_service(*echo),
+        "stranger": a_service(*echo, networks=["back"]),
+        "choosy": a_service(*echo, networks=BOTH, **{"x-swarmlet": {"allow_from": [{"network": "back"}]}}),
+    }
+    apply = partial(deploy, made, "bench", services, networks=NETWORKS)
+    apply()
+    friends, closed = echoing(made, "bench.friend"), echoing(made, "bench.stranger") + echoing(made, "bench.choosy")
+    hosts = [each.address for each in closed]
+    hosts += [virtual_ip(made, f"bench.{name}") for name in ("stranger", "choosy", "friend")]
+    if mode == DIRECT:
+        wait_for_kernel_path(made, echoing(made, "bench.choosy"), (hosts[-1], PORT))
+    for each in closed:
+        nft(each, COUNTER)
+    eager, last = program("eager", *(f"{host}:{PORT}" for host in hosts)), len(PAUSES_S) - 1
+
+    for before in range(0, count, AT_ONCE):
+        # Each wave starts while the one before ends.
+        started = min(count, before + AT_ONCE)
+        wave = {
+            f"denied{before}": a_service(*eager, deploy={"replicas": started - before}),
+            f"allowed{before}": a_service("sleep", "0.3", networks=["back"]),
+        }
+        made.deploy("bench", json.dumps({"services": services | wave, "networks": NETWORKS}))
+        eventually("all have made their last attempt", lambda n=started: heard_from(friends, last) >= n, 120, 0.2)
+        print(f"  {mode}: {started} tasks", flush=True)
+    passed, served, at_once = [arrived(each) for each in closed], heard_from(friends, last), heard_from(friends, 0)
+
+    services["allowed"] = a_service(*eager, networks=BOTH, deploy={"replicas": 1})
+    apply()
+    eventually("it has made its last attempt", lambda: heard_from(friends, last) > count, 30, 0.2)
+    counting = sum(arrived(each) > before for each, before in zip(closed, passed, strict=True))
+    return [
+        never(f"forbidden packets of {count} starting tasks that arrived", sum(passed)),
+        control("tasks that reached a service of their own network", served, count),
+        Row("    with their very first datagram", at_once, ""),
+        control("destinations that count the packets of an allowed task", counting, len(closed)),
+    ]
+
+
+def main() -> int:
+    given = options("deny", __doc__, tasks=200)
+    return finish("deny", [row for mode in given.modes for row in in_mode(mode, partial(measure, given.tasks))])
+
+
+if __name__ == "__main__":
+    sys.exit(main())

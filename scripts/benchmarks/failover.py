@@ -1,0 +1,198 @@
+"""What clients notice when a service's tasks are killed or replaced: `scripts/bench failover`, as root.
+
+Requests come at a steady rate, through one path after the other, while every task is killed in turn, and during a
+rolling update. No client tries again. Then, without load: how long a killed task stays in each path of each host.
+
+A request that was connected when a task died may have been read by that task, and nobody can safely repeat it
+(docs/ports.md). Failures of these have a row of their own.
+"""
+
+import json
+import re
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+from benchmarks.report import Row, finish
+from benchmarks.three_hosts import WEB_PORT, control, in_mode, never, nginx, options, slowest
+from lab.cluster import Cluster, eventually
+from lab.modes import DIRECT, wait_for_kernel_path
+from lab.programs import steady
+from lab.programs.steady import Request
+from lab.tasks import IDLE, Container, a_service, containers, deploy, program, virtual_ip
+from lab.workspace import run
+
+PUBLISHED = 8080
+OUT_WITHIN_S = 1.0
+PATIENCE_S, LOOK_EVERY_S = 30.0, 0.05
+CALM_S = 0.5
+"""Of load before the first change and after the last one, in which every task gets requests."""
+KERNEL_TABLE = "ip swarmlet_8423_direct"
+COUNTS = re.compile(r"set counts \{[^}]*\}")
+"""Statistics, which lead nobody anywhere."""
+
+Span = tuple[float, float]
+"""From a SIGKILL to the end of its process."""
+
+
+class Failover:
+    def __init__(self, made: Cluster, mode: str, replicas: int, rate: int) -> None:
+        self._made, self._mode, self._replicas, self._rate = made, mode, replicas, rate
+        self._version = 0
+        self._update()
+        self._clients, self._ip = containers(made, "bench.client"), virtual_ip(made, "bench.web")
+        # The proxy shows a port of a virtual IP once it has carried a client there, as it does for the node itself.
+        for host in made.hosts:
+            run(*host.enter(), "busybox", "wget", "-q", "-O", "-", f"http://{self._ip}/")
+
+    def _update(self, **keys: str) -> None:
+        self._version += 1
+        ports, version = [f"{PUBLISHED}:{WEB_PORT}"], {"VERSION": str(self._version)}
+        web = nginx(ports=ports, environment=version, deploy={"replicas": self._replicas}, **keys)
+        deploy(self._made, "bench", {"client": a_service(*IDLE), "web": web})
+
+    def _backends(self) -> list[Container]:
+        found = containers(self._made, "bench.web")
+        assert len(found) == self._replicas, found
+        return found
+
+    def _check_mode(self) -> None:
+        if self._mode == DIRECT:
+            wait_for_kernel_path(self._made, self._clients, (self._ip, WEB_PORT))
+
+    # Under load
+
+    def under_load(self) -> Iterator[Row]:
+        inside = [[*each.enter(), *program("steady")] for each in self._clients]
+        paths = {
+            "name": [[*words, "web", str(WEB_PORT)] for words in inside],
+            "virtual IP": [[*words, self._ip, str(WEB_PORT)] for words in inside],
+            "published port": [[sys.executable, steady.__file__, at, str(PUBLISHED)] for at in self._made.addresses],
+        }
+        for path, commands in paths.items():
+            self._check_mode()
+            runs = self._backends()
+            with requests(commands, self._rate) as killing:
+                deaths = [self._kill_and_wait(each) for each in runs]
+            runs += self._backends()
+            with requests(commands, self._rate) as updating:
+                self._update()
+                eventually("the old tasks have ended", partial(have_ended, runs), PATIENCE_S, LOOK_EVERY_S)
+            runs += self._backends()
+            yield from judged(path, killing, deaths, updating)
+            addresses, answers = {each.address for each in runs}, {each.answer for each in killing + updating}
+            yield control("requests a second", min(map(rate_of, (killing, updating))), 0.9 * self._rate)
+            yield control("old and new tasks that answered", len(addresses & answers), len(addresses))
+
+    def _kill_and_wait(self, backend: Container) -> Span:
+        began = time.monotonic()
+        backend.kill()
+        span = began, time.monotonic()
+        again = eventually("it runs again", backend.again, PATIENCE_S, LOOK_EVERY_S)
+        eventually("it serves", lambda: all(self._in_names(each, again) for each in self._clients), PATIENCE_S, 0.1)
+        return span
+
+    # Out of every path
+
+    def withdrawal(self) -> Iterator[Row]:
+        """These tasks stay dead: one that is back at once would hide that it was never taken out."""
+        self._update(restart="no")
+        self._check_mode()
+        paths = {
+            "tasks.NAME": self._in_names,
+            "the virtual IP": partial(self._in_proxy, f"{self._ip}:{WEB_PORT}"),
+            "the published port": partial(self._in_proxy, str(PUBLISHED)),
+            **({"the kernel's maps": self._in_kernel} if self._mode == DIRECT else {}),
+        }
+        samples = [self._seconds_in(paths, backend) for backend in self._backends()[1:]]
+        for path in paths:
+            yield slowest(
+                f"a killed task is out of {path} on all hosts", [each[path] for each in samples], OUT_WITHIN_S
+            )
+
+    def _seconds_in(
+        self, paths: dict[str, Callable[[Container, Container], bool]], backend: Container
+    ) -> dict[str, float]:
+        """The time that looking takes counts against swarmlet."""
+        looks = [(path, partial(has, client, backend)) for path, has in paths.items() for client in self._clients]
+        for path, has in looks:
+            eventually(f"the living task is in {path}", has, PATIENCE_S)
+        found, began = {}, time.monotonic()
+        backend.kill()
+        while looks and time.monotonic() < began + PATIENCE_S:
+            time.sleep(LOOK_EVERY_S)
+            for path, has in list(looks):
+                if not has():
+                    looks.remove((path, has))
+                found[path] = time.monotonic() - began
+        return found
+
+    def _in_names(self, client: Container, backend: Container) -> bool:
+        return backend.address in client.resolve("tasks.web")
+
+    def _in_proxy(self, port: str, client: Container, backend: Container) -> bool:
+        shown = client.agent.get("/v1/traffic")["items"]
+        return any(each["port"] == port and each["task"] == backend.task for each in shown)
+
+    def _in_kernel(self, client: Container, backend: Container) -> bool:
+        shown = run(*client.agent.host.enter(), "nft", f"list table {KERNEL_TABLE}")
+        return backend.address in re.findall(r"[\d.]+", COUNTS.sub("", shown))
+
+
+@contextmanager
+def requests(commands: list[list[str]], rate: int) -> Iterator[list[Request]]:
+    """The commands share the rate for as long as the block takes; their requests are in the list afterwards."""
+    found: list[Request] = []
+    with ExitStack() as running:
+        start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        clients = [running.enter_context(start([*words, str(rate / len(commands))])) for words in commands]
+        assert all(each.stdout.readline() for each in clients), "a client did not start"
+        time.sleep(CALM_S)
+        yield found
+        time.sleep(CALM_S)
+        for each in clients:
+            each.stdin.close()
+        found += [Request(*one) for each in clients for one in json.load(each.stdout)]
+
+
+def have_ended(runs: list[Container]) -> bool:
+    return not any(each.is_running() for each in runs)
+
+
+def rate_of(sent: list[Request]) -> float:
+    """By when they really began, so that a client that falls behind shows."""
+    return len(sent) / (max(each.began_at for each in sent) - min(each.began_at for each in sent))
+
+
+def was_in_flight(request: Request, deaths: list[Span]) -> bool:
+    at = request.connected_at
+    return at is not None and any(at <= ended and request.ended_at >= killed for killed, ended in deaths)
+
+
+def judged(path: str, killing: list[Request], deaths: list[Span], updating: list[Request]) -> Iterator[Row]:
+    failed = [each for each in killing if each.failure]
+    in_flight = sum(was_in_flight(each, deaths) for each in failed)
+    reasons = Counter(each.failure for each in killing + updating if each.failure)
+    print(f"  {path}: {len(killing)} and {len(updating)} requests; failures: {dict(reasons)}", flush=True)
+    yield never(f"{path}, rolling kill: failed requests that connected later or not at all", len(failed) - in_flight)
+    yield never(f"{path}, rolling kill: failed requests that were in flight at a kill", in_flight)
+    yield never(f"{path}, rolling update: failed requests", sum(bool(each.failure) for each in updating))
+    yield Row("  the slowest request", round(max(each.ended_at - each.began_at for each in killing + updating), 3), "s")
+
+
+def main() -> int:
+    given = options("failover", __doc__, replicas=6, rate=500)
+
+    def measure(made: Cluster, mode: str) -> list[Row]:
+        bench = Failover(made, mode, given.replicas, given.rate)
+        return [*bench.under_load(), *bench.withdrawal()]
+
+    return finish("failover", [row for mode in given.modes for row in in_mode(mode, measure)])
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,122 @@
+"""Whether names ever hold an address that has been gone for a second: `scripts/bench restarts`, as root.
+
+Containers are killed and start again, one at a time on each host, while a task on each host asks for `tasks.web`. Two
+hosts are in direct mode and one is not, so that both modes see every restart. An address counts as gone from just
+before the SIGKILL, and as answered until the first answer without it: silence counts against swarmlet.
+"""
+
+import math
+import statistics
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import NamedTuple
+
+from benchmarks.report import Row, finish
+from benchmarks.three_hosts import control, never, options
+from lab.cluster import Cluster, cluster, eventually
+from lab.modes import make_direct, wait_for_kernel_path
+from lab.tasks import IDLE, Container, a_service, containers, deploy
+
+REPLICAS, PORT = 12, 8080
+GONE_S_MAX = 1.0
+ASK_EVERY_S, PATIENCE_S = 0.05, 60.0
+
+
+class Life(NamedTuple):
+    """Of an address in one run of a container, by the wall clock."""
+
+    address: str
+    began: float
+    ended: float = math.inf
+
+
+class Watcher:
+    def __init__(self, client: Container) -> None:
+        self._client = client
+        self.addresses = frozenset[str]()
+        self.answers = 0
+        self.left: list[tuple[str, float]] = []
+        """Addresses, each with the time of the first answer that no longer had it."""
+
+    def watch(self, is_over: threading.Event) -> None:
+        while not is_over.wait(ASK_EVERY_S):
+            before, self.addresses = self.addresses, self._client.resolve("tasks.web")
+            self.answers += 1
+            self.left += [(address, time.time()) for address in before - self.addresses]
+        self.left += [(address, time.time()) for address in self.addresses]
+
+
+def gone_for_s(left: list[tuple[str, float]], lives: list[Life]) -> Iterator[float]:
+    """For each address that was answered after its end: for how long. For ever, where no container ever had it."""
+    for address, at in left:
+        ended = max((each.ended for each in lives if each.address == address and each.began <= at), default=-math.inf)
+        if ended < at:
+            yield at - ended
+
+
+def hurried(task: Container) -> Container | None:
+    """Its next run. A retry keeps the delay from doubling; it raises `ApiFailure` unless the task waits."""
+    if (found := task.again()) is None:
+        task.agent.request("POST", f"/v1/tasks/{task.task}/retry")
+    return found
+
+
+def restart_in_turn(tasks: list[Container], count: int, watchers: list[Watcher]) -> list[Life]:
+    """Kills a container only when all hosts answer with its address. A restart that keeps the address doesn't count."""
+    waiting, lives, moved = deque(tasks), [], 0
+    while moved < count and len(lives) < 3 * count:
+        task = waiting.popleft()
+        eventually("all know it", lambda at=task.address: all(at in each.addresses for each in watchers), PATIENCE_S)
+        lives.append(Life(task.address, task.started_at, time.time()))
+        task.kill()
+        waiting.append(eventually("it runs again", partial(hurried, task), PATIENCE_S, pause_s=0.1))
+        moved += waiting[-1].address != task.address
+        if len(lives) % 50 == 0:
+            print(f"  {task.agent.name}: {len(lives)} restarts", flush=True)
+    return [*lives, *(Life(each.address, each.started_at) for each in waiting)]
+
+
+def measure(made: Cluster, restarts: int) -> list[Row]:
+    web = a_service("web", ports=[f"{PORT}:{PORT}"], volumes=[], deploy={"replicas": REPLICAS})
+    deploy(made, "bench", {"client": a_service(*IDLE), "web": web})
+    clients, tasks = containers(made, "bench.client"), containers(made, "bench.web")
+    wait_for_kernel_path(made, clients[:2], (tasks[0].address, PORT))
+    watchers, is_over = [Watcher(each) for each in clients], threading.Event()
+    by_host = [[each for each in tasks if each.agent is agent] for agent in made.agents]
+    share = math.ceil(restarts / len(by_host))
+    with ThreadPoolExecutor(len(watchers) + len(by_host)) as threads:
+        watching = [threads.submit(each.watch, is_over) for each in watchers]
+        try:
+            killing = [threads.submit(restart_in_turn, here, share, watchers) for here in by_host]
+            lives = [life for each in killing for life in each.result()]
+            time.sleep(2 * GONE_S_MAX)
+        finally:
+            is_over.set()
+            for each in watching:
+                each.result()
+    seen = [list(gone_for_s(each.left, lives)) for each in watchers]
+    stale_s = [one for each in seen for one in each]
+    return [
+        never("addresses that were answered a second after their end", sum(one >= GONE_S_MAX for one in stale_s)),
+        Row("an address is answered after its end, at most", round(max(stale_s), 3), "s"),
+        Row("  the median", round(statistics.median(stale_s), 3), "s"),
+        control("restarts after which every host saw the address go", min(map(len, seen)), restarts),
+        Row("answers", sum(each.answers for each in watchers), ""),
+    ]
+
+
+def main() -> int:
+    given = options("restarts", __doc__, has_modes=False, restarts=1000)
+    with cluster(3, "podman") as made:
+        make_direct(made.agents[:2])
+        made.start()
+        return finish("restarts", measure(made, given.restarts))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,54 @@
+"""What the benchmarks of traffic between tasks on three hosts share: options, a web server, and rows of counts."""
+
+import argparse
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from benchmarks.report import Row
+from lab.cluster import Cluster
+from lab.hosts import why_no_namespaces
+from lab.modes import MODES, cluster_in
+from lab.tasks import VOLUMES, a_service
+
+WEB_PORT = 80
+
+
+def options(name: str, description: str, *, has_modes: bool = True, **sizes: int) -> argparse.Namespace:
+    """`sizes`: its own options, with the values for which the bars are set."""
+    parser = argparse.ArgumentParser(prog=f"scripts/bench {name}", description=description)
+    if has_modes:
+        parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
+    for option, value in sizes.items():
+        parser.add_argument(f"--{option}", type=int, default=value, help=f"{value} unless given")
+    given = parser.parse_args()
+    if (reason := why_no_namespaces()) is not None:
+        parser.error(reason)
+    return given
+
+
+def in_mode(mode: str, measure: Callable[[Cluster, str], list[Row]]) -> list[Row]:
+    """On hosts of its own."""
+    with cluster_in(mode) as made:
+        return [replace(each, name=f"{mode}: {each.name}") for each in measure(made, mode)]
+
+
+def nginx(**keys: Any) -> dict[str, Any]:
+    """A service whose tasks answer with their own addresses, and serve the files of their /tmp."""
+    command = "/usr/sbin/nginx", "-e", "stderr", "-c", "/programs/nginx.conf"
+    return a_service(*command, volumes=[*VOLUMES, "/etc/group:/etc/group:ro"], **keys)
+
+
+def never(name: str, count: int) -> Row:
+    return Row(name, count, "", bar="0", met=count == 0)
+
+
+def control(name: str, value: float, at_least: float, unit: str = "") -> Row:
+    """Shows that the run could have found what it looks for."""
+    return Row(f"  control: {name}", round(value, 3), unit, bar=f"≥ {at_least:g}", met=value >= at_least)
+
+
+def slowest(name: str, samples_s: list[float], at_most_s: float) -> Row:
+    worst, shown = max(samples_s), [round(each, 3) for each in samples_s]
+    return Row(name, round(worst, 3), "s", bar=f"≤ {at_most_s:g} s", met=worst <= at_most_s, samples=shown)
