@@ -89,7 +89,7 @@ class TasksHere:
         except BaseException:
             made.close()
             raise
-        await self._loop.create_connection(lambda: protocol, sock=made)
+        await hand_over(made, protocol)
 
     async def _connect_as_node(self, address: Address) -> socket.socket:
         """A task that answers this node at once, and its client not at all, is no busy one. Raises `OSError`."""
@@ -146,6 +146,17 @@ class TasksHere:
             made.close()
             return None
         return made
+
+
+async def hand_over(connected: socket.socket, protocol: asyncio.Protocol) -> None:
+    """Gives a socket to the event loop.
+
+    Where the connection ends within `connection_made`, uvloop 0.23 closes the descriptor and does not tell the socket.
+    The garbage collector would close that number again, when it is another client's.
+    """
+    transport, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, sock=connected)
+    if transport.is_closing() and ((held := transport.get_extra_info("socket")) is None or held.fileno() < 0):
+        connected.detach()
 
 
 def _family(address: Address) -> socket.AddressFamily:

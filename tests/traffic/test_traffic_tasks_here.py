@@ -1,8 +1,15 @@
 """As whom tasks see their clients: containers' networks as they are, in one of the test's own."""
 
+import select
+import socket
 from pathlib import Path
 
 from own_network import said_in_own_network
+from traffic_builders import DEADLINE_S, until
+
+from swarmlet.traffic.pipe import Pipe
+from swarmlet.traffic.tasks_here import hand_over
+from swarmlet.transport.sockets import refuse
 
 SERVE = """
 import socket, threading
@@ -140,3 +147,18 @@ def test_a_task_sees_its_client_also_one_on_its_own_bridge() -> None:
     program = f"SERVE, ASK = {SERVE!r}, {ASK!r}\n{HOST}"
     said = said_in_own_network(program)
     assert said.count("tasks_see_this_node") == 1 and said.endswith("seen\n")
+
+
+async def test_a_socket_that_is_reset_before_its_greeting_is_closed_only_once() -> None:
+    lost: list[Pipe] = []
+    with socket.create_server(("127.0.0.1", 0)) as task:
+        connected = socket.create_connection(task.getsockname())
+        refuse(task.accept()[0])
+    reset = select.poll()
+    reset.register(connected, select.POLLERR)
+    assert reset.poll(1000 * DEADLINE_S)
+
+    await hand_over(connected, Pipe(lost.append, greeting=b"PROXY"))
+
+    await until(lambda: bool(lost))
+    assert connected.detach() == -1
