@@ -60,8 +60,8 @@ class LinkKeeper:
         self._links: dict[NodeId, PlannedLink] = {}
         self._probers: dict[NodeId, LinkProber] = {}
         self._why_closed: dict[NodeId, str] = {}
-        self._agreed: dict[str, tuple[str, LinkProber]] | None = None
-        """Subnets and their probers, by the addresses of their probes; None until the kernel was looked at."""
+        self._agreed: dict[str, tuple[PlannedLink, LinkProber]] | None = None
+        """Links as the kernel has them, by the addresses of their probes; None until it was looked at."""
         self._address = self._problem = ""
         self._lacking: dict[LinkKind, str] = {}
         self._told: tuple[frozenset[str], frozenset[str]] | None = None
@@ -119,6 +119,7 @@ class LinkKeeper:
             return
         survey = await asyncio.to_thread(self._host.survey)
         roster = self._roster
+        links: dict[NodeId, PlannedLink] = {}
         own = roster.nodes.get(setup.node)
         if own is None or own.end is None or not IPv4Network(own.subnet).subnet_of(IPv4Network(setup.containers)):
             if self._agreed is None or self._address or self._problem:
@@ -129,17 +130,17 @@ class LinkKeeper:
             if self._planned != (roster, survey):
                 self._plan(end, survey)
                 self._planned = roster, survey
-            links = tuple(link._replace(path=self._probers[id_].path) for id_, link in self._links.items())
-            layout = LinkLayout(setup.containers, own.subnet, end, roster.private_key, links)
+            links = {id_: link._replace(path=self._probers[id_].path) for id_, link in self._links.items()}
+            layout = LinkLayout(setup.containers, own.subnet, end, roster.private_key, tuple(links.values()))
             self._lacking = await asyncio.to_thread(self._host.hold, layout)
             self._address = probe_address(own.subnet)
             self._agreed = {
-                probe_address(link.subnet): (link.subnet, self._probers[id_])
-                for id_, link in self._links.items()
+                probe_address(link.subnet): (link, self._probers[id_])
+                for id_, link in links.items()
                 if link.interfaces.keys() - self._lacking.keys()
             }
         self._announce()
-        await self._remember(LinkMemory(roster, {id_: each.path for id_, each in self._probers.items()}))
+        await self._remember(LinkMemory(roster, {id_: each.path for id_, each in links.items()}))
 
     def _plan(self, own: LinkEnd, survey: HostSurvey) -> None:
         links, probers = self._links, self._probers
@@ -174,9 +175,9 @@ class LinkKeeper:
 
     async def _probe(self) -> None:
         while not self._is_over:
-            for address, (_, prober) in (self._agreed or {}).items():
+            for address, (link, prober) in (self._agreed or {}).items():
                 path = prober.path
-                for probe in prober.next_round():
+                for probe in prober.next_round(link.path.mtu):
                     self._device.send(ProbePacket(self._address, address, probe).pack(self._roster.probe_key))
                 if prober.path != path:
                     self._changed.set()
@@ -200,7 +201,7 @@ class LinkKeeper:
     def _announce(self) -> None:
         if self._agreed is None or self._quiet_rounds or self._is_over:
             return
-        probers = dict(self._agreed.values())
+        probers = {link.subnet: prober for link, prober in self._agreed.values()}
         told = frozenset(probers), frozenset(to for to, each in probers.items() if each.is_open and not self._problem)
         if told != self._told:
             before = self._told[1] if self._told else frozenset()

@@ -52,14 +52,15 @@ class LinkProber:
         self._search_at, self._pause = first_round + 1, 1
         self._found: set[LinkPath] = set()
 
-    def next_round(self) -> list[LinkProbe]:
+    def next_round(self, route_mtu: int = PATH_MTUS[0]) -> list[LinkProbe]:
+        """`route_mtu`: as the kernel has it, which follows `path` a moment later."""
         if self.is_open and self._round - self._answered >= CLOSES_AFTER:
             self.is_open = False
             self._search_soon()
         self._round += 1
         if self._round == self._search_at + SEARCH_ROUNDS:
             self._finish_search()
-        probes = [LinkProbe(self._round, self.path.mtu)]
+        probes = [LinkProbe(self._round, min(self.path.mtu, route_mtu))]
         if self._round == self._search_at:
             self._found.clear()
             probes += [

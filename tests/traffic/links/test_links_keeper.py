@@ -203,7 +203,7 @@ def test_hosts_that_do_not_trust_their_network_use_wireguard(pair: HostPair) -> 
     assert passes(*connection)
     assert not pair.leaks()
 
-    pair.switch.sh("ip link set p2 mtu 1400")
+    pair.switch.sh("ip link set p2 mtu 1396")  # 1400, with the four bytes that a veth allows for a VLAN tag
     pair.wait_for("wireguard", 1320)
     assert_large_things_pass(pair)
 

@@ -44,6 +44,10 @@ def test_a_silent_peer_keeps_its_path_and_costs_few_probes() -> None:
     assert prober.path == ("vxlan", 1350)
 
 
+def test_a_heartbeat_fits_a_route_that_has_not_got_its_larger_mtu_yet() -> None:
+    assert an_open_link(route=1500).next_round(route_mtu=1200)[0].size_bytes == 1200
+
+
 def test_recorded_answers_open_nothing() -> None:
     prober = an_open_link(route=1500)
     recorded = run(prober, 10, route=1500)
