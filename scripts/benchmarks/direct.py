@@ -65,7 +65,7 @@ class ProgrammedHost:
         self._directory = Directory(named, {f"10.210.7.{CALLER}": named[1].id, STRAIGHT.host: named[0].id})
         self._table, self._rules = ReceivedTable(), HostRules(VIRTUAL, CONTAINERS, PORT, is_direct=True)
         self._table.take(Update(STAMP, True, True, routes))
-        self._path = KernelPath(self._rules, self._table)
+        self._path = KernelPath(self._rules, self._table, CONTAINERS)
         self._path.learn_tasks(self._directory, SUBNET, is_on=True)
         self._path.learn_links(LINKED, LINKED)
 

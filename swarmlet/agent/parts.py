@@ -397,7 +397,7 @@ class Agent:
                 log.info("waiting_for_a_leader", error=str(error))
                 await asyncio.sleep(LEADER_RETRY_S)
         if self._containers:
-            await self.traffic.wait_for_process()
+            await self.traffic.wait_for_fences()
         is_first = True
         with listening(self.consensus.replica.changed) as changed:
             while True:

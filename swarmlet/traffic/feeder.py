@@ -109,7 +109,7 @@ class Traffic:
         if setup.virtual:
             self._has_ports.set()  # tasks ask for names from their first moment
         self._needs_pass = Signal()
-        self._has_met_process = asyncio.Event()
+        self._is_fenced = asyncio.Event()
         self._process: asyncio.StreamWriter | None = None
         self._outdated: asyncio.StreamWriter | None = None
         """The process that is to have a successor; it may be the one that is told all."""
@@ -166,10 +166,10 @@ class Traffic:
         self.certain.set()
         self._needs_pass.set()
 
-    async def wait_for_process(self) -> None:
-        """After a host's boot the kernel has no rules for containers until the process runs. Waits `PATIENCE_S` at
-        most: tasks have to run without it, too, and `problems` says then that it is missing."""
-        await wait_at_most(self._has_met_process, PATIENCE_S)
+    async def wait_for_fences(self) -> None:
+        """After a host's boot the kernel has no rules for containers until the process has written them. Waits
+        `PATIENCE_S` at most: tasks have to run without it, too, and `problems` says then that it is missing."""
+        await wait_at_most(self._is_fenced, PATIENCE_S)
 
     def renew_certificates(self) -> None:
         if self._process is not None:
@@ -421,6 +421,8 @@ class Traffic:
                 self._told = None
                 if self._is_certain:
                     self._needs_pass.set()  # else there will be a pass as soon as this agent knows more
+            case ControlKind.FENCED:
+                self._is_fenced.set()
             case ControlKind.ALIVE:
                 self._is_expected = True
             case ControlKind.REPORT:
@@ -454,7 +456,6 @@ class Traffic:
 
     def _on_setup(self, process: asyncio.StreamWriter, setup: tuple[Any, ...]) -> None:
         self._is_expected = False
-        self._has_met_process.set()
         self._outdated = process if setup != self._setup else None
         self._ask_for_successor()
         if setup[0].partition("/")[2] == self._setup.version.partition("/")[2]:

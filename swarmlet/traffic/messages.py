@@ -72,6 +72,8 @@ class ControlKind(StrEnum):
 
     SETUP = "setup"
     """first of all: what this process was started for, and its id"""
+    FENCED = "fenced"
+    """once to each agent: the kernel has the rules for this node's containers"""
     REFUSED = "refused"
     """the last update: it was older, or a difference to another table"""
     REPORT = "report"

@@ -190,6 +190,11 @@ class DataPlane:
         """Another one, who doesn't know yet what the table here says."""
         self._table.expect_sender()
 
+    def when_fenced(self, tell: Callable[[], None]) -> None:
+        """As `HostNames.on_fenced`."""
+        if self._names is not None:
+            self._names.on_fenced = tell
+
     def _take(self, update: Update) -> bool:
         if not self._table.take(update):
             return False

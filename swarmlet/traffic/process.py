@@ -151,6 +151,7 @@ class TrafficProcess:
         self._links_reported = None
         self._plane.expect_sender()
         write(writer, ControlKind.SETUP, self._setup, os.getpid())
+        self._plane.when_fenced(partial(write, writer, ControlKind.FENCED))
         while self._events:
             write(writer, ControlKind.LOG, *self._events.popleft())
         try:

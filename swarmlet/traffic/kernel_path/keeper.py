@@ -22,6 +22,7 @@ from swarmlet.traffic.shown import ShownEndpoint, ShownPort
 from swarmlet.traffic.table import ANY_PORT, NO_ROUTE, TCP, UDP, PublishedAddress, ReceivedTable
 
 COUNTS_EVERY_S = 2.0
+RETRY_AFTER_S = 5.0
 SWEEP_EVERY_S = 30.0
 """Also without a change: a first packet may have been on its way through the old map during the last sweep."""
 NOT_DIRECT = "connections between tasks pass the traffic process, though proxy.direct is set"
@@ -30,7 +31,9 @@ log = structlog.get_logger()
 
 
 class KernelPath:
-    def __init__(self, host: HostRules, table: ReceivedTable) -> None:
+    def __init__(self, host: HostRules, table: ReceivedTable, containers: str) -> None:
+        """`containers`: the range of all tasks' addresses."""
+        self._containers = containers
         self._outbound, self._inbound, self._table = host.table(*OUTBOUND), host.table(*INBOUND), table
         self._planner = KernelPlanner()
         self._directory: Directory | None = None
@@ -72,6 +75,7 @@ class KernelPath:
                 self.problem = ""
             except Exception as error:  # noqa: BLE001 - whatever it is, no old map may stay
                 await self._fail(error)
+                await asyncio.sleep(RETRY_AFTER_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(READ_BACK_EVERY_S):
                     await self._changed.wait()
@@ -113,7 +117,7 @@ class KernelPath:
         parts = frozenset[ElementGroup]()
         if ways is not None:
             parts = self._planner.plan(ways.routes, ways.directory, subnet, ways.links.open)
-        was_changed = self._outbound.hold(subnet and rules.outbound(subnet), parts)
+        was_changed = self._outbound.hold(subnet and rules.outbound(subnet, self._containers), parts)
         # Until the links are known, the rule of the process before this one stays.
         if subnet and agreed is not None and (is_read_back or was_changed or before[:2] != (subnet, agreed)):
             was_changed |= self._inbound.hold(rules.inbound(subnet, agreed))

@@ -42,8 +42,8 @@ class KernelCount(NamedTuple):
 
 
 @lru_cache(maxsize=1)
-def outbound(subnet: str) -> str:
-    """For the connections that this node's tasks make. `subnet`: theirs."""
+def outbound(subnet: str, containers: str) -> str:
+    """For the connections that this node's tasks make. `subnet`: theirs. `containers`: the range of all tasks."""
     by_chance = "\n".join(
         f"meta mark {count} meta mark set 0 dnat to ip daddr . numgen random mod {count} map @endpoints"
         for count in range(1, TASKS_MAX + 1)
@@ -74,7 +74,8 @@ def outbound(subnet: str) -> str:
     ct mark set {KERNEL_PATH:#x}
     dnat to ip saddr . ip daddr map @sticky
     meta mark set ip daddr map @sizes goto by_chance
-    dnat to ip daddr comment "a task's own address"
+    ip daddr {containers} dnat to ip daddr
+    ct mark set 0
   }}
   chain admit {{
     meta mark . ip daddr @open goto choose

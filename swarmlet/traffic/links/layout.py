@@ -5,6 +5,7 @@ the whole range, and a rule that lets them leave by their link's interface alone
 
 Rules of the table:
 - A packet from another node's subnet comes in by that link's interface, and is for a task here, not for the host.
+- A task's call leaves by a link only where the kernel path has admitted it.
 - VXLAN has no authentication. Its port is for agreed peers alone, and no task may send there: masquerading would give
   the task its host's address.
 - Probes are not redirected to the traffic process. They have the kernel path's mark only while they pass, so that its
@@ -113,15 +114,17 @@ def link_rules(layout: LinkLayout) -> str:
             f"udp dport {end.vxlan_port} drop",
         ],
         "passing { type filter hook forward priority -5": [
+            f"ip saddr {subnet} ip daddr {subnet} accept",
             *(f"udp dport {port} ip daddr {hosts} drop" for port, hosts in vxlan_hosts),
             *(
                 f"tcp flags & syn == syn ip {side} {peers} tcp option maxseg size set {size}"
                 for size, peers in sizes
                 for side in SIDES
             ),
+            f"ip saddr {subnet} ip daddr {containers} ct direction original ct mark != {KERNEL_PATH:#x} drop",
             *(f'oifname "{name}" ip saddr {subnet} ip daddr {peers} accept' for name, peers in interfaces),
             *(f"ip daddr {peers} drop" for _, peers in interfaces),
-            f"ip saddr {subnet} ip daddr {containers} ip daddr != {subnet} drop",
+            f"ip saddr {subnet} ip daddr {containers} drop",
         ],
     }
     return "\n".join(line for head, rules in chains.items() for line in (f"chain {head};", *rules, "}"))

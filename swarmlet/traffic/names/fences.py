@@ -99,8 +99,11 @@ def _on_host(here: str, tasks: Mapping[str, NamedService], ranges: Collection[st
     yield "jump shut_in\n}"
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
-    yield "ct state established,related accept"
     yield f"ct mark {KERNEL_PATH:#x} accept"
+    # Each packet of a calling task is judged: a flow must not outlast its permission, or reach an address's next owner.
+    yield "ct direction reply accept"
+    yield "ct state related accept"
+    yield f"ip saddr != {here} ct state established accept"
     yield f"ip daddr != {here} jump shut_in"
     yield f"ip daddr != {here} accept"
 

@@ -31,7 +31,7 @@ FIREWALL_EVERY_S = 60.0
 UNLED_S_MAX = 5.0
 FORWARDING_SHUT = (
     "a firewall of this node lets nothing through from one task to another, so they don't reach each other's own "
-    "addresses: add 'ip saddr {containers} accept' to its forward chain"
+    "addresses: let it forward from them, as 'ufw route allow from {containers}' does"
 )
 
 log = structlog.get_logger()
@@ -66,7 +66,7 @@ class HostNames:
         self._datagrams = VirtualDatagrams(self._known, Address(ALL_ADDRESSES, port + 1), take_datagram, shared=shared)
         self._listener: socket.socket | None = None
         self._rules = HostRules(virtual, containers, port, is_direct=is_direct)
-        self._kernel_path = KernelPath(self._rules, table) if is_direct else None
+        self._kernel_path = KernelPath(self._rules, table, containers) if is_direct else None
         self._keeping_path: asyncio.Task[None] | None = None
         self._mended = 0
         self._scope = TaskScope("names")
@@ -83,6 +83,8 @@ class HostNames:
         """What the kernel was last told."""
         self._firewall_at = 0.0
         self._is_over = False
+        self.on_fenced: Callable[[], None] | None = None
+        """Called once, when the kernel has been told the rules for this node's subnet."""
 
     async def open(self, inherited: socket.socket | None) -> None:
         self._known.learn(self._directory)  # of the process before this one, which has told the kernel already
@@ -138,6 +140,9 @@ class HostNames:
             self._mended += 1
             self._firewall_at = 0.0  # it may have been loaded anew
             log.warning(RULES_MENDED, hint="somebody had changed the rules for tasks and virtual addresses")
+        if self.on_fenced is not None and self._held.subnet:
+            self.on_fenced()
+            self.on_fenced = None
         lacking |= self._rules.problems
         for what, why in lacking.items():
             if self._lacking.get(what) != why:

@@ -104,9 +104,14 @@ def is_forwarding_shut(ruleset: str, subnet: str) -> bool:
 
 
 def _shuts_forwarding(table: str, subnet: str) -> bool:
-    if "drop" not in re.findall(r"hook forward [^;]*;\s*policy (\w+)", table) or f'"{OWN}' in table:
+    chains = dict(re.findall(r"^\tchain (\S+) \{(.*?)^\t\}", table, flags=re.MULTILINE | re.DOTALL))
+    met = [name for name, text in chains.items() if re.search(r"hook forward [^;]*;\s*policy drop", text)]
+    for name in met:  # it grows by the chains that these lead to
+        met += {*re.findall(r"(?:jump|goto) ([\w-]+)", chains[name])} & chains.keys() - {*met}
+    forwarding = "".join(chains[name] for name in met)
+    if not met or f'"{OWN}' in forwarding:
         return False
-    accepted = re.findall(r"ip saddr (\d+\.\d+\.\d+\.\d+(?:/\d+)?) [^\n]*accept", table)
+    accepted = re.findall(r"ip saddr (\d+\.\d+\.\d+\.\d+(?:/\d+)?) [^\n]*accept", forwarding)
     return not any(IPv4Network(source, strict=False).overlaps(IPv4Network(subnet)) for source in accepted)
 
 

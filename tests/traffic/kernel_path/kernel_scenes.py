@@ -138,9 +138,14 @@ class SceneHost:
             is_direct=is_direct,
             shared=(),
         )
+        fenced = asyncio.Event()
+        self.names.on_fenced = fenced.set
         await self.names.open(None)
+        assert not fenced.is_set()
         self.names.learn_services(STAMP, True, SERVICES)
         self.names.learn_clients({at(number): ServiceId(id_) for number, id_ in OWNERS.items()}, True, SUBNET)
+        await until(fenced.is_set)
+        assert SUBNET in run("nft", "list table ip swarmlet_8423_tasks")
         await self.route(FIRST, SECOND)
         await until(lambda: self.names.client_at(at(WEB)))
         self.proxy.tasks.here.tick(SUBNET, "10.210.0.0/16")
@@ -311,6 +316,27 @@ async def a_call_in_a_clients_name_does_not_disturb_its_own(host: SceneHost) -> 
     assert await ask(foreign) == await ask(own) == (FIRST, WEB)
 
 
+async def a_flow_does_not_reach_the_next_owner_of_an_address(host: SceneHost) -> None:
+    with socket_in(FIRST, UDP) as server, socket_in(WEB, UDP) as client, socket_in(STRANGER, UDP) as friend:
+        server.bind(("", 8125))
+        server.settimeout(PATIENCE_S)
+        client.sendto(b"allowed", (at(FIRST), 8125))
+        server.sendto(*server.recvfrom(9))
+
+        host.names.learn_clients({at(FIRST): ServiceId("blog.web")}, False)
+        await until(lambda: host.names.client_at(at(FIRST)) == host.names.client_at(at(STRANGER)))
+        client.sendto(b"forbidden", (at(FIRST), 8125))
+        friend.sendto(b"later", (at(FIRST), 8125))
+
+        assert server.recv(9) == b"later"
+
+
+async def the_process_takes_what_a_damaged_map_lacks(host: SceneHost) -> None:
+    run("nft", "flush map ip swarmlet_8423_direct sizes")
+
+    assert await calls(WEB) == {(FIRST, WEB), (SECOND, WEB)}
+
+
 def play(scene: Callable[[SceneHost], Awaitable[None]], filters_bridges: bool) -> None:
     async def played() -> None:
         host = SceneHost()
@@ -327,6 +353,8 @@ def play(scene: Callable[[SceneHost], Awaitable[None]], filters_bridges: bool) -
 
 
 SCENES = (
+    a_flow_does_not_reach_the_next_owner_of_an_address,
+    the_process_takes_what_a_damaged_map_lacks,
     tasks_see_their_clients_and_reach_themselves,
     only_those_are_let_in_who_may_call,
     a_sticky_client_has_the_same_task_by_kernel_and_process,

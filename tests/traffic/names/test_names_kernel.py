@@ -83,6 +83,7 @@ table ip filter {
         (DOCKER.replace("7.0/24", "7.3"), False),
         (DOCKER.replace("10.210", "10.88"), True),
         (UFW, False),
+        (DOCKER.replace("jump PODMAN", ""), True),
         (DOCKER + OWN_FIREWALL, True),
         (DOCKER + OWN_FIREWALL.replace("inet", "ip6"), False),
         (DOCKER + OWN_FIREWALL.replace("ct state established", 'iifname "sw-*"'), False),
@@ -170,6 +171,8 @@ for address in ("10.210.7.2", "10.210.7.3"):
     rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
     rules.hold(DesiredRules(True, 0, "10.210.7.0/24", {address: NamedService("a.b", "", {})}, {}, knows_all=False))
     print(address in rules.table("ip", "_tasks").listed("tasks"))
+HostRules("10.211.0.0/16", "10.210.0.0/16", 8423).hold(DesiredRules(True, 0, "", {}, {}, knows_all=False))
+assert rules.table("ip", "_foreign").exists(), "it has not been told its subnet yet"
 """
 
 
