@@ -25,8 +25,11 @@ from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.traffic.egress.policy import EgressPolicy
 from swarmlet.traffic.kernel_path.keeper import KernelPath
+from swarmlet.traffic.links.choice import LinkEnd, LinkKind
+from swarmlet.traffic.links.layout import LinkLayout, PlannedLink, link_rules
+from swarmlet.traffic.links.probing import LinkPath
 from swarmlet.traffic.names.directory import Directory, NamedService
-from swarmlet.traffic.names.host_rules import DesiredRules, HostRules, remove_rules
+from swarmlet.traffic.names.host_rules import DesiredRules, HostRules
 from swarmlet.traffic.names.nftables import Nftables
 from swarmlet.traffic.table import ANY_PORT, PublishedAddress, ReceivedTable, Route, RoutedEndpoint, Stamp, Update
 
@@ -36,6 +39,9 @@ CALLER, CALLED = 2, 3
 NAMED, HAPROXY, STRAIGHT = Address(address_of(0), 80), Address("10.210.7.1", 9101), Address("10.210.7.3", 80)
 MANY, FEW, TASKS_EACH, CHANGES = 1_000, 10, 10, 100
 LINKED = frozenset(f"10.210.{number}.0/24" for number in range(100, 200))
+END, BY_ROUTE = LinkEnd("192.0.2.1", 8421, True, ()), LinkPath(LinkKind.ROUTE, 1500)
+INTERFACES = {LinkKind.ROUTE: "eth0", LinkKind.VXLAN: "swvx8421"}
+LINKS = LinkLayout(CONTAINERS, SUBNET, END, "", tuple(PlannedLink(to, END, "", INTERFACES, BY_ROUTE) for to in LINKED))
 STAMP = Stamp(("bench", 0, ""), 1)
 EGRESS = EgressPolicy(nodes=("192.0.2.1",))
 NEW = ("-H", "Connection: close")
@@ -72,6 +78,7 @@ class ProgrammedHost:
     async def program(self) -> None:
         self._rules.hold(DesiredRules(True, PORT + 1, SUBNET, self._directory.clients, {}, egress=EGRESS))
         assert not self._rules.problems, self._rules.problems
+        self._rules.table("ip", "_links").hold(link_rules(LINKS))
         await self._path.write()
 
     async def milliseconds_a_change(self, number: int) -> float:
@@ -94,12 +101,11 @@ async def measure(rounds: int, seconds: int) -> list[Row]:
         (many, {"kept": (NAMED,), "kept, straight": (STRAIGHT,), "new, many": (NAMED, *NEW)}),
         (few, {"new, few": (NAMED, *NEW)}),
     )
-    Nftables().run(OF_AN_ENGINE)
     samples = defaultdict[str, list[float]](list)
     for _ in range(rounds):
         taken = defaultdict[str, list[float]](list)
         for host, calls in turns * seconds:
-            remove_rules(PORT)
+            Nftables().run(f"flush ruleset\n{OF_AN_ENGINE}")
             if host is not None:
                 await host.program()
             for name, (at, *words) in calls.items():

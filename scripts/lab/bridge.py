@@ -5,6 +5,8 @@ from pathlib import Path
 
 from lab.workspace import run
 
+BRIDGE = "sw-tasks"
+
 
 def join(subnet: str, bits: int, numbers: Iterable[int]) -> None:
     """Each is called by its number (`inside`), the last part of its address. `subnet`: the parts before it."""
@@ -12,14 +14,14 @@ def join(subnet: str, bits: int, numbers: Iterable[int]) -> None:
     names.mkdir(exist_ok=True)
     run("mount", "-t", "tmpfs", "tmpfs", str(names))
     run("ip", "link", "set", "lo", "up")
-    run("ip", "link", "add", "tasks", "type", "bridge")
-    run("ip", "address", "add", f"{subnet}.1/{bits}", "dev", "tasks")
-    run("ip", "link", "set", "tasks", "up")
+    run("ip", "link", "add", BRIDGE, "type", "bridge")
+    run("ip", "address", "add", f"{subnet}.1/{bits}", "dev", BRIDGE)
+    run("ip", "link", "set", BRIDGE, "up")
     Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
     for number in numbers:
         name, link = f"c{number}", f"v{number}"
         run("ip", "netns", "add", name)
-        run("ip", "link", "add", link, "master", "tasks", "type", "veth", "peer", "name", "eth0", "netns", name)
+        run("ip", "link", "add", link, "master", BRIDGE, "type", "veth", "peer", "name", "eth0", "netns", name)
         run("ip", "link", "set", link, "up")
         there = ("ip", "-n", name)
         run(*there, "address", "add", f"{subnet}.{number}/{bits}", "dev", "eth0")

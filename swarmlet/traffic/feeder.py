@@ -425,6 +425,12 @@ class Traffic:
                 self._is_fenced.set()
             case ControlKind.ALIVE:
                 self._is_expected = True
+            case _:
+                self._on_news(kind, what)
+
+    def _on_news(self, kind: str, what: tuple[Any, ...]) -> None:
+        """Of what the process carries."""
+        match kind:
             case ControlKind.REPORT:
                 self.counters, ports, self._problems = what
                 self._port_problems = tuple(

@@ -20,6 +20,7 @@ from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.traffic import feeder
 from swarmlet.traffic.launch import launch
+from swarmlet.traffic.messages import ControlKind
 
 
 async def test_a_process_that_hangs_is_ended_and_another_one_started(
@@ -74,25 +75,18 @@ async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_the
             await running
 
 
-async def test_tasks_wait_for_the_process_that_holds_their_rules_but_not_for_ever(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
+async def test_tasks_wait_for_their_rules_but_not_for_ever(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
     traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: (), lambda: ("log", 1, ""))
     monkeypatch.setattr(feeder, "PATIENCE_S", 0.0)
-    await traffic.wait_for_process()
+    await traffic.wait_for_fences()
 
-    monkeypatch.setattr(feeder, "PATIENCE_S", 30.0)
-    traffic._has_ports.set()
-    running = asyncio.create_task(traffic.run(ClusterState, ObservedState, dict))
-    try:
-        await traffic.wait_for_process()
-        assert traffic._process is not None
-    finally:
-        running.cancel()
-        with suppress(asyncio.CancelledError):
-            await running
+    monkeypatch.setattr(feeder, "PATIENCE_S", 3600.0)
+    waiting = asyncio.create_task(traffic.wait_for_fences())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    traffic._on_message(None, ControlKind.FENCED, ())
+    await until(waiting.done)
 
 
 def _status(port: int, name: str) -> int | None:

@@ -81,7 +81,7 @@ class KernelPlanner:
             each: self._groups.get(each) or next(self._numbers) for each in dict.fromkeys(networks.values())
         }
         groups = (("groups", f"{at} : {self._groups[each]}") for at, each in networks.items())
-        self._of_clients = ElementGroup(frozenset((*groups, *(("clients", at) for at in clients))))
+        self._of_clients = ElementGroup(frozenset(groups))
 
     def _plan_service(self, published: PublishedAddress, route: Route) -> None:
         directory, subnet, linked = self._setting

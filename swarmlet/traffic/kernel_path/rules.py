@@ -50,7 +50,6 @@ def outbound(subnet: str, containers: str) -> str:
     )
     return f"""
   map groups {{ type ipv4_addr : mark; }}
-  set clients {{ type ipv4_addr; }}
   set open {{ type mark . ipv4_addr; }}
   set callers {{ type ipv4_addr . ipv4_addr; }}
   set callers_at {{ type ipv4_addr . ipv4_addr . inet_service; }}
@@ -98,7 +97,7 @@ def outbound(subnet: str, containers: str) -> str:
     type nat hook postrouting priority 90;
     ct mark != {KERNEL_PATH:#x} return
     ip saddr != {subnet} return
-    ip saddr @clients update @counts {{ ct original ip daddr . meta l4proto . th dport . ip daddr counter }}
+    update @counts {{ ct original ip daddr . meta l4proto . th dport . ip daddr counter }}
     snat to ip saddr comment "before the engine masquerades it"
   }}
 """

@@ -57,8 +57,8 @@ class Ways(NamedTuple):
 
     def is_stale(self, flow: Tracked, now: float) -> bool:
         client, there = self.directory.client(flow.client.host), subnet_of(flow.answerer.host)
-        if subnet_of(flow.client.host) != self.subnet or (client is None and flow.asked == flow.answerer):
-            return False  # another node's client, or a link's probe
+        if subnet_of(flow.client.host) != self.subnet:
+            return False  # its own node looks after it
         is_established = flow.protocol != UDP and flow.is_answered
         wait_s = DATAGRAMS_WAIT_S if flow.protocol == UDP else STREAMS_WAIT_S if is_established else 0.0
         if there != self.subnet and self.links.is_closed(there, wait_s, now):

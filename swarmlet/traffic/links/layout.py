@@ -8,8 +8,7 @@ Rules of the table:
 - A task's call leaves by a link only where the kernel path has admitted it.
 - VXLAN has no authentication. Its port is for agreed peers alone, and no task may send there: masquerading would give
   the task its host's address.
-- Probes are not redirected to the traffic process. They have the kernel path's mark only while they pass, so that its
-  sweeps need not read their thousands of flows.
+- Probes are neither redirected to the traffic process nor masqueraded.
 - TCP's MSS is clamped to the link's MTU. For datagrams the route has that MTU, so the sender's own host tells it.
 """
 
@@ -94,17 +93,16 @@ def link_rules(layout: LinkLayout) -> str:
     vxlan_hosts = _sets((link.end.vxlan_port, link.end.host) for link in layout.by(LinkKind.VXLAN))
     is_foreign = f'iifname != "lo" ip saddr {containers} ip saddr != {subnet} ip daddr {subnet}'
     probes = f'iifname "{devices.probes}"', f"{is_foreign} ip daddr {own}"
+    of_tasks = f"ip saddr {subnet} ip saddr != {own}"
     chains = {
         "arriving { type filter hook prerouting priority -300": [
+            f'iifname "{OWN}*" ip saddr {subnet} accept',
             *(f'iifname "{name}" ip saddr {peers} ip daddr {subnet} accept' for name, peers in interfaces),
             f'iifname {{ "{devices.vxlan}", "{devices.wireguard}" }} drop',
             f"{is_foreign} drop",
         ],
-        "marking { type filter hook prerouting priority -113": [
-            f"{each} ct mark set {KERNEL_PATH:#x}" for each in probes
-        ],
         "probes { type nat hook prerouting priority -112": [f"{each} dnat to ip daddr" for each in probes],
-        "unmarking { type filter hook postrouting priority 110": [f"ip {side} {own} ct mark set 0" for side in SIDES],
+        "leaving { type nat hook postrouting priority 88": [f"ip saddr {own} snat to ip saddr"],
         "entering { type filter hook input priority -5": [
             f"{is_foreign} ct state new drop",
             *(
@@ -121,7 +119,7 @@ def link_rules(layout: LinkLayout) -> str:
                 for size, peers in sizes
                 for side in SIDES
             ),
-            f"ip saddr {subnet} ip daddr {containers} ct direction original ct mark != {KERNEL_PATH:#x} drop",
+            f"{of_tasks} ip daddr {containers} ct direction original ct mark != {KERNEL_PATH:#x} drop",
             *(f'oifname "{name}" ip saddr {subnet} ip daddr {peers} accept' for name, peers in interfaces),
             *(f"ip daddr {peers} drop" for _, peers in interfaces),
             f"ip saddr {subnet} ip daddr {containers} drop",

@@ -23,6 +23,8 @@ from swarmlet.traffic.table import AllowedCaller
 
 SHUT_IN_LINKS = "0a:73"
 """What the links' own addresses (MAC) begin with of containers that are made for internal networks alone."""
+PROBES = "ip saddr & 0.0.0.255 == 0.0.0.0"
+"""Links are probed between the first addresses of two subnets, which no task has (`links.packets`)."""
 ASKED = """\
 set asked {
 type ipv4_addr . inet_service . ipv4_addr . inet_service;
@@ -61,6 +63,7 @@ def fences(
             *(_on_bridge(here, choosy) if is_bridged else _on_host(here, tasks, ranges)),
             *(line for id_, named in sorted(callers.items()) for line in _narrowed(id_, named, tasks)),
             *(f"ip saddr @network{number} ip daddr @network{number} goto let_in" for number in range(len(together))),
+            *([f"{PROBES} ip daddr {subnet.partition('/')[0]} accept"] if subnet else []),
             *([f"ip saddr {subnet} drop", f"ip daddr {subnet} drop"] if subnet else []),
             "ip saddr @tasks drop",
             "ip daddr @tasks drop",

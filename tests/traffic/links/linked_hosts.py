@@ -24,10 +24,15 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.traffic.links.keeper import LinkKeeper
 from swarmlet.traffic.messages import Setup
+from swarmlet.traffic.names.conntrack import KERNEL_PATH
 
 CLONE_NEWNET = 0x40000000
 TRUSTED = ("192.0.2.0/24",)
 PATIENCE_S = 60
+ADMIT_ALL = f"""nft 'table ip admitted {{
+  chain calls {{ type filter hook prerouting priority 0; iifname "sw-tasks" ct mark set {KERNEL_PATH}; }}
+}}'"""
+"""In place of the kernel path."""
 
 
 class Namespace:
@@ -73,6 +78,7 @@ class SwitchedHost(Namespace):
     def start(self, **settings: Any) -> None:
         """As `keep` takes them."""
         self.kill()
+        self.sh(ADMIT_ALL)
         (self.directory / "said").write_text("{}")
         words = [sys.executable, __file__, str(self.directory), json.dumps(settings)]
         self.process = self.call(subprocess.Popen, words)

@@ -159,6 +159,15 @@ def test_nothing_leaves_in_clear_once_a_link_is_withdrawn(pair: HostPair) -> Non
     assert not pair.leaks()
 
 
+def test_a_call_that_nobody_has_admitted_does_not_leave(pair: HostPair) -> None:
+    pair.start()
+    eventually("there is a link", lambda: pair.one.said["told"] and pair.leaks(), PATIENCE_S)
+
+    pair.one.sh("nft delete table ip admitted")
+
+    assert not pair.leaks()
+
+
 @pytest.mark.parametrize("harm", ["nft flush ruleset", "ip route flush proto 83"])
 def test_the_default_route_gets_nothing_while_nobody_mends(pair: HostPair, harm: str) -> None:
     pair.one.start(trusts=False)

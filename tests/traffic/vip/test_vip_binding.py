@@ -18,7 +18,7 @@ from swarmlet.traffic.vip.binding import CannotHold, KernelBinding
 OWN, NEIGHBOUR, VIP = (SUBNET + last for last in "123")
 WRONG_MAC = "02:00:00:00:00:99"
 join("192.0.2", 24, [2])
-run("ip", "address", "add", "2001:db8::1/64", "dev", "tasks", "nodad")
+run("ip", "address", "add", "2001:db8::1/64", "dev", "sw-tasks", "nodad")
 run(*inside(2), "ip", "address", "add", "2001:db8::2/64", "dev", "eth0", "nodad")
 listener = socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True)
 interfaces.LIFETIME_S = 600
@@ -76,7 +76,7 @@ def test_the_address_is_announced_repaired_never_a_source_and_removed_without_a_
     program = """
         hold()
         run("nft", "flush", "ruleset")
-        run("ip", "address", "flush", "dev", "tasks", "to", VIP)
+        run("ip", "address", "flush", "dev", "sw-tasks", "to", VIP)
         cache("replace", VIP, "lladdr", WRONG_MAC, "nud", "stale")
 
         hold()
@@ -93,7 +93,7 @@ def test_the_address_is_announced_repaired_never_a_source_and_removed_without_a_
 
 def test_a_host_says_why_it_cannot_hold_an_address_and_keeps_its_own(subnet: str) -> None:
     program = """
-        run("ip", "address", "add", VIP, "dev", "tasks")
+        run("ip", "address", "add", VIP, "dev", "sw-tasks")
         binding.unbind()
         assert "something else has given" in problem(binding)
         assert "no interface" in problem(KernelBinding("198.51.100.1"))
