@@ -14,6 +14,7 @@ Rules:
 - Answers are believed for `TTL_S`: a virtual address stays for a service's life, but a service may go. Tasks go sooner.
 """
 
+import struct
 from collections.abc import Iterable, Iterator
 from enum import Enum
 
@@ -26,6 +27,10 @@ TTL_S, TASK_TTL_S = 5, 1
 DATAGRAM_BYTES = 512
 """What all clients take."""
 QUESTION_BYTES_MAX = 4_096
+NAME_BYTES_MAX, LABEL_BYTES_MAX = 255, 63
+BESIDE_MAX = 4
+"""Records beside a question, such as EDNS and a signature."""
+HEAD, IS_REPLY = struct.Struct("!2x5H"), 0x8000
 NO_ROUTES: RoutesByPort = {}
 REVERSE = ".in-addr.arpa"
 
@@ -41,11 +46,11 @@ def answer(
     query: bytes, client: NamedService | None, directory: Directory, routes: RoutesByPort = NO_ROUTES, at: str = ""
 ) -> bytes | Elsewhere:
     """`client`: who asks, and `at` which address; None for the node itself. `routes`: where tasks are."""
+    if not _is_one_question(query):
+        return Elsewhere.IGNORE
     try:
         asked = DNSRecord.parse(query)
     except DNSError:
-        return Elsewhere.IGNORE
-    if asked.header.qr or len(asked.questions) != 1:
         return Elsewhere.IGNORE
     name = str(asked.q.qname).lower().rstrip(".")
     if name.endswith(REVERSE):
@@ -70,6 +75,17 @@ def answer(
     if node := directory.node(name):
         return _packed(asked, [_address(asked.q.qname, node, TTL_S)])
     return failed(asked, RCODE.NXDOMAIN) if f".{name}".endswith(f".{DOMAIN}") else _elsewhere(asked, client)
+
+
+def _is_one_question(query: bytes) -> bool:
+    """Before dnslib reads it, which takes seconds for hundreds of names that point to a long one."""
+    if not HEAD.size < len(query) <= QUESTION_BYTES_MAX:
+        return False
+    flags, questions, *records = HEAD.unpack_from(query)
+    name, at = query[HEAD.size : HEAD.size + NAME_BYTES_MAX], 0
+    while at < len(name) and 0 < name[at] <= LABEL_BYTES_MAX:
+        at += 1 + name[at]
+    return not flags & IS_REPLY and questions == 1 and sum(records) <= BESIDE_MAX and name[at : at + 1] == b"\0"
 
 
 def subject(query: bytes, client: NamedService, directory: Directory) -> tuple[NamedService | None, bool]:

@@ -205,6 +205,15 @@ def test_nobody_else_is_asked_whose_the_clusters_addresses_are(reverse: str, nam
         assert answer(DNSRecord.question(elsewhere, "PTR").pack(), WEB, directory, ROUTES) is Elsewhere.FORWARD
 
 
+@pytest.mark.parametrize(("labels", "records"), [(200, 0), (100, 200)])
+def test_a_name_that_is_too_long_or_repeated_too_often_is_not_read(labels: int, records: int) -> None:
+    question = b"\1a" * labels + b"\10swarmlet\10internal\0\0\1\0\1"
+    beside = bytes.fromhex("c00c 0001 0001 00000000 0004 00000000") * records
+    head = bytes.fromhex("0001 0100 0001 0000 0000") + records.to_bytes(2)
+
+    assert answer(head + question + beside, WEB, DIRECTORY) is Elsewhere.IGNORE
+
+
 @given(st.binary(max_size=80))
 def test_what_is_no_question_is_passed_over(noise: bytes) -> None:
     """A reply is none, either: two servers would answer each other without end."""
