@@ -101,6 +101,8 @@ def container_of(name: str, template: TaskTemplate, mounts: list[Document], note
     variables = {name: value for name, value in template.environment.items() if name not in odd}
     if is_init:
         notes.add_if(template.health_check or template.readiness, "healthcheck", "init containers have none")
+    declared = {(port.target, port.protocol) for port in template.ports}
+    declared |= {(port.target, port.protocol) for port in template.exposed_ports}
     return said(
         name=name,
         image=template.image,
@@ -110,7 +112,7 @@ def container_of(name: str, template: TaskTemplate, mounts: list[Document], note
         env=[{"name": name, "value": literal(value)} for name, value in variables.items()],
         ports=[
             {"containerPort": port} if protocol == "tcp" else {"containerPort": port, "protocol": protocol.upper()}
-            for port, protocol in sorted({(port.target, port.protocol) for port in template.ports})
+            for port, protocol in sorted(declared)
         ],
         resources=_resources(template, notes),
         volumeMounts=mounts,
