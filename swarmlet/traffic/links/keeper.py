@@ -35,6 +35,7 @@ from swarmlet.traffic.links.probe_device import ProbeDevice
 from swarmlet.traffic.links.probing import CLOSES_AFTER, ROUND_S, LinkProber
 from swarmlet.traffic.messages import Setup
 from swarmlet.traffic.names.nftables import CannotProgram
+from swarmlet.transport.sockets import lacks_resources
 from swarmlet.transport.task_scope import TaskScope
 
 LINKS_MAX = 255
@@ -67,6 +68,8 @@ class LinkKeeper:
         self._told: tuple[frozenset[str], frozenset[str]] | None = None
         self._scope, self._changed = TaskScope("links"), asyncio.Event()
         self._is_over = False
+        self._is_only_starved = False
+        """The problem is want of descriptors or memory. Links stay open then: relays would need more of these."""
 
     def start(self) -> None:
         self._scope.spawn(self._keep())
@@ -77,7 +80,7 @@ class LinkKeeper:
         self._changed.set()
 
     def reports(self) -> dict[NodeId, LinkReport]:
-        found = {id_: LinkReport(why_closed=self._problem) for id_ in self._roster.nodes if self._problem}
+        found = {id_: LinkReport(why_closed=self._problem) for id_ in self._roster.nodes if self._is_broken}
         return found or {id_: self._report(id_, why) for id_, why in self._why_closed.items()}
 
     def let_go(self) -> None:
@@ -105,6 +108,7 @@ class LinkKeeper:
                     is_expected = isinstance(error, OSError | CannotProgram)
                     log.error("links_not_set_up", problem=str(error), exc_info=not is_expected)
                 self._problem, self._agreed = problem, self._agreed or {}
+                self._is_only_starved = lacks_resources(error)
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_S if self._problem else ROUND_S):
                     await self._changed.wait()
@@ -198,11 +202,15 @@ class LinkKeeper:
 
     # What it tells
 
+    @property
+    def _is_broken(self) -> bool:
+        return bool(self._problem) and not self._is_only_starved
+
     def _announce(self) -> None:
         if self._agreed is None or self._quiet_rounds or self._is_over:
             return
         probers = {link.subnet: prober for link, prober in self._agreed.values()}
-        told = frozenset(probers), frozenset(to for to, each in probers.items() if each.is_open and not self._problem)
+        told = frozenset(probers), frozenset(to for to, each in probers.items() if each.is_open and not self._is_broken)
         if told != self._told:
             before = self._told[1] if self._told else frozenset()
             for subnet in sorted(before ^ told[1]):
