@@ -99,7 +99,7 @@ class ProcessNames:
             except OSError as error:
                 check_lacks(str(error))
                 raise ContainerFailed(f"its hosts file can't be written: {error}") from None
-            if self._mount_problem is None:
+            if self._mount_problem != "":  # a failure may have been one of the moment
                 self._mount_problem = await why_no_hosts_file(path)
             self._mounted_over[spec.task] = inode
         if plan.has_callees(spec.service):

@@ -11,7 +11,7 @@ from runtime_builders import World, a_spec, shell, started
 
 from swarmlet.runtime.interface import ContainerSpec
 from swarmlet.runtime.process import supervisor
-from swarmlet.runtime.process.names import HOSTS, TaskNames, why_no_hosts_file
+from swarmlet.runtime.process.names import HOSTS, SUPERVISOR, TaskNames, why_no_hosts_file
 
 LINE = "127.200.1.2 db\n"
 NOBODY = 65534
@@ -36,6 +36,12 @@ async def test_a_probe_has_the_names_and_the_user_of_its_task(processes: World, 
 
 async def test_a_host_that_cannot_mount_it_says_why(tmp_path: Path) -> None:
     assert await why_no_hosts_file(tmp_path) == "mount /etc/hosts: Not a directory"
+
+
+def test_an_agent_of_the_release_before_can_start_this_supervisor(tmp_path: Path) -> None:
+    words = [*SUPERVISOR, str(tmp_path), "1", "-", "-", "/", "-", "1000", "-", "echo", "hello"]
+
+    assert subprocess.check_output(words, text=True, timeout=30).strip() == "ok"
 
 
 def test_it_needs_no_root_and_leaves_no_privilege() -> None:

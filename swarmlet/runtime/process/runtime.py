@@ -45,7 +45,7 @@ from swarmlet.runtime.process.exec import run_beside
 from swarmlet.runtime.process.folder import ContainerFolder, Run, folders_in, format_ports
 from swarmlet.runtime.process.log_files import read_lines
 from swarmlet.runtime.process.names import NO_NAMES, SUPERVISOR, TaskNames, hosts_file_wrapper
-from swarmlet.runtime.process.supervisor import NO_LEASE, STAY
+from swarmlet.runtime.process.supervisor import NO_LEASE, STAY, WITH_HOSTS
 from swarmlet.runtime.processes import ExitWatch, processes
 
 START_TIMEOUT_S = 30.0
@@ -236,8 +236,9 @@ class ProcessRuntime:
         lease = str(self._leases.folder_of(held.spec.task) / UNTIL) if template.exclusive else NO_LEASE
         argv = (
             *SUPERVISOR,
+            *((WITH_HOSTS, names.hosts_file) if names.hosts_file else ()),
             *(str(held.folder.path), str(number), str(uid), str(gid), self._working_dir(held, image)),
-            *(format_ports(ports), str(LOG_BYTES_MAX), lease, names.hosts_file, *command_of(template)),
+            *(format_ports(ports), str(LOG_BYTES_MAX), lease, *command_of(template)),
         )
         return argv, {**names.environment, **environment_of(held.spec, image, ports)}
 

@@ -1,9 +1,10 @@
 """The small process beside each task's process: it outlives the agent, keeps the logs, and records the end.
 
-Started as `python -I -S -E supervisor.py FOLDER RUN UID GID WORKING_DIR PORTS LOG_BYTES_MAX LEASE HOSTS COMMAND…`,
-with the task's environment as its own; UID and GID are `-` to stay who it is, LEASE is `-` or the file of an exclusive
-task's lease, HOSTS is empty or the file that the task sees as /etc/hosts. It imports the standard library's smallest
-parts only (13 ms to start, under 3 MB of its own), and nothing of swarmlet.
+Started as `python -I -S -E supervisor.py [--hosts HOSTS] FOLDER RUN UID GID WORKING_DIR PORTS LOG_BYTES_MAX LEASE
+COMMAND…`, with the task's environment as its own; UID and GID are `-` to stay who it is, LEASE is `-` or the file of an
+exclusive task's lease, HOSTS is the file that the task sees as /etc/hosts. New arguments have to be optional: during an
+upgrade the old agent starts the new file. It imports the standard library's smallest parts only (13 ms to start, under
+3 MB of its own), and nothing of swarmlet.
 
 With `--beside HOSTS UID GID COMMAND…` it supervises nothing, and becomes the command: probes need the task's names.
 
@@ -32,15 +33,15 @@ LEASE_LOOK_MS = 250
 LAPSED = 75
 """As `swarmlet.runtime.interface` says."""
 PR_SET_PDEATHSIG = 1
-BESIDE = "--beside"
+BESIDE, WITH_HOSTS = "--beside", "--hosts"
 CANNOT_RUN = 126
 HOSTS = "/etc/hosts"
 CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
 MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000
 
 
-def main(arguments: list[str]) -> None:
-    folder, run, uid, gid, working_dir, ports, log_bytes_max, lease, hosts, *command = arguments
+def main(arguments: list[str], hosts: str = "") -> None:
+    folder, run, uid, gid, working_dir, ports, log_bytes_max, lease, *command = arguments
     if os.fork():
         os._exit(0)
     os.setsid()
@@ -301,5 +302,7 @@ def replace_file(path: str, content: bytes) -> None:
 if __name__ == "__main__":
     if sys.argv[1] == BESIDE:
         become_command(sys.argv[2:])
+    elif sys.argv[1] == WITH_HOSTS:
+        main(sys.argv[3:], sys.argv[2])
     else:
         main(sys.argv[1:])

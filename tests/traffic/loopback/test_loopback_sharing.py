@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet.model.ids import Address
 from swarmlet.runtime import listeners
-from swarmlet.traffic.loopback.sharing import PortOpener
+from swarmlet.traffic.loopback.sharing import FOREIGN_AFTER_S, LEFT_FOR_S, PortOpener
 from swarmlet.traffic.table import TCP, UDP, PublishedAddress
 from swarmlet.transport import CannotListen
 
@@ -34,6 +34,20 @@ def test_each_gets_its_own_clients_and_a_second_agent_gets_none(protocol: str, o
 
         with pytest.raises(CannotListen):
             PortOpener().open(PublishedAddress(ALL, PORT, protocol), Address(ALL, PORT))
+
+
+def test_a_program_that_restarts_finds_its_port_free() -> None:
+    moments = iter((0, FOREIGN_AFTER_S, FOREIGN_AFTER_S + 1, FOREIGN_AFTER_S + LEFT_FOR_S))
+    opener, wanted = PortOpener(lambda: next(moments)), (PublishedAddress(VIP, PORT), Address(VIP, PORT))
+    with socket.create_server((ALL, PORT)):
+        for _ in range(2):
+            with pytest.raises(CannotListen):
+                opener.open(*wanted)
+
+    with pytest.raises(CannotListen, match="left for"):
+        opener.open(*wanted)
+    socket.create_server((ALL, PORT)).close()
+    opener.open(*wanted).close()
 
 
 def test_a_virtual_address_is_not_taken_for_another_programs_port() -> None:
