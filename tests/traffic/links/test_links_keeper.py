@@ -93,10 +93,13 @@ def assert_large_things_pass(pair: HostPair) -> None:
     assert passes(server, client, os.urandom(1 << 20))
     sender, receiver = (host.task.socket(socket.SOCK_DGRAM) for host in (pair.one, pair.two))
     receiver.bind(("", 0))
-    for size, times in ((20_000, 1), (1450, 2)):  # the first that must not be fragmented teaches its sender the MTU
-        for _ in range(times):
-            sender.sendto(bytes(size), (pair.two.task_address, receiver.getsockname()[1]))
-        assert len(receiver.recv(1 << 16)) == size
+    to = pair.two.task_address, receiver.getsockname()[1]
+    sender.sendto(bytes(20_000), to)
+    assert len(receiver.recv(1 << 16)) == 20_000
+    sender.sendto(bytes(1450), to)  # which nobody may fragment
+    eventually("its host tells the task", lambda: "mtu" in pair.one.task.sh(f"ip route get {to[0]}"), PATIENCE_S)
+    sender.sendto(bytes(1450), to)
+    assert len(receiver.recv(1 << 16)) == 1450
 
 
 def test_a_link_follows_its_path_and_keeps_its_connections(pair: HostPair) -> None:
