@@ -14,6 +14,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
@@ -29,11 +30,10 @@ from lab.workspace import run
 PUBLISHED = 8080
 OUT_WITHIN_S = 1.0
 PATIENCE_S, LOOK_EVERY_S = 30.0, 0.05
-CALM_S = 0.5
-"""Of load before the first change and after the last one, in which every task gets requests."""
-KERNEL_TABLE = "ip swarmlet_8423_direct"
-COUNTS = re.compile(r"set counts \{[^}]*\}")
-"""Statistics, which lead nobody anywhere."""
+CALM_S = 1.0
+"""Of load before and after each change, in which every task gets requests."""
+FAILURES_SHOWN_MAX = 5
+KERNEL_MAP = "ip swarmlet_8423_direct endpoints"
 
 Span = tuple[float, float]
 """From a SIGKILL to the end of its process."""
@@ -94,6 +94,7 @@ class Failover:
         span = began, time.monotonic()
         again = eventually("it runs again", backend.again, PATIENCE_S, LOOK_EVERY_S)
         eventually("it serves", lambda: all(self._in_names(each, again) for each in self._clients), PATIENCE_S, 0.1)
+        time.sleep(CALM_S)
         return span
 
     # Out of every path
@@ -121,15 +122,18 @@ class Failover:
         looks = [(path, partial(has, client, backend)) for path, has in paths.items() for client in self._clients]
         for path, has in looks:
             eventually(f"the living task is in {path}", has, PATIENCE_S)
-        found, began = {}, time.monotonic()
+
+        def seconds_while(has: Callable[[], bool]) -> float:
+            while has() and time.monotonic() < began + PATIENCE_S:
+                time.sleep(LOOK_EVERY_S)
+            return time.monotonic() - began
+
+        time.sleep(CALM_S)  # for the engine to clear away the one before
+        began = time.monotonic()
         backend.kill()
-        while looks and time.monotonic() < began + PATIENCE_S:
-            time.sleep(LOOK_EVERY_S)
-            for path, has in list(looks):
-                if not has():
-                    looks.remove((path, has))
-                found[path] = time.monotonic() - began
-        return found
+        with ThreadPoolExecutor(len(looks)) as threads:
+            found = [(path, threads.submit(seconds_while, has)) for path, has in looks]
+        return {path: max(each.result() for of, each in found if of == path) for path in paths}
 
     def _in_names(self, client: Container, backend: Container) -> bool:
         return backend.address in client.resolve("tasks.web")
@@ -139,8 +143,8 @@ class Failover:
         return any(each["port"] == port and each["task"] == backend.task for each in shown)
 
     def _in_kernel(self, client: Container, backend: Container) -> bool:
-        shown = run(*client.agent.host.enter(), "nft", f"list table {KERNEL_TABLE}")
-        return backend.address in re.findall(r"[\d.]+", COUNTS.sub("", shown))
+        shown = run(*client.agent.host.enter(), "nft", f"list map {KERNEL_MAP}")
+        return backend.address in re.findall(r"[\d.]+", shown)
 
 
 @contextmanager
@@ -148,7 +152,8 @@ def requests(commands: list[list[str]], rate: int) -> Iterator[list[Request]]:
     """The commands share the rate for as long as the block takes; their requests are in the list afterwards."""
     found: list[Request] = []
     with ExitStack() as running:
-        start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        # The kernel may share the processors by sessions, and each agent has its own.
+        start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
         clients = [running.enter_context(start([*words, str(rate / len(commands))])) for words in commands]
         assert all(each.stdout.readline() for each in clients), "a client did not start"
         time.sleep(CALM_S)
@@ -178,6 +183,10 @@ def judged(path: str, killing: list[Request], deaths: list[Span], updating: list
     in_flight = sum(was_in_flight(each, deaths) for each in failed)
     reasons = Counter(each.failure for each in killing + updating if each.failure)
     print(f"  {path}: {len(killing)} and {len(updating)} requests; failures: {dict(reasons)}", flush=True)
+    for each in [each for each in failed if not was_in_flight(each, deaths)][:FAILURES_SHOWN_MAX]:
+        ended = min((ended for _, ended in deaths), key=lambda at: abs(at - each.began_at))
+        times = ", ".join("never" if at is None else f"{at - ended:+.3f} s" for at in each[:3])
+        print(f"    {each.failure}; begun, connected and failed, from a task's end: {times}", flush=True)
     yield never(f"{path}, rolling kill: failed requests that connected later or not at all", len(failed) - in_flight)
     yield never(f"{path}, rolling kill: failed requests that were in flight at a kill", in_flight)
     yield never(f"{path}, rolling update: failed requests", sum(bool(each.failure) for each in updating))

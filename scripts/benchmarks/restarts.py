@@ -106,6 +106,7 @@ def measure(made: Cluster, restarts: int) -> list[Row]:
         Row("an address is answered after its end, at most", round(max(stale_s), 3), "s"),
         Row("  the median", round(statistics.median(stale_s), 3), "s"),
         control("restarts after which every host saw the address go", min(map(len, seen)), restarts),
+        Row("restarts, with those that kept their address", len(lives) - REPLICAS, ""),
         Row("answers", sum(each.answers for each in watchers), ""),
     ]
 

@@ -1,20 +1,28 @@
 """HTTP requests at a steady rate, until its standard input ends: `steady.py HOST PORT RATE`.
 
-Each request looks up the host by the C library, has a connection of its own, and is made once. It is sent when it is
-due, whether or not earlier ones have been answered. The program prints a line as it begins, and in the end a JSON list
-of `Request`s.
+Each request asks the name server for the host unless that is an address, has a connection of its own, and is made once.
+It is sent when it is due, whether or not earlier ones have been answered. The program prints a line as it begins, and
+in the end a JSON list of `Request`s.
+
+It has one thread and no event loop but a selector: with a thread for each request, this client was the bottleneck.
 """
 
 import json
-import select
+import selectors
 import socket
+import struct
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Generator
+from contextlib import suppress
+from pathlib import Path
+from selectors import EVENT_READ, EVENT_WRITE
 from typing import NamedTuple
 
-TIMEOUT_S = 10.0
-UNDER_WAY_MAX = 500
+SILENCE_S = 15.0
+"""After so long without any event at the end, requests that are still under way have failed."""
+
+Wait = tuple[socket.socket, int]
 
 
 class Request(NamedTuple):
@@ -27,31 +35,76 @@ class Request(NamedTuple):
     failure: str
 
 
-def ask(host: str, port: int) -> Request:
+def resolve(label: str, name_server: str) -> Generator[Wait, None, str]:
+    """A name without dots that has one address (RFC 1035, section 4.1)."""
+    question = struct.pack(f"!6H{len(label) + 1}px2H", 1, 0x100, 1, 0, 0, 0, label.encode(), 1, 1)
+    with socket.socket(type=socket.SOCK_DGRAM) as asking:
+        asking.sendto(question, (name_server, 53))
+        yield asking, EVENT_READ
+        answer = asking.recv(512)
+    if struct.unpack_from("!6x3H", answer) != (1, 0, 0):
+        raise OSError(f"{label} has no address")
+    return socket.inet_ntoa(answer[-4:])
+
+
+def ask(host: str, port: int, name_server: str | None, done: list[Request]) -> Generator[Wait, None, None]:
     began_at, connected_at, said = time.monotonic(), None, b""
     try:
-        with socket.socket() as call:
-            call.settimeout(TIMEOUT_S)
-            call.connect((host, port))
-            connected_at = time.monotonic()
-            call.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        address = (yield from resolve(host, name_server)) if name_server else host
+        with socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as call:
+            with suppress(BlockingIOError):
+                call.connect((address, port))
+            yield call, EVENT_WRITE
+            writable_at = time.monotonic()
+            with suppress(ConnectionResetError):  # it was connected, and has no answer
+                call.send(b"GET / HTTP/1.0\r\n\r\n")
+            connected_at = writable_at
+            yield call, EVENT_READ
             while more := call.recv(4096):
                 said += more
+                yield call, EVENT_READ
+        head, _, body = said.decode().partition("\r\n\r\n")
+        failure = "" if head.startswith("HTTP/1.1 200") and body else f"answered {said[:40]!r}"
     except OSError as error:
-        return Request(began_at, connected_at, time.monotonic(), "", repr(error))
-    head, _, body = said.decode().partition("\r\n\r\n")
-    failure = "" if head.startswith("HTTP/1.1 200") and body else f"answered {said[:40]!r}"
-    return Request(began_at, connected_at, time.monotonic(), body, failure)
+        body, failure = "", repr(error)
+    done.append(Request(began_at, connected_at, time.monotonic(), body, failure))
+
+
+def own_name_server() -> str:
+    words = Path("/etc/resolv.conf").read_text().split()
+    return words[words.index("nameserver") + 1]
 
 
 def main(host: str, port: int, rate: float) -> None:
+    name_server = None if "." in host else own_name_server()
+    done: list[Request] = []
+    waiting = selectors.DefaultSelector()
+    waiting.register(sys.stdin, EVENT_READ, iter(()))
+
+    def go_on(request: Generator[Wait, None, None]) -> None:
+        if (wait := next(request, None)) is not None:
+            waiting.register(*wait, request)
+
+    def turn(timeout_s: float) -> bool:
+        ready = waiting.select(timeout_s)
+        for key, _ in ready:
+            waiting.unregister(key.fileobj)
+            go_on(key.data)
+        return bool(ready)
+
     print("begun", flush=True)
-    sent, due_at = [], time.monotonic()
-    with ThreadPoolExecutor(UNDER_WAY_MAX) as threads:
-        while not select.select([sys.stdin], [], [], max(0, due_at - time.monotonic()))[0]:
-            sent.append(threads.submit(ask, host, port))
+    due_at = time.monotonic()
+    while sys.stdin in waiting.get_map():
+        if due_at <= time.monotonic():
+            go_on(ask(host, port, name_server, done))
             due_at += 1 / rate
-    print(json.dumps([each.result() for each in sent]))
+        turn(due_at - time.monotonic())
+    while waiting.get_map() and turn(SILENCE_S):
+        continue
+    for key in waiting.get_map().values():
+        with suppress(StopIteration):
+            key.data.throw(TimeoutError("look-up" if key.fileobj.type == socket.SOCK_DGRAM else "connection"))
+    print(json.dumps(done))
 
 
 if __name__ == "__main__":
