@@ -1,8 +1,8 @@
 """Whether names ever hold an address that has been gone for a second: `scripts/bench restarts`, as root.
 
 Containers are killed and start again, one at a time on each host, while a task on each host asks for `tasks.web`. Two
-hosts are in direct mode and one is not, so that both modes see every restart. An address counts as gone from just
-before the SIGKILL, and as answered until the first answer without it: silence counts against swarmlet.
+hosts are in direct mode and one is not, so that both modes see every restart. An address counts as gone from the
+end of its process, and as answered until the first answer without it: silence counts against swarmlet.
 """
 
 import math
@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import pairwise
 from typing import NamedTuple
 
 from benchmarks.report import Row, finish
@@ -33,6 +34,7 @@ class Life(NamedTuple):
     address: str
     began: float
     ended: float = math.inf
+    task: str = ""
 
 
 class Watcher:
@@ -67,18 +69,16 @@ def hurried(task: Container) -> Container | None:
 
 
 def restart_in_turn(tasks: list[Container], count: int, watchers: list[Watcher]) -> list[Life]:
-    """Kills a container only when all hosts answer with its address. A restart that keeps the address doesn't count."""
-    waiting, lives, moved = deque(tasks), [], 0
-    while moved < count and len(lives) < 3 * count:
+    """Kills a container only when all hosts answer with its address."""
+    waiting, lives = deque(tasks), []
+    while len(lives) < count:
         task = waiting.popleft()
         eventually("all know it", lambda at=task.address: all(at in each.addresses for each in watchers), PATIENCE_S)
-        lives.append(Life(task.address, task.started_at, time.time()))
-        task.kill()
+        lives.append(Life(task.address, task.started_at, task.stop(), task.task))
         waiting.append(eventually("it runs again", partial(hurried, task), PATIENCE_S, pause_s=0.1))
-        moved += waiting[-1].address != task.address
         if len(lives) % 50 == 0:
             print(f"  {task.agent.name}: {len(lives)} restarts", flush=True)
-    return [*lives, *(Life(each.address, each.started_at) for each in waiting)]
+    return [*lives, *(Life(each.address, each.started_at, task=each.task) for each in waiting)]
 
 
 def measure(made: Cluster, restarts: int) -> list[Row]:
@@ -101,12 +101,14 @@ def measure(made: Cluster, restarts: int) -> list[Row]:
                 each.result()
     seen = [list(gone_for_s(each.left, lives)) for each in watchers]
     stale_s = [one for each in seen for one in each]
+    in_turn = pairwise(sorted(lives, key=lambda each: (each.task, each.began)))
+    moved = sum(one.task == other.task and one.address != other.address for one, other in in_turn)
     return [
         never("addresses that were answered a second after their end", sum(one >= GONE_S_MAX for one in stale_s)),
         Row("an address is answered after its end, at most", round(max(stale_s), 3), "s"),
         Row("  the median", round(statistics.median(stale_s), 3), "s"),
-        control("restarts after which every host saw the address go", min(map(len, seen)), restarts),
-        Row("restarts, with those that kept their address", len(lives) - REPLICAS, ""),
+        control(f"of {len(lives) - REPLICAS} restarts, those that changed the address", moved, restarts / 2),
+        control("addresses that every host saw go", min(map(len, seen)), moved),
         Row("answers", sum(each.answers for each in watchers), ""),
     ]
 

@@ -9,7 +9,9 @@ import os
 import select
 import signal
 import socket
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from datetime import datetime
 from pathlib import Path
@@ -84,15 +86,20 @@ class Container(NamedTuple):
 
     def kill(self) -> None:
         """By SIGKILL, without a word to the engine. Returns when the process has ended."""
-        process = os.pidfd_open(self.pid)
-        try:
+        with _until_ended(self.pid) as process:
             signal.pidfd_send_signal(process, signal.SIGKILL)
-            ended = select.poll()
-            ended.register(process, select.POLLIN)
-            if not ended.poll(ENGINE_TIMEOUT_S * 1000):
-                raise TimeoutError(f"process {self.pid} has outlived SIGKILL")
-        finally:
-            os.close(process)
+
+    def stop(self) -> float:
+        """By SIGKILL from the engine, which also takes its address back: after `kill`, a quick restart keeps that.
+
+        Gives the time at which the process ended, by the wall clock.
+        """
+        with ThreadPoolExecutor(1) as thread:
+            with _until_ended(self.pid):
+                stopping = thread.submit(_ask_engine, self.agent, f"containers/{self.id}/stop?timeout=0", "POST")
+            ended_at = time.time()
+            stopping.result()
+        return ended_at
 
     def again(self) -> "Container | None":
         """Its next run, if that has begun."""
@@ -156,15 +163,29 @@ def _inspected(agent: Agent, container: str) -> Container | None:
     return Container(agent, container, task, said["State"]["Pid"], network["IPAddress"], started_at.timestamp())
 
 
-def _ask_engine(agent: Agent, path: str) -> Any:
+def _ask_engine(agent: Agent, path: str, method: str = "GET") -> Any:
     """By its API, since starting the `podman` program costs many times as much."""
     assert isinstance(agent.host, NamespaceHost)
     with closing(unix_connection(agent.host.socket, ENGINE_TIMEOUT_S)) as connection:
-        connection.request("GET", f"/v4.0.0/libpod/{path}")
+        connection.request(method, f"/v4.0.0/libpod/{path}")
         response = connection.getresponse()
-        if response.status != 200:
+        if response.status >= 300:
             raise ApiFailure(response.status, response.read().decode())
-        return json.load(response)
+        return json.loads(response.read() or "null")
+
+
+@contextmanager
+def _until_ended(pid: int) -> Iterator[int]:
+    """Gives a descriptor of the process, and waits for its end after the block."""
+    process = os.pidfd_open(pid)
+    try:
+        yield process
+        ended = select.poll()
+        ended.register(process, select.POLLIN)
+        if not ended.poll(ENGINE_TIMEOUT_S * 1000):
+            raise TimeoutError(f"process {pid} has outlived SIGKILL")
+    finally:
+        os.close(process)
 
 
 @contextmanager
