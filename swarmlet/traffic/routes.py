@@ -379,6 +379,8 @@ def _has_said(status: TaskStatus | None) -> bool:
     """Whether its node knows if the task serves. An agent that has just started has yet to probe what it finds."""
     if status is None:
         return False
+    if status.exit_code is not None and status.phase is not Phase.RUNNING and not status.out_of_sight:
+        return True  # it is being restarted, and its address is gone
     return status.health is not Health.UNKNOWN or status.phase not in (Phase.PENDING, Phase.STARTING, Phase.RUNNING)
 
 

@@ -260,6 +260,9 @@ def _following(known: Route | None, told: Route) -> Route:
     if known is None or not told.unheard:
         return told
     silent = [each for each in known.endpoints if each.task in told.unheard and not each.is_unready]
+    # A task at another address has been restarted, too quickly for the news of its end.
+    addresses = {each.task: each.own_address for each in told.endpoints if each.own_address}
+    silent = [each for each in silent if addresses.get(each.task, each.own_address) == each.own_address]
     kept = {each.task for each in silent}
     others = (each for each in told.endpoints if each.task not in kept)
     found = (*others, *(each._replace(is_doubtful=True) for each in silent))

@@ -78,11 +78,12 @@ def test_tasks_of_a_node_whose_agent_is_silent_are_a_last_resort() -> None:
 
 
 def test_what_a_node_has_not_said_yet_is_not_taken_for_a_no() -> None:
-    names = ("unheard of", "just found", "failed", "fails its probe")
-    silent, found, failed, unwell = tasks = [a_task(name, ALICE, TEMPLATE) for name in names]
+    names = ("unheard of", "just found", "failed", "fails its probe", "starts again")
+    silent, found, failed, unwell, restarted = tasks = [a_task(name, ALICE, TEMPLATE) for name in names]
     statuses = [
         a_status(found).model_copy(update={"health": Health.UNKNOWN}),
         a_status(failed).model_copy(update={"health": Health.UNKNOWN, "phase": Phase.BACKOFF}),
+        a_status(restarted).model_copy(update={"health": Health.UNKNOWN, "phase": Phase.STARTING, "exit_code": 137}),
         a_status(unwell).model_copy(update={"health": Health.UNHEALTHY}),
     ]
     state, observed = a_state(a_service("web", TEMPLATE), *tasks), observed_nodes({ALICE: statuses})

@@ -47,6 +47,7 @@ endpoints = st.builds(
     st.booleans(),
     st.sampled_from([(), (80, 443)]),
     st.integers(0, 9),
+    weight=st.sampled_from([1.0, 3.0]),
 )
 callers = st.builds(AllowedCaller, st.just("shop.web"), st.just(""), st.just(""), st.sampled_from([(), (80,)]))
 
@@ -82,6 +83,16 @@ def test_a_release_before_understands_what_it_can_know() -> None:
     packed = msgpack.unpackb(Update(Stamp(OURS, 1), True, True, {PORTS[3]: route}).pack())
 
     assert packed[-1] == [[["", 80, "tcp"], ["shop.web", [[ALICE, "a", 80, None, False]], []]]]
+
+
+def test_a_restarted_task_does_not_keep_its_old_address_until_it_is_healthy() -> None:
+    table, old = ReceivedTable(), RoutedEndpoint(ALICE, TASKS[0], 0, None, own_address="10.210.1.2")
+    new = old._replace(own_address="10.210.1.3", is_unready=True)
+
+    for route in (Route(ServiceId("shop.web"), (old,)), Route(ServiceId("shop.web"), (new,), unheard=(new.task,))):
+        table.take(Update(Stamp(OURS, 1), True, True, {PORTS[0]: route}))
+
+    assert table.routes[PORTS[0]].endpoints == (new,)
 
 
 def test_a_task_on_its_nodes_own_network_owns_no_address() -> None:
