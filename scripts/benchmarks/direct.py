@@ -6,6 +6,7 @@ and the bare bridge have none of these rules, only an engine's masquerade. All t
 """
 
 import argparse
+import asyncio
 import os
 import statistics
 import subprocess
@@ -44,6 +45,8 @@ INTERFACES = {LinkKind.ROUTE: "eth0", LinkKind.VXLAN: "swvx8421"}
 LINKS = LinkLayout(CONTAINERS, SUBNET, END, "", tuple(PlannedLink(to, END, "", INTERFACES, BY_ROUTE) for to in LINKED))
 STAMP = Stamp(("bench", 0, ""), 1)
 EGRESS = EgressPolicy(nodes=("192.0.2.1",))
+SETTLE_S = 0.5
+"""The kernel frees old tables and grows new ones in the background."""
 NEW = ("-H", "Connection: close")
 OF_AN_ENGINE = f"""table ip engine {{
   chain out {{ type nat hook postrouting priority 100; ip saddr {SUBNET} ip daddr != {SUBNET} masquerade; }}
@@ -88,10 +91,7 @@ class ProgrammedHost:
         began = time.perf_counter()
         self._table.take(update)
         await self._path.write()
-        took_ms = 1000 * (time.perf_counter() - began)
-        asked = f"list map ip swarmlet_{PORT}_direct endpoints"
-        assert f"{address_of(1 + number)} . 0 : {address}" in Nftables().run(asked)
-        return took_ms
+        return 1000 * (time.perf_counter() - began)
 
 
 async def measure(rounds: int, seconds: int) -> list[Row]:
@@ -108,6 +108,7 @@ async def measure(rounds: int, seconds: int) -> list[Row]:
             Nftables().run(f"flush ruleset\n{OF_AN_ENGINE}")
             if host is not None:
                 await host.program()
+            await asyncio.sleep(SETTLE_S)
             for name, (at, *words) in calls.items():
                 taken[name].append(requests_per_s(at, 1, *words, enter=inside(CALLER)))
         for name, values in taken.items():
@@ -115,6 +116,8 @@ async def measure(rounds: int, seconds: int) -> list[Row]:
         print(*(f"  {name}: {values[-1]:.0f}" for name, values in samples.items()), flush=True)
     await many.program()
     changes = [await many.milliseconds_a_change(number) for number in range(CHANGES)]
+    held = Nftables().run(f"list map ip swarmlet_{PORT}_direct endpoints")
+    assert all(f"{address_of(1 + number)} . 0 : 10.210.100.{150 + number}" in held for number in range(CHANGES))
 
     def beside(title: str, one: str, other: str, peer: str, at_least: float) -> Row:
         ratios = [round(ours / theirs, 3) for ours, theirs in zip(samples[one], samples[other], strict=True)]

@@ -11,7 +11,8 @@ Rules:
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
-from itertools import count
+from itertools import compress, count
+from operator import is_not
 from typing import NamedTuple
 
 from swarmlet.traffic.balancer import Balancer
@@ -67,11 +68,15 @@ class KernelPlanner:
         if (directory, subnet, linked) != self._setting:
             self._setting, before = (directory, subnet, linked), {}
             self._group({at: each for at, each in directory.clients.items() if subnet_of(at) == subnet})
-        for published in [each for each in self._inputs if each not in routes]:
-            del self._inputs[published], self._of_services[published]
-        for published, route in routes.items():
-            if route is not before.get(published) and published.port == ANY_PORT:
-                self._plan_service(published, route)
+        if before and list(routes) == list(before):  # as nearly always: then no key has to be hashed
+            others = list(compress(routes, map(is_not, routes.values(), before.values())))
+        else:
+            others = [published for published, route in routes.items() if route is not before.get(published)]
+            for published in self._inputs.keys() - routes.keys():
+                del self._inputs[published], self._of_services[published]
+        for published in others:
+            if published.port == ANY_PORT:
+                self._plan_service(published, routes[published])
         return frozenset((self._of_clients, *self._of_services.values()))
 
     def _group(self, clients: dict[str, NamedService]) -> None:

@@ -4,8 +4,8 @@ The rules never change. Services, tasks and clients are elements of hashed sets 
 change costs more among a thousand services than among ten. No element is a verdict: the kernel would check the whole
 table again for each new one. A packet's mark is the variable between two look-ups instead, and is cleared after them.
 
-The first packet of a connection meets three questions: may this client call that address, has the port refused anybody
-lately, and which task is it to be. Where one has no answer, the packet goes on to the traffic process.
+The first packet of a connection meets three questions: may this client call that address, has a task just refused this
+connection, and which task is it to be. Where one has no answer, the packet goes on to the traffic process.
 
 A task that has just died refuses connections before anybody knows of its end. The client does not hear of that: the
 reset is dropped, the client repeats its SYN a second later (RFC 6298), and the traffic process takes that one.
@@ -21,7 +21,7 @@ from swarmlet.traffic.names.conntrack import KERNEL_PATH
 TASKS_MAX = 128
 """Of one service. Each number of tasks has a rule, since a rule can't read from how many it is to choose."""
 REFUSED_S = 4
-"""How long the process serves a port after a refusal. The client's SYN comes again after 1 s, and after 3 s."""
+"""How long a refused client's port is remembered. The client's SYN comes again after 1 s, and after 3 s."""
 COUNTED_FOR, COUNTS_MAX = "10m", 4_096
 """A count is kept for so long after its last connection."""
 COUNT = re.compile(r"([\d.]+) \. (\w+) \. (\d+) \. ([\d.]+) [^,}]*counter packets (\d+)")
@@ -68,7 +68,7 @@ def outbound(subnet: str, containers: str) -> str:
   }}
   chain choose {{
     meta mark set 0
-    ip daddr . tcp dport @refused return
+    ip saddr . tcp sport @refused return
     ip saddr . ip daddr @hairpins return
     ct mark set {KERNEL_PATH:#x}
     dnat to ip saddr . ip daddr map @sticky
@@ -87,7 +87,7 @@ def outbound(subnet: str, containers: str) -> str:
     meta l4proto {{ tcp, udp }} meta mark 0 meta mark set ip saddr map @groups jump admit
   }}
   chain refusal {{
-    ct mark {KERNEL_PATH:#x} ct status dnat ct status dying update @refused {{ ct original ip daddr . tcp sport }} drop
+    ct mark {KERNEL_PATH:#x} ct status dnat ct status dying update @refused {{ ip daddr . tcp dport }} drop
   }}
   chain passing {{
     type filter hook forward priority -20;

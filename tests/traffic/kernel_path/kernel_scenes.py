@@ -90,7 +90,7 @@ async def ask(client: socket.socket) -> tuple[int, ...]:
 
 
 async def calls(number: int, kind: socket.SocketKind = TCP) -> set[tuple[int, ...]]:
-    return {await ask(await connect(number, kind)) for _ in range(40)}
+    return {await ask(each) for each in await asyncio.gather(*(connect(number, kind) for _ in range(40)))}
 
 
 async def is_refused(number: int) -> bool:
