@@ -40,6 +40,8 @@ LOG_INTERVAL_S = 10.0
 PROVEN_HOSTS_MAX = 4_096
 IPV4_MAPPED = "::ffff:"
 """What the kernel puts before an IPv4 address where one socket listens for both families."""
+SEGMENT_BYTES_MAX = 1_220
+"""In both directions. It fits an MTU of 1,280, so streams pass tunnels that send no ICMP (RFC 2923, section 2.1)."""
 
 log = structlog.get_logger()
 
@@ -137,6 +139,8 @@ class PeerListener:
     def open(self) -> None:
         """Answer peers. Only when all that handlers need runs: until then whoever dials waits in the kernel."""
         assert self.listener is not None, "not started"
+        if not self.listener.getsockname()[0].startswith("127."):
+            self.listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX)
         self._acceptor = Acceptor(self.listener, self._on_accepted, self.batch_max)
 
     def move(self, listener: socket.socket) -> None:

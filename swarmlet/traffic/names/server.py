@@ -20,6 +20,7 @@ from dnslib import RCODE, DNSRecord
 
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.traffic.callers import may_call
+from swarmlet.traffic.datagrams.sockets import BUFFER_BYTES
 from swarmlet.traffic.egress.policy import DNS_PORT, EgressPolicy
 from swarmlet.traffic.names.answers import (
     DATAGRAM_BYTES,
@@ -147,6 +148,7 @@ class NameServer:
         try:
             bound.setblocking(False)
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            bound.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
             bound.bind((host, port))
         except OSError:
             bound.close()
