@@ -322,6 +322,9 @@ def _check_parts(node: Node, parts: tuple[str, ...], reading: StackReading, abov
 
 
 def _remedy(name: str, keys: MappingOf[str, Key[Any]]) -> str:
+    ours = keys["x-swarmlet"].options.get("below") if "x-swarmlet" in keys else None
+    if ours is not None and name in ours.keys:
+        return "move it below 'x-swarmlet'"
     usable = [key.name for key in keys.values() if key.support is Support.SUPPORTED]
     near = get_close_matches(name.lower(), usable, n=1, cutoff=0.7) or get_close_matches(name.lower(), keys, n=1)
     if near and near[0] in usable:

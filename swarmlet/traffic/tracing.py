@@ -20,6 +20,9 @@ from swarmlet.traffic.names.directory import ALL_TASKS, DOMAIN, NODES, Directory
 from swarmlet.traffic.routes import RouteTable
 from swarmlet.traffic.table import ANY_PORT, NO_ROUTE, TCP, UDP, PublishedAddress, Route, at_port
 
+SHARE_ONE = "give both services a network in common"
+DOCKERS_HOST = "host.docker.internal"
+ENGINES_HOSTS = ("localhost:127.0.0.1", f"host.containers.internal:{HOST_GATEWAY}")
 ENCRYPTION = {True: "encrypted", False: "in clear", None: "reached"}
 
 
@@ -41,7 +44,7 @@ class Destination(NamedTuple):
     def of(cls, written: str) -> "Destination":
         """`HOST[:PORT]`. Raises `ValueError`."""
         host, colon, port = written.rpartition(":") if written.count(":") == 1 else (written, "", "")
-        if not host or (colon and not (port.isascii() and port.isdecimal() and 0 < int(port) < 1 << 16)):
+        if not host or "/" in host or (colon and not (port.isascii() and port.isdecimal() and 0 < int(port) < 1 << 16)):
             raise ValueError(f"'{written}' is no destination, write NAME:PORT, as in db:5432")
         return cls(host, int(port or ANY_PORT))
 
@@ -102,10 +105,11 @@ class _Trace:
 
     def _translations(self) -> Iterator[Step]:
         """By `extra_hosts`, and of a fixed address."""
-        for line in self._task.template.options.extra_hosts:
+        for line in (*self._task.template.options.extra_hosts, *ENGINES_HOSTS):
             name, _, address = line.partition(":")
             if name.lower() == self._to.host.lower():
-                yield Step("name", f"{name} is {address}, by extra_hosts")
+                source = "its /etc/hosts" if line in ENGINES_HOSTS else "extra_hosts"
+                yield Step("name", f"{name} is {address}, by {source}")
                 is_node = address == HOST_GATEWAY and self._own_node
                 self._to = self._to._replace(host=self._own_node[-1] if is_node else address)
         if self._client is not None and (virtual := self._egress.of(self._client.id).fixed.get(self._to.host)):
@@ -136,11 +140,16 @@ class _Trace:
                 yield from self._to_address()
                 return
         short = name.partition(".")[0]
+        if name == DOCKERS_HOST:
+            remedy = f"write 'extra_hosts: [{name}:{HOST_GATEWAY}]' in {self._task.service}"
+            yield Step("name", f"a task has to ask for its node: {remedy}", passes=False)
         for other in self._table.named:
+            if name == other.id.lower():
+                yield Step("name", f"a name has its stack last: call {'.'.join(reversed(other.names))}", passes=False)
             called = {other.names[1], *(alias.lower() for names in other.networks.values() for alias in names)}
             if name in (".".join(reversed(other.names)), *called) or (short in called and "." in name):
                 theirs = _listed("network", other.networks)
-                yield Step("name", f"{other.id} is called so, but is in {theirs}: name one in both", passes=False)
+                yield Step("name", f"{name} is {other.id}, which is in {theirs} alone: {SHARE_ONE}", passes=False)
                 return
         yield from self._to_outside(name)
         own = ", ".join(self._task.template.options.dns)
@@ -198,7 +207,7 @@ class _Trace:
             yield Step("rule", f"the task is {node.address.host} to that node: allow_from {told}", passes=is_allowed)
         else:
             yield from self._to_callers(route)
-        yield from self._tasks.of(route, self._to.port)
+        yield from self._tasks.of(route, route.endpoints[0].target_port if route.endpoints else ANY_PORT)
 
     def _to_node(self) -> Step:
         """At a TCP port that no service publishes."""
@@ -229,6 +238,10 @@ class _Trace:
         if slot:
             route = route._replace(endpoints=tuple(each for each in route.endpoints if str(each.slot) == slot))
         yield from self._tasks.of(route, self._to.port)
+        published = self._table.routes.get(PublishedAddress("", self._to.port), NO_ROUTE)
+        if published.service == service.id and service.ports and self._to.port not in service.ports:
+            target = " or ".join(map(str, service.ports))
+            yield Step("port", f"{self._to.port} is published; tasks listen at {target}: by name, call that port")
 
     def _to_callers(self, route: Route) -> Iterator[Step]:
         if route.callers is None or self._client is None:
@@ -238,8 +251,11 @@ class _Trace:
         if may_call(route.callers, address, self._client):
             yield Step("rule", f"allow_from of {route.service} has it")
         else:
+            named = ", ".join(each.service or each.network or each.addresses for each in route.callers) or "nobody"
             yield Step(
-                "rule", f"allow_from of {route.service} names others, and not {self._task.service}", passes=False
+                "rule",
+                f"allow_from of {route.service} names {named} for this call, and not {self._task.service}",
+                passes=False,
             )
 
 
@@ -251,7 +267,9 @@ class TaskSteps:
 
     def of(self, route: Route, port: int) -> Iterator[Step]:
         """`port`: where they are asked; `ANY_PORT`: whichever."""
-        if not route.endpoints:
+        if route.sleeps and not route.endpoints and not self._tasks_of(route):
+            yield Step("tasks", f"{route.service} sleeps: the call wakes it, and waits for its first task")
+        elif not route.endpoints:
             others = "; ".join(self._why_not(task) for task in self._tasks_of(route)) or "it is to have none"
             yield Step("tasks", f"no task of {route.service} serves: {others}", passes=False)
         for node in sorted({each.node for each in route.endpoints}, key=self.name_of):
@@ -261,7 +279,7 @@ class TaskSteps:
                 continue
             there = self._observed.nodes[node]
             how = ENCRYPTION[is_encrypted(self._observed, self._node, node)]
-            yield Step("tasks", f"{tasks} on {there.name}, {how} by {there.address.host}")
+            yield Step("tasks", f"{tasks} on {there.name}, {how} at {there.address.host}")
             if there.liveness is not Liveness.ALIVE:
                 yield Step("node", f"{there.name} is silent ({there.liveness}): its tasks are asked last")
         unready = {each.task for each in route.endpoints if each.is_unready}

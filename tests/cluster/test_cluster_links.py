@@ -27,6 +27,7 @@ pytestmark = pytest.mark.cluster
 def linked() -> Iterator[Cluster]:
     with cluster(3, "podman") as made:
         one, two, three = made.agents
+        run(*three.host.enter(), "ip", "link", "set", "eth0", "gso_max_segs", "1")  # as for the container below
         for agent in made.agents:
             agent.start(made.addresses, *DIRECT, *(() if agent is three else TRUSTING))
         made.wait_formed()
@@ -88,7 +89,7 @@ def test_neighbours_that_trust_each_other_get_a_route(linked: Cluster) -> None:
 
     assert_the_kernels_carry_10_mb(linked)
     eventually("status says so", lambda: f"{two.name}: route, in clear, MTU 1500" in one.cli("status").stdout, 30)
-    assert "in clear by" in traced(linked, "db")
+    assert "in clear at" in traced(linked, "db")
     assert is_overheard(one, SECRET, lambda: answers(linked, "db"))
 
 
@@ -98,7 +99,15 @@ def test_nothing_is_in_clear_where_one_node_alone_trusts(linked: Cluster) -> Non
     wait_for_way(one, three, "tls", "wireguard")
 
     assert not is_overheard(one, SECRET, lambda: eventually("it answers", lambda: answers(linked, "far"), 30))
-    assert "encrypted by" in traced(linked, "far")
+    assert "encrypted at" in traced(linked, "far")
+
+
+def test_a_narrow_path_without_icmp_carries_10_mb_encrypted(linked: Cluster) -> None:
+    three, fetch = linked.agents[2], "busybox timeout 20 wget -q -O - http://far/large | busybox wc -c"
+    on(linked, "shop.far", "sh", "-c", f"busybox head -c {LARGE_BYTES} /dev/zero > /www/large")
+
+    with firewall(three, "postrouting", "oifname eth0 ip length > 1400 drop"):
+        eventually("all arrives", lambda: on(linked, "shop.web", "sh", "-c", fetch).strip() == str(LARGE_BYTES), 40)
 
 
 def test_a_connection_outlives_the_agent_and_the_traffic_process(linked: Cluster) -> None:

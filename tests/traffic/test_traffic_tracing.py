@@ -55,12 +55,20 @@ STATE = a_state(*SERVICES, *TASKS.values(), *ADDRESSES, *SUBNETS)
     ("to", "last", "arrives"),
     [
         ("db:5432", "the task alone knows", True),
-        ("db", "task db1 on b, reached by 127.0.0.1", True),
+        ("db", "task db1 on b, reached at 127.0.0.1", True),
         ("1.db:5432", "the task alone knows", True),
-        ("db:22", "names others, and not shop.web", False),
-        ("secret", "shop.secret is called so, but is in network vault: name one in both", False),
-        ("secret.shop", "shop.secret is called so, but is in network vault: name one in both", False),
+        ("db:22", "names nobody for this call, and not shop.web", False),
+        ("secret", "is shop.secret, which is in network vault alone: give both services a network in common", False),
+        (
+            "secret.shop",
+            "is shop.secret, which is in network vault alone: give both services a network in common",
+            False,
+        ),
         ("idle:80", "idle1 on " + ALICE + " is starting, healthy (pulls its image)", False),
+        ("shop.db:5432", "a name has its stack last: call db.shop", False),
+        ("localhost:80", "is the task itself, not its node", False),
+        ("host.docker.internal:80", "host-gateway]' in shop.web", False),
+        ("web:8080", "tasks listen at 80: by name, call that port", True),
         ("example.org:443", "the node's own name servers are asked", True),
         ("10.211.0.6:5432", "the task alone knows", True),
         ("10.210.2.2:5432", "the task alone knows", True),
@@ -114,3 +122,13 @@ def test_a_task_that_is_to_stop_is_none_that_is_waited_for() -> None:
 def test_what_is_no_destination_is_told(written: str) -> None:
     with pytest.raises(ValueError, match="as in db:5432"):
         Destination.of(written)
+
+
+def test_a_call_to_a_sleeping_service_arrives() -> None:
+    web, _, _, idle = SERVICES
+    asleep = idle.model_copy(update={"spec": idle.spec.model_copy(update={"idle_s": 60})})
+    state = a_state(web, asleep, TASKS[web.id], *ADDRESSES, *SUBNETS)
+
+    steps = trace(state, observed_nodes(STATUSES), TASKS[web.id], Destination.of("idle"))
+
+    assert steps[-1].passes and "wakes" in steps[-1].says

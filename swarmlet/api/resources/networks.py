@@ -32,6 +32,9 @@ def network_members(state: ClusterState) -> list[NetworkMember]:
         service = stored.value
         address = state.address_of(id_) or ""
         for network, aliases in service.networks.items():
+            fixed = service.spec.fixed_addresses.get(network, "")
             names = list(dict.fromkeys((service.spec.name, *aliases)))
-            found[network].append(NetworkMember(network=network, service=id_, address=address, names=names))
+            found[network].append(
+                NetworkMember(network=network, service=id_, address=address, names=names, fixed_address=fixed)
+            )
     return [member for _, members in sorted(found.items()) for member in members]

@@ -89,6 +89,8 @@ class NetworkMember(Schema):
     """Its virtual one, the same in all its networks; empty where it has none (yet)."""
     names: list[str]
     """What others call it there."""
+    fixed_address: str = ""
+    """Its `ipv4_address` there."""
 
 
 class TraceStep(Schema):

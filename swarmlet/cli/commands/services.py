@@ -62,7 +62,7 @@ def networks() -> None:
     show_table(
         ApiClient.from_environment().get("/v1/networks", Listing[schema.NetworkMember]).items,
         "network service address names",
-        address=lambda member: member.address or "-",
+        address=lambda member: f"{member.address} {member.fixed_address}".strip() or "-",
         names=lambda member: " ".join(member.names),
     )
 

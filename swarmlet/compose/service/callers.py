@@ -24,7 +24,7 @@ def addresses(node: Node) -> str:
             remedy = f"write {ip_network(written, strict=False)}"
         except ValueError:
             remedy = "write some like 10.0.0.0/8 or 192.0.2.7"
-        raise refused(node, f"{shown(written)} are no addresses, {remedy}") from None
+        raise refused(node, f"{shown(written)} is no address or range, {remedy}") from None
 
 
 def _service(node: Node, reading: StackReading) -> str:

@@ -97,3 +97,7 @@ services: {{db: {{image: db, networks: {networks}}}}}
 networks: {{back: {{internal: true}}, front: null, shut: {{internal: true, name: vault}}}}
 """
     assert parse(text).spec.services["db"].isolated is is_isolated
+
+
+def test_nobody_is_told_to_remove_a_restriction_that_stands_in_the_wrong_place() -> None:
+    assert "move it below 'x-swarmlet'" in str(the_error(FILE.format(ours="", also="allow_from: [web]")))

@@ -58,7 +58,7 @@ def test_the_most_exact_rule_is_named_with_what_it_asks_and_who_answers() -> Non
         "asks: they are ann, and know the password",
         "asks: each asks 5 times a second at most, 9 times at once",
         "service: shop.api is asked at port 80 for 90 % of all clients",
-        "tasks: task a1 on b, reached by 127.0.0.1",
+        "tasks: task a1 on b, reached at 127.0.0.1",
         "port: whether anything listens at 80 there, the task alone knows",
         "service: shop.web is asked at port 80 for 10 % of all clients",
         "tasks: task w1, on the same node",
