@@ -98,7 +98,11 @@ class Container(NamedTuple):
             with _until_ended(self.pid):
                 stopping = thread.submit(_ask_engine, self.agent, f"containers/{self.id}/stop?timeout=0", "POST")
             ended_at = time.time()
-            stopping.result()
+            try:
+                stopping.result()
+            except ApiFailure as error:
+                if "refusing to clean up" not in str(error):  # its agent has started it again already
+                    raise
         return ended_at
 
     def again(self) -> "Container | None":
