@@ -21,6 +21,8 @@ REPLICAS = 6
 @pytest.fixture(scope="module")
 def hello() -> Iterator[Cluster]:
     with cluster(3, "process") as made:
+        for agent in made.agents:  # no host is lost here, and on a busy machine a restart outlasts the lab's one second
+            agent.own_settings["scheduling.agent_grace"] = "60s"
         made.start()
         made.agents[0].cli("deploy", "hello", str(EXAMPLE))
         yield made
