@@ -261,10 +261,12 @@ class Traffic:
 
     def _tell_roster(self, process: asyncio.StreamWriter, state: ClusterState, observed: ObservedState) -> None:
         if self.roster is not None:
-            told = self.roster(state, observed), self._is_certain
-            if self._told_names.get(ControlKind.ROSTER) != told:
-                write(process, ControlKind.ROSTER, *told)
-                self._told_names[ControlKind.ROSTER] = told
+            self._tell_if_new(process, ControlKind.ROSTER, self.roster(state, observed), self._is_certain)
+
+    def _tell_if_new(self, process: asyncio.StreamWriter, kind: ControlKind, *what: object) -> None:
+        if self._told_names.get(kind) != what:
+            write(process, kind, *what)
+            self._told_names[kind] = what
 
     def _tell_routes(self, process: asyncio.StreamWriter, revision: int, is_whole: bool) -> None:
         routes = {**self._table.routes, HERE: self._here}
@@ -293,10 +295,8 @@ class Traffic:
     def _tell_egress(self, process: asyncio.StreamWriter, state: ClusterState, observed: ObservedState) -> None:
         """Before the clients: a task that is known without its policy would be refused."""
         if state.level >= EGRESS_SINCE:
-            told = self._egress.update(state, observed, self._table, self.ingress_ports), self._is_certain
-            if self._told_names.get(ControlKind.EGRESS) != told:
-                write(process, ControlKind.EGRESS, *told)
-                self._told_names[ControlKind.EGRESS] = told
+            policy = self._egress.update(state, observed, self._table, self.ingress_ports)
+            self._tell_if_new(process, ControlKind.EGRESS, policy, self._is_certain)
 
     def _tell_names(self, process: asyncio.StreamWriter, stamp: Stamp) -> None:
         """Services first: clients are found among them."""
@@ -314,9 +314,7 @@ class Traffic:
         found = {
             each.name: each.address.host for each in sorted(nodes, key=lambda each: each.liveness is Liveness.ALIVE)
         }
-        if self._told_names.get(ControlKind.NODES) != (found,):
-            write(process, ControlKind.NODES, found)
-            self._told_names[ControlKind.NODES] = (found,)
+        self._tell_if_new(process, ControlKind.NODES, found)
 
     def _tell_nodes(self, process: asyncio.StreamWriter, nodes: Mapping[NodeId, ObservedNode]) -> None:
         before, self._nodes = self._nodes, nodes

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from swarmlet.traffic.egress.policy import ANY_NODE, OWN_NODE, EgressPolicy, OpenPort
 from swarmlet.traffic.names.directory import NamedService
+from swarmlet.traffic.names.fences import any_of, named_set
 from swarmlet.traffic.table import ANY_PORT, TCP, UDP
 
 
@@ -33,10 +34,10 @@ def egress_rules(
     for address, egress in known.items():
         asking.setdefault(egress.open_ports, []).append(address)
     lines = [
-        _set("tasks", "ipv4_addr", known),
-        _set("nodes", "ipv4_addr", policy.nodes),
-        _set("agent_ports", "inet_service", [*map(str, policy.agent_ports)]),
-        _set("fixed", "ipv4_addr . ipv4_addr", fixed),
+        named_set("tasks", "ipv4_addr", known),
+        named_set("nodes", "ipv4_addr", policy.nodes),
+        named_set("agent_ports", "inet_service", [*map(str, policy.agent_ports)]),
+        named_set("fixed", "ipv4_addr . ipv4_addr", fixed),
         "chain to_node {",
         "tcp flags & (syn | ack) != syn accept",
         "ct state established,related accept",
@@ -44,7 +45,7 @@ def egress_rules(
         'iif "lo" accept',
         "ip protocol icmp accept",
         *(f"{match} accept" for match in _matches(policy.public)),
-        *(f"ip saddr {_any_of(who)} {match} accept" for ports, who in asking.items() for match in _matches(ports)),
+        *(f"ip saddr {any_of(who)} {match} accept" for ports, who in asking.items() for match in _matches(ports)),
         "ip saddr != @tasks drop",
         "ip protocol tcp reject with tcp reset",
         "reject\n}",
@@ -75,7 +76,7 @@ def _matches(ports: Iterable[OpenPort]) -> Iterator[str]:
             protocols = [each.protocol] if each.protocol else [TCP, UDP]
             numbered.setdefault(host, set()).update(f"{protocol} . {each.port}" for protocol in protocols)
     for host, found in numbered.items():
-        yield f"{host} meta l4proto . th dport {_any_of(sorted(found))}"
+        yield f"{host} meta l4proto . th dport {any_of(sorted(found))}"
 
 
 def _redirects(fixed: Collection[str], subnet: str, ports: Mapping[str, int]) -> Iterator[str]:
@@ -87,14 +88,5 @@ def _redirects(fixed: Collection[str], subnet: str, ports: Mapping[str, int]) ->
             yield f"ip saddr . ip daddr @fixed meta l4proto {protocol} redirect to :{port}"
     yield "ip saddr . ip daddr @fixed drop"  # a stranger outside may have that address
     if subnet:
-        yield f"ip saddr {subnet} ip saddr != @tasks ip daddr {_any_of(fixed)} drop"
+        yield f"ip saddr {subnet} ip saddr != @tasks ip daddr {any_of(fixed)} drop"
     yield "}"
-
-
-def _set(name: str, kind: str, elements: Collection[str]) -> str:
-    listed = f"elements = {_any_of(elements)}" if elements else ""
-    return f"set {name} {{\ntype {kind};\n{listed}\n}}"
-
-
-def _any_of(elements: Iterable[str]) -> str:
-    return f"{{ {', '.join(elements)} }}"

@@ -54,12 +54,12 @@ def fences(
         for network in service.networks:
             members.setdefault(network, []).append(address)
     together = [found for _, found in sorted(members.items()) if len(found) > 1]
-    here = _any_of([*([subnet] if subnet else []), *map(str, sorted(others))])
+    here = any_of([*([subnet] if subnet else []), *map(str, sorted(others))])
     choosy = sorted(address for address, service in tasks.items() if service.id in callers)
     return "\n".join(
         [
-            _set("tasks", sorted(tasks)),
-            *(_set(f"network{number}", found) for number, found in enumerate(together)),
+            named_set("tasks", "ipv4_addr", sorted(tasks)),
+            *(named_set(f"network{number}", "ipv4_addr", found) for number, found in enumerate(together)),
             *(_on_bridge(here, choosy) if is_bridged else _on_host(here, tasks, ranges)),
             *(line for id_, named in sorted(callers.items()) for line in _narrowed(id_, named, tasks)),
             *(f"ip saddr @network{number} ip daddr @network{number} goto let_in" for number in range(len(together))),
@@ -78,7 +78,7 @@ def _on_bridge(here: str, choosy: Collection[str]) -> Iterator[str]:
     yield "chain let_in {"
     if choosy:
         way_back = "ip daddr . udp dport . ip saddr . udp sport"
-        yield f"ip protocol udp ip saddr {_any_of(choosy)} update @asked {{ {way_back} }}"
+        yield f"ip protocol udp ip saddr {any_of(choosy)} update @asked {{ {way_back} }}"
     yield "accept\n}"
     yield "chain passing {\ntype filter hook forward priority -200;"
     yield f"ip saddr != {here} accept"
@@ -91,14 +91,14 @@ def _on_host(here: str, tasks: Mapping[str, NamedService], ranges: Collection[st
     shut_in = sorted(address for address, service in tasks.items() if service.isolated)
     yield "chain shut_in {"
     if shut_in:
-        yield f"ip saddr {_any_of(shut_in)} drop"
+        yield f"ip saddr {any_of(shut_in)} drop"
     links = f"{SHUT_IN_LINKS}:00:00:00:00-{SHUT_IN_LINKS}:ff:ff:ff:ff"
     # Of this host's containers alone: a neighbour's or the router's link may begin like that by chance.
     yield f"ether saddr {links} ip saddr {here} ip saddr != @tasks drop\n}}"
     yield "chain entering {\ntype filter hook input priority -200;"
     yield "ct state established,related accept"
     if ranges:
-        yield f"ct status dnat ct original ip daddr {_any_of(ranges)} accept"
+        yield f"ct status dnat ct original ip daddr {any_of(ranges)} accept"
     yield "jump shut_in\n}"
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
@@ -116,7 +116,7 @@ def _narrowed(id_: ServiceId, callers: Iterable[AllowedCaller], tasks: Mapping[s
     called = {address: service for address, service in tasks.items() if service.id == id_}
     if not called:
         return
-    to = f"ip daddr {_any_of(sorted(called))}"
+    to = f"ip daddr {any_of(sorted(called))}"
     service = next(iter(called.values()))
     for caller in callers:
         known = sorted(
@@ -125,16 +125,18 @@ def _narrowed(id_: ServiceId, callers: Iterable[AllowedCaller], tasks: Mapping[s
             if Directory.may_reach(client, service) and is_one(caller, IPv4Address(address), client)
         )
         if known:
-            ports = f"th dport {_any_of(map(str, caller.ports))}" if caller.ports else ""
-            yield f"{to} ip saddr {_any_of(known)} {ports} goto let_in"
+            ports = f"th dport {any_of(map(str, caller.ports))}" if caller.ports else ""
+            yield f"{to} ip saddr {any_of(known)} {ports} goto let_in"
     yield f"{to} tcp flags & (syn | ack) == syn drop"
     yield f"{to} ip protocol != tcp drop"
 
 
-def _set(name: str, addresses: Collection[str]) -> str:
-    elements = f"elements = {_any_of(addresses)}" if addresses else ""
-    return f"set {name} {{\ntype ipv4_addr;\n{elements}\n}}"
+def named_set(name: str, kind: str, elements: Collection[str]) -> str:
+    """Its declaration in a table of nftables. `kind`: the type of its elements."""
+    listed = f"elements = {any_of(elements)}" if elements else ""
+    return f"set {name} {{\ntype {kind};\n{listed}\n}}"
 
 
-def _any_of(addresses: Iterable[str]) -> str:
-    return f"{{ {', '.join(addresses)} }}"
+def any_of(elements: Iterable[str]) -> str:
+    """An anonymous set of nftables."""
+    return f"{{ {', '.join(elements)} }}"
