@@ -68,6 +68,7 @@ from swarmlet.node.watchdog import Watchdog
 from swarmlet.runtime.interface import ENGINES_CHOICE, ContainerNetwork, Runtime
 from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.security.keyring import KeyRing, load_or_make_ring
+from swarmlet.security.node_key import NodeKey
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.security.seal import DatagramSealer
 from swarmlet.security.vault import Vault
@@ -102,6 +103,7 @@ class Agent:
         rng = SystemRandom()
         self.config, self.data = config, data
         self.node_id = data.node_id
+        self.key = NodeKey.load_or_make(data.path)
         self.peers = KnownPeers(data, config.join)
         now = asyncio.get_running_loop().time()
         virtual, self._names_problem = virtual_addresses(config), ""

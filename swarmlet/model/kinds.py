@@ -19,6 +19,7 @@ from msgspec import Struct
 from swarmlet.model import objects
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.frozen import Frozen
+from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, Trust
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
 from swarmlet.model.releases.versions import LEVEL_OF_THE_SILENT
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, Rollout
@@ -125,6 +126,8 @@ KINDS: Mapping[str, Kind] = {
         Kind(AUTOSCALING, Autoscaling, owners=(OF_AUTOSCALED,)),
         Kind(JOBS, Job, owners=(OF_JOB,)),
         Kind(JOB_RUNS, JobRun, owners=(OF_JOB,)),
+        Kind(TRUST, Trust, since=8),
+        Kind(IDENTITIES, NodeIdentity, since=8, of_nodes=True),
         Kind(DATA_KEYS, DataKey, since=6),
         Kind(CERTIFICATES, Certificate, sealed="private_key", since=6),
         Kind(ORDERS, CertificateOrder, sealed="private_key", since=6),

@@ -50,7 +50,7 @@ API_VERSION: Final = "v1"
 
 LEVEL_OF_THE_SILENT: Final = 1
 """Of members that have said nothing of levels yet."""
-LEVEL: Final = 7
+LEVEL: Final = 8
 """What this release understands."""
 
 

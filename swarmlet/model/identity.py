@@ -1,0 +1,48 @@
+"""Who the nodes are: their public keys and roles, and by what the cluster recognises its members."""
+
+from enum import StrEnum
+
+from swarmlet.model.frozen import Frozen, Stored
+from swarmlet.model.ids import NodeId
+
+IDENTITIES, TRUST = "identities/", "trust/"
+
+
+class NodeRole(StrEnum):
+    NODE = "node"
+    """A worker: it runs tasks and carries traffic."""
+    VOTER = "voter"
+    """It may also vote, lead, write desired state and open the cluster's secrets, whether or not it votes now."""
+
+
+class PublicKeys(Frozen):
+    """Of one node, in base64. Their private halves never leave it (`security.node_key`)."""
+
+    signing: str
+    """ECDSA P-256, as a compressed point. It is also the key of the node's certificate."""
+    wrapping: str
+    """X25519."""
+
+
+class NodeIdentity(Stored, key=IDENTITIES + "{node}"):
+    node: NodeId
+    name: str
+    role: NodeRole
+    keys: PublicKeys
+    is_removed: bool = False
+    """The record stays, so that everybody goes on refusing the node."""
+
+
+class TrustStage(StrEnum):
+    CLUSTER_KEY = "cluster-key"
+    """Whoever has the shared key is a member with all rights."""
+    CHANGING = "changing"
+    """Nodes are getting identities and certificates; the shared key still counts."""
+    CERTIFICATES = "certificates"
+    """A member is a node with an identity and a certificate of the cluster's authority."""
+
+
+class Trust(Stored, key=TRUST + "cluster"):
+    """Without this object the stage is `CLUSTER_KEY`. The stage never goes back."""
+
+    stage: TrustStage
