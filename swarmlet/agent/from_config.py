@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from random import SystemRandom
 
@@ -20,6 +21,7 @@ from swarmlet.model.spec import Resources
 from swarmlet.raft.settings import RaftSettings
 from swarmlet.runtime.interface import Runtime
 from swarmlet.security.vault import Vault
+from swarmlet.traffic.names.host_networks import ROUTES, network_within
 
 log = structlog.get_logger()
 
@@ -96,3 +98,30 @@ def offered(config: Config) -> Resources:
         cpus=config.resources.cpus or float(len(os.sched_getaffinity(0))),
         memory_bytes=config.resources.memory or int(meminfo["MemTotal"].split()[0]) * 1024,
     )
+
+
+@dataclass(frozen=True, slots=True)
+class AddressRanges:
+    """The ranges that this host can use for services and for tasks. An unusable one is empty; `problem` says why."""
+
+    virtual: str = ""
+    tasks: str = ""
+    problem: str = ""
+
+
+def address_ranges(config: Config) -> AddressRanges:
+    virtual, tasks = virtual_addresses(config), config.proxy.task_addresses
+    if not virtual:
+        return AddressRanges()
+    if own := network_within(virtual, ROUTES.read_text()):
+        return AddressRanges(
+            problem=f"services have no names on this node: proxy.virtual_addresses ({virtual}) overlaps a network of "
+            f"this host ({own}), choose another range on all nodes"
+        )
+    if tasks and (own := network_within(tasks, ROUTES.read_text())):
+        return AddressRanges(
+            virtual,
+            problem=f"tasks here have no addresses that other nodes know: proxy.task_addresses ({tasks}) "
+            f"overlaps a network of this host ({own}), choose another range on all nodes",
+        )
+    return AddressRanges(virtual, tasks)

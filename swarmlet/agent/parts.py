@@ -1,6 +1,6 @@
 """The one place where all of it is wired together: the parts of an agent, what each hears of the others, their order.
 
-Nothing is decided here.
+Nothing is decided here. Parts that belong together are wired in the modules named `*_parts`.
 """
 
 import asyncio
@@ -15,29 +15,31 @@ import structlog
 
 import swarmlet
 from swarmlet import interpreter
-from swarmlet.agent.facts import Facts, keep_address, tell_problems
-from swarmlet.agent.from_config import gossip_settings, open_runtime, ordering_of, raft_settings, virtual_addresses
-from swarmlet.agent.peer_calls import TaskCalls, TrafficCalls, may_ask
+from swarmlet.agent.facts import keep_address, tell_problems
+from swarmlet.agent.from_config import (
+    address_ranges,
+    gossip_settings,
+    open_runtime,
+    ordering_of,
+    raft_settings,
+)
+from swarmlet.agent.node_parts import NodeParts
+from swarmlet.agent.peer_calls import may_ask
 from swarmlet.agent.peers import KnownPeers
-from swarmlet.agent.process_names import ProcessNames
+from swarmlet.agent.traffic_parts import TrafficParts
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app, serve
 from swarmlet.config import Config, advertised_address
 from swarmlet.connection_budget import ConnectionBudget
-from swarmlet.controllers.addresses import without_subnet
 from swarmlet.controllers.certificates.problems import problems_of_certificates
 from swarmlet.controllers.nodes import feature_level
 from swarmlet.controllers.outcome import ControllerSettings
-from swarmlet.controllers.scaling.autoscale import autoscaled_on
-from swarmlet.controllers.scaling.sleep import is_woken
 from swarmlet.controllers.voters import VoterSettings
 from swarmlet.counting import counters_of
-from swarmlet.drivers.canaries import CanaryReporter
 from swarmlet.drivers.certificates.host import HostCertificates
 from swarmlet.drivers.certificates.imports import CertificateFilesLoop, Imports
 from swarmlet.drivers.certificates.leader import CertificateKeeper
 from swarmlet.drivers.certificates.records import AgreedRecords
-from swarmlet.drivers.exclusive_leases import ExclusiveLeases
 from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
 from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.memberlist import Memberlist
@@ -49,47 +51,23 @@ from swarmlet.drivers.raft.log_positions import LogPositionCalls
 from swarmlet.drivers.raft.state_guard import StateGuard
 from swarmlet.drivers.raft.state_refresh import StateRefresh
 from swarmlet.drivers.raft.state_transfer import StateTransfer
-from swarmlet.drivers.sleepers import Sleepers
 from swarmlet.drivers.voter_clocks import VoterClocks
 from swarmlet.drivers.waiting import listening, wait_at_most
-from swarmlet.errors import SwarmletError
 from swarmlet.gossip.core import Gossip
 from swarmlet.gossip.messages import Member
-from swarmlet.model.ids import NodeId, ServiceId, TaskId
-from swarmlet.model.kinds import KINDS
-from swarmlet.model.objects import ADDRESSES
-from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, USES_KEY, Address
-from swarmlet.model.subnets import own_subnet
-from swarmlet.node.host_news import HostPortsLoop, ImageCacheLoop, given_ports
-from swarmlet.node.loop import NodeLoop
-from swarmlet.node.settings import NodeSettings
-from swarmlet.node.usage.loop import UsageLoop
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Address
 from swarmlet.node.watchdog import Watchdog
-from swarmlet.runtime.interface import ENGINES_CHOICE, ContainerNetwork, Runtime
-from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
+from swarmlet.runtime.interface import Runtime
 from swarmlet.security.keyring import KeyRing, load_or_make_ring
 from swarmlet.security.node_key import NodeKey
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.security.seal import DatagramSealer
 from swarmlet.security.vault import Vault
 from swarmlet.storage import DataDirectory, RaftStorage, finish_setting_aside
-from swarmlet.traffic.egress.policy import EGRESS_SINCE
-from swarmlet.traffic.feeder import Traffic
-from swarmlet.traffic.links.offers import roster_of
-from swarmlet.traffic.messages import Setup, version_of
-from swarmlet.traffic.names.fences import SHUT_IN_LINKS
-from swarmlet.traffic.names.host_networks import ROUTES, network_within
-from swarmlet.traffic.names.kernel import name_server_of
-from swarmlet.traffic.relay import RelayServer
-from swarmlet.traffic.vip.binding import KernelBinding
-from swarmlet.traffic.vip.calls import VipCalls, keep_voters_connected
-from swarmlet.traffic.vip.keeper import VipKeeper, why_ineligible
 from swarmlet.transport import PeerNetwork
 from swarmlet.transport.datagrams import DatagramEndpoint
 
-LEADER_RETRY_S = 0.2
-HEARD_WITHIN_S = 5.0
-"""What this node says of its tasks, by the others."""
 HANDOVER_S = 1.0
 """A leader that stops waits so long for another one to take over."""
 
@@ -106,22 +84,7 @@ class Agent:
         self.key = NodeKey.load_or_make(data.path)
         self.peers = KnownPeers(data, config.join)
         now = asyncio.get_running_loop().time()
-        virtual, self._names_problem = virtual_addresses(config), ""
-        if virtual and (own := network_within(virtual, ROUTES.read_text())):
-            self._names_problem = (
-                f"services have no names on this node: proxy.virtual_addresses ({virtual}) overlaps a network of this "
-                f"host ({own}), choose another range on all nodes"
-            )
-            virtual = ""
-        self._containers = config.proxy.task_addresses if virtual else ""
-        if self._containers and (own := network_within(self._containers, ROUTES.read_text())):
-            self._names_problem = (
-                f"tasks here have no addresses that other nodes know: proxy.task_addresses ({self._containers}) "
-                f"overlaps a network of this host ({own}), choose another range on all nodes"
-            )
-            self._containers = ""
-        self._names_at = name_server_of(virtual) if virtual else ""
-        """Where tasks ask for names."""
+        ranges = address_ranges(config)
         self._credentials = PeerCredentials(ring, self.node_id)
         self._sealer = DatagramSealer(ring, config.cluster, now)
         descriptors = interpreter.raise_descriptor_limit()
@@ -170,28 +133,7 @@ class Agent:
         self.state_refresh = StateRefresh(self.consensus, transfer)
         self.deaths = DeathQuorum(self.consensus, self.membership, self.network)
         self.hosts = HostProbes(self.membership, config.scheduling.agent_grace, lambda: self.consensus.votes)
-        self.node_loop = NodeLoop(
-            self.node_id,
-            config.name,
-            runtime,
-            self.membership.publish_task,
-            settings=NodeSettings(drain_s=config.proxy.drain_s, has_names=bool(virtual)),
-            devices=config.resources.named_devices,
-            network=self._network_of,
-            is_proven=lambda task: is_woken(self.consensus.replica.state, task),
-        )
-        self.facts = Facts(config, self.consensus, self.membership)
-        self.image_cache = ImageCacheLoop(runtime, lambda: self.node_loop.changes, self.facts.take_cache)
-        self.usage = UsageLoop(
-            runtime,
-            self.node_loop.statuses,
-            lambda: autoscaled_on(self.node_id, self.consensus.replica.state),
-            lambda: len(self.membership.members()),
-            partial(self.membership.publish, USAGE_KEY),
-        )
-        self.exclusive = ExclusiveLeases(
-            self.consensus, self.network, self.node_loop, LeaseFiles(data.path / LEASES_DIR)
-        )
+        self.node = NodeParts(config, data, ranges, runtime, self.network, self.membership, self.consensus)
         clocks = VoterClocks(self.consensus, self.network)
         self.leadership = Leadership(
             self.consensus,
@@ -203,40 +145,15 @@ class Agent:
             ControllerSettings(
                 agent_grace_s=config.scheduling.agent_grace,
                 rebalance=config.scheduling.rebalance == "gentle",
-                virtual_addresses=virtual,
-                task_addresses=config.proxy.task_addresses if virtual else "",
+                virtual_addresses=ranges.virtual,
+                task_addresses=config.proxy.task_addresses if ranges.virtual else "",
             ),
-            self.exclusive.leases,
+            self.node.exclusive.leases,
         )
-        relays = Address(config.address.host, config.address.port + 1)
-        self.traffic = Traffic(
-            data.path,
-            Setup(
-                version_of(swarmlet.__version__),
-                self.node_id,
-                config.proxy.listen_address,
-                relays,
-                config.scheduling.agent_grace,
-                descriptors,
-                config.proxy.cores,
-                virtual,
-                self._containers,
-                config.proxy.direct,
-                config.proxy.unencrypted_networks,
-                config.ingress.http_port if config.takes_ingress else 0,
-                config.ingress.https_port if config.takes_ingress else 0,
-                config.ingress.trusted_proxies,
-                config.ingress.access_log,
-                has_envoy=config.ingress.engine == "envoy",
-            ),
-            self._credentials,
-            lambda: self.keyring.ring.ids,
-            lambda: self.storage.lineage,
+        self.proxy = TrafficParts(
+            config, self.node, self._credentials, self.keyring, self.storage, descriptors, self._budget
         )
-        self.traffic.ingress_ports = config.ingress.ports
-        self.process_names = ProcessNames(config, runtime, self.traffic, self.consensus)
-        if config.proxy.direct and self._containers:
-            self.traffic.roster = partial(roster_of, self.node_id, self._containers, lambda: self.keyring.ring.primary)
+        self.traffic = self.proxy.traffic
         vault = Vault(lambda: self.keyring.ring)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now
@@ -246,30 +163,8 @@ class Agent:
         self.imports = Imports(AgreedRecords(self.consensus), vault)
         files = [(each.cert, each.key) for each in config.ingress.certificates]
         self.certificate_files = CertificateFilesLoop(files, self.imports)
-        self._old_relays = RelayServer(self._task_endpoint, self._budget)
-        """Of nodes of the release before, and of those whom a firewall keeps from the traffic process's own port."""
-        self.network.on_relay(self._old_relays)
-        self.host_ports = HostPortsLoop(
-            (*range(config.address.port, relays.port + 3), config.api.listen.port),
-            lambda: given_ports(self.consensus.replica.state, self.node_id, config.ingress.ports),
-            partial(self.membership.publish, HOST_PORTS_KEY),
-        )
-        self.sleepers = Sleepers(self.consensus, partial(self.membership.publish, USES_KEY))
-        self.traffic.on_rules_mended = self.node_loop.check_network
-        self.traffic.on_use = self.sleepers.used
-        self.canaries = CanaryReporter(
-            self.traffic.poll_canaries, self.membership.publish_canary, lambda: len(self.membership.members())
-        )
-        self.traffic.on_counted = self.canaries.add
-        vip_calls = VipCalls(self.consensus, self.network)
-        self.vips = [
-            VipKeeper(address, KernelBinding(address), vip_calls, self._why_no_vip, self.facts.take_vip)
-            for address in (config.ingress.vip if config.takes_ingress else ())
-        ]
         self.watchdog = Watchdog(is_urgent=lambda: self.consensus.votes)
         self._open_api: Callable[[], None] = lambda: None
-        self.task_calls = TaskCalls(self.node_id, self.node_loop, self.network)
-        self.traffic_calls = TrafficCalls(self.node_id, self.traffic, self.network)
 
     @classmethod
     @asynccontextmanager
@@ -284,8 +179,8 @@ class Agent:
             await agent.network.start()
             stack.push_async_callback(agent.network.close)
             await stack.enter_async_context(agent.datagrams)
-            stack.push_async_callback(agent._old_relays.close)
-            stack.push_async_callback(agent.sleepers.close)
+            stack.push_async_callback(agent.proxy.old_relays.close)
+            stack.push_async_callback(agent.proxy.sleepers.close)
             app = make_app(agent.peer(), token, agent.counters)
             api = serve(app, config.api.listen, config.api.unix, agent._budget.api)
             agent._open_api = await stack.enter_async_context(api)
@@ -301,9 +196,9 @@ class Agent:
             membership=self.membership,
             log_positions=self.log_positions,
             rotation=self.rotation,
-            logs=self.task_calls.logs,
-            retry=self.task_calls.retry,
-            traffic=self.traffic_calls.show,
+            logs=self.node.calls.logs,
+            retry=self.node.calls.retry,
+            traffic=self.proxy.calls.show,
             imports=self.imports,
             problems=self._problems,
             served=lambda: self.traffic.served,
@@ -321,8 +216,8 @@ class Agent:
             await self.consensus.bootstrap()
         await self.twins.check(self.data.last_address())
         await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
-        self.facts.publish()
-        await asyncio.to_thread(self.exclusive.adopt)
+        self.node.facts.publish()
+        await asyncio.to_thread(self.node.exclusive.adopt)
         self.membership.join(self.peers.all())
         parts: tuple[Coroutine[Any, Any, None], ...] = (
             self.consensus.run(),
@@ -335,31 +230,18 @@ class Agent:
             self.leadership.run(),
             self.state_guard.run(),
             self.state_refresh.run(),
-            self.node_loop.run(),
-            self.exclusive.run(),
-            *(vip.run() for vip in self.vips),
-            *([keep_voters_connected(self.consensus, self.network)] if self.config.ingress.vip else ()),
+            *self.node.loops(self.traffic),
+            *self.proxy.loops(),
             self.certificates.run(),
             self.certificate_files.run(),
-            self.usage.run(),
-            self.canaries.run(lambda: self.consensus.replica.state, self.consensus.replica.changed),
-            self.image_cache.run(),
-            self._feed_node_loop(),
-            self.process_names.run(),
-            self.traffic.run(
-                lambda: self.consensus.replica.state,
-                self.membership.observed,
-                self.node_loop.statuses,
-                self.consensus.replica.changed,
-                self.membership.changed,
-            ),
             self._feed_membership(),
-            self.facts.run(),
             keep_address(self.config, self.membership, self.data),
             tell_problems(
-                (self.node_loop, self.formation, self.process_names), self.traffic, self.consensus, self.membership
+                (self.node.loop, self.formation, self.proxy.process_names),
+                self.traffic,
+                self.consensus,
+                self.membership,
             ),
-            self.host_ports.run(),
             interpreter.give_memory_back(),
             self.peers.run(self.membership, self.consensus, self.network),
         )
@@ -371,10 +253,10 @@ class Agent:
             self._open_api()
             await stop.wait()
             log.info("agent_stopping", node=self.node_id)
-            await asyncio.gather(*(vip.stop() for vip in self.vips))
+            await asyncio.gather(*(vip.stop() for vip in self.proxy.vips))
             await self._hand_over()
             self.membership.leave()
-            await self._old_relays.drain(self.config.proxy.drain_s)
+            await self.proxy.old_relays.drain(self.config.proxy.drain_s)
             for task in running:
                 task.cancel()
 
@@ -387,42 +269,6 @@ class Agent:
                 await wait_at_most(changed, HANDOVER_S)
 
     # What one part hears of another
-
-    async def _feed_node_loop(self) -> None:
-        """This node's assignments, once it is certain that they are not an old copy: before that nothing is stopped."""
-        while True:
-            try:
-                await self.consensus.barrier()
-                self.traffic.be_certain()
-                break
-            except SwarmletError as error:
-                log.info("waiting_for_a_leader", error=str(error))
-                await asyncio.sleep(LEADER_RETRY_S)
-        if self._containers:
-            await self.traffic.wait_for_fences()
-        is_first = True
-        with listening(self.consensus.replica.changed) as changed:
-            while True:
-                changed.clear()
-                state = self.consensus.replica.state
-                self.node_loop.desired(state.tasks_on(self.node_id), state.unreadable_tasks())
-                if is_first:
-                    is_first = False
-                    asyncio.get_running_loop().call_later(HEARD_WITHIN_S, self.facts.has_told_of_tasks)
-                await changed.wait()
-
-    def _network_of(self, service: ServiceId) -> ContainerNetwork:
-        state = self.consensus.replica.state
-        if not self._names_at or state.level < KINDS[ADDRESSES].since:
-            return ENGINES_CHOICE  # an older agent may come back here
-        stored = state.services.get(service)
-        links = SHUT_IN_LINKS if stored is not None and stored.value.spec.isolated else ""
-        subnet = own_subnet(state, self.node_id, self._containers)
-        return ContainerNetwork(self._names_at, subnet, links, forwards_dns=state.level >= EGRESS_SINCE)
-
-    def _why_no_vip(self, address: str) -> str:
-        state, observed = self.consensus.replica.state, self.membership.observed()
-        return why_ineligible(address, self.node_id, state, observed) or self.traffic.why_no_ingress()
 
     async def _feed_membership(self) -> None:
         with listening(self.consensus.replica.changed) as changed:
@@ -440,24 +286,12 @@ class Agent:
     def _address_of(self, node: NodeId) -> Address | None:
         return self.membership.address(node) or self.peers.address(node)
 
-    def _task_endpoint(self, task: TaskId, target_port: int, _protocol: str) -> Address | None:
-        status = self.node_loop.statuses().get(task)
-        if status is None:
-            return None
-        for endpoint in status.endpoints:
-            if endpoint.target_port == target_port:
-                return Address(endpoint.host, endpoint.port)
-        return Address(status.address, target_port) if status.address and status.ready else None
-
     # What people see
 
     def _problems(self) -> list[str]:
-        problems = [*self.node_loop.problems(), *self.traffic.problems(), *self.state_guard.problems()]
-        problems += [self._names_problem] if self._names_problem else []
-        problems += without_subnet(self.consensus.replica.state, self.node_id, self._containers)
+        problems = [*self.node.problems(), *self.proxy.problems(), *self.state_guard.problems()]
         problems += self._budget.problems(asyncio.get_running_loop().time())
-        problems += [problem for vip in self.vips for problem in vip.problems()]
-        problems += [*self.process_names.problems(), *self.consensus.problems()]
+        problems += self.consensus.problems()
         problems += self.consensus.replica.problems()
         problems += feature_level.problems(self.consensus.replica.state, self.membership.observed())
         if (filling := self.consensus.quota.problem(self.consensus.store)) is not None:
@@ -485,8 +319,8 @@ class Agent:
             "deaths": {"opinions_malformed": self.deaths.malformed},
             "storage": self.consensus.counters,
             "state": self.state_guard.counters,
-            "exclusive": self.exclusive.counters,
+            "exclusive": self.node.exclusive.counters,
             "proxy": self.traffic.counters,
-            "node": self.node_loop.counters,
+            "node": self.node.loop.counters,
             "watchdog": {"event_loop_stalls": self.watchdog.stalls},
         }

@@ -1,0 +1,145 @@
+"""The parts of an agent that run this node's tasks and report on them, wired together."""
+
+import asyncio
+from collections.abc import Coroutine
+from functools import partial
+from typing import Any
+
+import structlog
+
+from swarmlet.agent.facts import Facts
+from swarmlet.agent.from_config import (
+    AddressRanges,
+)
+from swarmlet.agent.peer_calls import TaskCalls
+from swarmlet.config import Config
+from swarmlet.controllers.addresses import without_subnet
+from swarmlet.controllers.scaling.autoscale import autoscaled_on
+from swarmlet.controllers.scaling.sleep import is_woken
+from swarmlet.drivers.exclusive_leases import ExclusiveLeases
+from swarmlet.drivers.gossip.memberlist import Memberlist
+from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.drivers.waiting import listening
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.kinds import KINDS
+from swarmlet.model.objects import ADDRESSES
+from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, Address
+from swarmlet.model.subnets import own_subnet
+from swarmlet.node.host_news import HostPortsLoop, ImageCacheLoop, given_ports
+from swarmlet.node.loop import NodeLoop
+from swarmlet.node.settings import NodeSettings
+from swarmlet.node.usage.loop import UsageLoop
+from swarmlet.runtime.interface import ENGINES_CHOICE, ContainerNetwork, Runtime
+from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
+from swarmlet.storage import DataDirectory
+from swarmlet.traffic.egress.policy import EGRESS_SINCE
+from swarmlet.traffic.feeder import Traffic
+from swarmlet.traffic.names.fences import SHUT_IN_LINKS
+from swarmlet.traffic.names.kernel import name_server_of
+from swarmlet.transport import PeerNetwork
+
+LEADER_RETRY_S = 0.2
+HEARD_WITHIN_S = 5.0
+"""What this node says of its tasks, by the others."""
+
+log = structlog.get_logger()
+
+
+class NodeParts:
+    def __init__(
+        self,
+        config: Config,
+        data: DataDirectory,
+        ranges: AddressRanges,
+        runtime: Runtime,
+        network: PeerNetwork,
+        membership: Memberlist,
+        consensus: Consensus,
+    ) -> None:
+        self.node_id, self.data, self.ranges, self.runtime = data.node_id, data, ranges, runtime
+        self.network, self.membership, self.consensus = network, membership, consensus
+        self.loop = NodeLoop(
+            self.node_id,
+            config.name,
+            runtime,
+            membership.publish_task,
+            settings=NodeSettings(drain_s=config.proxy.drain_s, has_names=bool(ranges.virtual)),
+            devices=config.resources.named_devices,
+            network=self._network_of,
+            is_proven=lambda task: is_woken(consensus.replica.state, task),
+        )
+        self.facts = Facts(config, consensus, membership)
+        self.image_cache = ImageCacheLoop(runtime, lambda: self.loop.changes, self.facts.take_cache)
+        self.usage = UsageLoop(
+            runtime,
+            self.loop.statuses,
+            lambda: autoscaled_on(self.node_id, consensus.replica.state),
+            lambda: len(membership.members()),
+            partial(membership.publish, USAGE_KEY),
+        )
+        self.exclusive = ExclusiveLeases(consensus, network, self.loop, LeaseFiles(data.path / LEASES_DIR))
+        self.host_ports = HostPortsLoop(
+            (*range(config.address.port, config.address.port + 4), config.api.listen.port),
+            lambda: given_ports(consensus.replica.state, self.node_id, config.ingress.ports),
+            partial(membership.publish, HOST_PORTS_KEY),
+        )
+        self.calls = TaskCalls(self.node_id, self.loop, network)
+
+    def loops(self, traffic: Traffic) -> list[Coroutine[Any, Any, None]]:
+        return [
+            self.loop.run(),
+            self.exclusive.run(),
+            self.usage.run(),
+            self.image_cache.run(),
+            self._feed_loop(traffic),
+            self.facts.run(),
+            self.host_ports.run(),
+        ]
+
+    def problems(self) -> list[str]:
+        problems = [*self.loop.problems(), *([self.ranges.problem] if self.ranges.problem else [])]
+        return [*problems, *without_subnet(self.consensus.replica.state, self.node_id, self.ranges.tasks)]
+
+    def task_endpoint(self, task: TaskId, target_port: int, _protocol: str) -> Address | None:
+        status = self.loop.statuses().get(task)
+        if status is None:
+            return None
+        for endpoint in status.endpoints:
+            if endpoint.target_port == target_port:
+                return Address(endpoint.host, endpoint.port)
+        return Address(status.address, target_port) if status.address and status.ready else None
+
+    async def _feed_loop(self, traffic: Traffic) -> None:
+        """This node's assignments, once it is certain that they are not an old copy: before that nothing is stopped."""
+        while True:
+            try:
+                await self.consensus.barrier()
+                traffic.be_certain()
+                break
+            except SwarmletError as error:
+                log.info("waiting_for_a_leader", error=str(error))
+                await asyncio.sleep(LEADER_RETRY_S)
+        if self.ranges.tasks:
+            await traffic.wait_for_fences()
+        is_first = True
+        with listening(self.consensus.replica.changed) as changed:
+            while True:
+                changed.clear()
+                state = self.consensus.replica.state
+                self.loop.desired(state.tasks_on(self.node_id), state.unreadable_tasks())
+                if is_first:
+                    is_first = False
+                    asyncio.get_running_loop().call_later(HEARD_WITHIN_S, self.facts.has_told_of_tasks)
+                await changed.wait()
+
+    def _network_of(self, service: ServiceId) -> ContainerNetwork:
+        state = self.consensus.replica.state
+        if not self.ranges.virtual or state.level < KINDS[ADDRESSES].since:
+            return ENGINES_CHOICE  # an older agent may come back here
+        stored = state.services.get(service)
+        links = SHUT_IN_LINKS if stored is not None and stored.value.spec.isolated else ""
+        subnet = own_subnet(state, self.node_id, self.ranges.tasks)
+        return ContainerNetwork(
+            name_server_of(self.ranges.virtual), subnet, links, forwards_dns=state.level >= EGRESS_SINCE
+        )

@@ -1,0 +1,109 @@
+"""The parts of an agent that carry traffic, wired together: the traffic process, names, relays, virtual IPs."""
+
+from collections.abc import Coroutine
+from functools import partial
+from typing import Any
+
+import swarmlet
+from swarmlet.agent.node_parts import NodeParts
+from swarmlet.agent.peer_calls import TrafficCalls
+from swarmlet.agent.process_names import ProcessNames
+from swarmlet.config import Config
+from swarmlet.connection_budget import ConnectionBudget
+from swarmlet.drivers.canaries import CanaryReporter
+from swarmlet.drivers.keyring import Keyring
+from swarmlet.drivers.sleepers import Sleepers
+from swarmlet.model.observed import USES_KEY, Address
+from swarmlet.security.peer_certificates import PeerCredentials
+from swarmlet.storage import RaftStorage
+from swarmlet.traffic.feeder import Traffic
+from swarmlet.traffic.links.offers import roster_of
+from swarmlet.traffic.messages import Setup, version_of
+from swarmlet.traffic.relay import RelayServer
+from swarmlet.traffic.vip.binding import KernelBinding
+from swarmlet.traffic.vip.calls import VipCalls, keep_voters_connected
+from swarmlet.traffic.vip.keeper import VipKeeper, why_ineligible
+
+
+class TrafficParts:
+    def __init__(
+        self,
+        config: Config,
+        node: NodeParts,
+        credentials: PeerCredentials,
+        keyring: Keyring,
+        storage: RaftStorage,
+        descriptors: int,
+        budget: ConnectionBudget,
+    ) -> None:
+        self._config, self._node = config, node
+        network, membership, consensus = node.network, node.membership, node.consensus
+        relays = Address(config.address.host, config.address.port + 1)
+        self.traffic = Traffic(
+            node.data.path,
+            Setup(
+                version_of(swarmlet.__version__),
+                node.node_id,
+                config.proxy.listen_address,
+                relays,
+                config.scheduling.agent_grace,
+                descriptors,
+                config.proxy.cores,
+                node.ranges.virtual,
+                node.ranges.tasks,
+                config.proxy.direct,
+                config.proxy.unencrypted_networks,
+                config.ingress.http_port if config.takes_ingress else 0,
+                config.ingress.https_port if config.takes_ingress else 0,
+                config.ingress.trusted_proxies,
+                config.ingress.access_log,
+                has_envoy=config.ingress.engine == "envoy",
+            ),
+            credentials,
+            lambda: keyring.ring.ids,
+            lambda: storage.lineage,
+        )
+        self.traffic.ingress_ports = config.ingress.ports
+        self.process_names = ProcessNames(config, node.runtime, self.traffic, consensus)
+        if config.proxy.direct and node.ranges.tasks:
+            self.traffic.roster = partial(roster_of, node.node_id, node.ranges.tasks, lambda: keyring.ring.primary)
+        self.old_relays = RelayServer(node.task_endpoint, budget)
+        """Of nodes of the release before, and of those whom a firewall keeps from the traffic process's own port."""
+        network.on_relay(self.old_relays)
+        self.sleepers = Sleepers(consensus, partial(membership.publish, USES_KEY))
+        self.traffic.on_rules_mended = node.loop.check_network
+        self.traffic.on_use = self.sleepers.used
+        self.canaries = CanaryReporter(
+            self.traffic.poll_canaries, membership.publish_canary, lambda: len(membership.members())
+        )
+        self.traffic.on_counted = self.canaries.add
+        vip_calls = VipCalls(consensus, network)
+        self.vips = [
+            VipKeeper(address, KernelBinding(address), vip_calls, self._why_no_vip, node.facts.take_vip)
+            for address in (config.ingress.vip if config.takes_ingress else ())
+        ]
+        self.calls = TrafficCalls(node.node_id, self.traffic, network)
+
+    def loops(self) -> list[Coroutine[Any, Any, None]]:
+        node, consensus, membership = self._node, self._node.consensus, self._node.membership
+        return [
+            *(vip.run() for vip in self.vips),
+            *([keep_voters_connected(consensus, node.network)] if self._config.ingress.vip else ()),
+            self.canaries.run(lambda: consensus.replica.state, consensus.replica.changed),
+            self.process_names.run(),
+            self.traffic.run(
+                lambda: consensus.replica.state,
+                membership.observed,
+                node.loop.statuses,
+                consensus.replica.changed,
+                membership.changed,
+            ),
+        ]
+
+    def problems(self) -> list[str]:
+        of_vips = [problem for vip in self.vips for problem in vip.problems()]
+        return [*self.traffic.problems(), *of_vips, *self.process_names.problems()]
+
+    def _why_no_vip(self, address: str) -> str:
+        state, observed = self._node.consensus.replica.state, self._node.membership.observed()
+        return why_ineligible(address, self._node.node_id, state, observed) or self.traffic.why_no_ingress()
