@@ -36,6 +36,7 @@ from swarmlet.controllers.nodes import feature_level
 from swarmlet.controllers.outcome import ControllerSettings
 from swarmlet.controllers.voters import VoterSettings
 from swarmlet.counting import counters_of
+from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.host import HostCertificates
 from swarmlet.drivers.certificates.imports import CertificateFilesLoop, Imports
 from swarmlet.drivers.certificates.leader import CertificateKeeper
@@ -82,6 +83,7 @@ class Agent:
         self.config, self.data = config, data
         self.node_id = data.node_id
         self.key = NodeKey.load_or_make(data.path)
+        self.audit = AuditLog(data.path, config.name)
         self.peers = KnownPeers(data, config.join)
         now = asyncio.get_running_loop().time()
         ranges = address_ranges(config)
@@ -201,6 +203,7 @@ class Agent:
             traffic=self.proxy.calls.show,
             imports=self.imports,
             problems=self._problems,
+            audit=self.audit,
             served=lambda: self.traffic.served,
             links=lambda: self.traffic.links,
             free_ports=range(self.config.proxy.free_ports[0], self.config.proxy.free_ports[1] + 1),
@@ -223,6 +226,7 @@ class Agent:
             self.consensus.run(),
             self.membership.run(),
             self.twins.run(),
+            self.audit.run(),
             self.keyring.run(),
             self.formation.run(),
             self.deaths.run(),
@@ -292,7 +296,7 @@ class Agent:
         problems = [*self.node.problems(), *self.proxy.problems(), *self.state_guard.problems()]
         problems += self._budget.problems(asyncio.get_running_loop().time())
         problems += self.consensus.problems()
-        problems += self.consensus.replica.problems()
+        problems += self.consensus.replica.problems() + self.audit.problems()
         problems += feature_level.problems(self.consensus.replica.state, self.membership.observed())
         if (filling := self.consensus.quota.problem(self.consensus.store)) is not None:
             problems.append(filling)

@@ -13,6 +13,7 @@ from swarmlet.controllers.nodes.eligibility import Eligibility
 from swarmlet.controllers.nodes.feature_level import behind
 from swarmlet.controllers.nodes.records import node_account
 from swarmlet.controllers.view.pods import held_by_data
+from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.keyring import KeyRotation
@@ -107,6 +108,7 @@ class Peer(Struct, frozen=True):
     """Takes certificates that people bring."""
     problems: Callable[[], list[str]]
     """What keeps this agent from doing its work, a line each; empty when all is well."""
+    audit: AuditLog
 
     served: Callable[[], Iterable[Measured]] = tuple
     """What this node's ingress has served."""

@@ -11,6 +11,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app
+from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.certificates.records import AgreedRecords
 from swarmlet.drivers.gossip.memberlist import Memberlist
@@ -73,7 +74,8 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
         async with network:
             if not consensus.formed:
                 await consensus.bootstrap()
-            running = asyncio.create_task(consensus.run())
+            audit = AuditLog(directory, "node1")
+            running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
             try:
                 # As its leader would raise it; not written, so that tests count their own revisions from 1.
                 consensus.replica.state.put(FEATURE_LEVEL, encode(FeatureLevel(level=LEVEL)), 0)
@@ -92,6 +94,7 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
                     traffic=_no_traffic,
                     imports=Imports(AgreedRecords(consensus), Vault(lambda: keyring.ring)),
                     problems=list,
+                    audit=audit,
                 )
             finally:
                 running.cancel()
