@@ -156,7 +156,7 @@ class Agent:
             config, self.node, self._credentials, self.keyring, self.storage, descriptors, self._budget
         )
         self.traffic = self.proxy.traffic
-        vault = Vault(lambda: self.keyring.ring)
+        vault = Vault(lambda: self.keyring.ring, self.key)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now
         )

@@ -1,9 +1,11 @@
-"""What the store holds sealed: on every node's disk and in every backup, and readable for holders of a cluster key.
+"""What the store holds sealed: on every node's disk and in every backup, and readable with a data key alone.
 
-A secret is encrypted under a data key, and that one under each of the cluster's keys (`security.vault`).
+A secret is encrypted under a data key, and that one for each of its holders (`security.vault`).
 """
 
 from typing import NewType
+
+from pydantic import Field
 
 from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import KeyId
@@ -16,6 +18,12 @@ class DataKey(Stored, key=DATA_KEYS + "{id}"):
     id: DataKeyId
     wrapped: dict[KeyId, str]
     """By the cluster key under which it is encrypted; in base64."""
+    for_nodes: dict[str, str] = Field(default_factory=dict)
+    """By the public key of the voter for which it is encrypted (`PublicKeys.wrapping`); in base64."""
+
+    @property
+    def holders(self) -> set[str]:
+        return {*self.wrapped, *self.for_nodes}
 
 
 class Sealed(Frozen):

@@ -1,15 +1,16 @@
-"""Secrets in the log: encrypted under a data key, which each of the cluster's keys wraps.
+"""Secrets in the log: encrypted under a data key, which is wrapped for each of its holders.
 
 Rules:
 - AES-256-GCM, with a random nonce before each text. Sealed texts name their data key, and say nothing else.
-- Each key of the ring opens the data key. So a node reads secrets also while a rotation has not reached it; and a
-  cluster key may leave the ring when another one that stays opens all of them (`rests_on`).
-- When a cluster key has left the ring, a new data key is made and all secrets are sealed anew (`tended`). Whoever finds
-  that cluster key later, with an old backup, reads nothing that was written from then on.
-- Where a node has none of the keys that wrap a data key, since the log was restored elsewhere or all keys were replaced
-  by hand, what is sealed with it is lost.
+- The holders are the keys of the ring while the cluster key counts, and the keys of the nodes with the role `voter`
+  once nodes have identities; both while a cluster changes from one to the other. A worker holds no data key.
+- A cluster key may leave the ring when another one that stays opens all data keys (`rests_on`).
+- When a holder has gone, a new data key is made and all secrets are sealed anew (`tended`). Whoever has that holder's
+  key reads nothing that is written from then on.
+- A new voter waits until any holder has wrapped the data key for it (`shared`). Where no holder is left, since the log
+  was restored elsewhere or all keys were replaced by hand, what is sealed is lost.
 
-Decision record 0133.
+Decision records 0133 and 0177.
 """
 
 import secrets
@@ -23,16 +24,20 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec.structs import replace
 
 from swarmlet.errors import SwarmletError
+from swarmlet.model.identity import NodeRole, PublicKeys, TrustStage
 from swarmlet.model.ids import KeyId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.secrets import DATA_KEYS, DataKey, DataKeyId, Sealed
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, write
-from swarmlet.security.keyring import KeyRing
+from swarmlet.security.keyring import ClusterKey, KeyRing
+from swarmlet.security.node_key import NodeKey, wrap_for
+from swarmlet.security.trust import TrustedNodes
 
 KEY_BYTES, NONCE_BYTES, ID_BYTES = 32, 12, 8
 SEALED_AT_ONCE = 100
 """Objects in one transaction; a certificate has 5 KB."""
+PURPOSE = "data key"
 DataKeys = Mapping[DataKeyId, Versioned[DataKey]]
 
 
@@ -43,9 +48,32 @@ class SecretLost(SwarmletError):
         super().__init__("its private key is sealed with a cluster key that is not here")
 
 
+class NoDataKey(SwarmletError):
+    def __init__(self) -> None:
+        super().__init__("this node is no voter, so it seals and opens no secrets: ask a voter")
+
+
+class _Holders(NamedTuple):
+    ring: tuple[ClusterKey, ...] = ()
+    nodes: tuple[PublicKeys, ...] = ()
+
+    @property
+    def names(self) -> set[str]:
+        return {*(each.id for each in self.ring), *(each.wrapping for each in self.nodes)}
+
+    def given(self, stored: DataKey, key: bytes) -> DataKey:
+        """The data key, wrapped for these holders too."""
+        wrapped = {each.id: _encrypted(each.derive(DATA_KEYS), key) for each in self.ring}
+        lacking = (each for each in self.nodes if each.wrapping not in stored.for_nodes)
+        for_nodes = {each.wrapping: b64encode(wrap_for(each, PURPOSE, key)).decode() for each in lacking}
+        return stored.model_copy(
+            update={"wrapped": wrapped | stored.wrapped, "for_nodes": for_nodes | stored.for_nodes}
+        )
+
+
 class Vault:
-    def __init__(self, ring: Callable[[], KeyRing]) -> None:
-        self._ring = ring
+    def __init__(self, ring: Callable[[], KeyRing | None], own: NodeKey | None = None) -> None:
+        self._ring, self._own = ring, own
         self._opened: dict[DataKeyId, bytes] = {}
 
     def open(self, state: ClusterState, sealed: Sealed) -> bytes:
@@ -60,7 +88,7 @@ class Vault:
 
     def needs(self, state: ClusterState) -> Transaction | None:
         """What is to be committed before anything can be sealed; mostly nothing."""
-        return None if self._usable(state) else self._new_key()
+        return None if self._usable(state) else self._new_key(state)
 
     def seal(self, state: ClusterState, secret: bytes) -> Sealed:
         id_ = self._usable(state)[0].id
@@ -68,18 +96,37 @@ class Vault:
         assert key is not None
         return Sealed(by=id_, text=_encrypted(key, secret))
 
+    def first(self, secret: bytes) -> tuple[DataKey, Sealed]:
+        """For a cluster that this node founds: its data key, to be stored, and a secret that is sealed with it."""
+        assert self._own is not None
+        made = self._made(_Holders(nodes=(self._own.public,)))
+        return made, Sealed(by=made.id, text=_encrypted(self._opened[made.id], secret))
+
+    def is_holder(self, state: ClusterState) -> bool:
+        """Whether this node is meant to open secrets; a worker is not."""
+        holders = self._holders(state)
+        return bool(holders.ring) or (self._own is not None and self._own.public in holders.nodes)
+
+    def is_waiting(self, state: ClusterState) -> bool:
+        """Whether another voter opens a data key that this node does not: what that key seals is not lost."""
+        voters = {each.wrapping for each in self._holders(state).nodes}
+        closed = (each.value for id_, each in _keys(state).items() if self._open_key(state, id_) is None)
+        return any(not voters.isdisjoint(each.for_nodes) for each in closed)
+
+    def shared(self, state: ClusterState, *joining: PublicKeys) -> Transaction | None:
+        """Wraps the data keys for voters that lack them; `joining` become voters in the same transaction."""
+        return self._given_to(state, _Holders(nodes=(*self._holders(state).nodes, *joining)))
+
     def tended(self, state: ClusterState) -> Transaction | None:
-        """For the leader: the next change that follows from the ring's; None where all is as it should be."""
-        keys, usable = _keys(state), self._usable(state)
-        if not keys:
+        """For the leader: the next change that follows from who the holders are; None where all is as it should be."""
+        keys, usable, holders = _keys(state), self._usable(state), self._holders(state)
+        if not keys or not self.is_holder(state) or (not usable and self.is_waiting(state)):
             return None
-        if not usable or not self._is_current(usable[0]):
-            return self._new_key()
-        current = usable[0]
-        if current.wrapped.keys() != set(self._ring().ids):
-            wrapped = self._wraps(self._opened[current.id])
-            return keys[current.id].changed("wrap the data key with all cluster keys", wrapped=wrapped)
-        return self._without_others(state, current.id) if len(keys) > 1 else None
+        if not usable or not usable[0].holders <= holders.names:
+            return self._new_key(state)
+        if given := self._given_to(state, holders):
+            return given
+        return self._without_others(state, usable[0].id) if len(keys) > 1 else None
 
     def _without_others(self, state: ClusterState, current: DataKeyId) -> Transaction | None:
         """Seal anew what another data key seals, and then delete those that seal nothing."""
@@ -96,31 +143,51 @@ class Vault:
 
     # Data keys
 
-    def _is_current(self, key: DataKey) -> bool:
-        """No other cluster key than today's opens it."""
-        return key.wrapped.keys() <= set(self._ring().ids)
+    def _holders(self, state: ClusterState) -> _Holders:
+        trusted, ring = TrustedNodes.of(state), self._ring()
+        shared = ring.keys if ring is not None and trusted.stage is not TrustStage.CERTIFICATES else ()
+        known = trusted.identities.values() if trusted.stage is not TrustStage.CLUSTER_KEY else ()
+        voters = tuple(each.keys for each in known if each.role is NodeRole.VOTER and not each.is_removed)
+        return _Holders(shared, voters)
 
     def _usable(self, state: ClusterState) -> list[DataKey]:
-        """The one to seal with first."""
+        """The one to seal with first: none but today's holders open it."""
         found = [each.value for id_, each in _keys(state).items() if self._open_key(state, id_) is not None]
-        return sorted(found, key=lambda each: (not self._is_current(each), each.id))
+        names = self._holders(state).names
+        return sorted(found, key=lambda each: (not each.holders <= names, each.id))
 
-    def _new_key(self) -> Transaction:
+    def _new_key(self, state: ClusterState) -> Transaction:
+        if not self.is_holder(state):
+            raise NoDataKey
+        return write(self._made(self._holders(state)), None, "make a data key")
+
+    def _made(self, holders: _Holders) -> DataKey:
         id_, key = DataKeyId(secrets.token_hex(ID_BYTES)), secrets.token_bytes(KEY_BYTES)
         self._opened[id_] = key
-        return write(DataKey(id=id_, wrapped=self._wraps(key)), None, "make a data key")
+        return holders.given(DataKey(id=id_, wrapped={}), key)
 
-    def _wraps(self, key: bytes) -> dict[KeyId, str]:
-        return {each.id: _encrypted(each.derive(DATA_KEYS), key) for each in self._ring().keys}
+    def _given_to(self, state: ClusterState, holders: _Holders) -> Transaction | None:
+        steps = [
+            write(
+                holders.given(each, self._opened[each.id]), _keys(state)[each.id], "wrap the data key for all holders"
+            )
+            for each in self._usable(state)
+            if not holders.names <= each.holders
+        ]
+        return reduce(Transaction.plus, steps) if steps else None
 
     def _open_key(self, state: ClusterState, id_: DataKeyId) -> bytes | None:
         found = _keys(state).get(id_)
-        if found is not None and id_ not in self._opened:
-            by = next((each for each in self._ring().keys if each.id in found.value.wrapped), None)
-            if by is None:
-                return None
-            self._opened[id_] = _decrypted(by.derive(DATA_KEYS), found.value.wrapped[by.id])
+        if found is not None and id_ not in self._opened and (key := self._unwrapped(found.value)) is not None:
+            self._opened[id_] = key
         return self._opened.get(id_)
+
+    def _unwrapped(self, stored: DataKey) -> bytes | None:
+        if self._own is not None and (wrapped := stored.for_nodes.get(self._own.public.wrapping)):
+            return self._own.unwrap(PURPOSE, b64decode(wrapped))
+        ring = self._ring()
+        by = next((each for each in ring.keys if each.id in stored.wrapped), None) if ring else None
+        return _decrypted(by.derive(DATA_KEYS), stored.wrapped[by.id]) if by else None
 
 
 def rests_on(state: ClusterState, ring: KeyRing, key: KeyId) -> bool:

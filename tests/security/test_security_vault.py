@@ -6,11 +6,14 @@ import pytest
 
 from swarmlet.model.certificates import CERTIFICATES, AcmeAccount, Certificate, CertificateOrder, Source
 from swarmlet.model.frozen import Stored, encode
+from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.ids import NodeId
 from swarmlet.model.secrets import DATA_KEYS, Sealed
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.security.keyring import ClusterKey, KeyRing
-from swarmlet.security.vault import SEALED_AT_ONCE, SecretLost, Vault, rests_on
+from swarmlet.security.node_key import NodeKey
+from swarmlet.security.vault import SEALED_AT_ONCE, NoDataKey, SecretLost, Vault, rests_on
 
 OLD, NEW = ClusterKey(b"o" * 32), ClusterKey(b"n" * 32)
 
@@ -142,3 +145,83 @@ def test_a_sealed_text_shows_nothing_and_is_another_each_time() -> None:
 
     assert one != two and b"secret" not in b64decode(one.text)
     assert isinstance(one, Sealed) and one.by == two.by
+
+
+class Nodes(World):
+    """A cluster that is changing to certificates: `a` leads, `b` is a voter, too, and `w` a worker."""
+
+    def __init__(self) -> None:
+        super().__init__(OLD)
+        self.keep(1)
+        self.keys = {name: NodeKey.generate() for name in "abcw"}
+        self.vault = Vault(lambda: self.ring, self.keys["a"])
+        for name in "abw":
+            self.enrol(name, NodeRole.NODE if name == "w" else NodeRole.VOTER)
+        self.reach(TrustStage.CHANGING)
+
+    def enrol(self, name: str, role: NodeRole, is_removed: bool = False) -> None:
+        keys = self.keys[name].public
+        self.write(NodeIdentity(node=NodeId(name), name=name, role=role, keys=keys, is_removed=is_removed))
+
+    def reach(self, stage: TrustStage) -> None:
+        self.write(Trust(stage=stage))
+        self.tend()
+
+    def vault_of(self, name: str) -> Vault:
+        return Vault(lambda: None, self.keys[name])
+
+    def opens(self, vault: Vault) -> bool:
+        return not vault.is_lost(self.state, self.only().private_key)
+
+
+def test_t6_1_a_worker_neither_opens_nor_makes_a_data_key() -> None:
+    world = Nodes()
+    world.reach(TrustStage.CERTIFICATES)
+
+    assert [name for name in "abw" if world.opens(world.vault_of(name))] == ["a", "b"]
+    with pytest.raises(NoDataKey):
+        world.vault_of("w").needs(world.state)
+
+
+def test_t6_2_the_cluster_key_opens_nothing_once_it_has_stopped_counting() -> None:
+    world, by_ring = Nodes(), Vault(lambda: KeyRing((OLD,)))
+    assert world.opens(by_ring) and world.opens(world.vault_of("b"))
+
+    world.reach(TrustStage.CERTIFICATES)
+
+    assert not world.opens(by_ring) and world.opens(world.vault_of("b"))
+
+
+@pytest.mark.parametrize(("role", "is_removed"), [(NodeRole.VOTER, True), (NodeRole.NODE, False)])
+def test_t6_2_a_former_voter_does_not_open_what_is_sealed_anew(role: NodeRole, is_removed: bool) -> None:
+    world = Nodes()
+    world.reach(TrustStage.CERTIFICATES)
+    former = world.vault_of("b")
+    assert world.opens(former)
+
+    world.enrol("b", role, is_removed)
+    assert former.tended(world.state) is None, "it would know the key that it makes"
+    world.tend()
+
+    assert not world.opens(former) and world.opens(world.vault_of("a"))
+
+
+def test_a_new_voter_that_leads_waits_for_the_data_key_and_any_holder_gives_it() -> None:
+    world = Nodes()
+    world.reach(TrustStage.CERTIFICATES)
+    world.enrol("c", NodeRole.VOTER)
+    new = world.vault_of("c")
+    assert new.is_waiting(world.state) and new.tended(world.state) is None
+
+    world.commit(world.vault_of("b").shared(world.state))
+
+    assert world.opens(new) and not new.is_waiting(world.state)
+
+
+def test_a_founder_seals_before_there_is_a_log() -> None:
+    own, state = NodeKey.generate(), ClusterState()
+
+    key, sealed = Vault(lambda: None, own).first(b"secret")
+    state.put(key.key, encode(key), 1)
+
+    assert Vault(lambda: None, own).open(state, sealed) == b"secret"

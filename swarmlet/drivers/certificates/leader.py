@@ -93,9 +93,12 @@ class CertificateKeeper:
             await self._consensus.barrier()
             self._term = self._consensus.raft.term
         state = self._records.state
-        if change := self._vault.tended(state) or self._own_authority(state):
+        opens_all = self._vault.is_holder(state) and not self._vault.is_waiting(state)
+        if change := self._vault.tended(state) or (self._own_authority(state) if opens_all else None):
             await self._records.commit(change)
             return 0.0
+        if not opens_all:
+            return AT_REST_S
         if self._ordering is None and self._make_ordering is not None:
             self._ordering = self._make_ordering(self._records)
         return await self._ordering.look() if self._ordering is not None else AT_REST_S

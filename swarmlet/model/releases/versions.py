@@ -77,6 +77,7 @@ ADDED: Mapping[str, Added] = {
     "Balancing.method": Added(7, "round robin"),
     "Balancing.weight_label": Added(7, "weights of tasks"),
     "Canary.analysis": Added(6, "a canary analysis"),
+    "DataKey.for_nodes": Added(8, "a data key for voters"),
     "Mount.create_source": Added(6, "create_host_path: false", instead=Instead.DEFAULT),
     "HttpRoute.policy": Added(6, "an ingress"),
     "PublishedPort.protocol": Added(4, "a published UDP port", is_new=lambda protocol: protocol == "udp"),
