@@ -120,6 +120,8 @@ class Peer(Struct, frozen=True):
     """Where nodes answer for services that have an ingress."""
     has_names: bool = True
     """False where this node's configuration gives services no addresses."""
+    is_worker: Callable[[], bool] = bool
+    """Whether this node may not write desired state itself."""
 
     def admission_context(self) -> AdmissionContext:
         observed = self.membership.observed()

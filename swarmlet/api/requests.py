@@ -20,6 +20,7 @@ from pydantic import BaseModel
 
 from swarmlet.admission import Refused
 from swarmlet.admission.refusals import known_stack
+from swarmlet.api.access.rights import Right, check_right, principal_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.schema import DRY_RUNS, REVISION_HEADER, ROOT, Listing, WriteReply
 from swarmlet.controllers.nodes.feature_level import behind
@@ -71,6 +72,7 @@ class ApiRoutes(web.RouteTableDef):
                     said = view(moment, request)
                 return answer(said, moment.state.revision)
 
+            vars(handle).update(vars(view))  # with the right that it needs
             self.get(path)(handle)
             return view
 
@@ -109,7 +111,10 @@ async def body(request: web.Request, kind: type[ModelT]) -> ModelT:
 def stack_asked_for(request: web.Request, state: ClusterState) -> StackName | None:
     """The only one that is to be listed. Raises `Refused`."""
     text = request.query.get("stack")
-    return None if text is None else known_stack(state, StackName(text)).value.name
+    if text is None:
+        return None
+    check_right(principal_of(request), Right.READ, text)
+    return known_stack(state, StackName(text)).value.name
 
 
 async def commit(

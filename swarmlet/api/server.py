@@ -15,7 +15,9 @@ from pathlib import Path
 
 from aiohttp import web
 
-from swarmlet.api.access import TOKEN, access_middleware
+from swarmlet.api.access.gate import GATE, Gatekeeper
+from swarmlet.api.access.middleware import access_middleware
+from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.connections import IDLE_S, ApiConnections, body_middleware
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import problem_middleware
@@ -57,7 +59,7 @@ def make_app(peer: Peer, token: str | None, counters: Counters) -> web.Applicati
     app = web.Application(
         middlewares=[problem_middleware, access_middleware, body_middleware], client_max_size=BODY_BYTES_MAX
     )
-    app[PEER], app[TOKEN], app[ONE_AT_A_TIME] = peer, token, asyncio.Lock()
+    app[PEER], app[GATE], app[ONE_AT_A_TIME] = peer, Gatekeeper(peer, token), asyncio.Lock()
     for resource in RESOURCES:
         app.add_routes(with_dry_runs(resource.routes))
     app.add_routes([_metrics_route(peer, counters)])
@@ -67,6 +69,7 @@ def make_app(peer: Peer, token: str | None, counters: Counters) -> web.Applicati
 def _metrics_route(peer: Peer, counters: Counters) -> web.RouteDef:
     """Prometheus' library is 1 MB of an agent's memory: whoever is never scraped does without."""
 
+    @needs(Right.READ)
     async def scrape(_request: web.Request) -> web.Response:
         metrics = await asyncio.to_thread(import_module, "swarmlet.api.metrics")
         return web.Response(body=metrics.metrics_page(peer, counters), headers={"Content-Type": METRICS_TYPE})
@@ -89,7 +92,7 @@ async def serve(
     )
     await runner.setup()
     assert runner.server is not None, "it is set up"
-    shortcut = Shortcut(app[PEER], app[TOKEN], runner.server)
+    shortcut = Shortcut(app[PEER], app[GATE], runner.server)
     doors: list[ApiConnections] = []
 
     def open_doors() -> None:

@@ -15,11 +15,13 @@ from typing import cast
 
 from multidict import CIMultiDict
 
-from swarmlet.api.access import check_access
+from swarmlet.api.access.callers import ApiCaller
+from swarmlet.api.access.gate import Gatekeeper
+from swarmlet.api.access.rights import check_right
 from swarmlet.api.connections import IDLE_S
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import answer_to
-from swarmlet.api.resources.kv import OBJECT_HANDLERS, ROOT, ObjectRequest
+from swarmlet.api.resources.kv import OBJECT_HANDLERS, OBJECT_RIGHTS, ROOT, ObjectRequest
 from swarmlet.http_date import http_date
 from swarmlet.transport.task_scope import TaskScope
 
@@ -55,8 +57,8 @@ def plain_request(data: bytes) -> ObjectRequest | None:
 class Shortcut:
     """Makes the protocol of each new connection. `usual` makes aiohttp's."""
 
-    def __init__(self, peer: Peer, token: str | None, usual: Callable[[], asyncio.Protocol]) -> None:
-        self.peer, self.token, self.usual = peer, token, usual
+    def __init__(self, peer: Peer, gate: Gatekeeper, usual: Callable[[], asyncio.Protocol]) -> None:
+        self.peer, self.gate, self.usual = peer, gate, usual
         self.connections: set[_PlainConnection] = set()
         self.scope = TaskScope("api shortcut")
 
@@ -86,7 +88,7 @@ class _PlainConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)  # uvloop's have the methods but not the class
-        self._socket = transport.get_extra_info("socket")
+        self._caller = ApiCaller.of(transport)
         self._shortcut.connections.add(self)
         self._asked_at = self._loop.time()
         self._timer = self._loop.call_later(IDLE_S, self._end_if_idle)
@@ -123,7 +125,8 @@ class _PlainConnection(asyncio.Protocol):
 
     async def _answer(self, request: ObjectRequest) -> None:
         try:
-            check_access(self._socket, request.headers, self._shortcut.token)
+            principal = await self._shortcut.gate.authenticate(self._caller, request.headers)
+            check_right(principal, OBJECT_RIGHTS[request.method])
             reply = await OBJECT_HANDLERS[request.method](self._shortcut.peer, request)
             message = _message("200 OK", reply.headers, reply.body)
         except Exception as error:  # noqa: BLE001 - the client is told, and a fault of ours is logged

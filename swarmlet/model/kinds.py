@@ -17,6 +17,7 @@ from typing import Any
 from msgspec import Struct
 
 from swarmlet.model import objects
+from swarmlet.model.access import CREDENTIALS, Credential
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, Trust
@@ -126,6 +127,7 @@ KINDS: Mapping[str, Kind] = {
         Kind(AUTOSCALING, Autoscaling, owners=(OF_AUTOSCALED,)),
         Kind(JOBS, Job, owners=(OF_JOB,)),
         Kind(JOB_RUNS, JobRun, owners=(OF_JOB,)),
+        Kind(CREDENTIALS, Credential, (Index("digest"),), since=8),
         Kind(TRUST, Trust, since=8),
         Kind(IDENTITIES, NodeIdentity, since=8, of_nodes=True),
         Kind(DATA_KEYS, DataKey, since=6),

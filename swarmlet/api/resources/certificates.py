@@ -4,6 +4,7 @@ import time
 
 from aiohttp import web
 
+from swarmlet.api.access.rights import Right, Scope, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, level_settled, write
@@ -18,6 +19,7 @@ routes = ApiRoutes()
 
 
 @routes.shows("/v1/certificates")
+@needs(Right.READ)
 def list_certificates(moment: Moment, _request: web.Request) -> list[CertificateView]:
     """A row for each host that a route or a certificate names."""
     state, hosts = moment.state, hosts_of(moment.state)
@@ -49,6 +51,7 @@ def _why_none(state: ClusterState, host: str) -> str:
 
 
 @routes.put("/v1/certificates/{host}")
+@needs(Right.OPERATE)
 async def import_certificate(request: web.Request) -> web.Response:
     peer, wanted = request.app[PEER], await body(request, CertificateImport)
     host = request.match_info["host"].lower()
@@ -59,6 +62,7 @@ async def import_certificate(request: web.Request) -> web.Response:
 
 
 @routes.delete("/v1/certificates/{host}")
+@needs(Right.OPERATE)
 async def remove_certificate(request: web.Request) -> web.Response:
     """One that was imported; the host has the next best one then."""
     host = request.match_info["host"]
@@ -66,12 +70,14 @@ async def remove_certificate(request: web.Request) -> web.Response:
 
 
 @routes.post("/v1/certificates/{host}/renew")
+@needs(Right.OPERATE)
 async def renew_certificate(request: web.Request) -> web.Response:
     host = request.match_info["host"]
     return await write(request, lambda state: commands.renewed(state, host))
 
 
 @routes.shows("/v1/certificate-authority")
+@needs(Right.READ, Scope.FILTERED)
 def show_authority(moment: Moment, _request: web.Request) -> AuthorityView:
     found = own_authority(moment.state)
     if found is None:

@@ -10,35 +10,45 @@ A client that can't be told all it missed is told so, never silently left out: 4
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 
 from aiohttp import web
 
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Peer
 from swarmlet.api.requests import PEER, ApiRoutes, streamed, whole_number
 from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView
 from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.model.access import Principal
+from swarmlet.model.objects import ASLEEP, FILES, SERVICES, STACKS, TASKS, TEMPLATES
 from swarmlet.model.observed import Health, ObservedState
+from swarmlet.model.releases.reading import text_field
+from swarmlet.model.revisions import HISTORY, ROLLOUTS
+from swarmlet.model.service.autoscale import AUTOSCALING
+from swarmlet.model.service.job import JOB_RUNS, JOBS
 from swarmlet.store import Change, Compacted
 
 KEEPALIVE_S = 15.0
+NAMED_BY_STACK = (STACKS, SERVICES, ROLLOUTS, HISTORY, AUTOSCALING, ASLEEP, JOBS)
 routes = ApiRoutes()
 
 
 @routes.get("/v1/events")
+@needs(Right.READ, Scope.FILTERED)
 async def stream_events(request: web.Request) -> web.StreamResponse:
     peer = request.app[PEER]
     last = await _start_revision(request, peer)
     async with streamed(request, {"Content-Type": EVENTS_TYPE, "Cache-Control": "no-store"}) as response:
-        await _follow(peer, last, response)
+        await _follow(peer, principal_of(request), last, response)
     return response
 
 
-async def _follow(peer: Peer, last: int, response: web.StreamResponse) -> None:
+async def _follow(peer: Peer, principal: Principal, last: int, response: web.StreamResponse) -> None:
     """Until there is a gap."""
     await response.write(f"id: {last}\n: follow\n\n".encode())
     observed, epoch = peer.membership.observed(), peer.consensus.machine.epoch
+    alive_at = time.monotonic() + KEEPALIVE_S
     with listening(peer.consensus.applied, peer.membership.changed) as woken:
         while True:
             woken.clear()
@@ -50,19 +60,35 @@ async def _follow(peer: Peer, last: int, response: web.StreamResponse) -> None:
                 )
                 await response.write(_frame(told))
                 return
-            for change, following in pairwise((*changes, None)):
+            last = changes[-1].revision if changes else last
+            shown = [each for each in changes if _may_see(principal, each)]
+            for change, following in pairwise((*shown, None)):
                 assert change is not None, "only the end has nothing"
                 kind = "put" if change.value is not None else "delete"
                 event = EventView.of(change, kind=kind, message=change.reason, at=time.time())
                 is_last = following is None or following.revision != change.revision
                 await response.write(_frame(event, event_id=change.revision if is_last else None))
-                last = change.revision
             now_observed = peer.membership.observed()
-            for event in observed_events(observed, now_observed, last):
+            for event in observed_events(observed, now_observed, last, principal.sees):
                 await response.write(_frame(event))
             observed = now_observed
-            if not await wait_at_most(woken, KEEPALIVE_S):
+            # Also while much happens: it may all be of stacks that this client does not see.
+            if time.monotonic() >= alive_at or not await wait_at_most(woken, alive_at - time.monotonic()):
                 await response.write(b": alive\n\n")
+                alive_at = time.monotonic() + KEEPALIVE_S
+
+
+def _may_see(principal: Principal, change: Change) -> bool:
+    """The deletion of a task or run does not say whose it was, so only readers of the whole cluster see it."""
+    if change.key.startswith((TEMPLATES, FILES)):
+        return principal.may(Right.INSPECT)  # their names are digests of declared values
+    if principal.may(Right.READ):
+        return True
+    if change.key.startswith(NAMED_BY_STACK):
+        return principal.sees(change.key.partition("/")[2])
+    if change.key.startswith((TASKS, JOB_RUNS)) and change.value is not None:
+        return principal.sees(text_field(change.value, "service"))
+    return False
 
 
 def _changes_after(peer: Peer, revision: int, epoch: int) -> list[Change]:
@@ -95,8 +121,10 @@ def _frame(event: EventView, event_id: int | None = None) -> bytes:
     return ("\n".join(lines) + "\n\n").encode()
 
 
-def observed_events(before: ObservedState, after: ObservedState, revision: int) -> Iterator[EventView]:
-    """What differs between two moments, a line for each node and task that changed."""
+def observed_events(
+    before: ObservedState, after: ObservedState, revision: int, sees: Callable[[str], bool] = bool
+) -> Iterator[EventView]:
+    """What differs between two moments, a line for each node and task that changed. `sees`: a service."""
     now = time.time()
     for node_id, node in after.nodes.items():
         known = before.nodes.get(node_id)
@@ -107,6 +135,8 @@ def observed_events(before: ObservedState, after: ObservedState, revision: int) 
                 revision=revision, kind="node", key=node_id, message=f"{node.name} is {node.liveness}", at=now
             )
         for task, status in node.tasks.items():
+            if not sees(status.service):
+                continue
             was = known.tasks.get(task) if known else None
             if was is None or (was.phase, was.health, was.message) != (status.phase, status.health, status.message):
                 health = "" if status.health is Health.UNKNOWN else status.health

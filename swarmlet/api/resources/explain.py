@@ -3,6 +3,7 @@ how many replicas an autoscaled service has."""
 
 from aiohttp import web
 
+from swarmlet.api.access.rights import Right, Scope, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import ApiRoutes
 from swarmlet.api.resources.services import named_service, unplaceable_views
@@ -17,6 +18,7 @@ routes = ApiRoutes()
 
 
 @routes.shows("/v1/explain/tasks/{task}", takes_long=True)
+@needs(Right.READ, Scope.STACK)
 def explain_one_task(moment: Moment, request: web.Request) -> PlacementExplanation:
     task = named_task(request, moment.state)
     verdicts = explain_place(moment.situation, task.service, task.template, task.id)
@@ -34,6 +36,7 @@ def explain_one_task(moment: Moment, request: web.Request) -> PlacementExplanati
 
 
 @routes.shows("/v1/explain/services/{service}", takes_long=True)
+@needs(Right.READ, Scope.STACK)
 def explain_one_service(moment: Moment, request: web.Request) -> PlacementExplanation:
     """Where one more task of it would go."""
     service = named_service(request, moment.state)
@@ -53,6 +56,7 @@ def _nodes(verdicts: PlacementVerdicts) -> list[NodeVerdictView]:
 
 
 @routes.shows("/v1/services/{service}/scaling")
+@needs(Right.READ, Scope.STACK)
 def explain_scaling(moment: Moment, request: web.Request) -> ScalingView:
     service = named_service(request, moment.state)
     scaling = autoscaled(service.spec)

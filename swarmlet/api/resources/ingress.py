@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from aiohttp import web
 
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, aside
 from swarmlet.api.resources.services import why_closed
@@ -21,8 +22,9 @@ routes = ApiRoutes()
 
 
 @routes.shows("/v1/ingress")
-def show_ingress(moment: Moment, _request: web.Request) -> IngressView:
-    services = (each.value for _, each in sorted(moment.state.services.items()))
+@needs(Right.READ, Scope.FILTERED)
+def show_ingress(moment: Moment, request: web.Request) -> IngressView:
+    services = (each.value for id_, each in sorted(moment.state.services.items()) if principal_of(request).sees(id_))
     certificates = served(moment.state, hosts_of(moment.state), moment.now)
     places = [place for service in services for place in _places(moment, service, certificates)]
     nodes = _ingress_nodes(moment)
@@ -39,6 +41,7 @@ def show_ingress(moment: Moment, _request: web.Request) -> IngressView:
 
 
 @routes.get("/v1/ingress/trace")
+@needs(Right.READ)
 async def trace(request: web.Request) -> web.Response:
     """`url=`: as a browser has it."""
     # An agent that nobody asks for it does without the engine's modules.

@@ -6,6 +6,7 @@ import time
 from aiohttp import web
 
 from swarmlet.admission.refusals import known_job, known_run
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, stack_asked_for, write
 from swarmlet.api.resources.services import mode_text
@@ -24,13 +25,19 @@ routes = ApiRoutes()
 
 
 @routes.shows("/v1/jobs")
+@needs(Right.READ, Scope.FILTERED)
 def list_jobs(moment: Moment, request: web.Request) -> list[JobView]:
     stack = stack_asked_for(request, moment.state)
     declared = (each.value for _, each in sorted(moment.state.services.items()) if each.value.spec.job is not None)
-    return [job_view(moment, job) for job in declared if stack in (None, job.stack)]
+    return [
+        job_view(moment, job)
+        for job in declared
+        if stack in (None, job.stack) and principal_of(request).sees(job.stack)
+    ]
 
 
 @routes.shows("/v1/jobs/{job}")
+@needs(Right.READ, Scope.STACK)
 def get_job(moment: Moment, request: web.Request) -> JobDetailView:
     declared = known_job(moment.state, ServiceId(request.match_info["job"]))
     runs = [run_view(moment, run.value) for run in reversed(moment.state.runs_of(declared.value.id))]
@@ -38,6 +45,7 @@ def get_job(moment: Moment, request: web.Request) -> JobDetailView:
 
 
 @routes.shows("/v1/jobs/{job}/runs")
+@needs(Right.READ, Scope.STACK)
 def list_runs(moment: Moment, request: web.Request) -> list[RunView]:
     """The oldest first."""
     declared = known_job(moment.state, ServiceId(request.match_info["job"]))
@@ -45,6 +53,7 @@ def list_runs(moment: Moment, request: web.Request) -> list[RunView]:
 
 
 @routes.post("/v1/jobs/{job}/runs")
+@needs(Right.DEPLOY, Scope.STACK)
 async def run_job(request: web.Request) -> web.Response:
     """Begin a run now. With a `token` it may be sent again."""
     job, wanted = ServiceId(request.match_info["job"]), await body(request, RunRequest)
@@ -61,6 +70,7 @@ async def run_job(request: web.Request) -> web.Response:
 
 
 @routes.shows("/v1/runs/{run}")
+@needs(Right.READ, Scope.STACK)
 def get_run(moment: Moment, request: web.Request) -> RunDetailView:
     found = known_run(moment.state, RunId(request.match_info["run"]))
     tasks = task_views(moment, run_tasks(moment, found.value))
@@ -68,6 +78,7 @@ def get_run(moment: Moment, request: web.Request) -> RunDetailView:
 
 
 @routes.post("/v1/runs/{run}/cancel")
+@needs(Right.DEPLOY, Scope.STACK)
 async def cancel_run(request: web.Request) -> web.Response:
     run = RunId(request.match_info["run"])
     return await write(request, lambda state: jobs.cancel(state, run, time.time()))

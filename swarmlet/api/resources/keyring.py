@@ -4,6 +4,7 @@ from collections import Counter
 
 from aiohttp import web
 
+from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, flag
 from swarmlet.api.schema.cluster import KeyringView, KeyUse, NodeKeysView
 from swarmlet.drivers.keyring import NodeKeys
@@ -12,23 +13,27 @@ routes = ApiRoutes()
 
 
 @routes.get("/v1/keyring")
+@needs(Right.ADMINISTER, by_voter=True)
 async def list_keys(request: web.Request) -> web.Response:
     return _answer(request, await request.app[PEER].rotation.look())
 
 
 @routes.post("/v1/keyring/keys")
+@needs(Right.ADMINISTER)
 async def install_key(request: web.Request) -> web.Response:
     key, found = await request.app[PEER].rotation.install()
     return _answer(request, found, key)
 
 
 @routes.put("/v1/keyring/primary")
+@needs(Right.ADMINISTER)
 async def use_key(request: web.Request) -> web.Response:
     wanted = await body(request, KeyUse)
     return _answer(request, await request.app[PEER].rotation.use(wanted.key), wanted.key)
 
 
 @routes.delete("/v1/keyring/keys/{key}")
+@needs(Right.ADMINISTER)
 async def remove_key(request: web.Request) -> web.Response:
     """`force=1`: also when a node is away and could be locked out."""
     key, force = request.match_info["key"], flag(request.query, "force")

@@ -18,6 +18,7 @@ from aiohttp import web
 from msgspec import Struct
 
 import swarmlet
+from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
 from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, streamed, whole_number
@@ -56,11 +57,13 @@ class ObjectReply(Struct):
 
 
 @routes.get("/v1/kv")
+@needs(Right.READ)
 async def list_keys(request: web.Request) -> web.Response:
     return await _listing(request, PREFIX)
 
 
 @routes.get("/v1/objects/{kind}")
+@needs(Right.OPERATE)
 async def list_objects(request: web.Request) -> web.Response:
     """By their names. What is in them is shown elsewhere, without its secrets."""
     kind = request.match_info["kind"]
@@ -93,6 +96,7 @@ class StateInDoubt(SwarmletError):
 
 
 @routes.get("/v1/backup")
+@needs(Right.ADMINISTER, by_voter=True)
 async def backup(request: web.Request) -> web.StreamResponse:
     """With all that was acknowledged before the request; with `consistency=local` what this peer has."""
     peer = request.app[PEER]
@@ -147,6 +151,7 @@ async def write_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
 
 
 OBJECT_HANDLERS = {"GET": get_value, "PUT": write_value, "DELETE": write_value}
+OBJECT_RIGHTS = {"GET": Right.INSPECT, "PUT": Right.DEPLOY, "DELETE": Right.DEPLOY}
 
 
 async def _of_object(request: web.Request) -> web.Response:
@@ -157,8 +162,17 @@ async def _of_object(request: web.Request) -> web.Response:
     return web.Response(body=reply.body, headers=reply.headers)
 
 
-for _method in OBJECT_HANDLERS:
-    routes.route(_method, ROOT + "{key:.+}")(_of_object)
+@routes.get(ROOT + "{key:.+}")
+@needs(OBJECT_RIGHTS["GET"])
+async def read_object(request: web.Request) -> web.Response:
+    return await _of_object(request)
+
+
+@routes.put(ROOT + "{key:.+}")
+@routes.delete(ROOT + "{key:.+}")
+@needs(OBJECT_RIGHTS["PUT"])
+async def write_object(request: web.Request) -> web.Response:
+    return await _of_object(request)
 
 
 def _headers(revision: int, object_revision: int | None = None, content_type: str = JSON) -> dict[str, str]:

@@ -4,6 +4,7 @@ from collections import defaultdict
 
 from aiohttp import web
 
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.schema.services import NetworkMember
@@ -15,9 +16,11 @@ routes = ApiRoutes()
 
 
 @routes.shows("/v1/networks")
+@needs(Right.READ, Scope.FILTERED)
 def list_networks(moment: Moment, request: web.Request) -> list[NetworkMember]:
     """A node with plain processes says the addresses at which they call services there."""
-    peer, members = request.app[PEER], network_members(moment.state)
+    peer, sees = request.app[PEER], principal_of(request).sees
+    members = [each for each in network_members(moment.state) if sees(each.service)]
     if not runs_processes(moment.observed, peer.node_id):
         return members
     vips = LoopbackPlan(moment.state, peer.node_id).vips if peer.has_names else {}

@@ -6,6 +6,7 @@ from collections import defaultdict
 from aiohttp import web
 
 from swarmlet.admission import unknown
+from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, body, commit, write
 from swarmlet.api.schema import cluster as schema
@@ -25,11 +26,13 @@ routes = ApiRoutes()
 
 
 @routes.shows("/v1/nodes")
+@needs(Right.READ)
 def list_nodes(moment: Moment, request: web.Request) -> list[NodeView]:
     return node_views(moment)
 
 
 @routes.shows("/v1/nodes/{node}")
+@needs(Right.READ)
 def get_node(moment: Moment, request: web.Request) -> NodeView:
     found = nodes_called(moment, request.match_info["node"])
     # Of several with one name, the one that is up is meant, as in every change of a node.
@@ -37,6 +40,7 @@ def get_node(moment: Moment, request: web.Request) -> NodeView:
 
 
 @routes.patch("/v1/nodes/{node}")
+@needs(Right.OPERATE)
 async def change_node(request: web.Request) -> web.Response:
     name, wanted = request.match_info["node"], await body(request, schema.NodeChange)
     taints = [Taint(key=each.key, value=each.value, effect=TaintEffect(each.effect)) for each in wanted.taints]
@@ -50,6 +54,7 @@ async def change_node(request: web.Request) -> web.Response:
 
 
 @routes.put("/v1/nodes/{node}/drain")
+@needs(Right.OPERATE)
 async def drain_node(request: web.Request) -> web.Response:
     """How far it is, `GET /v1/nodes/NAME` tells. `PATCH` with `cordoned: false` ends it."""
     name, wanted = request.match_info["node"], await body(request, schema.DrainRequest)
@@ -58,6 +63,7 @@ async def drain_node(request: web.Request) -> web.Response:
 
 
 @routes.get("/v1/traffic")
+@needs(Right.READ)
 async def show_traffic(request: web.Request) -> web.Response:
     """What a node's proxy carries, by ports and endpoints: this peer's own, or with `node=NAME` another one's."""
     peer = request.app[PEER]
@@ -79,12 +85,14 @@ async def show_traffic(request: web.Request) -> web.Response:
 
 
 @routes.delete("/v1/nodes/{node}")
+@needs(Right.OPERATE)
 async def forget_node(request: web.Request) -> web.Response:
     name = request.match_info["node"]
     return await write(request, lambda state: nodes.forget(state, name))
 
 
 @routes.post("/v1/rebalance")
+@needs(Right.OPERATE)
 async def rebalance_cluster(request: web.Request) -> web.Response:
     """Make a lopsided cluster even again. The moves are marked in one transaction; each task stops when its successor
     serves."""

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from swarmlet.api.access.rights import principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import aside
 from swarmlet.api.resources.services import job_progress, mode_text, port_views
@@ -33,6 +34,7 @@ async def foretold(request: web.Request, transaction: Transaction, parsed: "Pars
     """`parsed`: what is deployed."""
     check_transaction(transaction)
     _, view = await aside(request, lambda moment: _plan(moment, transaction, parsed))
+    view.elsewhere = [each for each in view.elsewhere if principal_of(request).sees(each.service)]
     return view.model_dump_json()
 
 

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from swarmlet.admission import HTTP_PORTS
 from swarmlet.admission.refusals import known_service, known_stack
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import ApiRoutes, body, stack_asked_for, write
 from swarmlet.api.schema import services as schema
@@ -21,7 +22,7 @@ from swarmlet.controllers.dependencies import deployed_run
 from swarmlet.controllers.services import revision_history
 from swarmlet.controllers.services.rollout import is_stuck
 from swarmlet.controllers.stacks import commands as stacks
-from swarmlet.controllers.stacks.differences import declared
+from swarmlet.controllers.stacks.differences import HIDDEN, declared
 from swarmlet.controllers.view.task import slot_key
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Desired, Service, Task
@@ -34,17 +35,22 @@ from swarmlet.model.state import ClusterState
 
 SALT_BYTES = 8
 """Nobody tries so many to guess what is in a revision."""
+SHOWN_TO_VIEWERS = ("image", "deploy.", "ports", "networks")
+"""Any other declared value may hold a password: the environment, but also commands, probes and headers."""
 PAUSED_BY_HAND = "by hand"
 routes = ApiRoutes()
 
 
 @routes.shows("/v1/services")
+@needs(Right.READ, Scope.FILTERED)
 def list_services(moment: Moment, request: web.Request) -> list[ServiceView]:
     stack = stack_asked_for(request, moment.state)
-    return [view for view in service_views(moment) if stack in (None, view.stack)]
+    sees = principal_of(request).sees
+    return [view for view in service_views(moment) if stack in (None, view.stack) and sees(view.stack)]
 
 
 @routes.shows("/v1/services/{service}")
+@needs(Right.READ, Scope.STACK)
 def get_service(moment: Moment, request: web.Request) -> ServiceView:
     found = named_service(request, moment.state)
     return service_view(moment, found, [task.value for task in moment.state.tasks_of(found.id)])
@@ -56,12 +62,17 @@ def named_service(request: web.Request, state: ClusterState) -> Service:
 
 
 @routes.shows("/v1/services/{service}/declared")
+@needs(Right.READ, Scope.STACK)
 def get_declared(moment: Moment, request: web.Request) -> schema.DeclaredService:
     found = named_service(request, moment.state)
-    return schema.DeclaredService(id=found.id, fields=declared(found.spec))
+    fields = declared(found.spec)
+    if not principal_of(request).may(Right.INSPECT, found.stack):
+        fields = {key: value if key.startswith(SHOWN_TO_VIEWERS) else HIDDEN for key, value in fields.items()}
+    return schema.DeclaredService(id=found.id, fields=fields)
 
 
 @routes.patch("/v1/services/{service}")
+@needs(Right.DEPLOY, Scope.STACK)
 async def scale_service(request: web.Request) -> web.Response:
     service = ServiceId(request.match_info["service"])
     wanted = await body(request, schema.ScaleRequest)
@@ -69,17 +80,20 @@ async def scale_service(request: web.Request) -> web.Response:
 
 
 @routes.post("/v1/services/{service}/restart")
+@needs(Right.DEPLOY, Scope.STACK)
 async def restart_service(request: web.Request) -> web.Response:
     service, salt = ServiceId(request.match_info["service"]), secrets.token_hex(SALT_BYTES)
     return await write(request, lambda state: stacks.restart(state, service, salt))
 
 
 @routes.shows("/v1/services/{service}/history")
+@needs(Right.READ, Scope.STACK)
 def service_history(moment: Moment, request: web.Request) -> list[RevisionView]:
     return revision_views(moment.state, named_service(request, moment.state).id)
 
 
 @routes.shows("/v1/stacks/{stack}/history")
+@needs(Right.READ, Scope.STACK)
 def stack_history(moment: Moment, request: web.Request) -> list[RevisionView]:
     stack = known_stack(moment.state, StackName(request.match_info["stack"])).value.name
     services = sorted(stacks.services_of(moment.state, stack))
@@ -87,6 +101,7 @@ def stack_history(moment: Moment, request: web.Request) -> list[RevisionView]:
 
 
 @routes.post("/v1/services/{service}/rollback")
+@needs(Right.DEPLOY, Scope.STACK)
 async def roll_back(request: web.Request) -> web.Response:
     wanted = await body(request, schema.RollbackRequest)
     service = ServiceId(request.match_info["service"])
@@ -94,6 +109,7 @@ async def roll_back(request: web.Request) -> web.Response:
 
 
 @routes.post("/v1/services/{service}/rollout")
+@needs(Right.DEPLOY, Scope.STACK)
 async def steer_rollout(request: web.Request) -> web.Response:
     wanted = await body(request, schema.RolloutRequest)
     service = ServiceId(request.match_info["service"])

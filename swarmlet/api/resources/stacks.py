@@ -12,6 +12,7 @@ from aiohttp import web
 from swarmlet.admission import AdmissionRefusal, Refused
 from swarmlet.admission.ports import who_answers_http
 from swarmlet.admission.refusals import known_stack
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.requests import PEER, PLAN, ApiRoutes, answer, body, commit, read, write
 from swarmlet.api.resources.services import SALT_BYTES, closed_ports, kept_by_data, service_views
@@ -37,17 +38,20 @@ routes = ApiRoutes()
 
 
 @routes.shows("/v1/stacks")
+@needs(Right.READ, Scope.FILTERED)
 def list_stacks(moment: Moment, request: web.Request) -> list[StackView]:
-    return [stack_view(moment, name) for name in sorted(moment.state.stacks)]
+    return [stack_view(moment, name) for name in sorted(moment.state.stacks) if principal_of(request).sees(name)]
 
 
 @routes.shows("/v1/stacks/{stack}")
+@needs(Right.READ, Scope.STACK)
 def get_stack(moment: Moment, request: web.Request) -> StackView:
     return stack_view(moment, StackName(request.match_info["stack"]))
 
 
 @routes.post(PLAN)
 @routes.put("/v1/stacks/{stack}")
+@needs(Right.DEPLOY, Scope.STACK)
 async def deploy_stack(request: web.Request) -> web.Response:
     parsed, peer = await wanted_stack(request), request.app[PEER]
     name, salt = StackName(parsed.spec.name), secrets.token_hex(SALT_BYTES)
@@ -118,6 +122,7 @@ async def _retry_quietly(peer: Peer, task: Task) -> None:
 
 
 @routes.delete("/v1/stacks/{stack}")
+@needs(Right.DEPLOY, Scope.STACK)
 async def remove_stack(request: web.Request) -> web.Response:
     stack = StackName(request.match_info["stack"])
     return await write(request, lambda state: stacks.remove(state, stack))
@@ -190,6 +195,7 @@ def stack_view(moment: Moment, name: StackName) -> StackView:
 
 
 @routes.get("/v1/stacks/{stack}/export/kubernetes")
+@needs(Right.INSPECT, Scope.STACK)
 async def export_kubernetes(request: web.Request) -> web.Response:
     moment = await read(request)
     name = StackName(request.match_info["stack"])

@@ -3,6 +3,7 @@
 from aiohttp import web
 
 import swarmlet
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.resources.nodes import node_views
@@ -16,6 +17,7 @@ routes = ApiRoutes()
 
 
 @routes.get("/healthz")
+@public
 async def healthz(request: web.Request) -> web.Response:
     """200 while this agent works; the body says whether a leader is known."""
     leader = request.app[PEER].consensus.leader_id
@@ -23,9 +25,10 @@ async def healthz(request: web.Request) -> web.Response:
 
 
 @routes.shows("/v1/status")
+@needs(Right.READ, Scope.FILTERED)
 def status(moment: Moment, request: web.Request) -> StatusView:
-    peer = request.app[PEER]
-    services = service_views(moment)
+    peer, principal = request.app[PEER], principal_of(request)
+    services = [view for view in service_views(moment) if principal.sees(view.stack)]
     nodes = [node for id_, node in moment.observed.nodes.items() if moment.is_member(id_)]
     others = [view for view in node_views(moment) if view.id != peer.node_id]
     of_others = [f"{view.name}: {problem}" for view in others for problem in view.problems]
@@ -57,5 +60,5 @@ def status(moment: Moment, request: web.Request) -> StatusView:
             for node in sorted(nodes, key=lambda each: each.name)
             if node.id != peer.node_id
         ],
-        problems=[*peer.problems(), *of_others, *of_services],
+        problems=[*peer.problems(), *of_others, *of_services] if principal.may(Right.READ) else of_services,
     )

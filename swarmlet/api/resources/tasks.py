@@ -6,6 +6,7 @@ from contextlib import aclosing
 from aiohttp import web
 
 from swarmlet.admission.refusals import known_service, known_stack
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, flag, read, seconds, streamed, whole_number
@@ -25,12 +26,14 @@ routes = ApiRoutes()
 
 
 @routes.shows("/v1/tasks")
+@needs(Right.READ, Scope.FILTERED)
 def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
     """Tasks that are to run, and with `all=1` also those that were told to stop and are still remembered.
 
     A node that was forgotten takes its stopped tasks along: nobody will ever report their end.
     """
     query, everything = request.query, flag(request.query, "all")
+    sees = principal_of(request).sees
     chosen = [
         task.value
         for task in moment.state.tasks.values()
@@ -38,6 +41,7 @@ def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
         and query.get("service") in (None, task.value.service)
         and query.get("stack") in (None, task.value.service.partition(".")[0])
         and query.get("node") in (None, task.value.node, moment.node_name(task.value.node))
+        and sees(task.value.service)
     ]
     if not chosen:
         _check_names(moment, query)
@@ -55,11 +59,13 @@ def _check_names(moment: Moment, query: Mapping[str, str]) -> None:
 
 
 @routes.shows("/v1/tasks/{task}")
+@needs(Right.READ, Scope.STACK)
 def get_task(moment: Moment, request: web.Request) -> TaskView:
     return task_view(moment, named_task(request, moment.state))
 
 
 @routes.get("/v1/tasks/{task}/trace")
+@needs(Right.READ, Scope.STACK)
 async def trace_connection(request: web.Request) -> web.Response:
     """`to=HOST[:PORT]`: a name, or an address."""
     moment = await read(request)
@@ -84,6 +90,7 @@ async def trace_connection(request: web.Request) -> web.Response:
 
 
 @routes.post("/v1/tasks/{task}/retry")
+@needs(Right.DEPLOY, Scope.STACK)
 async def retry_task(request: web.Request) -> web.Response:
     """Whoever has mended the cause of a task's failures need not wait until its node tries again by itself."""
     peer = request.app[PEER]
@@ -127,6 +134,7 @@ def task_views(moment: Moment, tasks: Iterable[Task]) -> list[TaskView]:
 
 
 @routes.get("/v1/tasks/{task}/logs")
+@needs(Right.READ, Scope.STACK, by_voter=True)
 async def stream_logs(request: web.Request) -> web.StreamResponse:
     """`tail=N`: only the last N lines so far; `since=T`: only those after this wall time; `follow=1`: go on with what
     comes."""

@@ -2,6 +2,7 @@
 
 from aiohttp import web
 
+from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, read
 from swarmlet.api.schema.cluster import RaftRole, VotersReply, VotersRequest, VotersView, VoterView
@@ -19,6 +20,7 @@ routes = ApiRoutes()
 
 
 @routes.get("/v1/voters")
+@needs(Right.READ)
 async def get_voters(request: web.Request) -> web.Response:
     """From any peer; how far each log is, the leader is asked for, and unknown when it does not answer."""
     peer = request.app[PEER]
@@ -29,6 +31,7 @@ async def get_voters(request: web.Request) -> web.Response:
 
 
 @routes.put("/v1/voters")
+@needs(Right.ADMINISTER)
 async def put_voters(request: web.Request) -> web.Response:
     peer = request.app[PEER]
     wanted = await body(request, VotersRequest)

@@ -1,0 +1,1 @@
+"""Who may use the API: `callers` says how a request came, `gate` whose it is, `rights` whether it is allowed."""

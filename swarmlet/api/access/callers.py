@@ -1,0 +1,66 @@
+"""What a connection proves about its client, and the checks that keep web pages away from the API.
+
+The Unix socket may be forwarded to a browser's host (`ssh -L`), so its requests must name a local host (no DNS
+rebinding). A page of another origin is refused on every connection: a browser may hold a client certificate.
+"""
+
+import asyncio
+import ipaddress
+import socket
+import struct
+from collections.abc import Mapping
+from functools import lru_cache
+
+from aiohttp import web
+from msgspec import Struct
+
+from swarmlet.transport.sockets import borrowed
+
+PEER_CREDENTIALS = struct.Struct("iII")
+"""`struct ucred` of Linux: process, user, group."""
+
+
+class ApiCaller(Struct, frozen=True):
+    source: str
+    """An IP address, or `unix`."""
+    user: int | None = None
+    """As the kernel reports it on the Unix socket."""
+    certificate: bytes | None = None
+    """In DER. The client has proved that it holds the key."""
+
+    @classmethod
+    def of(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
+        connected = transport.get_extra_info("socket")
+        if connected.family == socket.AF_UNIX:
+            # Without another descriptor: the administrator has to get in also when there are none left.
+            with borrowed(connected) as connection:
+                credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
+            return cls("unix", user=PEER_CREDENTIALS.unpack(credentials)[1])
+        address, tls = transport.get_extra_info("peername"), transport.get_extra_info("ssl_object")
+        return cls(address[0] if address else "", certificate=tls.getpeercert(binary_form=True) if tls else None)
+
+
+CALLER = web.RequestKey("caller", ApiCaller)
+
+
+def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None:
+    """Raises `HTTPForbidden`."""
+    host, origin = headers.get("Host", ""), headers.get("Origin")
+    if caller.user is not None and not _is_local(host):
+        raise web.HTTPForbidden(text=f"the Host header says {host!r}; on this socket only 'localhost' answers")
+    if origin is not None and (not host or origin.partition("://")[2] != host):
+        raise web.HTTPForbidden(text=f"the API takes no requests from web pages of {origin!r}")
+    # A page's images and scripts are fetched without `Origin`.
+    if headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):
+        raise web.HTTPForbidden(text="the API takes no requests from web pages of another site")
+
+
+@lru_cache(256)
+def _is_local(host: str) -> bool:
+    name = host.rsplit(":", 1)[0].strip("[]") if not host.endswith("]") else host.strip("[]")
+    if name == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(name).is_loopback
+    except ValueError:
+        return False

@@ -1,0 +1,102 @@
+"""Authentication: whose request this is. The first of these that a request has decides, and a bad one is refused.
+
+1. A **bearer token**: the one in `api.token_file` (an admin), one that the cluster issued, or an identity provider's.
+2. A **client certificate** that the cluster issued and still lists. A signature of the authority is not enough, so a
+   node's certificate opens nothing.
+3. The **Unix socket**, for root and the agent's own user: an admin on a voter, a viewer on a worker.
+
+Loopback proves nothing: every local user and every container on the host's network reaches it.
+Only digests of tokens are compared, so the time of an answer reveals nothing of a token.
+"""
+
+import hashlib
+import hmac
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping
+
+from aiohttp import web
+
+from swarmlet.api.access.callers import ApiCaller, check_browser_headers
+from swarmlet.api.access.rights import catch_up
+from swarmlet.api.peer import Peer
+from swarmlet.model.access import CREDENTIALS, AccessGrant, AccessRole, Credential, CredentialKind, Principal
+
+TOKEN_PREFIX = "swapi_"
+ROOT_USER = 0
+ADMIN, VIEWER = (AccessGrant(role=AccessRole.ADMIN),), (AccessGrant(role=AccessRole.VIEWER),)
+OF_TOKEN_FILE = Principal("token-file", ADMIN)
+HOW_TO = (
+    "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token of 'swarmlet access token', or use the "
+    "command as root on a voter's host, where it reaches the agent by its Unix socket"
+)
+
+Bearer = Callable[[str], Awaitable[Principal | None]]
+"""Knows another kind of token: None for one that is not of its kind. Raises `Unauthenticated`."""
+
+
+class Unauthenticated(web.HTTPUnauthorized):
+    def __init__(self, text: str) -> None:
+        super().__init__(text=text, headers={"WWW-Authenticate": "Bearer"})
+
+
+def digest_of(credential: bytes) -> str:
+    return hashlib.sha256(credential).hexdigest()
+
+
+class Gatekeeper:
+    def __init__(self, peer: Peer, token: str | None) -> None:
+        """`token`: that of `api.token_file`."""
+        self.bearers: list[Bearer] = []
+        self._peer = peer
+        self._file_digest = digest_of(token.encode()) if token else ""
+
+    async def authenticate(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
+        """Raises `Unauthenticated` and `HTTPForbidden`."""
+        if caller.user is not None and caller.user not in (ROOT_USER, os.geteuid()):
+            raise web.HTTPForbidden(
+                text=f"this socket is for root and for the agent's own user, not for user {caller.user}"
+            )
+        check_browser_headers(caller, headers)
+        if (authorization := headers.get("Authorization")) is not None:
+            principal = await self._of_token(authorization)
+        elif caller.certificate is not None:
+            principal = await self._issued(CredentialKind.CERTIFICATE, digest_of(caller.certificate))
+        elif caller.user is not None:
+            principal = Principal(f"unix:{caller.user}", VIEWER if self._peer.is_worker() else ADMIN)
+        else:
+            raise Unauthenticated(f"this request needs a credential: {HOW_TO}")
+        if principal.expires_at is not None and principal.expires_at <= time.time():
+            raise Unauthenticated(f"{principal.name} has expired: get a new credential")
+        return principal
+
+    async def _of_token(self, authorization: str) -> Principal:
+        scheme, _, token = authorization.partition(" ")
+        if scheme.lower() == "bearer" and token.isascii():
+            digest = digest_of(token.encode())
+            if hmac.compare_digest(digest, self._file_digest):
+                return OF_TOKEN_FILE
+            if token.startswith(TOKEN_PREFIX):
+                return await self._issued(CredentialKind.TOKEN, digest)
+            for bearer in self.bearers:
+                if (principal := await bearer(token)) is not None:
+                    return principal
+        raise Unauthenticated(f"{self._peer.name} does not know this token: {HOW_TO}")
+
+    async def _issued(self, kind: CredentialKind, digest: str) -> Principal:
+        await self._peer.consensus.recall()  # after a start, a revocation may be in the end of the log
+        if (found := self._find(digest)) is None:
+            await catch_up(self._peer)
+            found = self._find(digest)
+        if found is None or found.kind is not kind:
+            raise Unauthenticated(f"this {kind} is unknown or revoked: an admin makes one by 'swarmlet access {kind}'")
+        return found.principal
+
+    def _find(self, digest: str) -> Credential | None:
+        """Not one that is only partly understood: a newer release may have restricted it."""
+        state = self._peer.consensus.replica.state
+        found = next(iter(state.tables[CREDENTIALS].by["digest"].get(digest, {}).values()), None)
+        return None if found is None or (state.unreadable and found.key in state.unreadable) else found.value
+
+
+GATE = web.AppKey("gate", Gatekeeper)

@@ -1,0 +1,115 @@
+"""How a route names its right, and whether a principal has it. A route that names none is refused to everybody.
+
+@routes.delete("/v1/stacks/{stack}")
+@needs(Right.DEPLOY, Scope.STACK)
+async def remove_stack(request): ...
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import StrEnum
+from typing import TypeVar
+
+from aiohttp import web
+from msgspec import Struct
+
+from swarmlet.api.peer import Peer
+from swarmlet.api.problems import NotFound
+from swarmlet.drivers.raft.leader_calls import NoLeader
+from swarmlet.model.access import Principal
+from swarmlet.model.access import Right as Right
+from swarmlet.model.ids import TaskId
+from swarmlet.model.service.job import RunId
+from swarmlet.model.state import ClusterState
+from swarmlet.transport import RemoteError
+
+PRINCIPAL = web.RequestKey("principal", Principal)
+"""Set once a request is authenticated, also where it is then refused."""
+CATCH_UP_S = 1.0
+HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
+
+
+class Scope(StrEnum):
+    """Where a principal must have a route's right."""
+
+    CLUSTER = "cluster"
+    STACK = "stack"
+    """In the stack of the path's `{stack}`, `{service}`, `{job}`, `{task}` or `{run}`."""
+    FILTERED = "filtered"
+    """In any stack. The handler leaves out what belongs to the others."""
+
+
+class Requirement(Struct, frozen=True):
+    right: Right | None
+    """None: the route needs no credential."""
+    scope: Scope = Scope.CLUSTER
+    by_voter: bool = False
+    """A worker passes the request to a voter, as it does with every change."""
+
+
+def needs(
+    right: Right | None, scope: Scope = Scope.CLUSTER, *, by_voter: bool = False
+) -> Callable[[HandlerT], HandlerT]:
+    def mark(handler: HandlerT) -> HandlerT:
+        vars(handler)["requirement"] = Requirement(right, scope, by_voter)
+        return handler
+
+    return mark
+
+
+def public(handler: HandlerT) -> HandlerT:
+    return needs(None)(handler)
+
+
+def requirement_of(handler: object) -> Requirement | None:
+    return getattr(handler, "requirement", None)
+
+
+def principal_of(request: web.Request) -> Principal:
+    return request[PRINCIPAL]
+
+
+def check_right(principal: Principal, right: Right, stack: str | None = None) -> None:
+    """Raises `HTTPForbidden`."""
+    if not principal.may(right, stack):
+        raise _lacks(principal, right, "the cluster" if stack is None else f"the stack {stack!r}")
+
+
+async def authorize(peer: Peer, principal: Principal, right: Right, scope: Scope, path: Mapping[str, str]) -> None:
+    """`path`: its variable parts. Raises `HTTPForbidden`, and `NotFound` for a task or run of no known stack."""
+    if scope is Scope.CLUSTER or principal.may(right):
+        check_right(principal, right)
+    elif scope is Scope.STACK:
+        if _stack_in(path, peer.consensus.replica.state) is None:
+            await catch_up(peer)
+        stack = _stack_in(path, peer.consensus.replica.state)
+        if stack is None:
+            raise NotFound("; ".join(f"no {kind} has the id {name!r}" for kind, name in path.items()))
+        check_right(principal, right, stack)
+    elif not principal.may_anywhere(right):
+        raise _lacks(principal, right, "a stack")
+
+
+async def catch_up(peer: Peer) -> None:
+    """Before something unknown is refused: another peer may just have made it. Without a leader the refusal stands."""
+    with suppress(NoLeader, RemoteError):
+        await peer.consensus.barrier(CATCH_UP_S)
+
+
+def _stack_in(path: Mapping[str, str], state: ClusterState) -> str | None:
+    if "stack" in path:
+        return path["stack"]
+    service = path.get("service") or path.get("job")
+    if service is None:
+        found = state.tasks.get(TaskId(path.get("task", ""))) or state.job_runs.get(RunId(path.get("run", "")))
+        if found is None:
+            return None
+        service = found.value.service
+    return service.partition(".")[0]
+
+
+def _lacks(principal: Principal, right: Right, where: str) -> web.HTTPForbidden:
+    roles = "; ".join(map(str, principal.grants)) or "no role"
+    return web.HTTPForbidden(
+        text=f"{principal.name} ({roles}) lacks the right '{right}' in {where}: ask an admin for a role that has it"
+    )
