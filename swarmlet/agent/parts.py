@@ -45,6 +45,7 @@ from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
 from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.gossip.twins import Twins
+from swarmlet.drivers.identity.trust_store import TrustStore
 from swarmlet.drivers.keyring import Keyring, KeyRotation
 from swarmlet.drivers.leadership import Leadership
 from swarmlet.drivers.raft.consensus import Consensus
@@ -83,6 +84,7 @@ class Agent:
         self.config, self.data = config, data
         self.node_id = data.node_id
         self.key = NodeKey.load_or_make(data.path)
+        self.trust = TrustStore(data.path)
         self.audit = AuditLog(data.path, config.name)
         self.peers = KnownPeers(data, config.join)
         now = asyncio.get_running_loop().time()
@@ -228,6 +230,7 @@ class Agent:
             self.twins.run(),
             self.audit.run(),
             self.keyring.run(),
+            self.trust.run(self.consensus.replica),
             self.formation.run(),
             self.deaths.run(),
             self.hosts.run(),

@@ -2,6 +2,8 @@
 
 from enum import StrEnum
 
+from pydantic import Field
+
 from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import NodeId
 
@@ -29,6 +31,8 @@ class NodeIdentity(Stored, key=IDENTITIES + "{node}"):
     name: str
     role: NodeRole
     keys: PublicKeys
+    labels: dict[str, str] = Field(default_factory=dict)
+    """Of the token that it joined with."""
     is_removed: bool = False
     """The record stays, so that everybody goes on refusing the node."""
 

@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from swarmlet.model import objects
 from swarmlet.model.access import CREDENTIALS, Credential
+from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, CertificateInUse, JoinToken, RootCa
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, Trust
@@ -130,6 +131,9 @@ KINDS: Mapping[str, Kind] = {
         Kind(CREDENTIALS, Credential, (Index("digest"),), since=8),
         Kind(TRUST, Trust, since=8),
         Kind(IDENTITIES, NodeIdentity, since=8, of_nodes=True),
+        Kind(ROOTS, RootCa, sealed="private_key", since=8, of_nodes=True),
+        Kind(NODE_CERTIFICATES, CertificateInUse, since=8, of_nodes=True),
+        Kind(JOIN_TOKENS, JoinToken, since=8, of_nodes=True),
         Kind(DATA_KEYS, DataKey, since=6),
         Kind(CERTIFICATES, Certificate, sealed="private_key", since=6),
         Kind(ORDERS, CertificateOrder, sealed="private_key", since=6),

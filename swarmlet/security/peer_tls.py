@@ -9,6 +9,7 @@ Nothing here signs or reads certificates: the traffic process gets them made, an
 
 import os
 import ssl
+from base64 import b64encode
 from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError
@@ -20,6 +21,13 @@ UNENCRYPTED = "swarmlet-relays-unencrypted"
 """Relays, on a connection whose encryption ends with the handshake (`transport.unencrypted`)."""
 NODE_URI_PREFIX = "swarmlet:node:"
 AUTHORITY_NAME_PREFIX = "swarmlet cluster key "
+ROOT_NAME_PREFIX = "swarmlet root "
+BY_THE_CA = KeyId("ca")
+"""Stands for all roots of the cluster's authority, so that their rotation ends no connection."""
+P256_KEY_INFO = bytes.fromhex("301306072a8648ce3d020106082a8648ce3d03010703420004")
+"""How a certificate's key begins where it is an uncompressed point of P-256 (RFC 5480, 2)."""
+FIELDS_BEFORE_KEY = 6
+"""Version, serial number, algorithm, issuer, validity, subject (RFC 5280, 4.1)."""
 
 
 class UnknownPeer(SwarmletError):
@@ -34,6 +42,10 @@ class Proof(NamedTuple):
     """Whose authority signed its certificate."""
     protocol: str
     """What the connection is for."""
+    role: str = ""
+    """A `NodeRole`, as its certificate says; empty under a shared key."""
+    signing_key: str = ""
+    """Its certificate's key, as `PublicKeys.signing`; empty under a shared key."""
 
 
 class PeerContexts:
@@ -60,7 +72,10 @@ class PeerContexts:
 
 def proof_of(connection: ssl.SSLObject | ssl.SSLSocket) -> Proof:
     """Raises `UnknownPeer`."""
-    return Proof(peer_node_id(connection), vouching_key(connection), spoken_protocol(connection))
+    node, key = peer_node_id(connection), vouching_key(connection)
+    role = _attribute(connection, "subject", "organizationalUnitName")
+    signing_key = signing_key_in(connection.getpeercert(binary_form=True) or b"")
+    return Proof(node, key, spoken_protocol(connection), role, signing_key)
 
 
 def peer_node_id(connection: ssl.SSLObject | ssl.SSLSocket) -> NodeId:
@@ -83,11 +98,35 @@ def spoken_protocol(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
 
 def vouching_key(connection: ssl.SSLObject | ssl.SSLSocket) -> KeyId | None:
     """Whose authority signed the certificate of the other end; None where it shows none of ours."""
-    for part in (connection.getpeercert() or {}).get("issuer", ()):
-        for name in part:
-            if name[0] == "commonName" and str(name[1]).startswith(AUTHORITY_NAME_PREFIX):
-                return KeyId(str(name[1]).removeprefix(AUTHORITY_NAME_PREFIX))
-    return None
+    issuer = _attribute(connection, "issuer", "commonName")
+    if issuer.startswith(AUTHORITY_NAME_PREFIX):
+        return KeyId(issuer.removeprefix(AUTHORITY_NAME_PREFIX))
+    return BY_THE_CA if issuer.startswith(ROOT_NAME_PREFIX) else None
+
+
+def signing_key_in(certificate_der: bytes) -> str:
+    """The key of a well-formed certificate as a compressed point in base64; empty where it is not of P-256."""
+    fields, _ = _der_value(_der_value(certificate_der)[0])
+    for _field in range(FIELDS_BEFORE_KEY):
+        _, fields = _der_value(fields)
+    key, _ = _der_value(fields)
+    if not key.startswith(P256_KEY_INFO):
+        return ""
+    return b64encode(bytes([2 + key[-1] % 2]) + key[len(P256_KEY_INFO) :][:32]).decode()
+
+
+def _der_value(der: bytes) -> tuple[bytes, bytes]:
+    """The content of the first value, and what follows it."""
+    length, start = int.from_bytes(der[1:2]), 2
+    if length & 0x80:
+        start += length & 0x7F
+        length = int.from_bytes(der[2:start])
+    return der[start : start + length], der[start + length :]
+
+
+def _attribute(connection: ssl.SSLObject | ssl.SSLSocket, of: str, attribute: str) -> str:
+    parts = (connection.getpeercert() or {}).get(of, ())
+    return next((str(name[1]) for part in parts for name in part if name[0] == attribute), "")
 
 
 def _context(protocol: int, chain_pem: bytes, trusted_pem: bytes) -> ssl.SSLContext:

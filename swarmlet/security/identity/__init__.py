@@ -1,0 +1,1 @@
+"""The cluster's certificate authority and what it gives to nodes. Pure: time is an argument."""
