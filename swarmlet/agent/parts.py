@@ -7,7 +7,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
 from random import SystemRandom
 from typing import Any
 
@@ -24,7 +23,7 @@ from swarmlet.agent.from_config import (
     raft_settings,
 )
 from swarmlet.agent.node_parts import NodeParts
-from swarmlet.agent.peer_calls import may_ask
+from swarmlet.agent.peer_rights import PeerRights
 from swarmlet.agent.peers import KnownPeers
 from swarmlet.agent.traffic_parts import TrafficParts
 from swarmlet.api.peer import Peer
@@ -45,6 +44,7 @@ from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
 from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.gossip.twins import Twins
+from swarmlet.drivers.identity.catch_up import TrustCatchUp
 from swarmlet.drivers.identity.trust_store import TrustStore
 from swarmlet.drivers.keyring import Keyring, KeyRotation
 from swarmlet.drivers.leadership import Leadership
@@ -126,7 +126,7 @@ class Agent:
             config.store.size_max,
         )
         self.consensus.on_silent = self.membership.miss
-        self.network.permit(partial(may_ask, self.consensus, self.membership))
+        self.catch_up = TrustCatchUp(self.trust, self.consensus, self.network, lambda: self.storage.lineage)
         self.log_positions = LogPositionCalls(self.consensus, self.network)
         self.rotation = KeyRotation(self.keyring, self.network, self.membership, lambda: self.consensus.replica)
         self.formation = Formation(
@@ -158,6 +158,7 @@ class Agent:
             config, self.node, self._credentials, self.keyring, self.storage, descriptors, self._budget
         )
         self.traffic = self.proxy.traffic
+        self.rights = PeerRights(self.trust, self.network, self.consensus, self.membership, self.traffic.tell_gate)
         vault = Vault(lambda: self.keyring.ring, self.key)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now
@@ -228,6 +229,8 @@ class Agent:
             self.consensus.run(),
             self.membership.run(),
             self.twins.run(),
+            self.rights.run(),
+            self.catch_up.run(),
             self.audit.run(),
             self.keyring.run(),
             self.trust.run(self.consensus.replica),
@@ -298,7 +301,7 @@ class Agent:
     def _problems(self) -> list[str]:
         problems = [*self.node.problems(), *self.proxy.problems(), *self.state_guard.problems()]
         problems += self._budget.problems(asyncio.get_running_loop().time())
-        problems += self.consensus.problems()
+        problems += self.catch_up.problems() + self.consensus.problems()
         problems += self.consensus.replica.problems() + self.audit.problems()
         problems += feature_level.problems(self.consensus.replica.state, self.membership.observed())
         if (filling := self.consensus.quota.problem(self.consensus.store)) is not None:

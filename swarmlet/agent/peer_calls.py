@@ -1,63 +1,20 @@
-"""What peers ask an agent: who may ask what, and the calls about one task (its log, another attempt at it).
-
-Everything that can be asked is in `ANYBODY_MAY` or `MEMBERS_MAY`; what is not, nobody may. A peer is the node that its
-certificate names, and whoever has a key of the cluster can make one. So anybody may ask what a node has to before the
-others know it; everything else is for those whom the cluster knows.
-"""
+"""What one agent asks another for people: a task's log, another attempt at it, and what the proxy carries."""
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 import msgpack
 
-from swarmlet.drivers import exclusive_leases, keyring, voter_clocks
-from swarmlet.drivers.gossip import death_quorum, formation, memberlist, stream_probes, twins
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.raft import consensus, log_positions, state_transfer
-from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.node.loop import NodeLoop
 from swarmlet.runtime.interface import LogLine
 from swarmlet.traffic.feeder import Traffic
 from swarmlet.traffic.shown import ShownPort, shown_ports
-from swarmlet.traffic.vip.calls import VIP_LEASE
 from swarmlet.transport import PeerNetwork
 
 LOGS, RETRY, TRAFFIC = "node.logs", "node.retry", "node.traffic"
 CALL_TIMEOUT_S = 3.0
-
-ANYBODY_MAY = {
-    memberlist.EXCHANGE,  # this is how it is known
-    stream_probes.PROBE,
-    twins.IDENTITY,
-    formation.GRANT,
-    consensus.RAFT,  # a new node knows no leader yet; the core and `log_filter` judge each message
-}
-MEMBERS_MAY = {
-    log_positions.LOG_POSITIONS,
-    consensus.SUBMIT,
-    consensus.READ_INDEX,
-    state_transfer.STATE,
-    death_quorum.GONE,  # only voters' opinions count
-    voter_clocks.CLOCK,
-    exclusive_leases.RENEW,  # for its own tasks
-    keyring.STATE,
-    keyring.FETCH,
-    keyring.TAKE,
-    LOGS,
-    RETRY,
-    TRAFFIC,
-    VIP_LEASE,
-}
-
-
-def may_ask(log: Consensus, gossip: Memberlist, peer: NodeId, method: str) -> bool:
-    """A member is a node that is gossiped of, on record, or in the log's membership."""
-    if method in ANYBODY_MAY:
-        return True
-    is_member = peer in gossip.members() or peer in log.replica.state.nodes or peer in log.raft.membership.members
-    return is_member and method in MEMBERS_MAY
 
 
 class TaskCalls:

@@ -12,7 +12,7 @@ from swarmlet.config import Config
 from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.drivers.canaries import CanaryReporter
 from swarmlet.drivers.keyring import Keyring
-from swarmlet.drivers.sleepers import Sleepers
+from swarmlet.drivers.sleepers import WAKE, Sleepers
 from swarmlet.model.observed import USES_KEY, Address
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.storage import RaftStorage
@@ -71,6 +71,7 @@ class TrafficParts:
         """Of nodes of the release before, and of those whom a firewall keeps from the traffic process's own port."""
         network.on_relay(self.old_relays)
         self.sleepers = Sleepers(consensus, partial(membership.publish, USES_KEY))
+        network.on_call(WAKE, self.sleepers.on_wake)
         self.traffic.on_rules_mended = node.loop.check_network
         self.traffic.on_use = self.sleepers.used
         self.canaries = CanaryReporter(

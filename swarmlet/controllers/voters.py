@@ -9,7 +9,8 @@ Rules:
   It stays while nobody can take its place, unless fewer voters are wanted.
 - Voters are spread over failure domains: a place goes to the zone with the fewest voters, and a voter of a crowded
   zone gives its place to a learner of an emptier one. A node without a zone is a zone of its own.
-- The leader keeps its vote. No number of voters is made even.
+- Workers never vote, and count for none of these numbers. A voter that becomes one, or is removed, is replaced at once.
+- The leader keeps its vote unless it is demoted. No number of voters is made even.
 - Where people have listed the voters, the list is kept to: as soon as all on it can vote, they do, dead or alive.
 - No change that its own voters could not commit: before and after it a majority of the voters lives. None while
   another change is in flight.
@@ -27,6 +28,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct, field
 
 from swarmlet.admission import AdmissionRefusal, Refused, named_node
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import VOTERS, VoterList
 from swarmlet.model.observed import Liveness, ObservedState
@@ -69,6 +71,8 @@ class GossipView(Struct, frozen=True):
     gone_since: Mapping[NodeId, float] = field(default_factory=dict)
     """For nodes that are DEAD or LEFT: since when, in the clock of `now`. A missing one has died this moment."""
     zones: Mapping[NodeId, str] = field(default_factory=dict)
+    workers: frozenset[NodeId] = frozenset()
+    """Not by gossip: the nodes whose identities don't allow them to vote."""
 
     def gone_for_s(self, node: NodeId, now: float) -> float:
         if self.of.get(node) not in GONE:
@@ -106,10 +110,12 @@ def next_change(
     outsiders = scene.live - consensus.voters - consensus.learners
     if outsiders:
         return AddLearners(outsiders)
-    if listed is None:
+    if listed is not None and listed <= scene.able:
+        target = listed
+    elif listed is None or consensus.voters & members.workers:
         target = _chosen(scene)
-    else:  # when everybody on the list can vote; till then the present voters
-        target = listed if listed <= consensus.voters | scene.ready else consensus.voters
+    else:  # until everybody on the list can vote
+        target = consensus.voters
     is_safe = has_majority(consensus.voters, scene.live) and has_majority(target, scene.live)
     if target != consensus.voters and is_safe:
         return ChangeVoters(target, (consensus.voters - target) & scene.left)
@@ -144,11 +150,13 @@ class _Scene:
             for node, gone_s in gone_for_s.items()
             if members.of.get(node) is Liveness.LEFT and gone_s >= settings.left_after_s
         )
+        known -= members.workers
         lasting, staying = len(known - self.given_up), len(known - self.left)
-        self.wanted = voters_wanted(len(self.live), lasting, staying, len(consensus.voters))
+        self.wanted = voters_wanted(len(self.live - members.workers), lasting, staying, len(consensus.voters))
         near = consensus.commit_index - settings.lag_entries_max
         match = consensus.match_index
-        self.ready = frozenset(n for n in consensus.learners & self.live if n in match and match[n] >= near)
+        self.ready = frozenset(n for n in consensus.learners & self.live & known if n in match and match[n] >= near)
+        self.able = (consensus.voters - members.workers) | self.ready
 
     def best(self, candidates: Iterable[NodeId], beside: Iterable[NodeId]) -> NodeId:
         """Of the emptiest zone; of equals the one with the longest log."""
@@ -171,7 +179,7 @@ def has_majority(voters: frozenset[NodeId], live: frozenset[NodeId]) -> bool:
 
 
 def _chosen(scene: _Scene) -> frozenset[NodeId]:
-    voters = scene.consensus.voters
+    voters = scene.consensus.voters - scene.members.workers
     target = set(voters - scene.given_up)
     while len(target) > scene.wanted:
         target.discard(scene.worst(target - {scene.consensus.leader}, target))
@@ -220,6 +228,9 @@ def choose(
     if len(chosen) > VOTERS_MAX:
         many = f"{len(chosen)} voters are too many: every change would wait for a majority"
         raise _refused("too-many-voters", f"{many}; name {VOTERS_MAX} at most")
+    for node, name in chosen.items():
+        if state.role_of(node) is not NodeRole.VOTER:
+            raise _refused("not-a-voter", f"'{name}' has not the role voter: run `swarmlet node promote {name}` first")
     gone = {node: name for node, name in chosen.items() if observed.liveness(node) is not Liveness.ALIVE}
     for node, name in gone.items():
         if node not in voters:

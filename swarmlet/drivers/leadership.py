@@ -12,6 +12,7 @@ Nothing that goes wrong in a round ends it for the others, or ends this agent: s
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from math import inf
 
 import structlog
 from msgspec.structs import replace
@@ -30,6 +31,7 @@ from swarmlet.drivers.voter_clocks import VoterClocks
 from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.errors import SwarmletError
 from swarmlet.model.exclusive import NO_LEASES, Leases
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Node, NodeStatus
 from swarmlet.model.observed import Liveness, ServiceProblem
@@ -265,13 +267,20 @@ class Leadership:
             gone_since.setdefault(node, self._leader_since)
         for node in self._too_old(liveness):
             del liveness[node]
+        roles = {node: state.role_of(node) for node in liveness.keys() | self._consensus.raft.membership.members}
+        for node in (node for node, role in roles.items() if role is None):
+            liveness[node], gone_since[node] = Liveness.LEFT, -inf
         members = voters.GossipView(
             liveness,
             gone_since,
             {node.id: node.facts.zone for node in self._membership.observed().nodes.values() if node.facts},
+            frozenset(node for node, role in roles.items() if role is not NodeRole.VOTER),
         )
         listed = frozenset(state.voter_list.value.nodes) if state.voter_list else None
         view = self._view()
+        if view.leader in members.workers and (heirs := (view.voters - members.workers) & view.match_index.keys()):
+            self._consensus.transfer_leadership(min(heirs))
+            return FAILED_WAIT_S
         change = voters.next_change(view, members, now, listed, self._voter_settings)
         if change is None:
             wait_s = voters.next_change_s(view, members, now, self._voter_settings)

@@ -7,11 +7,14 @@ import structlog
 
 from swarmlet.controllers.scaling.sleep import woken
 from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.drivers.raft.leader_calls import interruptible
 from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import NodeUses
 from swarmlet.transport.task_scope import TaskScope
 
+WAKE = "service.wake"
+WAKE_WITHIN_S = 5.0
 TOLD_EVERY_S, TOLD_A_SLEEP = 10.0, 4
 """And so often at least within the time after which a service sleeps."""
 
@@ -49,6 +52,13 @@ class Sleepers:
             self._waking.add(service)
             self._scope.spawn(self._wake(service)).add_done_callback(lambda _: self._waking.discard(service))
 
+    async def on_wake(self, _sender: NodeId, body: bytes) -> bytes:
+        """A worker can't write, so it names the service. Any client of that service could wake it as well."""
+        transaction = woken(self._consensus.replica.state, ServiceId(body.decode(errors="replace")))
+        if transaction is not None:
+            await self._consensus.submit(transaction)
+        return b""
+
     def _tell_all(self) -> None:
         services = self._consensus.replica.state.services
         self._counts = {id_: count for id_, count in self._counts.items() if id_ in services}
@@ -57,9 +67,13 @@ class Sleepers:
 
     async def _wake(self, service: ServiceId) -> None:
         """Where it fails the client still waits, and is told of again in a second."""
+        consensus, own, body = self._consensus, self._consensus.node_id, service.encode()
         try:
-            transaction = woken(self._consensus.replica.state, service)
-            if transaction is not None:
-                await self._consensus.submit(transaction)
+            if consensus.may_lead(own):
+                await self.on_wake(own, body)
+            else:
+                await consensus.leader_calls.call(
+                    WAKE, body, lambda: interruptible(self.on_wake(own, body)), WAKE_WITHIN_S
+                )
         except SwarmletError as error:
             log.warning("service_not_woken", service=service, problem=str(error))

@@ -1,6 +1,7 @@
 """Who the nodes are: their public keys and roles, and by what the cluster recognises its members."""
 
 from enum import StrEnum
+from hashlib import sha256
 
 from pydantic import Field
 
@@ -35,6 +36,12 @@ class NodeIdentity(Stored, key=IDENTITIES + "{node}"):
     """Of the token that it joined with."""
     is_removed: bool = False
     """The record stays, so that everybody goes on refusing the node."""
+    knows_roots: tuple[str, ...] = ()
+    """Of a former voter: the roots whose keys it could open, each by its `root_digest`."""
+
+
+def root_digest(certificate: str) -> str:
+    return sha256(certificate.encode()).hexdigest()[:16]
 
 
 class TrustStage(StrEnum):

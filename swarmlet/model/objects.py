@@ -131,6 +131,8 @@ class Node(Stored, key=NODES + "{id}"):
     """Set only while it is cordoned, too."""
     downs: tuple[float, ...] = ()
     """Wall times at which it last went down, a few, the latest last. A node that does so often is avoided."""
+    is_worker: bool = False
+    """Its identity has the role `node`: the labels that it gives itself don't count."""
 
 
 class VoterList(Stored, key=VOTERS + "list"):

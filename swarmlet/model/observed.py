@@ -190,10 +190,9 @@ class NodeFacts(Frozen):
     link: LinkOffer | None = None
     """None where it does not say."""
 
-    @property
-    def all_labels(self) -> dict[str, str]:
-        """With the zone. Those that are set at run time are none of its own, and win."""
-        return {**({ZONE_LABEL: self.zone} if self.zone else {}), **self.labels}
+    def own_labels(self, *, is_worker: bool) -> dict[str, str]:
+        """With the zone. A worker names its zone only: by labels it could draw any service's tasks and secrets."""
+        return {**({ZONE_LABEL: self.zone} if self.zone else {}), **({} if is_worker else self.labels)}
 
 
 class NodeProblems(Frozen):

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import KeyId, NodeId
+from swarmlet.security.peer_gate import Barred, PeerGate
 
 CALLS, RELAYS = "swarmlet-calls", "swarmlet-relays"
 """What a connection is for. Whoever speaks `mux` says it by ALPN (RFC 7301); its own hello then agrees on a version."""
@@ -51,9 +52,14 @@ class Proof(NamedTuple):
 class PeerContexts:
     """Read them for each connection: they are renewed."""
 
+    gate = PeerGate()
+
     def __init__(self, chain_pem: bytes, trusted_pem: bytes) -> None:
         """A certificate with its key, and the authorities that others' must be of."""
         self.use(chain_pem, trusted_pem)
+
+    def bars(self, proof: Proof) -> Barred | None:
+        return self.gate.bars(proof.node, proof.signing_key)
 
     def use(self, chain_pem: bytes, trusted_pem: bytes) -> None:
         """From the next connection on."""

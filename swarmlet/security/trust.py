@@ -3,13 +3,14 @@
 It is not read from the log alone: a node has to judge peers before it has the log.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
-from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, NodeRole, TrustStage
+from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, NodeRole, TrustStage, root_digest
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
+from swarmlet.security.peer_gate import PeerGate
 
 
 class TrustedNodes(Struct, frozen=True):
@@ -21,6 +22,15 @@ class TrustedNodes(Struct, frozen=True):
         trust = state.tables[TRUST].objects.get("cluster")
         identities = {each.value.node: each.value for each in state.tables[IDENTITIES].objects.values()}
         return cls(trust.value.stage if trust else TrustStage.CLUSTER_KEY, identities)
+
+    def gate(self, roots: Iterable[str]) -> PeerGate:
+        """`roots`: those that this node trusts."""
+        removed = tuple(node for node, each in self.identities.items() if each.is_removed)
+        if self.stage is not TrustStage.CERTIFICATES:
+            return PeerGate(removed)
+        keys = {node: each.keys.signing for node, each in self.identities.items() if not each.is_removed}
+        exposed = {root for each in self.identities.values() for root in each.knows_roots}
+        return PeerGate(removed, keys, takes_unknown=exposed.isdisjoint(map(root_digest, roots)))
 
     def role_of(self, node: NodeId) -> NodeRole | None:
         """None for a node that is removed or unknown. While the shared key counts, its holders have all rights."""

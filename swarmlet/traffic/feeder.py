@@ -32,6 +32,7 @@ from swarmlet.model.loopback import is_loopback_vip
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.subnets import own_subnet
+from swarmlet.security.peer_gate import PeerGate
 from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.traffic.egress.declared import EgressBuilder
 from swarmlet.traffic.egress.policy import EGRESS_SINCE
@@ -175,6 +176,10 @@ class Traffic:
         if self._process is not None:
             write(self._process, ControlKind.CERTIFICATES, *self._contexts.pem, self._keys())
             self._needs_pass.set()  # the keys of links follow the ring, too
+
+    def tell_gate(self, gate: PeerGate) -> None:
+        if self._process is not None:
+            self._tell_if_new(self._process, ControlKind.GATE, *gate)
 
     def poll_canaries(self, limits_s: Mapping[TaskId, float]) -> None:
         """The answers come to `on_counted`."""
@@ -388,7 +393,7 @@ class Traffic:
         if before is not None:
             self._fail(f"ended as it started, with status {before.returncode}: see {output}{KEPT_SUFFIX}")
             await asyncio.sleep(START_RETRY_S)
-        start = Start(self._setup, self._contexts.pem)
+        start = Start(self._setup, self._contexts.pem, gate=self._contexts.gate)
         try:
             return await asyncio.to_thread(launch, command(self._directory), environment(), start, output)
         except OSError as error:
@@ -466,6 +471,7 @@ class Traffic:
             self._process, self._told, self._nodes, self._told_names = process, None, {}, {}
             self._told_level = 0
             self.renew_certificates()
+            self.tell_gate(self._contexts.gate)
             if self.certificates is not None:
                 self.certificates.begin()
             self._needs_pass.set()

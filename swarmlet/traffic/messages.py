@@ -47,6 +47,8 @@ class ControlKind(StrEnum):
     """a node that nobody hears of: its host may be lost"""
     CERTIFICATES = "certificates"
     """the chain to show, the authorities to trust, the ids of the keys that may have vouched for a peer"""
+    GATE = "gate"
+    """which peers may have connections (`security.peer_gate.PeerGate`)"""
     SERVICES = "services"
     """all that have names, with the stamp that tables have (`names.directory.NamedService`)"""
     CLIENTS = "clients"
@@ -162,6 +164,8 @@ class Start(NamedTuple):
     """What the process before it was told of the ingress (`ControlKind.INGRESS`)."""
     host_certificates: tuple[Any, ...] = ()
     """And of its certificates (`ControlKind.HOST_CERTIFICATES`). Its agent soon tells it the open challenges."""
+    gate: tuple[Any, ...] = ()
+    """As `ControlKind.GATE`."""
 
     def pack(self) -> bytes:
         return msgpack.packb(self)

@@ -14,6 +14,7 @@ from swarmlet import interpreter
 from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.counting import counters_of
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
+from swarmlet.security.peer_gate import PeerGate
 from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
@@ -62,6 +63,7 @@ class DataPlane:
             self._budget,
             start.setup.unencrypted_networks,
         )
+        self._network.set_gate(PeerGate(*start.gate))
         self._nodes.open_straight = self._network.open_relay
         inherited = {Address(host, port): socket.socket(fileno=number) for host, port, number in start.listeners}
         self._relay_listener = inherited.pop(start.setup.relays, None)
@@ -157,13 +159,20 @@ class DataPlane:
                 self._level = what[0]
                 self.proxy.tasks.tells_clients = self._level >= CLIENTS_TOLD_SINCE
                 self.proxy.tasks.tells_callers = self._level >= CALLERS_TOLD_SINCE
+            case _:
+                self._hear_of_peers(kind, what)
+        return True
+
+    def _hear_of_peers(self, kind: str, what: tuple[Any, ...]) -> None:
+        match kind:
+            case ControlKind.GATE:
+                self._network.set_gate(PeerGate(*what))
             case ControlKind.SILENT:
                 self._network.end_unanswered(what[0])
             case ControlKind.CERTIFICATES:
                 chain, trusted, keys = what
                 self._contexts.use(chain, trusted)
                 self._network.drop_unvouched(keys)
-        return True
 
     def _learn_peers(self, peers: tuple[tuple[NodeId, str, int, int], ...]) -> None:
         for node, host, relay_port, agent_port in peers:
@@ -245,6 +254,7 @@ class DataPlane:
             rules=self._ingress.told if self._ingress is not None else (),
             host_certificates=(self._ingress.certificates.told,) if self._ingress is not None else (),
             level=self._level,
+            gate=self._contexts.gate,
             **others,
         )
 

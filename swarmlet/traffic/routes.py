@@ -249,7 +249,8 @@ def _zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
 
 def _labels(node: NodeId, state: ClusterState, observed: ObservedState) -> Mapping[str, str]:
     seen, stored = observed.nodes.get(node), state.nodes.get(node)
-    return {**(seen.facts.all_labels if seen and seen.facts else {}), **(stored.value.labels if stored else {})}
+    own = seen.facts.own_labels(is_worker=bool(stored and stored.value.is_worker)) if seen and seen.facts else {}
+    return {**own, **(stored.value.labels if stored else {})}
 
 
 def _has_traffic(state: ClusterState, task: Task) -> bool:

@@ -9,11 +9,12 @@ anew gets more work, and finishes none of it.
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
+from swarmlet.security.peer_gate import Barred
 from swarmlet.security.peer_tls import Proof, proof_of
 from swarmlet.transport import unencrypted
 from swarmlet.transport.errors import ForeignPeer, NoConnection, PeerRefused, PeerUnavailable, Target, in_words
@@ -58,6 +59,7 @@ async def dial(
     address: Address,
     context: ssl.SSLContext,
     protocol: PeerProtocol,
+    bars: Callable[[Proof], Barred | None],
     *,
     is_encrypted: bool = True,
     is_patient: bool = True,
@@ -97,6 +99,9 @@ async def dial(
     if not isinstance(target, Address) and proof.node != target:
         transport.abort()
         raise PeerUnavailable(target, f"{address} belongs to node {proof.node} now")
+    if (barred := bars(proof)) is not None:
+        transport.abort()
+        raise PeerUnavailable(target, f"node {proof.node} at {address} {barred}")
     if transport.is_closing():
         raise PeerUnavailable(target, f"{address} closed the connection at once")
     protocol.proof = proof

@@ -12,6 +12,8 @@ BUSY = "Busy"
 """The `code` of a `RemoteError` that says: not now."""
 NOT_PERMITTED = "NotPermitted"
 """Likewise: not you, as far as that peer knows."""
+REMOVED = "Removed"
+"""Likewise: never again."""
 STOPPING = "this agent is stopping"
 """Why every peer is unavailable once the network is closed."""
 

@@ -7,6 +7,8 @@ Rules:
 - The handshake says whether the connection is for relays. The hello must come within `HELLO_TIMEOUT_S`.
 - What a connection is for decides which account pays for it, from its hello on: relays carry users' traffic, however
   much there is, and leave the room of peers' own calls alone.
+- A peer that the gate bars is cut off after the handshake. A removed node's calls are refused for a moment first, so
+  that it learns why.
 - Strangers are counted; the log gets one line per `LOG_INTERVAL_S` at most.
 """
 
@@ -21,7 +23,8 @@ from msgspec import Struct
 
 from swarmlet.connection_budget import ConnectionBudget, Grant
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.security.peer_tls import CALLS, PeerContexts, UnknownPeer, proof_of
+from swarmlet.security.peer_gate import Barred
+from swarmlet.security.peer_tls import CALLS, PeerContexts, Proof, UnknownPeer, proof_of
 from swarmlet.transport import unencrypted
 from swarmlet.transport.accepting import COSTLY_BATCH_MAX, Acceptor, NothingSaid, first_bytes
 from swarmlet.transport.dial import HANDSHAKE_TIMEOUT_S, SHUTDOWN_TIMEOUT_S
@@ -29,13 +32,14 @@ from swarmlet.transport.errors import in_words
 from swarmlet.transport.handshakes import Handshake, Handshakes
 from swarmlet.transport.protocol import PeerProtocol
 from swarmlet.transport.relays.server import RelayAnswerer
-from swarmlet.transport.rpc.handlers import Handlers
+from swarmlet.transport.rpc.handlers import ForTheRemoved, Handlers
 from swarmlet.transport.rpc.server import RpcServer
 from swarmlet.transport.sockets import refuse
 from swarmlet.transport.task_scope import TaskScope
 
 FIRST_BYTES_TIMEOUT_S = 2.0
 HELLO_TIMEOUT_S = 2.0
+TELL_REMOVED_S = 1.0
 LOG_INTERVAL_S = 10.0
 PROVEN_HOSTS_MAX = 4_096
 IPV4_MAPPED = "::ffff:"
@@ -53,6 +57,8 @@ class ListenerCounters(Struct):
     knocks: int = 0
     """Connections that ended before a byte was said: port scans, and peers that look whether this host takes any
     (`takes_connections`)."""
+    barred: int = 0
+    """Connections with a valid certificate that the gate refused."""
     over_limit: int = 0
     ousted: int = 0
     """Connections that did not get on and had to make room for newer ones."""
@@ -78,6 +84,9 @@ class InboundConnection(PeerProtocol):
             self.abort()
             return
         self.peer = self.proof.node
+        if (barred := self._listener.bars(self.proof)) is not None:
+            self._turn_away(transport, says_why=barred is Barred.REMOVED and self.proof.protocol == CALLS)
+            return
         self._listener.on_peer(self.peer)
         self.end_within(HELLO_TIMEOUT_S)
         answering = self.peer, self._listener.handlers, self._listener.scope, self._on_hello, self.connection_lost
@@ -92,6 +101,15 @@ class InboundConnection(PeerProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._listener.forget(self)
+
+    def _turn_away(self, transport: asyncio.BaseTransport, *, says_why: bool) -> None:
+        if not says_why:
+            self.abort()
+            return
+        self.timer = asyncio.get_running_loop().call_later(TELL_REMOVED_S, self.abort)
+        server = RpcServer(self.peer, ForTheRemoved(), self._listener.scope, lambda: None, self.connection_lost)
+        transport.set_protocol(server)
+        server.connection_made(transport)
 
     def _on_hello(self) -> None:
         if self.timer is not None:
@@ -167,6 +185,13 @@ class PeerListener:
         self.stop_accepting()
         for connection in list(self.connections):
             connection.abort()
+
+    def bars(self, proof: Proof) -> Barred | None:
+        barred = self._credentials.bars(proof)
+        if barred is not None:
+            self.counters.barred += 1
+            self._log("peer_barred", peer=proof.node, problem=f"it {barred}")
+        return barred
 
     def admit(self, connection: InboundConnection, *, is_relay: bool) -> None:
         """Called with its hello. It is ended where there is no room for another one of its kind."""

@@ -22,6 +22,7 @@ from msgspec import Struct
 from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import Address, KeyId, NodeId
 from swarmlet.mux import Urgency
+from swarmlet.security.peer_gate import PeerGate
 from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.transport.dial import DialTurns
 from swarmlet.transport.errors import (
@@ -258,6 +259,30 @@ class PeerNetwork:
         for connection in dropped:
             connection.abort()
         return len(dropped)
+
+    def set_gate(self, gate: PeerGate) -> None:
+        """Ends the connections that it bars, with all calls and relays on them, and refuses such from now on."""
+        self._credentials.gate = gate
+        for connection in self._connections():
+            if connection.proof is not None and self._credentials.bars(connection.proof):
+                connection.abort()
+
+    def certified_roles(self, peer: NodeId) -> set[str]:
+        """What its certificates say, on the connections that it has made."""
+        return {
+            each.proof.role for each in self.inbound.connections if each.peer == peer and each.is_open and each.proof
+        }
+
+    async def call_at(self, address: Address, method: str, body: bytes, timeout_s: float) -> tuple[NodeId, bytes]:
+        """As `call`, and who has answered, by its certificate."""
+        client = self._link(address).client()
+        try:
+            async with asyncio.timeout(timeout_s):
+                answer = await client.call(method, body)
+        except TimeoutError as error:
+            raise PeerTimeout(address, method, timeout_s) from error
+        assert client.proof is not None, "nothing is asked before the handshake"
+        return client.proof.node, answer
 
     # Inside.
 

@@ -6,7 +6,7 @@ import pytest
 
 from lab.ports import a_free_address
 from swarmlet.agent.parts import Agent
-from swarmlet.agent.peer_calls import ANYBODY_MAY, MEMBERS_MAY
+from swarmlet.agent.peer_rights import RIGHTS
 from swarmlet.config import Config
 from swarmlet.config.reading import ConfigFile
 from swarmlet.drivers.gossip.twins import IDENTITY
@@ -39,4 +39,4 @@ async def test_whoever_has_the_key_but_is_unknown_may_ask_what_a_new_node_has_to
 
         assert refused.value.code == NOT_PERMITTED
         handlers = agent.network._handlers
-        assert {*handlers.notify, *handlers.call, *handlers.stream} == ANYBODY_MAY | MEMBERS_MAY
+        assert {*handlers.notify, *handlers.call, *handlers.stream} == RIGHTS.keys()

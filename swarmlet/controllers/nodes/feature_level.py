@@ -58,4 +58,5 @@ def problems(state: ClusterState, observed: ObservedState) -> list[str]:
 
 
 def _known(state: ClusterState, observed: ObservedState) -> set[NodeId]:
-    return {*state.nodes, *(id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.ALIVE)}
+    alive = (id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.ALIVE)
+    return {*state.nodes, *filter(state.role_of, alive)}

@@ -18,13 +18,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.controllers.outcome import ControllerSettings, Situation
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.image_cache import image_key, volume_key
 from swarmlet.model.objects import Node, NodeStatus, Service
 from swarmlet.model.observed import Liveness, ObservedNode, Phase
 from swarmlet.model.service.placement import Placement, Toleration, architecture
 from swarmlet.model.spec import Mode, Resources, ServiceSpec, TaskTemplate, total
-from swarmlet.model.transaction import Compare
+from swarmlet.model.transaction import Compare, Versioned
 from swarmlet.scheduler import NodeAccount, PlacementRequest
 
 DOWNS_KEPT_MAX = 5
@@ -74,6 +75,8 @@ def node_records(situation: Situation) -> dict[NodeId, NodeRecord]:
         is_gone = id_ in situation.gone and (seen is not None or (known_from is not None and now >= known_from))
         gone_as = NodeStatus.LEFT if id_ in situation.hosts_there else NodeStatus.DOWN
         after = _after(before, seen, now, gone_as if is_gone else None)
+        if after is not None and state.has_certificates:
+            after = _as_joined(after, state.identities.get(id_), is_new=before is None)
         if after is not None:
             left_for_good = after.status is NodeStatus.LEFT and now >= after.status_since + settings.agent_grace_s
             records[id_] = NodeRecord(
@@ -84,6 +87,17 @@ def node_records(situation: Situation) -> dict[NodeId, NodeRecord]:
                 gone=after.status is NodeStatus.DOWN or left_for_good,
             )
     return records
+
+
+def _as_joined(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bool) -> Node | None:
+    """Name, role and first labels are those of its identity, whatever the node says. Without one it gets no object."""
+    if stored is None or stored.value.is_removed:
+        return None if is_new else node
+    identity = stored.value
+    labels = identity.labels if is_new else node.labels
+    return node.model_copy(
+        update={"name": identity.name, "is_worker": identity.role is NodeRole.NODE, "labels": labels}
+    )
 
 
 def unseen_until(node: Node, listening_since: float, settings: ControllerSettings) -> float:
@@ -137,7 +151,7 @@ def node_account(
         liveness=seen.liveness if seen else None,
         capacity=capacity,
         device_ids=facts.device_ids if facts else {},
-        labels={**(facts.all_labels if facts else {}), **node.labels},
+        labels={**(facts.own_labels(is_worker=node.is_worker) if facts else {}), **node.labels},
         role=MANAGER if node.id in voters else WORKER,
         os=LINUX if facts else "",
         architecture=architecture(facts.architecture) if facts else "",

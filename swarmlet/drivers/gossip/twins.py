@@ -5,6 +5,7 @@ Rules:
   node, the directory is a copy. So a clone neither votes nor claims tasks.
 - When the original was down just then, the two find each other by gossip later, and each asks the other; again and
   again while somebody answers there as this node, and anew when gossip hears of it once more.
+- Only a certificate says who answers: another node can't end this one by claiming its id.
 - The one that started later ends, and says why. Of two that started together it is the one with the higher address.
 
 Both sides must come to opposite conclusions, so nobody's clock is compared: each says for how long it has run.
@@ -73,12 +74,12 @@ class Twins:
         if suspected is None or suspected == self._address:
             return False
         try:
-            answer = await self._network.call(suspected, IDENTITY, b"", ANSWER_TIMEOUT_S)
-            node, age_s = msgpack.unpackb(answer)
+            node, answer = await self._network.call_at(suspected, IDENTITY, b"", ANSWER_TIMEOUT_S)
+            _, age_s = msgpack.unpackb(answer)
         except (CallFailed, ValueError, TypeError) as error:  # TypeError: of another form than any answer
             log.debug("no_twin_answers", address=str(suspected), reason=str(error))
             return False
-        is_twin = bool(node == self._network.node_id)
+        is_twin = node == self._network.node_id
         if is_twin and gives_way(self._age_s(), self._address, age_s, suspected):
             # A supervisor will start this agent again at once: then it has to find its twin before it says anything.
             await asyncio.to_thread(self._remember, suspected)

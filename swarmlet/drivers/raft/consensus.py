@@ -24,7 +24,7 @@ from swarmlet.drivers.raft.log_filter import LogFilter, LogSuperseded
 from swarmlet.drivers.raft.requests import Requests
 from swarmlet.drivers.raft.snapshots import SnapshotKeeper
 from swarmlet.drivers.raft.state_machine import StateMachine
-from swarmlet.drivers.raft.write_gate import only_the_leader_writes, passed
+from swarmlet.drivers.raft.write_gate import WorkerCannotWrite, only_the_leader_writes, passed
 from swarmlet.drivers.waiting import Alarm, Signal, Watermark
 from swarmlet.model.ids import NodeId
 from swarmlet.model.transaction import Transaction
@@ -66,6 +66,7 @@ class Consensus:
         self.role_changed = Signal()
         self.on_silent: Callable[[NodeId], object] = lambda _: None
         """Is called with a follower that has just stopped answering this leader."""
+        self.may_lead: Callable[[NodeId], bool] = lambda _: True
         self.quota = Quota(store_size_bytes_max)
         self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
         self._failure: BaseException | None = None
@@ -126,8 +127,16 @@ class Consensus:
         return self._logs.leader_heard() if self._rests else self.raft.leader_id
 
     @property
+    def hears_leader(self) -> bool:
+        return self.is_leader or self._logs.leader_heard() is not None
+
+    @property
     def counters(self) -> dict[str, int]:
-        return {"disk_failures": self.disk_failures, "messages_of_other_logs": self._logs.dropped}
+        return {
+            "disk_failures": self.disk_failures,
+            "messages_of_other_logs": self._logs.dropped,
+            "messages_not_permitted": self._logs.not_permitted,
+        }
 
     @property
     def takes_part(self) -> bool:
@@ -240,6 +249,8 @@ class Consensus:
         A transaction that carries a request id of its own is its client's to repeat; others get one here. Raises
         `NeedsUpgrade` for what an older member could not read.
         """
+        if not self.may_lead(self.node_id):
+            raise WorkerCannotWrite
         began = time.monotonic()
         transaction = passed(transaction, self.replica.state, self.store)
         if transaction.request is not None:
@@ -332,7 +343,10 @@ class Consensus:
 
     def _on_raft_message(self, sender: NodeId, body: bytes) -> None:
         try:
-            message = self._logs.accepted(sender, body, is_new=self.raft.last_index == 0)
+            if self.may_lead(sender):
+                message = self._logs.accepted(sender, body, is_new=self.raft.last_index == 0)
+            else:
+                message = self._logs.answer_of_worker(sender, body, self.raft.term)
         except LogSuperseded as superseded:
             self._fail(superseded)
             return

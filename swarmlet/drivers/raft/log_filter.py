@@ -7,6 +7,7 @@ its sender's. Rules:
 - A newer epoch, from a leader: this node's log was ended by a recovery; it is put aside (`LogSuperseded`).
 - A foreign log: dropped, and said in `problems`.
 - The right log, in a format that only a newer release reads (`newer_formats`): likewise.
+- A worker may only answer its leader, and with no later term: that would depose the leader.
 Decision 0016.
 """
 
@@ -21,7 +22,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.versions import SNAPSHOT_FORMAT, TRANSACTION_FORMAT
 from swarmlet.raft.codec import MessageInvalid, Wire
 from swarmlet.raft.durable import EntryKind
-from swarmlet.raft.messages import AppendEntries, FromLeader, Heartbeat, InstallSnapshot, Message
+from swarmlet.raft.messages import AppendEntries, FromFollower, FromLeader, Heartbeat, InstallSnapshot, Message
 from swarmlet.storage import NO_LINEAGE, Lineage, RaftStorage, Relation
 from swarmlet.store import other_format
 
@@ -49,7 +50,7 @@ class LogFilter:
         self._leader: tuple[NodeId, float] | None = None
         self._newer: tuple[str, float] | None = None
         """What came last in a newer format, and when."""
-        self.dropped = 0
+        self.dropped = self.not_permitted = 0
         self.refresh()
 
     def refresh(self) -> None:
@@ -82,6 +83,14 @@ class LogFilter:
             case Relation.FOREIGN if self._lineage != NO_LINEAGE:
                 self._note_foreign(sender, lineage)
         self.dropped += 1
+        return None
+
+    def answer_of_worker(self, sender: NodeId, body: bytes, term: int) -> Message | None:
+        """As `accepted`, of a node that may not lead. `term`: this node's."""
+        message = self.wire.decode(sender, body[len(self._envelope) :]) if body.startswith(self._envelope) else None
+        if isinstance(message, FromFollower) and message.term <= term:
+            return message
+        self.not_permitted += 1
         return None
 
     def leader_heard(self) -> NodeId | None:

@@ -9,6 +9,7 @@ Rules:
 
 from msgspec.structs import replace
 
+from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import encode
 from swarmlet.model.kinds import Kind, Writer, kind_of
 from swarmlet.model.references import referring
@@ -18,6 +19,11 @@ from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Operation, Put, Transaction
 from swarmlet.store import Store
+
+
+class WorkerCannotWrite(SwarmletError):
+    def __init__(self) -> None:
+        super().__init__("this node may not change the cluster's state: do that on a node with the role voter")
 
 
 def passed(transaction: Transaction, state: ClusterState, store: Store) -> Transaction:

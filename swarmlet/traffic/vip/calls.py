@@ -8,11 +8,13 @@ import time
 from contextlib import suppress
 
 from msgspec import DecodeError, msgpack
+from msgspec.structs import replace
 
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.leader_calls import NotTaken, interruptible
 from swarmlet.drivers.voter_clocks import CLOCK
 from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId
 from swarmlet.raft.events import Refusal
 from swarmlet.traffic.vip.lease import LeaseRequest, Lessor
 from swarmlet.transport import PeerNetwork
@@ -36,19 +38,20 @@ class VipCalls:
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
         self._consensus = consensus
         self._lessor = Lessor(0, time.monotonic())
-        network.on_call(VIP_LEASE, lambda _sender, body: self._answer(body))
+        network.on_call(VIP_LEASE, self._answer)
 
     async def ask(self, request: LeaseRequest) -> float | None:
         """What `Lessor.answer` says; None where no leader answers in time."""
-        body, leader = msgpack.encode(request), self._consensus.leader_calls
+        own, body, leader = self._consensus.node_id, msgpack.encode(request), self._consensus.leader_calls
         try:
-            answer = await leader.call(VIP_LEASE, body, lambda: interruptible(self._answer(body)), CALL_TIMEOUT_S)
+            answer = await leader.call(VIP_LEASE, body, lambda: interruptible(self._answer(own, body)), CALL_TIMEOUT_S)
             return msgpack.decode(answer, type=float)
         except (SwarmletError, DecodeError):
             return None
 
-    async def _answer(self, body: bytes) -> bytes:
+    async def _answer(self, sender: NodeId, body: bytes) -> bytes:
         request, term = msgpack.decode(body, type=LeaseRequest), self._consensus.raft.term
+        request = replace(request, session=f"{sender} {request.session}")  # nobody renews or ends another's lease
         self._check_leads(term)
         arrived_at = time.monotonic()
         if self._lessor.term != term:

@@ -229,7 +229,7 @@ class RelayPool:
         try:
             context = credentials.relay_context if is_encrypted else credentials.unencrypted_relay_context
             # A client waits, and there may be another way: by the agent's port, or by a third node.
-            await dial(target, address, context, fresh, is_encrypted=is_encrypted, is_patient=False)
+            await dial(target, address, context, fresh, credentials.bars, is_encrypted=is_encrypted, is_patient=False)
         except StaysEncrypted as error:
             self.connections.discard(fresh)
             self._encrypt(target, address, error)

@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.mux import ProtocolViolation
-from swarmlet.transport.errors import NOT_PERMITTED, RemoteError
+from swarmlet.transport.errors import NOT_PERMITTED, REMOVED, RemoteError
 
 NotifyHandler = Callable[[NodeId, bytes], None]
 """Called from the event loop; must not block."""
@@ -68,7 +68,10 @@ class Handlers(Struct):
         if handler is None:
             raise RemoteError(UNKNOWN_METHOD, f"this peer has no method {method!r}")
         if not self.may_ask(sender, method):
-            raise RemoteError(NOT_PERMITTED, f"{method} is not for node {sender}: this peer does not know it")
+            raise RemoteError(
+                NOT_PERMITTED,
+                f"{method} is not for node {sender}: its role does not allow it, or this peer does not know it",
+            )
         return handler
 
     async def run_stream(self, sender: NodeId, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
@@ -83,6 +86,13 @@ class Handlers(Struct):
         finally:
             if isinstance(items, AsyncGenerator):
                 await items.aclose()
+
+
+class ForTheRemoved(Handlers):
+    """Has no methods, and says why to whoever calls."""
+
+    def of_call(self, sender: NodeId, method: str) -> CallHandler:
+        raise RemoteError(REMOVED, f"node {sender} was removed from the cluster")
 
 
 def as_remote_error(error: Exception, method: str, sender: NodeId) -> RemoteError:

@@ -1,0 +1,117 @@
+"""Who may ask an agent what. `RIGHTS` names every call, stream and notification; nobody may use another one.
+
+A peer is the node that its certificate names, once it has passed `security.peer_gate`. Its role is the one on record,
+not the one in its certificate, so a demotion counts at once. While a shared key counts, every member is a voter here.
+Decision record 0168.
+"""
+
+from collections.abc import Callable
+from enum import Flag, auto
+
+from swarmlet.agent import peer_calls
+from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
+from swarmlet.drivers.gossip import death_quorum, formation, memberlist, stream_probes, twins
+from swarmlet.drivers.identity import catch_up
+from swarmlet.drivers.identity.trust_store import TrustStore
+from swarmlet.drivers.raft import consensus, log_positions, state_transfer
+from swarmlet.drivers.waiting import listening
+from swarmlet.model.identity import NodeRole, TrustStage
+from swarmlet.model.ids import NodeId
+from swarmlet.security.peer_gate import PeerGate
+from swarmlet.traffic.vip.calls import VIP_LEASE
+from swarmlet.transport import PeerNetwork
+
+
+class Caller(Flag):
+    CERTIFIED = auto()
+    """Also a node that this one has not heard of yet."""
+    MEMBER = auto()
+    VOTER = auto()
+    """A member with that role, whether or not it votes now."""
+    KEY_HOLDER = auto()
+    """Has the shared key, in a cluster where that still counts."""
+
+
+RIGHTS = {
+    memberlist.EXCHANGE: Caller.CERTIFIED,  # this is how a node becomes known
+    stream_probes.PROBE: Caller.CERTIFIED,
+    twins.IDENTITY: Caller.CERTIFIED,
+    consensus.RAFT: Caller.CERTIFIED,  # only answers, unless `PeerRights.may_lead`
+    catch_up.TRUSTED: Caller.MEMBER,
+    consensus.READ_INDEX: Caller.MEMBER,
+    log_positions.LOG_POSITIONS: Caller.MEMBER,
+    state_transfer.STATE: Caller.MEMBER,  # no more than the log tells it
+    voter_clocks.CLOCK: Caller.MEMBER,
+    exclusive_leases.RENEW: Caller.MEMBER,  # for its own tasks
+    VIP_LEASE: Caller.MEMBER,  # for itself
+    sleepers.WAKE: Caller.MEMBER,
+    consensus.SUBMIT: Caller.VOTER,
+    death_quorum.GONE: Caller.VOTER,
+    peer_calls.LOGS: Caller.VOTER,
+    peer_calls.RETRY: Caller.VOTER,
+    peer_calls.TRAFFIC: Caller.VOTER,
+    formation.GRANT: Caller.KEY_HOLDER,
+    keyring.STATE: Caller.KEY_HOLDER | Caller.MEMBER,
+    keyring.FETCH: Caller.KEY_HOLDER | Caller.MEMBER,
+    keyring.TAKE: Caller.KEY_HOLDER | Caller.MEMBER,
+}
+"""The caller has to be all that its line names."""
+
+WITH_ROLE = {
+    None: Caller.CERTIFIED,
+    NodeRole.NODE: Caller.CERTIFIED | Caller.MEMBER,
+    NodeRole.VOTER: Caller.CERTIFIED | Caller.MEMBER | Caller.VOTER,
+}
+
+
+class PeerRights:
+    def __init__(
+        self,
+        trust: TrustStore,
+        network: PeerNetwork,
+        log: consensus.Consensus,
+        gossip: memberlist.Memberlist,
+        tell_traffic: Callable[[PeerGate], None],
+    ) -> None:
+        self._trust, self._network, self._log, self._gossip = trust, network, log, gossip
+        self._tell_traffic = tell_traffic
+        network.permit(self.may_ask)
+        log.may_lead = self.may_lead
+        self._follow()
+
+    async def run(self) -> None:
+        with listening(self._trust.changed) as changed:
+            while True:
+                changed.clear()
+                self._follow()
+                await changed.wait()
+
+    def may_ask(self, peer: NodeId, method: str) -> bool:
+        needed = RIGHTS.get(method)
+        if needed is None:
+            return False
+        return needed is Caller.CERTIFIED or peer == self._network.node_id or needed in self._standing(peer)
+
+    def may_lead(self, peer: NodeId) -> bool:
+        """And campaign, and vote. A demoted voter may until it is replaced, as that may need its vote."""
+        role = self._trusted.role_of(peer)
+        if role is not None:
+            return role is NodeRole.VOTER or self._log.raft.membership.is_voter(peer)
+        # It may have joined and won an election while this node was away.
+        return peer not in self._trusted.identities and self._network.certified_roles(peer) == {NodeRole.VOTER}
+
+    def _standing(self, peer: NodeId) -> Caller:
+        role, log = self._trusted.role_of(peer), self._log
+        if self._trusted.stage is TrustStage.CERTIFICATES:
+            return WITH_ROLE[role]
+        is_known = (
+            peer in self._gossip.members() or peer in log.replica.state.nodes or peer in log.raft.membership.members
+        )
+        return Caller.KEY_HOLDER | WITH_ROLE[role if is_known else None]
+
+    def _follow(self) -> None:
+        """Rights and connections change in one step: nobody keeps a connection under an id that has got a key since."""
+        self._trusted = self._trust.current
+        gate = self._trusted.gate(self._trust.roots)
+        self._network.set_gate(gate)
+        self._tell_traffic(gate)
