@@ -33,6 +33,8 @@ TROUBLE_S = 40.0
 PEACE_WITHIN_S = 30.0
 NAMES_WITHIN_S = 20.0
 """One look takes a second or two, and some more where a datagram is lost."""
+SURPLUS_GONE_WITHIN_S = 20.0
+"""Relays keep the connections of a burst for some seconds. A leak stays."""
 FAULT_S = (1.0, 12.0)
 AT_ONCE_MAX = 2
 """Of three hosts: now and then the majority is gone."""
@@ -130,7 +132,7 @@ class Soak:
         # Apart from the rest: a run is not missing before its moment has come.
         self._wait_until_right(checks.missed_runs, checks.RUN_EVERY_S_MAX, "all was as declared")
         self._check_records()
-        self._weigh()
+        self._wait_until_right(self._growth, SURPLUS_GONE_WITHIN_S, "all was as declared")
         self._timeline.tell(f"most so far: {', '.join(f'{amount} {unit}' for unit, amount in self._most.items())}")
 
     def _wait_until_right(self, check: Callable[[Cluster], list[str]], within_s: float, since: str) -> None:
@@ -163,12 +165,14 @@ class Soak:
         if crashes := checks.traffic_crashes(self._cluster):
             raise Violation(f"a traffic process has crashed: {crashes[0]}")
 
-    def _weigh(self) -> None:
-        for (whose, unit), amount in checks.amounts(self._cluster).items():
+    def _growth(self, made: Cluster) -> list[str]:
+        grown = []
+        for (whose, unit), amount in checks.amounts(made).items():
             first = self._at_first.setdefault((whose, unit), amount)
             self._most[unit] = max(amount, self._most.get(unit, 0))
             if amount - first > checks.GROWTH_MAX[unit]:
-                raise Violation(f"{whose} has grown: {amount} {unit}, {first} at first")
+                grown.append(f"{whose} has grown: {amount} {unit}, {first} at first")
+        return grown
 
 
 def main() -> int:

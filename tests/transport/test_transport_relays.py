@@ -133,6 +133,26 @@ async def test_a_cleanly_ended_relays_connection_serves_the_next() -> None:
         await until(lambda: all(answerer.lost == [None] for answerer in answerers))
 
 
+async def test_a_burst_reuses_the_connections_of_the_last_one_and_a_reserve_stays(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(client, "SURPLUS_IDLE_S", 3_600)
+    monkeypatch.setattr(client, "IDLE_S", 7_200)
+    size = 2 * client.RESERVE_PER_PEER
+    async with a_cluster() as cluster:
+        alice, bob = await two_agents(cluster, [])
+
+        for _ in range(2):
+            burst = [await open_recorder(alice) for _ in range(size)]
+            for recorder in burst:
+                recorder.end()
+            await until(lambda burst=burst: all(recorder.lost for recorder in burst))
+        assert bob.counters.inbound.accepted == size
+
+        alice._relays.expire(asyncio.get_running_loop().time() + 3_601)
+        await until(lambda: len(alice._relays.connections) == client.RESERVE_PER_PEER)
+
+
 @pytest.mark.parametrize("idle_max", [0, 1])
 async def test_what_was_said_last_arrives_though_the_connection_is_not_kept(
     idle_max: int, monkeypatch: pytest.MonkeyPatch

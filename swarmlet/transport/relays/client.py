@@ -32,8 +32,11 @@ from swarmlet.transport.rpc.requests import Form, decode_refusal, encode_request
 from swarmlet.transport.task_scope import TaskScope
 from swarmlet.transport.unencrypted import StaysEncrypted, TrustedNetworks
 
-IDLE_PER_PEER_MAX = 16
+IDLE_PER_PEER_MAX = 256
 IDLE_S = 30.0
+RESERVE_PER_PEER, SURPLUS_IDLE_S = 16, 3.0
+"""Connections beyond the reserve wait only briefly. Were they closed at once, each burst would pay for handshakes, fall
+behind by them, and so make the next burst."""
 DIALS_PER_PEER_MAX = 8
 """A handshake costs as much as ten short relays. With 32 at once a busy peer does little else while any relay waits."""
 ENCRYPTED_FOR_S = 60.0
@@ -254,9 +257,11 @@ class RelayPool:
     def expire(self, now: float) -> None:
         """Called now and then by the owner."""
         for target, clients in list(self._idle.items()):
-            for client in [c for c in clients if now - c.idle_since > IDLE_S]:
-                clients.remove(client)
-                client.close()
+            while clients:  # oldest first
+                patience_s = SURPLUS_IDLE_S if len(clients) > RESERVE_PER_PEER else IDLE_S
+                if now - clients[0].idle_since <= patience_s:
+                    break
+                clients.pop(0).close()
             if not clients:
                 del self._idle[target]
         self._queues = {place: queue for place, queue in self._queues.items() if queue.waiting or queue.dials}
