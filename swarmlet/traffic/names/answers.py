@@ -21,6 +21,7 @@ from enum import Enum
 from dnslib import AAAA, EDNS0, PTR, QTYPE, RCODE, RR, SRV, A, DNSError, DNSHeader, DNSLabel, DNSRecord
 
 from swarmlet.traffic.names.directory import ALL_TASKS, DOMAIN, Directory, NamedService
+from swarmlet.traffic.names.outline import outline_of
 from swarmlet.traffic.table import ANY_PORT, TCP, UDP, PublishedAddress, RoutedEndpoint, RoutesByPort
 
 TTL_S, TASK_TTL_S = 5, 1
@@ -30,7 +31,7 @@ QUESTION_BYTES_MAX = 4_096
 NAME_BYTES_MAX, LABEL_BYTES_MAX = 255, 63
 BESIDE_MAX = 4
 """Records beside a question, such as EDNS and a signature."""
-HEAD, IS_REPLY = struct.Struct("!2x5H"), 0x8000
+HEAD, IS_REPLY, IS_TRUNCATED = struct.Struct("!2x5H"), 0x8000, 0x0200
 NO_ROUTES: RoutesByPort = {}
 REVERSE = ".in-addr.arpa"
 
@@ -175,15 +176,17 @@ def fitting(reply: bytes, query: bytes) -> bytes:
     most = max([DATAGRAM_BYTES, *(each.edns_len for each in asked.ar if each.rtype == QTYPE.OPT)])
     if len(reply) <= most:
         return reply
-    try:
-        whole = DNSRecord.parse(reply)
-    except DNSError:  # another server's, with a record that dnslib can't read
-        whole = _reply(asked)
-    whole.header.tc = 1
-    whole.auth, whole.ar = [], _edns(asked)
-    while len(cut := bytes(whole.pack())) > most and whole.rr:
-        del whole.rr[len(whole.rr) * most // len(cut) :]
-    return cut
+    empty = _reply(asked)
+    empty.header.tc = 1
+    option = DNSRecord(ar=empty.ar).pack()[HEAD.size :]
+    outline = outline_of(reply)
+    ends = [end for end in outline.ends if end + len(option) <= most] if outline else []
+    if not ends:
+        return bytes(empty.pack())
+    # Names point backwards only, so the records that stay are whole.
+    flags, questions, *_ = HEAD.unpack_from(reply)
+    head = reply[:2] + HEAD.pack(flags | IS_TRUNCATED, questions, len(ends) - 1, 0, len(empty.ar))[2:]
+    return head + reply[HEAD.size : ends[-1]] + bytes(option)
 
 
 def failed(asked: DNSRecord, code: int) -> bytes:

@@ -16,9 +16,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from dnslib import RCODE, DNSError, DNSRecord
+from dnslib import RCODE
 
 from swarmlet.model.ids import is_ip_address
+from swarmlet.traffic.names.outline import outline_of
 from swarmlet.transport.task_scope import TaskScope
 
 RESOLV_CONF = Path("/etc/resolv.conf")
@@ -106,13 +107,8 @@ def _is_failure(answer: bytes) -> bool:
 
 def _kept_s(answer: bytes) -> float:
     """That a name or a record does not exist holds as long as the SOA record beside it (RFC 2308, section 5)."""
-    if _is_failure(answer):
-        return 0.0
-    try:
-        found = DNSRecord.parse(answer)
-    except DNSError:
-        return 0.0
-    return min([KEPT_S_MAX, *(float(record.ttl) for record in (*found.rr, *found.auth))])
+    outline = outline_of(answer)
+    return 0.0 if outline is None or _is_failure(answer) else min([KEPT_S_MAX, *outline.ttls_s])
 
 
 class _Asked(asyncio.DatagramProtocol):
