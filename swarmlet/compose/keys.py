@@ -141,6 +141,12 @@ class Fields:
         if node is not None:
             self.reading.refuse(node, message)
 
+    def warn(self, name: str, message: str) -> None:
+        """Likewise, a doubt."""
+        node = self.node_of(name)
+        if node is not None:
+            self.reading.warn(node, message)
+
     def lack(self, message: str) -> ComposeError:
         """The error for a key that must be there. A refused key beside it (misspelt, say) is the likelier cause."""
         return self._first_refused or refused(self.node, message)

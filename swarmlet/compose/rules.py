@@ -218,6 +218,9 @@ def with_callers(services: Services, names: Collection[str], reading: StackReadi
                 remedy = nearest(name, names, "the name of one, or STACK.NAME")
                 message = f"no service of this stack is called {shown(name)}, {remedy}"
                 service.keys.ours.refuse("allow_from", message)
+            elif name == reading.stack != stack and stack in names:  # as in DNS, where the stack comes last
+                message = f"{shown(each.service)} is a service of the stack {stack}; for this stack's write '{stack}'"
+                service.keys.ours.warn("allow_from", message)
             callers.append(each)
         if callers:
             spec = service.spec.model_copy(update={"allow_from": tuple(callers)})

@@ -42,6 +42,12 @@ def test_callers_are_services_networks_and_addresses(written: str, callers: tupl
     assert spec_of(f"allow_from: {written}").allow_from == callers
 
 
+def test_a_caller_that_is_written_as_in_dns_is_warned_of() -> None:
+    stack = parse(FILE.format(ours="", also="")).spec.name
+    (warning,) = parse(FILE.format(ours=f"allow_from: [web.{stack}]", also="")).warnings
+    assert "is a service of the stack web; for this stack's write 'web'" in str(warning)
+
+
 def test_a_service_says_which_task_a_client_gets_and_where_it_hears_who_that_is() -> None:
     spec = spec_of("balance: {prefer: zone, sticky: true, slow_start: 30s}, proxy_protocol: [443, 80, 80]")
     assert spec.balancing == Balancing(prefer=Nearness.ZONE, sticky=True, slow_start_s=30.0)
