@@ -29,7 +29,9 @@ from swarmlet.traffic.kernel_path.keeper import KernelPath
 from swarmlet.traffic.links.choice import LinkEnd, LinkKind
 from swarmlet.traffic.links.layout import LinkLayout, PlannedLink, link_rules
 from swarmlet.traffic.links.probing import LinkPath
+from swarmlet.traffic.names.answers_home import by_way_of_the_host
 from swarmlet.traffic.names.directory import Directory, NamedService
+from swarmlet.traffic.names.host_networks import are_bridges_filtered, link_address_on
 from swarmlet.traffic.names.host_rules import DesiredRules, HostRules
 from swarmlet.traffic.names.nftables import Nftables
 from swarmlet.traffic.table import ANY_PORT, PublishedAddress, ReceivedTable, Route, RoutedEndpoint, Stamp, Update
@@ -51,6 +53,13 @@ NEW = ("-H", "Connection: close")
 OF_AN_ENGINE = f"""table ip engine {{
   chain out {{ type nat hook postrouting priority 100; ip saddr {SUBNET} ip daddr != {SUBNET} masquerade; }}
 }}"""
+
+
+def bare_nat() -> str:
+    """The least that a virtual IP takes in nftables: one translation, and no walls."""
+    chain = f"type nat hook prerouting priority -100; ip daddr {NAMED.host} dnat to {STRAIGHT.host};"
+    back = "" if are_bridges_filtered() else by_way_of_the_host(SUBNET, link_address_on(SUBNET))
+    return f"table ip least {{\nchain arriving {{ {chain} }}\n}}\ntable bridge least {{\n{back}\n}}"
 
 
 def route_of(service: int, changed: str = "") -> dict[PublishedAddress, Route]:
@@ -97,15 +106,16 @@ class ProgrammedHost:
 async def measure(rounds: int, seconds: int) -> list[Row]:
     many, few = ProgrammedHost(MANY), ProgrammedHost(FEW)
     turns = (
-        (None, {"kept, HAProxy": (HAPROXY,), "kept, bare": (STRAIGHT,)}),
-        (many, {"kept": (NAMED,), "kept, straight": (STRAIGHT,), "new, many": (NAMED, *NEW)}),
-        (few, {"new, few": (NAMED, *NEW)}),
+        ("", None, {"kept, HAProxy": (HAPROXY,), "kept, bare": (STRAIGHT,)}),
+        ("", many, {"kept": (NAMED,), "kept, straight": (STRAIGHT,), "new, many": (NAMED, *NEW)}),
+        ("", few, {"new, few": (NAMED, *NEW)}),
+        (bare_nat(), None, {"kept, bare NAT": (NAMED,)}),
     )
     samples = defaultdict[str, list[float]](list)
     for _ in range(rounds):
         taken = defaultdict[str, list[float]](list)
-        for host, calls in turns * seconds:
-            Nftables().run(f"flush ruleset\n{OF_AN_ENGINE}")
+        for rules, host, calls in turns * seconds:
+            Nftables().run(f"flush ruleset\n{OF_AN_ENGINE}\n{rules}")
             if host is not None:
                 await host.program()
             await asyncio.sleep(SETTLE_S)
@@ -132,6 +142,7 @@ async def measure(rounds: int, seconds: int) -> list[Row]:
         row(
             "the same beside a bare bridge", samples["kept"], "/s", peer="no rules", peer_samples=samples["kept, bare"]
         ),
+        row("the same beside bare NAT", samples["kept"], "/s", peer="one rule", peer_samples=samples["kept, bare NAT"]),
         row("requests, a connection each", samples["new, many"], "/s"),
         beside("with 1,000 services beside 10", "new, many", "new, few", "", 0.95),
         row("a task's address changed among 10,000", changes, "ms", at_most=2.0),
