@@ -1,9 +1,11 @@
 """Containers on a bridge, as an engine makes them, but with nothing in them: for programs in a network of their own."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from lab.workspace import run
+from swarmlet.runtime.podman.docker_names import enter_network
 
 BRIDGE = "sw-tasks"
 
@@ -40,3 +42,14 @@ def filter_bridges(is_on: bool, *enter: str) -> None:
 def inside(number: int) -> list[str]:
     """The words before a command that runs in that container."""
     return ["ip", "netns", "exec", f"c{number}"]
+
+
+@contextmanager
+def within(namespace: str) -> Iterator[None]:
+    """Takes this thread into the network of that file, and back. A socket stays in the network where it was made."""
+    with open("/proc/thread-self/ns/net", "rb") as own, open(namespace, "rb") as other:
+        enter_network(other.fileno())
+        try:
+            yield
+        finally:
+            enter_network(own.fileno())

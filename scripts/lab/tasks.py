@@ -3,7 +3,6 @@
 Addresses and process ids come from Podman and not from swarmlet, so that they can be held against what swarmlet says.
 """
 
-import ctypes
 import json
 import os
 import select
@@ -20,6 +19,7 @@ from typing import Any, NamedTuple
 from dnslib import DNSRecord
 
 from lab import image
+from lab.bridge import within
 from lab.cluster import Agent, ApiFailure, Cluster, eventually, unix_connection
 from lab.hosts import NamespaceHost
 from lab.programs.echo import RECORD
@@ -32,7 +32,6 @@ TASK_LABEL = "io.swarmlet.task"
 ENGINE_TIMEOUT_S = 30.0
 ANSWERED_WITHIN_S = 5.0
 DEPLOYED_WITHIN_S = 120.0
-LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Container(NamedTuple):
@@ -62,7 +61,7 @@ class Container(NamedTuple):
 
     def socket(self, kind: int) -> socket.socket:
         """The kernel can't tell it from a socket that the task has made."""
-        with _in_network_of(self.pid):
+        with within(f"/proc/{self.pid}/ns/net"):
             return socket.socket(socket.AF_INET, kind)
 
     def resolve(self, name: str) -> frozenset[str]:
@@ -190,20 +189,3 @@ def _until_ended(pid: int) -> Iterator[int]:
             raise TimeoutError(f"process {pid} has outlived SIGKILL")
     finally:
         os.close(process)
-
-
-@contextmanager
-def _in_network_of(pid: int) -> Iterator[None]:
-    """For this thread alone. A socket stays in the network in which it was made."""
-    with open("/proc/thread-self/ns/net", "rb") as own, open(f"/proc/{pid}/ns/net", "rb") as other:
-        _set_namespace(other.fileno())
-        try:
-            yield
-        finally:
-            _set_namespace(own.fileno())
-
-
-def _set_namespace(descriptor: int) -> None:
-    """Python has `os.setns` from 3.12 on."""
-    if LIBC.setns(descriptor, 0):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -81,13 +81,14 @@ def _network_of(seen: Observation) -> Iterator[None]:
     with Path("/proc/thread-self/ns/net").open() as own, Path(f"/proc/{seen.pid}/ns/net").open() as theirs:
         if not is_process_of(seen.id, seen.pid):
             raise FileNotFoundError
-        _enter(theirs.fileno())
+        enter_network(theirs.fileno())
         try:
             yield
         finally:
-            _enter(own.fileno())
+            enter_network(own.fileno())
 
 
-def _enter(network: int) -> None:
+def enter_network(network: int) -> None:
+    """By the namespace's descriptor. Python has `os.setns` from 3.12 on."""
     if ctypes.CDLL(None, use_errno=True).setns(network, CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), f"setns: {os.strerror(ctypes.get_errno())}")

@@ -1,20 +1,17 @@
 """What `test_kernel_path_keeper` plays, each in a network of its own: a real data plane, bridge and nftables."""
 
 import asyncio
-import ctypes
 import socket
 import subprocess
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
-from lab.bridge import filter_bridges, join
+from lab.bridge import filter_bridges, join, within
 from lab.workspace import run
 from swarmlet.connection_budget import Account
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.runtime.podman.docker_names import CLONE_NEWNET
 from swarmlet.traffic.names.conntrack import KERNEL_PATH, Conntrack
 from swarmlet.traffic.names.host import HostNames
 from swarmlet.traffic.proxy import Proxy
@@ -48,12 +45,8 @@ def at(number: int) -> str:
 
 
 def socket_in(number: int, kind: socket.SocketKind) -> socket.socket:
-    setns = ctypes.CDLL(None).setns
-    with Path("/proc/thread-self/ns/net").open() as own, Path(f"/run/netns/c{number}").open() as theirs:
-        assert setns(theirs.fileno(), CLONE_NEWNET) == 0
-        made = socket.socket(socket.AF_INET, kind | socket.SOCK_NONBLOCK)
-        assert setns(own.fileno(), CLONE_NEWNET) == 0
-    return made
+    with within(f"/run/netns/c{number}"):
+        return socket.socket(socket.AF_INET, kind | socket.SOCK_NONBLOCK)
 
 
 async def serve(number: int) -> asyncio.Server:

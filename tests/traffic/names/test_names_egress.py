@@ -23,22 +23,14 @@ POLICY = EgressPolicy(
     },
 )
 PROGRAM = """
-import ctypes, json, socket, threading
-from contextlib import contextmanager
+import json, socket, threading
 from pathlib import Path
-from lab.bridge import join
+from lab.bridge import join, within
 from lab.workspace import run
 from swarmlet.traffic.egress.policy import EgressPolicy
 from swarmlet.traffic.egress.rules import egress_rules
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.names.nftables import Nftables
-
-@contextmanager
-def within(path):
-    with open("/proc/thread-self/ns/net") as own, open(path) as other:
-        assert ctypes.CDLL(None).setns(other.fileno(), 0) == 0
-        yield
-        assert ctypes.CDLL(None).setns(own.fileno(), 0) == 0
 
 def echo(at):
     while True:
