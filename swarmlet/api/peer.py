@@ -43,7 +43,8 @@ class Moment(Struct, frozen=True, dict=True):
 
     def is_member(self, node: NodeId) -> bool:
         """Not so one that was forgotten by the cluster, or never belonged to it, and is gone."""
-        return node in self.state.nodes or self.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)
+        is_heard = self.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)
+        return node in self.state.nodes or (is_heard and self.state.role_of(node) is not None)
 
     @property
     def voters(self) -> frozenset[NodeId]:
@@ -55,6 +56,8 @@ class Moment(Struct, frozen=True, dict=True):
         return Situation(self.state, self.observed, self.now, voters=self.voters)
 
     def node_name(self, node: NodeId) -> str:
+        if node in self.state.identities and self.state.has_certificates:
+            return self.state.identities[node].value.name
         if (observed := self.observed.nodes.get(node)) is not None:
             return observed.name
         agreed = self.state.nodes.get(node)

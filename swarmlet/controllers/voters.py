@@ -222,6 +222,7 @@ def choose(
 ) -> Transaction:
     """Let exactly the named nodes vote; `voters` are the present ones. Raises `Refused`."""
     known = {id_: (node.name, node.liveness is Liveness.ALIVE) for id_, node in observed.nodes.items()}
+    known = {id_: each for id_, each in known.items() if state.role_of(id_)}
     chosen = {named_node(name, known): name for name in names}
     if not chosen:
         raise _refused("no-voters", "a cluster without voters could decide nothing: name at least one node")

@@ -1,7 +1,8 @@
-"""Nodes: how they are, and what people change: cordon, drain, labels, taints; forgetting one; spreading tasks."""
+"""Nodes: how they are, and what people change: cordon, drain, labels, taints; roles; removing one; spreading tasks."""
 
 import time
 from collections import defaultdict
+from collections.abc import Callable
 
 from aiohttp import web
 
@@ -12,8 +13,10 @@ from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, body, commit, 
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import DrainView, NodeView
 from swarmlet.controllers.nodes import commands as nodes
+from swarmlet.controllers.nodes import roles
 from swarmlet.controllers.nodes.commands import UnwantedTaint
 from swarmlet.controllers.placement.rebalance import Rebalancing, rebalance
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NODES, Desired, Drain, Node, NodeStatus
 from swarmlet.model.observed import Liveness, NodeProblems, Phase
@@ -87,8 +90,55 @@ async def show_traffic(request: web.Request) -> web.Response:
 @routes.delete("/v1/nodes/{node}")
 @needs(Right.OPERATE)
 async def forget_node(request: web.Request) -> web.Response:
+    """Strike off a node that is down and runs nothing. Where it has an identity, that ends too."""
     name = request.match_info["node"]
-    return await write(request, lambda state: nodes.forget(state, name))
+
+    def make(state: ClusterState) -> Transaction:
+        forgotten, id_ = nodes.forget(state, name), nodes.find(state, name).value.id
+        return _removal(request, state, id_) if state.has_certificates and state.role_of(id_) else forgotten
+
+    return await write(request, make)
+
+
+@routes.post("/v1/nodes/{node}/remove")
+@needs(Right.ADMINISTER)
+async def remove_node(request: web.Request) -> web.Response:
+    """Cut a node off at once and for good, whether it runs or not. Its tasks are replaced."""
+    name = request.match_info["node"]
+    return await _change_rights(request, lambda state: _removal(request, state, name), takes_away=True)
+
+
+@routes.put("/v1/nodes/{node}/role")
+@needs(Right.ADMINISTER)
+async def set_node_role(request: web.Request) -> web.Response:
+    """Promote a node to `voter`, or demote it to `node`."""
+    name, role = request.match_info["node"], NodeRole((await body(request, schema.RoleChange)).role)
+    observed = request.app[PEER].membership.observed
+    return await _change_rights(
+        request, lambda state: roles.set_role(state, observed(), name, role), takes_away=role is NodeRole.NODE
+    )
+
+
+def _removal(request: web.Request, state: ClusterState, name: str) -> Transaction:
+    peer = request.app[PEER]
+    raft = peer.consensus.raft.membership
+    return roles.remove(state, peer.membership.observed(), (raft.voters, raft.outgoing), name)
+
+
+async def _change_rights(
+    request: web.Request, change: Callable[[ClusterState], Transaction], *, takes_away: bool
+) -> web.Response:
+    warnings: list[str] = []
+
+    def make(state: ClusterState) -> Transaction:
+        before = roles.identity_called(state, request.match_info["node"]).value
+        warnings[:] = (
+            [roles.AFTER_A_VOTER.format(name=before.name)] if takes_away and before.role is NodeRole.VOTER else []
+        )
+        return change(state)
+
+    revision, _ = await commit(request, make)
+    return answer(schema.RightsReply(revision=revision, warnings=warnings), revision)
 
 
 @routes.post("/v1/rebalance")
@@ -127,6 +177,8 @@ def node_views(moment: Moment) -> list[NodeView]:
         if task.value.desired is Desired.RUN:
             tasks[task.value.node] += 1
     ids = {*filter(moment.is_member, moment.observed.nodes), *moment.state.nodes}
+    if moment.state.has_certificates:
+        ids.update(filter(moment.state.role_of, moment.state.identities))  # also who has joined and never run
     return sorted((_node(moment, node, tasks[node]) for node in ids), key=lambda view: (view.name, view.id))
 
 
@@ -143,6 +195,9 @@ def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
     observed, stored = moment.observed.nodes.get(node), moment.state.nodes.get(node)
     facts, agreed = observed.facts if observed else None, stored.value if stored else None
     told = observed.own_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
+    own = facts.labels if facts else {}
+    ignored = sorted(own.keys() - agreed.labels.keys()) if agreed and agreed.is_worker else []
+    hint = f"a worker's own labels don't count ({', '.join(ignored)}): set them with `swarmlet node label`"
     return NodeView.of(
         facts,
         agreed,
@@ -152,10 +207,15 @@ def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
         liveness=observed.liveness if observed else Liveness.DEAD,
         status=agreed.status if agreed else "",
         role=moment.roles.get(node, schema.RaftRole.NONE),
-        labels={**(facts.labels if facts else {}), **(agreed.labels if agreed else {})},
+        node_role=(moment.state.role_of(node) or "") if moment.state.has_certificates else "",
+        labels={key: own[key] for key in own if key not in ignored} | (agreed.labels if agreed else {}),
         tasks=tasks,
         drain=_drain(moment, agreed, agreed.drain) if agreed and agreed.drain else None,
-        problems=[*told.messages, *(f"published port {port}: {why}" for port, why in sorted(told.ports.items()))],
+        problems=[
+            *told.messages,
+            *([hint] if ignored else []),
+            *(f"published port {port}: {why}" for port, why in sorted(told.ports.items())),
+        ],
     )
 
 

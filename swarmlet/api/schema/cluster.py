@@ -93,6 +93,8 @@ class NodeView(Schema):
     status: str
     """What the leader last confirmed: up, down, left; empty before it did."""
     role: RaftRole
+    node_role: str = ""
+    """Its present role among the members: voter, or node (a worker). Empty while they share one key."""
     version: str = ""
     runtime: str = ""
     architecture: str = ""
@@ -110,6 +112,17 @@ class NodeView(Schema):
     """While everything is to leave it, and until it is uncordoned."""
     problems: list[str] = Field(default_factory=list)
     """What keeps it from its work now; empty when all is well."""
+
+
+class RoleChange(Schema):
+    role: Literal["node", "voter"]
+
+
+class RightsReply(Schema):
+    """Of a change of a node's role, and of its removal."""
+
+    revision: int
+    warnings: list[str] = Field(default_factory=list)
 
 
 class CarriedView(Schema):

@@ -19,7 +19,9 @@ DEADLINE_PATIENCE_S = 60.0
 EFFECTS = {"noschedule": "no-schedule", "noexecute": "no-execute"}
 """As Kubernetes writes them, too; without the hyphen and in lower case."""
 
-node_app = typer.Typer(no_args_is_help=True, help="Cordon, drain, label, taint and forget nodes.")
+node_app = typer.Typer(
+    no_args_is_help=True, help="Cordon, drain, label, taint, promote, demote, remove and forget nodes."
+)
 
 NodeArgument = Annotated[
     str,
@@ -34,6 +36,7 @@ def nodes() -> None:
     show_table(
         ApiClient.from_environment().get("/v1/nodes", Listing[schema.NodeView]).items,
         "name address liveness role tasks cpus memory devices runtime scheduling taints id problems",
+        role=lambda node: "worker" if node.node_role == "node" else node.role,
         cpus=lambda node: f"{node.cpus:g}",
         memory=lambda node: f"{node.memory_bytes / 1024**3:.1f} GiB",
         devices=lambda node: " ".join(f"{kind}:{count}" for kind, count in sorted(node.devices.items())),
@@ -161,6 +164,31 @@ def forget(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
     """Strike a node off whose host never returns. It must be down, and nothing assigned to it."""
     reply = ApiClient.from_environment().write("DELETE", path_to("nodes", node), shown_by="swarmlet nodes")
     report(reply, f"{node}: forgotten")
+
+
+@node_app.command()
+def remove(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+    """Cut a node off at once and for good, also a stolen one. Drain a healthy node first."""
+    path = path_to("nodes", node, "remove")
+    reply = ApiClient.from_environment().request("POST", path, schema.RightsReply, shown_by="swarmlet nodes")
+    report(reply, [f"{node}: removed; its certificate and its join token are useless now", *reply.warnings])
+
+
+@node_app.command()
+def promote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+    """Give a node the role voter: it may then vote, lead, change the cluster and open all secrets."""
+    _set_role(node, schema.RoleChange(role="voter"))
+
+
+@node_app.command()
+def demote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+    """Make a node a worker: it only runs tasks and carries traffic."""
+    _set_role(node, schema.RoleChange(role="node"))
+
+
+def _set_role(node: str, change: schema.RoleChange) -> None:
+    reply = ApiClient.from_environment().request("PUT", path_to("nodes", node, "role"), schema.RightsReply, change)
+    report(reply, [f"{node}: has the role {change.role}", *reply.warnings])
 
 
 def _change(node: str, change: schema.NodeChange, what: str) -> None:

@@ -7,7 +7,7 @@ Rules:
 - A former voter knows the keys of the present roots; its identity notes which (`security.peer_gate`).
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from swarmlet.admission import AdmissionRefusal, RefusalKind, Refused, named_node
 from swarmlet.controllers.voters import VOTER_LIST, has_majority
@@ -41,15 +41,18 @@ def set_role(state: ClusterState, observed: ObservedState, name: str, role: Node
     return _together(state, stored.value.node, steps, reason)
 
 
-def remove(state: ClusterState, observed: ObservedState, voters: frozenset[NodeId], name: str) -> Transaction:
-    """`voters`: those that vote now. Raises `Refused`."""
+def remove(
+    state: ClusterState, observed: ObservedState, quorums: Iterable[frozenset[NodeId]], name: str
+) -> Transaction:
+    """`quorums`: those that vote now; two sets while they change. Raises `Refused`."""
     stored = identity_called(state, name)
     id_, name = stored.value.node, stored.value.name
     if stored.value.role is NodeRole.VOTER:
         _check_another_can_lead(state, observed, stored.value)
-    if id_ in voters and not has_majority(voters, _alive(state, observed) - {id_}):
+    others = _alive(state, observed) - {id_}
+    if any(id_ in voters and not has_majority(voters, others) for voters in quorums):
         message = (
-            f"without {name} no majority of the {len(voters)} voters is alive, and nothing could be changed any more: "
+            f"without {name} no majority of the voters is alive, and nothing could be changed any more: "
             f"start the other voters, or run `swarmlet node demote {name}` first"
         )
         raise Refused(AdmissionRefusal("no-living-quorum", stored.key, message, RefusalKind.IN_THE_WAY))
