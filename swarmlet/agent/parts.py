@@ -17,11 +17,11 @@ from swarmlet import interpreter
 from swarmlet.agent.facts import keep_address, tell_problems
 from swarmlet.agent.from_config import (
     address_ranges,
-    gossip_settings,
     open_runtime,
     ordering_of,
     raft_settings,
 )
+from swarmlet.agent.gossip_parts import gossip_of
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_rights import PeerRights
 from swarmlet.agent.peers import KnownPeers
@@ -42,7 +42,6 @@ from swarmlet.drivers.certificates.leader import CertificateKeeper
 from swarmlet.drivers.certificates.records import AgreedRecords
 from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
 from swarmlet.drivers.gossip.formation import Formation
-from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.gossip.twins import Twins
 from swarmlet.drivers.identity.catch_up import TrustCatchUp
 from swarmlet.drivers.identity.trust_store import TrustStore
@@ -55,8 +54,6 @@ from swarmlet.drivers.raft.state_refresh import StateRefresh
 from swarmlet.drivers.raft.state_transfer import StateTransfer
 from swarmlet.drivers.voter_clocks import VoterClocks
 from swarmlet.drivers.waiting import listening, wait_at_most
-from swarmlet.gossip.core import Gossip
-from swarmlet.gossip.messages import Member
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.node.watchdog import Watchdog
@@ -68,7 +65,6 @@ from swarmlet.security.seal import DatagramSealer
 from swarmlet.security.vault import Vault
 from swarmlet.storage import DataDirectory, RaftStorage, finish_setting_aside
 from swarmlet.transport import PeerNetwork
-from swarmlet.transport.datagrams import DatagramEndpoint
 
 HANDOVER_S = 1.0
 """A leader that stops waits so long for another one to take over."""
@@ -94,10 +90,9 @@ class Agent:
         descriptors = interpreter.raise_descriptor_limit()
         self._budget = ConnectionBudget.of(descriptors)
         self.network = PeerNetwork(self.node_id, self._credentials, config.address, self._address_of, self._budget)
-        self.datagrams = DatagramEndpoint(config.address, self._sealer)
-        local = Member(self.node_id, config.name, advertised_address(config), data.next_generation())
-        gossip = Gossip(local, config.cluster, gossip_settings(config), rng, now)
-        self.membership = Memberlist(gossip, self.datagrams, self.network)
+        local, self.datagrams, self.membership = gossip_of(
+            config, data, self.key, self.trust, self._sealer, self.network
+        )
         self.twins = Twins(
             self.network,
             local.address,
@@ -155,7 +150,7 @@ class Agent:
             self.node.exclusive.leases,
         )
         self.proxy = TrafficParts(
-            config, self.node, self._credentials, self.keyring, self.storage, descriptors, self._budget
+            config, self.node, self._credentials, self.keyring, self.key, self.storage, descriptors, self._budget
         )
         self.traffic = self.proxy.traffic
         self.rights = PeerRights(self.trust, self.network, self.consensus, self.membership, self.traffic.tell_gate)
@@ -228,6 +223,7 @@ class Agent:
         parts: tuple[Coroutine[Any, Any, None], ...] = (
             self.consensus.run(),
             self.membership.run(),
+            self.membership.follow_trust(self.trust.changed),
             self.twins.run(),
             self.rights.run(),
             self.catch_up.run(),

@@ -14,6 +14,7 @@ from swarmlet.drivers.canaries import CanaryReporter
 from swarmlet.drivers.keyring import Keyring
 from swarmlet.drivers.sleepers import WAKE, Sleepers
 from swarmlet.model.observed import USES_KEY, Address
+from swarmlet.security.node_key import NodeKey
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.storage import RaftStorage
 from swarmlet.traffic.feeder import Traffic
@@ -32,6 +33,7 @@ class TrafficParts:
         node: NodeParts,
         credentials: PeerCredentials,
         keyring: Keyring,
+        key: NodeKey,
         storage: RaftStorage,
         descriptors: int,
         budget: ConnectionBudget,
@@ -66,7 +68,7 @@ class TrafficParts:
         self.traffic.ingress_ports = config.ingress.ports
         self.process_names = ProcessNames(config, node.runtime, self.traffic, consensus)
         if config.proxy.direct and node.ranges.tasks:
-            self.traffic.roster = partial(roster_of, node.node_id, node.ranges.tasks, lambda: keyring.ring.primary)
+            self.traffic.roster = partial(roster_of, node.node_id, node.ranges.tasks, key, lambda: keyring.ring.primary)
         self.old_relays = RelayServer(node.task_endpoint, budget)
         """Of nodes of the release before, and of those whom a firewall keeps from the traffic process's own port."""
         network.on_relay(self.old_relays)

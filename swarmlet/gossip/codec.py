@@ -19,6 +19,7 @@ from typing import Annotated, Any
 import msgpack
 from msgspec import Meta, MsgspecError, Struct
 from msgspec.msgpack import Decoder, encode
+from msgspec.structs import astuple
 
 from swarmlet.gossip import messages, settings
 from swarmlet.gossip.events import GossipError, Malformed
@@ -41,7 +42,11 @@ class MessageKind(IntEnum):
 
 JUDGED = {MessageKind.SUSPECT: Liveness.SUSPECT, MessageKind.DEAD: Liveness.DEAD, MessageKind.LEFT: Liveness.LEFT}
 KIND_OF_VERDICT = {liveness: kind for kind, liveness in JUDGED.items()}
-NEWS = frozenset(bytes([kind]) for kind in (MessageKind.ALIVE, *JUDGED, MessageKind.RECORD))
+SIGNED = 0x20
+"""Added to the kind of a piece of news that has a signature as its last field."""
+NEWS = frozenset(
+    bytes([kind + flag]) for kind in (MessageKind.ALIVE, *JUDGED, MessageKind.RECORD) for flag in (0, SIGNED)
+)
 """Second byte of the messages that are passed on from node to node."""
 DECODED_NEWS_MAX = 512
 """News is heard again within seconds or never, and each one that is kept takes 0.7 KB."""
@@ -69,6 +74,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=settings.NAME_LENGTH_MAX)]
 Port = Annotated[int, Meta(ge=1, le=65_535)]
 Key = Annotated[str, Meta(min_length=1, max_length=settings.RECORD_KEY_BYTES_MAX)]
 Value = Annotated[bytes, Meta(max_length=settings.RECORD_VALUE_BYTES_MAX)] | None
+Signature = Annotated[bytes, Meta(max_length=settings.SIGNATURE_BYTES_MAX)]
 
 
 class DigestRow(Struct, array_like=True, forbid_unknown_fields=True):
@@ -87,14 +93,18 @@ def _list_of(*types: Any) -> Decoder[Any]:
     return Decoder(these[types])
 
 
-_FORMS = {
+_FIELDS_OF_NEWS: dict[MessageKind, tuple[Any, ...]] = {
+    MessageKind.ALIVE: (Id, Name, str, Port, Number, Number, Number, Number),
+    **dict.fromkeys(JUDGED, (Id, Number, Number, Id)),
+    MessageKind.RECORD: (Id, Number, Number, Key, Value),
+}
+_FORMS: dict[int, Decoder[Any]] = {
     MessageKind.PING: _list_of(int, Number, Id),
     MessageKind.PING_REQUEST: _list_of(int, Number, Id, str, Port),
     MessageKind.ACK: _list_of(int, Number),
     MessageKind.NACK: _list_of(int, Number),
-    MessageKind.ALIVE: _list_of(int, Id, Name, str, Port, Number, Number, Number, Number),
-    **dict.fromkeys(JUDGED, _list_of(int, Id, Number, Number, Id)),
-    MessageKind.RECORD: _list_of(int, Id, Number, Number, Key, Value),
+    **{kind: _list_of(int, *fields) for kind, fields in _FIELDS_OF_NEWS.items()},
+    **{kind + SIGNED: _list_of(int, *fields, Signature) for kind, fields in _FIELDS_OF_NEWS.items()},
     MessageKind.DIGEST: _list_of(int, Annotated[list[DigestRow], Meta(max_length=settings.DIGEST_ENTRIES_MAX)]),
 }
 _ANYTHING = Decoder(list[Any])
@@ -116,7 +126,10 @@ def _key(key: str) -> str:
 
 
 def encode_message(message: messages.Message) -> bytes:
-    return encode(encode(_plain(message)))
+    plain = _plain(message)
+    if isinstance(message, (messages.Member, messages.Verdict, messages.Record)) and message.signature:
+        plain = [plain[0] + SIGNED, *plain[1:], message.signature]
+    return encode(encode(plain))
 
 
 def packet_prefix(cluster: str, sender: NodeId, version: int = messages.SUPPORTED.highest) -> bytes:
@@ -195,7 +208,7 @@ def _message(packed: object) -> messages.Message | None:
     """None for a kind that a newer agent added."""
     if type(packed) is not bytes or len(packed) < 2:
         raise Malformed("a message without a kind")
-    form = _FORMS.get(packed[1])  # type: ignore[call-overload]  # a kind is its number
+    form = _FORMS.get(packed[1])
     if form is None:
         _anything(packed)
         return None
@@ -203,6 +216,11 @@ def _message(packed: object) -> messages.Message | None:
         kind, *found = form.decode(packed)
     except (MsgspecError, UnicodeDecodeError) as error:
         raise Malformed("a message of another form than its kind has") from error
+    kind, signature = (kind - SIGNED, found.pop()) if kind > SIGNED else (kind, b"")
+    return _of_fields(kind, found, signature)
+
+
+def _of_fields(kind: MessageKind, found: list[Any], signature: bytes) -> messages.Message:
     match kind:
         case MessageKind.ACK:
             return messages.Ack(*found)
@@ -217,14 +235,13 @@ def _message(packed: object) -> messages.Message | None:
             return messages.PingRequest(sequence, target, _address(host, port))
         case MessageKind.ALIVE:
             node_id, name, host, port, generation, incarnation, *versions = found
-            return messages.Member(
-                node_id, name, _address(host, port), generation, incarnation, messages.VersionRange(*versions)
-            )
+            address, spoken = _address(host, port), messages.VersionRange(*versions)
+            return messages.Member(node_id, name, address, generation, incarnation, spoken, signature=signature)
         case MessageKind.RECORD:
             node_id, generation, version, key, value = found
-            return messages.Record(node_id, generation, version, _key(key), value)
+            return messages.Record(node_id, generation, version, _key(key), value, signature)
     node_id, generation, incarnation, accuser = found
-    return messages.Verdict(node_id, JUDGED[kind], generation, incarnation, accuser)
+    return messages.Verdict(node_id, JUDGED[kind], generation, incarnation, accuser, signature)
 
 
 _news = lru_cache(maxsize=DECODED_NEWS_MAX)(_message)
@@ -244,9 +261,31 @@ LIVENESS_CODES = (Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT
 SPANS_MAX = 4
 Code = Annotated[int, Meta(ge=0, lt=len(LIVENESS_CODES))]
 Age = Annotated[float, Meta(ge=0, lt=1e12)]
-MemberRow = tuple[Id, Name, str, Port, Code, Number, Number, Age, Number, Number]
 SpanRow = tuple[Annotated[int, Meta(ge=1, le=(1 << 63) - 1)], Number]
-EntryRow = tuple[Key, Number, Value]
+
+
+class MemberRow(Struct, array_like=True, forbid_unknown_fields=True):
+    node_id: Id
+    name: Name
+    host: str
+    port: Port
+    liveness: Code
+    generation: Number
+    incarnation: Number
+    age_s: Age
+    lowest: Number
+    highest: Number
+    signature: Signature = b""
+    """An empty one is left out, here and in an `EntryRow`: older releases know none."""
+
+
+class EntryRow(Struct, array_like=True, forbid_unknown_fields=True):
+    key: Key
+    version: Number
+    value: Value
+    signature: Signature = b""
+
+
 DeltaRow = tuple[
     Id,
     Number,
@@ -304,7 +343,7 @@ def decode_exchange(
     return messages.ExchangeState(
         sender,
         wants_answer,
-        tuple([_claim(*row) for row in members]),
+        tuple([_claim(row) for row in members]),
         tuple([digest_entry(row) for row in digests]),
         tuple([_delta(*row) for row in deltas]),
         truncated,
@@ -325,27 +364,24 @@ def _expanded(payload: bytes) -> bytes:
 def _member_row(claim: messages.MemberClaim) -> list[Any]:
     member, age_s = claim.member, round(claim.age_s, 1)
     located = [member.node_id, member.name, *member.address, LIVENESS_CODES.index(member.liveness)]
-    return [*located, member.generation, member.incarnation, age_s, *member.versions]
+    row = [*located, member.generation, member.incarnation, age_s, *member.versions]
+    return [*row, member.signature] if member.signature else row
 
 
-def _claim(
-    node_id: NodeId, name: str, host: str, port: int, code: int, generation: int, incarnation: int, age_s: float,
-    lowest: int, highest: int,
-) -> messages.MemberClaim:  # fmt: skip
-    versions = messages.VersionRange(lowest, highest)
-    member = messages.Member(
-        node_id, name, _address(host, port), generation, incarnation, versions, LIVENESS_CODES[code]
-    )
-    return messages.MemberClaim(member, age_s)
+def _claim(row: MemberRow) -> messages.MemberClaim:
+    located = NodeId(row.node_id), row.name, _address(row.host, row.port)
+    versions, liveness = messages.VersionRange(row.lowest, row.highest), LIVENESS_CODES[row.liveness]
+    member = messages.Member(*located, row.generation, row.incarnation, versions, liveness, row.signature)
+    return messages.MemberClaim(member, row.age_s)
 
 
 def _delta_row(delta: messages.NodeDelta) -> list[Any]:
-    entries = [(entry.key, entry.version, entry.value) for entry in delta.entries]
+    entries = [astuple(entry) if entry.signature else astuple(entry)[:-1] for entry in delta.entries]
     return [delta.node_id, delta.generation, delta.spans, entries, delta.reset, delta.floor]
 
 
 def _delta(
     node_id: NodeId, generation: int, spans: list[messages.Span], entries: list[EntryRow], reset: bool, floor: int
 ) -> messages.NodeDelta:
-    written = tuple([messages.RecordEntry(_key(key), version, value) for key, version, value in entries])
+    written = tuple([messages.RecordEntry(_key(row.key), row.version, row.value, row.signature) for row in entries])
     return messages.NodeDelta(node_id, generation, tuple(spans), written, reset, floor)

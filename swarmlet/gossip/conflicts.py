@@ -96,11 +96,13 @@ class PacketDecoder(Reporter):
     A node of this cluster whose agent speaks no version of ours is reported too, once: somebody has to upgrade it.
     """
 
-    def datagram(self, payload: bytes, source: Address) -> Packet | None:
-        return self._accepted(decode_packet, payload, source)
+    def datagram(self, payload: bytes, source: Address, sender: NodeId | None) -> Packet | None:
+        packet = self._accepted(decode_packet, payload, source)
+        return packet if packet and self._is_sender(packet.sender, sender) else None
 
-    def exchange(self, payload: bytes) -> ExchangeState | None:
-        return self._accepted(decode_exchange, payload, None)
+    def exchange(self, payload: bytes, sender: NodeId | None) -> ExchangeState | None:
+        state = self._accepted(decode_exchange, payload, None)
+        return state if state and self._is_sender(state.sender, sender) else None
 
     def welcomes(self, member: Member) -> bool:
         """Whether this node can be a member here."""
@@ -108,6 +110,13 @@ class PacketDecoder(Reporter):
             return True
         self._counters.incompatible_members += 1
         self._report(member.node_id, member.address, member.versions)
+        return False
+
+    def _is_sender(self, named: NodeId, proven: NodeId | None) -> bool:
+        signers = self._local.screens_by
+        if signers is None or (named == proven and not signers.is_removed(named)):
+            return True
+        self._counters.senders_refused += 1
         return False
 
     def _accepted(

@@ -1,8 +1,8 @@
 """The gossip core: events in, effects out. No clock, no socket, no randomness of its own.
 
 The parts, each with its own rules: `detector` probes, `verdicts` decides who is alive, `dissemination` spreads news,
-`exchange` compares whole states and notices differences, `reconnect` finds the cluster and looks after the dead.
-This file hands events to them, and time: each part says when it next has something
+`exchange` compares whole states and notices differences, `reconnect` finds the cluster and looks after the dead,
+`screening` keeps lies out. This file hands events to them, and time: each part says when it next has something
 to do, so that a shell may sleep until `next_deadline`.
 
 Being woken much later than asked for means that this agent stood still. Then all running waits get that time back:
@@ -20,9 +20,12 @@ from swarmlet.gossip.events import Effect, Event
 from swarmlet.gossip.exchange import Digests, Exchanger
 from swarmlet.gossip.reconnect import Joining, Reaper
 from swarmlet.gossip.records import RecordNews, Records
+from swarmlet.gossip.screening import Screening
 from swarmlet.gossip.settings import GossipSettings
 from swarmlet.gossip.shared import GossipPart, Shared
+from swarmlet.gossip.signatures import Signers
 from swarmlet.gossip.verdicts import Turn, Verdicts
+from swarmlet.model.identity import TrustStage
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
@@ -36,14 +39,22 @@ class Gossip(GossipPart):
 
     `local` says who this node is. Its generation must be higher at each start of the agent: the wall clock in
     milliseconds will do, a counter in its data directory is better. Should it be lower all the same, peers' answers are
-    noticed and outbid.
+    noticed and outbid. Without `signers` it believes every peer.
     """
 
-    def __init__(self, local: messages.Member, cluster: str, settings: GossipSettings, rng: Random, now: float) -> None:
-        shared = Shared(local, cluster, settings, rng)
+    def __init__(
+        self,
+        local: messages.Member,
+        cluster: str,
+        settings: GossipSettings,
+        rng: Random,
+        now: float,
+        signers: Signers | None = None,
+    ) -> None:
+        self._shared = shared = Shared(local, cluster, settings, rng, signers)
         super().__init__(shared)
         self.counters = shared.counters
-        self.records = records = Records(local.node_id, local.generation, shared.counters)
+        self.records = records = Records(local.node_id, local.generation, shared.counters, signers)
         self._broadcaster = broadcaster = Broadcaster(shared)
         self._record_news = news = RecordNews(shared, records, broadcaster)
         self._decoder = decoder = PacketDecoder(shared)
@@ -52,9 +63,10 @@ class Gossip(GossipPart):
         self._digests = digests = Digests(shared, records, exchanger)
         self._detector = Detector(shared, verdicts, broadcaster, digests, now)
         self._joining = Joining(shared, exchanger)
-        reaper = Reaper(shared, records, news, broadcaster, now)
+        self._reaper = reaper = Reaper(shared, records, news, broadcaster, now)
         self._timed = (self._joining, self._detector, verdicts, digests, exchanger, reaper, broadcaster)
         self._due_at = now
+        self._has_signed_all = signers is not None and signers.stage is not TrustStage.CLUSTER_KEY
         verdicts.announce(now)
 
     @property
@@ -106,14 +118,14 @@ class Gossip(GossipPart):
     def _handle(self, event: Event, now: float) -> None:
         """A `GossipTick` only brings the time."""
         match event:
-            case events.DatagramReceived(source, payload):
-                self._receive(source, payload, now)
-            case events.ExchangeRequested(payload):
+            case events.DatagramReceived(source, payload, sender):
+                self._receive(source, payload, sender, now)
+            case events.ExchangeRequested(payload, sender):
                 self._verdicts.heard(now)
-                self._exchanger.on_requested(payload, now)
-            case events.ExchangeAnswered(payload):
+                self._exchanger.on_requested(payload, sender, now)
+            case events.ExchangeAnswered(payload, sender):
                 self._verdicts.heard(now)
-                self._exchanger.on_answered(payload, now)
+                self._exchanger.on_answered(payload, sender, now)
             case events.ExchangeFailed():
                 self.counters.exchanges_failed += 1
             case events.PortUnreachable() | events.Missed() | events.StreamProbed():
@@ -125,6 +137,8 @@ class Gossip(GossipPart):
                 self._record_news.delete_own(key, now)
             case events.Join(addresses):
                 self._joining.join(addresses)
+            case events.TrustChanged():
+                self._follow_trust(now)
             case events.Moved() | events.Leave():
                 self._tell_of_itself(event, now)
 
@@ -144,17 +158,36 @@ class Gossip(GossipPart):
             self._local.move(event.address)
             self._verdicts.announce(now)
 
+    def _follow_trust(self, now: float) -> None:
+        signers, local = self._local.signers, self._local.member
+        if signers is None or signers.stage is TrustStage.CLUSTER_KEY:
+            return
+        if not self._has_signed_all:
+            self._has_signed_all = True
+            self._local.outbid(local.generation, local.incarnation)
+            self._verdicts.announce(now)
+            self._record_news.republish(local.generation)
+        for entry in self._members.entries():
+            if signers.is_removed(entry.node_id) and entry.node_id != local.node_id:
+                self._verdicts.expel(entry, now)
+                self._reaper.forget(entry.node_id)
+
     # Datagrams
 
-    def _receive(self, source: Address, payload: bytes, now: float) -> None:
+    def _receive(self, source: Address, payload: bytes, sender: NodeId | None, now: float) -> None:
         self.counters.received += 1
-        packet = self._decoder.datagram(payload, source)
+        packet = self._decoder.datagram(payload, source, sender)
         if packet is None:
             return
         if packet.sender == self._local.node_id:
             self.counters.own_echoes += 1
             return
         self._hear_sender(packet.sender, source, now)
+        if signers := self._local.screens_by:
+            screening = Screening(self._shared, signers, self.records, packet.sender)
+            packet = screening.packet(packet)
+            for node_id in screening.doubts.accused:
+                self._detector.check(node_id, now)
         # Claims before probes: an answer should tell what was just heard, a refutation above all.
         for message in packet.messages:
             if not isinstance(message, PROBE_MESSAGES):

@@ -130,6 +130,12 @@ class Detector(GossipPart):
         if self._members.is_one_of(self._settings.prompted_peers):
             self.probe(node_id, now)
 
+    def check(self, node_id: NodeId, now: float) -> None:
+        """A worker has accused this node, and may lie."""
+        entry = self._members.get(node_id)
+        if entry is not None and now - entry.heard_at >= self._settings.evidence_s:
+            self.probe(node_id, now)
+
     def probe(self, node_id: NodeId, now: float) -> None:
         """Now, unless it is known to be gone or is being probed."""
         entry = self._members.get(node_id)

@@ -14,7 +14,7 @@ from swarmlet.gossip.codec import LIST_HEADER_BYTES, encode_message, encode_pack
 from swarmlet.gossip.events import SendDatagram
 from swarmlet.gossip.members import MemberEntry
 from swarmlet.gossip.messages import Message, Record, Verdict
-from swarmlet.gossip.settings import DATAGRAM_SIZE_BYTES_MAX
+from swarmlet.gossip.settings import SENT_SIZE_BYTES_MAX
 from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
@@ -205,4 +205,4 @@ class Broadcaster(GossipPart):
     def _speak(self, version: int) -> None:
         self._version = version
         self._prefix = packet_prefix(self._local.cluster, self._local.node_id, version)
-        self._room_bytes = DATAGRAM_SIZE_BYTES_MAX - LIST_HEADER_BYTES - len(self._prefix)
+        self._room_bytes = SENT_SIZE_BYTES_MAX - LIST_HEADER_BYTES - len(self._prefix)

@@ -25,16 +25,25 @@ class Join(Struct, frozen=True):
 class DatagramReceived(Struct, frozen=True):
     source: Address
     payload: bytes
+    sender: NodeId | None = None
+    """Whom the seal proves to have sent it."""
 
 
 class ExchangeRequested(Struct, frozen=True):
     """A peer's state came over a stream; the `ExchangeReply` of the same step is its answer."""
 
     payload: bytes
+    sender: NodeId | None = None
+    """Whom the stream proves to have sent it."""
 
 
 class ExchangeAnswered(Struct, frozen=True):
     payload: bytes
+    sender: NodeId | None = None
+
+
+class TrustChanged(Struct, frozen=True):
+    """The core's `Signers` may have other answers than before."""
 
 
 class ExchangeFailed(Struct, frozen=True):
@@ -99,6 +108,7 @@ Event = (
     | ExchangeRequested
     | ExchangeAnswered
     | ExchangeFailed
+    | TrustChanged
     | SetRecord
     | DeleteRecord
     | Moved
@@ -154,7 +164,7 @@ class RecordChanged(Struct, frozen=True):
 
 
 class Forgotten(Struct, frozen=True):
-    """A node has been dead or gone for so long that nothing of it is kept. Its records were reported gone before."""
+    """A node was removed, or is long dead or gone: nothing of it is kept. Its records were reported gone before."""
 
     node_id: NodeId
 

@@ -21,6 +21,7 @@ from swarmlet.gossip.events import Exchange, ExchangeReply
 from swarmlet.gossip.members import LIVE
 from swarmlet.gossip.messages import Digest, DigestEntry, ExchangeState, MemberClaim, NodeDelta, RecordEntry
 from swarmlet.gossip.records import RecordNews, Records
+from swarmlet.gossip.screening import Screening
 from swarmlet.gossip.shared import GossipPart, Shared
 from swarmlet.gossip.verdicts import Verdicts
 from swarmlet.model.ids import NodeId
@@ -81,7 +82,7 @@ class _Share(Struct):
 
 
 def _size_bytes(entry: RecordEntry) -> int:
-    return ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.value or b"")
+    return ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.value or b"") + len(entry.signature)
 
 
 WANTED_MAX = 16
@@ -104,6 +105,7 @@ class Exchanger(GossipPart):
     ) -> None:
         super().__init__(shared)
         self._verdicts, self._records, self._record_news, self._decoder = verdicts, records, record_news, decoder
+        self._shared = shared
         self._wanted: dict[NodeId, Address] = {}
         self._ahead: tuple[NodeId, Address] | None = None
         self._partners: deque[NodeId] = deque(maxlen=PARTNERS)
@@ -164,8 +166,8 @@ class Exchanger(GossipPart):
         state = ExchangeState(self._local.node_id, True, members=self._claims(now), digests=digests)
         self._emit(address, state)
 
-    def on_requested(self, payload: bytes, now: float) -> None:
-        state, reply = self._decoded(payload), b""
+    def on_requested(self, payload: bytes, sender: NodeId | None, now: float) -> None:
+        state, reply = self._decoded(payload, sender), b""
         if state is not None:
             self._merge(state, now)
             if state.wants_answer:
@@ -174,8 +176,8 @@ class Exchanger(GossipPart):
                 reply = self._encoded(answer)
         self._effects.append(ExchangeReply(reply))
 
-    def on_answered(self, payload: bytes, now: float) -> None:
-        state = self._decoded(payload) if payload else None
+    def on_answered(self, payload: bytes, sender: NodeId | None, now: float) -> None:
+        state = self._decoded(payload, sender) if payload else None
         if state is None:
             return
         self._merge(state, now)
@@ -207,11 +209,20 @@ class Exchanger(GossipPart):
         version = self._members.spoken_version(self._local.versions)
         return encode_exchange(state, self._local.cluster, version, self._settings.compress_exchanges)
 
-    def _decoded(self, payload: bytes) -> ExchangeState | None:
-        state = self._decoder.exchange(payload)
+    def _decoded(self, payload: bytes, sender: NodeId | None) -> ExchangeState | None:
+        state = self._decoder.exchange(payload, sender)
         if state is not None and state.sender == self._local.node_id:
             self._counters.own_echoes += 1
             return None
+        signers = self._local.screens_by
+        if state is None or signers is None:
+            return state
+        screening = Screening(self._shared, signers, self._records, state.sender)
+        state = screening.exchange(state)
+        if owners := screening.doubts.incomplete:
+            voters = [entry for entry in self._members.live if signers.is_voter(entry.node_id)]
+            for peer in self._members.sample(voters or [e for e in self._members.live if e.node_id in owners], 1):
+                self.want(peer.node_id, peer.address)
         return state
 
     def _claims(self, now: float) -> tuple[MemberClaim, ...]:
@@ -282,9 +293,14 @@ class Digests(GossipPart):
                 self._exchanger.hear_of_own(entry.generation, entry.top, now)
                 continue
             copy = self._records.copy_of(entry.node_id)
+            if self._local.screens_by:
+                copy.overfull = False  # no excuse here: a worker may have filled it with old writes
             if not copy.compare(entry, from_owner=sender == entry.node_id):
                 self._counters.copies_diverged += 1
                 copy.known.clear()
+                copy.has_diverged = True
+                if self._local.screens_by and (owner := self._members.get(sender)):
+                    self._exchanger.want(sender, owner.address)
             if copy.lacks(entry) and entry.node_id not in self._differences and len(self._differences) < WATCHED_MAX:
                 due_at = now + self._members.scale * self._settings.digest_patience_s
                 self._differences[entry.node_id] = Difference(entry, sender, due_at)

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
@@ -104,13 +104,18 @@ class Member(Struct, frozen=True):
     incarnation: int = 0
     versions: VersionRange = SUPPORTED
     liveness: Liveness = Liveness.ALIVE
+    signature: bytes = b""
+    """The node's own (`signatures`)."""
 
     @property
     def standing(self) -> Standing:
         return self.generation, self.incarnation, RANK[self.liveness]
 
     def judged(self, verdict: "Verdict") -> "Member":
-        return replace(self, liveness=verdict.liveness, generation=verdict.generation, incarnation=verdict.incarnation)
+        _, liveness, generation, incarnation, _, signature = astuple(verdict)
+        if liveness is not Liveness.LEFT:
+            signature = self.signature if (generation, incarnation) == (self.generation, self.incarnation) else b""
+        return replace(self, liveness=liveness, generation=generation, incarnation=incarnation, signature=signature)
 
 
 class Verdict(Struct, frozen=True):
@@ -121,11 +126,15 @@ class Verdict(Struct, frozen=True):
     generation: int
     incarnation: int
     accuser: NodeId
+    signature: bytes = b""
+    """The accuser's, if that is a voter. For LEFT: that of the `Member` which has left."""
 
     @classmethod
     def on(cls, member: Member, accuser: NodeId, liveness: Liveness | None = None) -> "Verdict":
         """`liveness`: another one than the member has so far."""
-        return cls(member.node_id, liveness or member.liveness, member.generation, member.incarnation, accuser)
+        liveness = liveness or member.liveness
+        signature = member.signature if liveness is Liveness.LEFT else b""
+        return cls(member.node_id, liveness, member.generation, member.incarnation, accuser, signature)
 
     @property
     def standing(self) -> Standing:
@@ -162,6 +171,11 @@ class Record(Struct, frozen=True):
     version: int
     key: str
     value: bytes | None
+    signature: bytes = b""
+
+    @property
+    def entry(self) -> "RecordEntry":
+        return RecordEntry(self.key, self.version, self.value, self.signature)
 
 
 class DigestEntry(Struct, frozen=True):
@@ -203,6 +217,10 @@ class RecordEntry(Struct, frozen=True):
     key: str
     version: int
     value: bytes | None
+    signature: bytes = b""
+
+    def record_of(self, node_id: NodeId, generation: int) -> Record:
+        return Record(node_id, generation, self.version, self.key, self.value, self.signature)
 
 
 class NodeDelta(Struct, frozen=True):

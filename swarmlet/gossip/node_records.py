@@ -38,9 +38,12 @@ class RecordCopy(Struct, eq=False):
     fingerprint: int = 0
     overfull: bool = False
     """A write was refused for want of room: the copy can't equal its original."""
+    has_diverged: bool = False
+    """It has differed from its owner's digest although it seemed to lack nothing, and has not equalled it since."""
     size_bytes: int = 0
     values: dict[str, bytes] = field(default_factory=dict)
     _versions: dict[str, int] = field(default_factory=dict)
+    _signatures: dict[str, bytes] = field(default_factory=dict)
     _tombstones: dict[str, tuple[int, float]] = field(default_factory=dict)
     """Version and when it was learned, the longest known first."""
 
@@ -71,6 +74,8 @@ class RecordCopy(Struct, eq=False):
         before = self.values.get(entry.key)
         self._forget(entry.key)
         self._tombstones.pop(entry.key, None)
+        if entry.signature:
+            self._signatures[entry.key] = entry.signature
         if entry.value is None:
             self._tombstones[entry.key] = (entry.version, now)
             if len(self._tombstones) > TOMBSTONES_MAX:
@@ -87,10 +92,11 @@ class RecordCopy(Struct, eq=False):
         changes: list[Change] = [(key, None) for key in self.values]
         self.generation = generation
         self.floor = self.fingerprint = self.size_bytes = 0
-        self.overfull = False
+        self.overfull = self.has_diverged = False
         self.known.clear()
         self.values.clear()
         self._versions.clear()
+        self._signatures.clear()
         self._tombstones.clear()
         return changes
 
@@ -109,8 +115,8 @@ class RecordCopy(Struct, eq=False):
 
     def entries(self) -> list[RecordEntry]:
         """All writes that still count, tombstones included."""
-        live = [RecordEntry(key, version, self.values[key]) for key, version in self._versions.items()]
-        return live + [RecordEntry(key, version, None) for key, (version, _) in self._tombstones.items()]
+        written = [*self._versions.items(), *((key, version) for key, (version, _) in self._tombstones.items())]
+        return [RecordEntry(key, at, self.values.get(key), self._signatures.get(key, b"")) for key, at in written]
 
     def delta_for(self, peer: DigestEntry | None) -> NodeDelta | None:
         """What a peer lacks that holds what its digest says (None: nothing). None if it lacks nothing."""
@@ -141,6 +147,7 @@ class RecordCopy(Struct, eq=False):
             return True
         if peer.fingerprint == self.fingerprint:
             known.add(1, known.top)
+            self.has_diverged &= not from_owner
             return True
         return not (known.gapless and from_owner) or self.overfull
 
@@ -157,6 +164,7 @@ class RecordCopy(Struct, eq=False):
         return len(key) + len(self.values[key]) if key in self.values else 0
 
     def _forget(self, key: str) -> None:
+        self._signatures.pop(key, None)
         version = self._versions.pop(key, None)
         if version is not None:
             self.fingerprint ^= _mark(key, version)
@@ -165,4 +173,5 @@ class RecordCopy(Struct, eq=False):
 
     def _drop_tombstone(self, key: str) -> None:
         version, _ = self._tombstones.pop(key)
+        self._signatures.pop(key, None)
         self.floor = max(self.floor, version)

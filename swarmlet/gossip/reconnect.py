@@ -78,12 +78,15 @@ class Reaper(GossipPart):
             self._sweep_at = now + self._settings.sweep_interval_s
             self._sweep(now)
 
+    def forget(self, node_id: NodeId) -> None:
+        self._record_news.forget(node_id)
+        self._members.remove(node_id)
+        self._effects.append(Forgotten(node_id))
+
     def _sweep(self, now: float) -> None:
         for entry in self._members.entries():
             if now - entry.changed_at >= self._settings.kept_s(entry.liveness):
-                self._record_news.forget(entry.node_id)
-                self._members.remove(entry.node_id)
-                self._effects.append(Forgotten(entry.node_id))
+                self.forget(entry.node_id)
         self._records.purge_tombstones(now - self._settings.tombstone_retention_s)
         strangers = {node_id for node_id in self._records.nodes() if self._members.get(node_id) is None}
         for node_id in sorted(strangers & self._strangers):

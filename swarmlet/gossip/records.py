@@ -13,16 +13,19 @@ from swarmlet.gossip.events import RecordChanged, RecordRefused
 from swarmlet.gossip.messages import DigestEntry, NodeDelta, Record, RecordEntry
 from swarmlet.gossip.node_records import Change, RecordCopy
 from swarmlet.gossip.shared import GossipCounters, GossipPart, Shared
+from swarmlet.gossip.signatures import Signers, signed
 from swarmlet.model.ids import NodeId
 
 NOTHING: Mapping[str, bytes] = MappingProxyType({})
 
 
 class Records:
-    def __init__(self, local: NodeId, generation: int, counters: GossipCounters) -> None:
+    def __init__(
+        self, local: NodeId, generation: int, counters: GossipCounters, signers: Signers | None = None
+    ) -> None:
         self.own = RecordCopy(local, generation)
         self._copies: dict[NodeId, RecordCopy] = {local: self.own}
-        self._counters = counters
+        self._counters, self._signers = counters, signers
 
     def nodes(self) -> list[NodeId]:
         return list(self._copies)
@@ -52,15 +55,16 @@ class Records:
         return self._write_own(key, None, now) if key in self.own.values else None
 
     def raise_generation(self, generation: int) -> list[Record]:
-        """Peers hold records of ours that we don't know: publish ours again, above theirs."""
+        """Publish ours again: above those of ours that peers hold and we don't know, or just to have them signed."""
         values = dict(self.own.values)
-        self.own.begin_generation(generation)
+        if generation != self.own.generation:
+            self.own.begin_generation(generation)
         return [self._write_own(key, value, 0.0) for key, value in values.items()]
 
     def _write_own(self, key: str, value: bytes | None, now: float) -> Record:
-        version = self.own.version + 1
-        self.own.write(RecordEntry(key, version, value), now)
-        return Record(self.own.node_id, self.own.generation, version, key, value)
+        record = signed(Record(self.own.node_id, self.own.generation, self.own.version + 1, key, value), self._signers)
+        self.own.write(record.entry, now)
+        return record
 
     def _check(self, key: str, value: bytes) -> None:
         try:
@@ -79,7 +83,7 @@ class Records:
 
     def hear(self, record: Record, from_owner: bool, now: float) -> list[Change] | None:
         """One write of a peer. None if it is not news: known, overtaken, deleted since, or beyond our limits."""
-        entry, span = RecordEntry(record.key, record.version, record.value), (record.version, record.version)
+        entry, span = record.entry, (record.version, record.version)
         changes, news = self.merge(NodeDelta(record.node_id, record.generation, (span,), (entry,)), from_owner, now)
         return changes if news or changes else None
 
@@ -93,7 +97,7 @@ class Records:
         for entry in found.entries:
             if self._is_news(copy, entry, from_owner):
                 changes += copy.write(entry, now)
-                news.append(Record(found.node_id, found.generation, entry.version, entry.key, entry.value))
+                news.append(entry.record_of(found.node_id, found.generation))
         if found.reset:
             known_to = max((last for _, last in found.spans), default=0) if from_owner else found.floor
             changes += copy.prune((entry.key for entry in found.entries), known_to)

@@ -14,14 +14,22 @@ from swarmlet.gossip.events import Effect
 from swarmlet.gossip.members import Members
 from swarmlet.gossip.messages import Member
 from swarmlet.gossip.settings import GossipSettings
+from swarmlet.gossip.signatures import Signers
+from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import Address, Liveness
 
 
 class LocalNode:
-    def __init__(self, member: Member, cluster: str) -> None:
+    def __init__(self, member: Member, cluster: str, signers: Signers | None) -> None:
         self.node_id, self.versions, self.cluster = member.node_id, member.versions, cluster
         self.member = member
         """What this node says of itself now."""
+        self.signers = signers
+
+    @property
+    def screens_by(self) -> Signers | None:
+        """None while every holder of a shared key is believed."""
+        return self.signers if self.signers and self.signers.stage is TrustStage.CERTIFICATES else None
 
     @property
     def has_left(self) -> bool:
@@ -94,6 +102,10 @@ class GossipCounters(Struct):
     """Announcements of nodes that share no protocol version with this one: they are not taken in."""
     own_echoes: int = 0
     """Said to come from ourselves: a join address that leads back here."""
+    senders_refused: int = 0
+    """Datagrams and exchanges that name another sender than their seal or stream proves, or a removed one."""
+    claims_refused: int = 0
+    """Announcements, verdicts and records without the signature that they need, or under a wrong name."""
 
     probes: int = 0
     probes_failed: int = 0
@@ -124,9 +136,11 @@ class GossipCounters(Struct):
 
 
 class Shared:
-    def __init__(self, local: Member, cluster: str, settings: GossipSettings, rng: Random) -> None:
+    def __init__(
+        self, local: Member, cluster: str, settings: GossipSettings, rng: Random, signers: Signers | None = None
+    ) -> None:
         self.settings, self.rng = settings, rng
-        self.local = LocalNode(local, cluster)
+        self.local = LocalNode(local, cluster, signers)
         self.members = Members(self.local.node_id, rng)
         self.awareness = Awareness(settings.awareness_max)
         self.pace = GossipPace(settings)

@@ -21,6 +21,7 @@ from swarmlet.gossip.members import LIVE, MemberEntry, RoundTrip
 from swarmlet.gossip.messages import Member, MemberClaim, Verdict
 from swarmlet.gossip.records import RecordNews
 from swarmlet.gossip.shared import GossipPart, Shared
+from swarmlet.gossip.signatures import signed
 from swarmlet.gossip.suspicion import Isolation, Suspicion
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
@@ -50,12 +51,13 @@ class Verdicts(GossipPart):
 
     def announce(self, now: float) -> None:
         """Tell everyone at once what this node says of itself now."""
+        self._local.member = signed(self._local.member, self._local.signers)
         self._put(self._local.member, now)
         self._spread(self._local.member)
         self._broadcaster.hurry()
 
     def leave(self, now: float) -> None:
-        self._local.member = replace(self._local.member, liveness=Liveness.LEFT)
+        self._local.member = signed(replace(self._local.member, liveness=Liveness.LEFT), self._local.signers)
         self._put(self._local.member, now)
         goodbye = Verdict.on(self._local.member, self._local.node_id)
         for peer in self._members.some_live(self._settings.leave_fanout):
@@ -101,14 +103,14 @@ class Verdicts(GossipPart):
         if entry is None:
             return None
         if verdict.liveness is Liveness.SUSPECT and verdict.standing == entry.member.standing:
-            self._confirm(entry, verdict.accuser)
+            self._confirm(verdict)
             return None
         if verdict.standing <= entry.member.standing:
             return None
         is_evidently_alive = entry.liveness is Liveness.ALIVE and now - entry.heard_at < self._settings.evidence_s
         if verdict.liveness is Liveness.DEAD and is_evidently_alive:
             self._broadcaster.send(entry.address, entry.node_id, [verdict])
-            verdict = replace(verdict, liveness=Liveness.SUSPECT)
+            verdict = replace(verdict, liveness=Liveness.SUSPECT, signature=b"")
         if verdict.liveness is Liveness.SUSPECT:
             self._suspect(entry, verdict, now)
             return Turn.SUSPECTED
@@ -145,13 +147,31 @@ class Verdicts(GossipPart):
         entry = self._members.get(node_id)
         if entry is None or entry.liveness not in LIVE:
             return
+        verdict = self._own_verdict(entry, Liveness.SUSPECT)
         if entry.liveness is Liveness.ALIVE:
-            self._suspect(entry, Verdict.on(entry.member, self._local.node_id, Liveness.SUSPECT), now)
+            self._suspect(entry, verdict, now)
+            self._tell_voters(verdict)
         else:
-            self._confirm(entry, self._local.node_id)
+            self._confirm(verdict)
         if refused:
             self._suspicions[node_id].shorten(self._settings.suspicion_refused_s)
             self._due_at = None
+
+    def expel(self, entry: MemberEntry, now: float) -> None:
+        """The node was removed from the cluster. Everybody learns that from the log."""
+        self._change(entry, replace(entry.member, liveness=Liveness.DEAD), now)
+
+    def _own_verdict(self, entry: MemberEntry, liveness: Liveness) -> Verdict:
+        verdict, signers = Verdict.on(entry.member, self._local.node_id, liveness), self._local.signers
+        return signed(verdict, signers) if signers and signers.is_voter(self._local.node_id) else verdict
+
+    def _tell_voters(self, verdict: Verdict) -> None:
+        """Nobody takes a worker's word, so a few voters should see for themselves at once."""
+        signers = self._local.screens_by
+        if signers and not signers.is_voter(self._local.node_id):
+            voters = [e for e in self._members.live if e.liveness is Liveness.ALIVE and signers.is_voter(e.node_id)]
+            for voter in self._members.sample(voters, self._settings.gossip_fanout):
+                self._broadcaster.send(voter.address, voter.node_id, [verdict])
 
     # Time
 
@@ -169,7 +189,7 @@ class Verdicts(GossipPart):
             entry = self._members.get(node_id)
             assert entry is not None and entry.liveness is Liveness.SUSPECT
             self._counters.deaths += 1
-            verdict = Verdict.on(entry.member, self._local.node_id, Liveness.DEAD)
+            verdict = self._own_verdict(entry, Liveness.DEAD)
             self._change(entry, entry.member.judged(verdict), now)
             self._spread(verdict)
             self._broadcaster.hurry()
@@ -227,16 +247,16 @@ class Verdicts(GossipPart):
             self._settings, verdict.accuser, self._members.node_count, now
         )
         self._due_at = None
-        self._spread_suspicion(entry, verdict.accuser)
+        self._spread_suspicion(verdict)
 
-    def _confirm(self, entry: MemberEntry, accuser: NodeId) -> None:
-        if self._suspicions[entry.node_id].confirm(accuser):
+    def _confirm(self, verdict: Verdict) -> None:
+        if self._suspicions[verdict.node_id].confirm(verdict.accuser):
             self._due_at = None
-            self._spread_suspicion(entry, accuser)
+            self._spread_suspicion(verdict)
 
-    def _spread_suspicion(self, entry: MemberEntry, accuser: NodeId) -> None:
-        self._broadcaster.spread(("suspect", entry.node_id, accuser), Verdict.on(entry.member, accuser))
-        if accuser == self._local.node_id:
+    def _spread_suspicion(self, verdict: Verdict) -> None:
+        self._broadcaster.spread(("suspect", verdict.node_id, verdict.accuser), verdict)
+        if verdict.accuser == self._local.node_id:
             self._broadcaster.hurry()
 
     def _merge_stranger(self, claim: MemberClaim, sender: NodeId, now: float) -> None:

@@ -25,6 +25,8 @@ class PublicKeys(Frozen):
     """ECDSA P-256, as a compressed point. It is also the key of the node's certificate."""
     wrapping: str
     """X25519."""
+    link: str = ""
+    """X25519, for WireGuard. A node without one has no links."""
 
 
 class NodeIdentity(Stored, key=IDENTITIES + "{node}"):

@@ -4,6 +4,7 @@ Each use names its purpose, so that what was signed or wrapped for one is worthl
 Signatures are ECDSA P-256 with SHA-256; wrapping is HPKE (RFC 9180, base mode) with X25519 and AES-256-GCM.
 """
 
+import hmac
 from base64 import b64decode, b64encode
 from pathlib import Path
 from typing import Self
@@ -37,8 +38,14 @@ class NodeKey:
     def __init__(self, signing: ec.EllipticCurvePrivateKey, wrapping: X25519PrivateKey) -> None:
         self.signing, self._wrapping = signing, wrapping
         point = signing.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+        self.link = X25519PrivateKey.from_private_bytes(
+            hmac.digest(wrapping.private_bytes_raw(), _label("links"), "sha256")
+        )
+        """For the traffic process and the kernel. It tells nothing of the key that it is derived from."""
         self.public = PublicKeys(
-            signing=b64encode(point).decode(), wrapping=b64encode(wrapping.public_key().public_bytes_raw()).decode()
+            signing=b64encode(point).decode(),
+            wrapping=b64encode(wrapping.public_key().public_bytes_raw()).decode(),
+            link=b64encode(self.link.public_key().public_bytes_raw()).decode(),
         )
 
     @classmethod

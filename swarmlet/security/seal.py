@@ -30,7 +30,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Struct
 
-from swarmlet.model.ids import KeyId
+from swarmlet.model.ids import KeyId, NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.releases.versions import DATAGRAM_SEAL_VERSION
 from swarmlet.security.keyring import KeyRing
@@ -84,6 +84,8 @@ class DropReason(StrEnum):
     REPLAYED = "replayed"
     UNPROVEN = "unproven"
     """Its sender has not yet shown that it lives; it was asked to."""
+    REMOVED = "removed"
+    THROTTLED = "throttled"
 
 
 class ReplayWindow:
@@ -119,6 +121,10 @@ class Opened(Struct, frozen=True):
     payload: bytes | None = None
     refusal: DropReason | None = None
     answers: tuple[bytes, ...] = ()
+    answers_to: Address | None = None
+    """Where they go instead."""
+    sender: NodeId | None = None
+    """Of the payload. A shared key proves none."""
 
 
 class _Session(Struct):
@@ -149,6 +155,9 @@ class DatagramSealer:
         self._begin(now)
 
     # Sending
+
+    def datagrams(self, payload: bytes, address: Address, now: float) -> tuple[bytes, ...]:
+        return (self.seal(payload, address, now),)
 
     def seal(self, payload: bytes, address: Address, now: float) -> bytes:
         sealed = self._sealed(DatagramKind.DATA, payload, now)

@@ -16,12 +16,12 @@ import select
 import socket
 import struct
 from collections.abc import Callable
-from typing import Final, Self
+from typing import Final, Protocol, Self
 
 from msgspec import Struct
 
-from swarmlet.model.ids import Address
-from swarmlet.security.seal import OVERHEAD_BYTES, DatagramSealer, Opened
+from swarmlet.model.ids import Address, NodeId
+from swarmlet.security.seal import OVERHEAD_BYTES, Opened
 from swarmlet.transport.errors import CannotListen
 
 DATAGRAM_SIZE_BYTES_MAX = 1400
@@ -41,6 +41,12 @@ EXTENDED_ERROR = struct.Struct("=IBBBxII")
 ANCILLARY_SIZE_BYTES = 512
 
 
+class Sealing(Protocol):
+    def datagrams(self, payload: bytes, address: Address, now: float) -> tuple[bytes, ...]: ...
+
+    def open(self, sealed: bytes, address: Address, now: float) -> Opened: ...
+
+
 class DatagramCounters(Struct):
     """Every packet ends in exactly one of these."""
 
@@ -58,6 +64,10 @@ class DatagramCounters(Struct):
     """Genuine, but taken before, or an answer to nothing that was asked."""
     dropped_unproven: int = 0
     """Genuine, but of a sender that first has to show that it lives now; it repeats them."""
+    dropped_removed: int = 0
+    """Of a node that was removed from the cluster."""
+    dropped_throttled: int = 0
+    """Handshakes that were not looked at, since too many have just failed."""
     challenges: int = 0
     """Challenges that came and answers to ours: the conversation of the seals, no payload."""
     dropped_send_refused: int = 0
@@ -70,9 +80,10 @@ class DatagramCounters(Struct):
 class DatagramEndpoint:
     """One UDP socket. Whoever hears of what comes sets `on_datagram` and `on_unreachable`; these must not block."""
 
-    def __init__(self, listen: Address, sealer: DatagramSealer) -> None:
+    def __init__(self, listen: Address, sealer: Sealing) -> None:
         self._listen, self._sealer = listen, sealer
-        self.on_datagram: Callable[[Address, bytes], object] = lambda _source, _payload: None
+        self.on_datagram: Callable[[Address, bytes, NodeId | None], object] = lambda *_: None
+        """With source, payload, and the sender if the seal proves one."""
         self.on_unreachable: Callable[[Address], object] = lambda _address: None
         self._socket: socket.socket | None = None
         self._watcher: select.epoll | None = None
@@ -109,8 +120,9 @@ class DatagramEndpoint:
         if len(payload) > PAYLOAD_SIZE_BYTES_MAX:
             self.counters.dropped_send_oversized += 1
             return False
-        sealed = self._sealer.seal(payload, address, asyncio.get_running_loop().time())
-        return self._send(self._socket, address, sealed)
+        sealed = self._sealer.datagrams(payload, address, asyncio.get_running_loop().time())
+        taken = [self._send(self._socket, address, each) for each in sealed]
+        return all(taken)
 
     def _send(self, udp: socket.socket, address: Address, sealed: bytes) -> bool:
         """Tried twice: a failure may be the echo of an earlier packet."""
@@ -144,9 +156,9 @@ class DatagramEndpoint:
         opened = self._sealer.open(sealed, sender, asyncio.get_running_loop().time())
         self._count(opened)
         for answer in opened.answers:
-            self._send(udp, sender, answer)
+            self._send(udp, opened.answers_to or sender, answer)
         if opened.payload is not None:
-            self.on_datagram(sender, opened.payload)
+            self.on_datagram(sender, opened.payload, opened.sender)
         return True
 
     def _count(self, opened: Opened) -> None:

@@ -24,7 +24,7 @@ class Witness:
         self.unreachable: list[Address] = []
         self.sealer = DatagramSealer(KeyRing((key,)), "blue", asyncio.get_running_loop().time())
         self.endpoint = DatagramEndpoint(listen, self.sealer)
-        self.endpoint.on_datagram = lambda sender, payload: self.received.append((sender, payload))
+        self.endpoint.on_datagram = lambda sender, payload, _: self.received.append((sender, payload))
         self.endpoint.on_unreachable = self.unreachable.append
 
 

@@ -12,7 +12,7 @@ import structlog
 from msgspec.structs import replace
 
 from swarmlet.drivers.gossip.stream_probes import StreamProbes
-from swarmlet.drivers.waiting import Alarm, Signal
+from swarmlet.drivers.waiting import Alarm, Signal, listening
 from swarmlet.gossip import events
 from swarmlet.gossip.core import Gossip
 from swarmlet.gossip.messages import Member
@@ -68,7 +68,7 @@ class Memberlist:
         self._asked: set[Address] = set()
         self._stream_probes = StreamProbes(network, self._step)
         self._alarm = Alarm()
-        datagrams.on_datagram = lambda source, payload: self._step(events.DatagramReceived(source, payload))
+        datagrams.on_datagram = lambda *received: self._step(events.DatagramReceived(*received))
         datagrams.on_unreachable = lambda address: self._step(events.PortUnreachable(address))
         network.on_call(EXCHANGE, self._on_exchange)
         self.publish(records.LEVEL_KEY, FeatureLevel(level=LEVEL))
@@ -157,6 +157,13 @@ class Memberlist:
             self._held.clear()
             await asyncio.gather(self._exchanges.close(), self._stream_probes.tasks.close())
 
+    async def follow_trust(self, trust_changed: Signal) -> None:
+        with listening(trust_changed) as changed:
+            while True:
+                changed.clear()
+                self._step(events.TrustChanged())
+                await changed.wait()
+
     # The core's effects
 
     def _step(self, event: events.Event) -> list[events.Effect]:
@@ -205,15 +212,16 @@ class Memberlist:
     async def _exchange(self, address: Address, payload: bytes) -> None:
         outcome: events.Event = events.ExchangeFailed(address)
         try:
-            outcome = events.ExchangeAnswered(await self._network.call(address, EXCHANGE, payload, EXCHANGE_TIMEOUT_S))
+            sender, answer = await self._network.call_at(address, EXCHANGE, payload, EXCHANGE_TIMEOUT_S)
+            outcome = events.ExchangeAnswered(answer, sender)
         except CallFailed as error:
             log.debug("gossip_exchange_failed", address=str(address), error=str(error))
         finally:
             self._asked.remove(address)
         self._step(outcome)
 
-    async def _on_exchange(self, _sender: NodeId, payload: bytes) -> bytes:
-        effects = self._step(events.ExchangeRequested(payload))
+    async def _on_exchange(self, sender: NodeId, payload: bytes) -> bytes:
+        effects = self._step(events.ExchangeRequested(payload, sender))
         return next(effect.payload for effect in effects if isinstance(effect, events.ExchangeReply))
 
     # Observed state

@@ -39,6 +39,8 @@ BUNDLED_CALLS: Final = "bundles"
 """In the hello of a peer that takes several calls as one (`transport.rpc.bundles`); others are asked one by one."""
 DATAGRAM_SEAL_VERSION: Final = 2
 """Of the envelope around gossip (`security.seal`)."""
+PAIR_SEAL_VERSION: Final = 3
+"""Of that envelope in clusters with certificates (`security.gossip.pair_seal`)."""
 IDENTITY_FORMAT: Final = 1
 """Of a data directory's identity (`storage.identity`)."""
 BACKUP_FORMAT: Final = 1

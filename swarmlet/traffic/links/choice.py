@@ -54,7 +54,11 @@ class LinkRoster(NamedTuple):
     nodes: dict[NodeId, LinkNode]
     """All that have a subnet and are not down, this one among them."""
     private_key: str = ""
-    probe_key: bytes = b""
+    probe_key: bytes | dict[str, bytes] = b""
+    """One for all, or one for each peer by the address of its probes."""
+
+    def probe_key_of(self, address: str) -> bytes | None:
+        return self.probe_key.get(address) if isinstance(self.probe_key, dict) else self.probe_key
 
     @classmethod
     def of(cls, plain: tuple[Any, ...]) -> "LinkRoster":

@@ -30,7 +30,7 @@ from swarmlet.traffic.links.choice import (
 from swarmlet.traffic.links.host import HostLinks, HostSurvey
 from swarmlet.traffic.links.layout import LinkDevices, LinkLayout, PlannedLink
 from swarmlet.traffic.links.memory import LinkMemory
-from swarmlet.traffic.links.packets import ProbePacket, probe_address
+from swarmlet.traffic.links.packets import ProbePacket, probe_address, source_of
 from swarmlet.traffic.links.probe_device import ProbeDevice
 from swarmlet.traffic.links.probing import CLOSES_AFTER, ROUND_S, LinkProber
 from swarmlet.traffic.messages import Setup
@@ -182,7 +182,7 @@ class LinkKeeper:
             for address, (link, prober) in (self._agreed or {}).items():
                 path = prober.path
                 for probe in prober.next_round(link.path.mtu):
-                    self._device.send(ProbePacket(self._address, address, probe).pack(self._roster.probe_key))
+                    self._send(ProbePacket(self._address, address, probe))
                 if prober.path != path:
                     self._changed.set()
                 await asyncio.sleep(0)  # a write takes a packet all the way through the kernel
@@ -191,14 +191,19 @@ class LinkKeeper:
             self._announce()
             await asyncio.sleep(ROUND_S)
 
+    def _send(self, packet: ProbePacket) -> None:
+        if key := self._roster.probe_key_of(packet.destination):
+            self._device.send(packet.pack(key))
+
     def _take(self, packet: bytes) -> None:
-        found = ProbePacket.unpack(packet, self._roster.probe_key)
+        key = self._roster.probe_key_of(source_of(packet))
+        found = ProbePacket.unpack(packet, key) if key else None
         if found is None or not self._agreed or found.source not in self._agreed or found.destination != self._address:
             return
         if found.is_answer:
             self._agreed[found.source][1].answered(found.probe)
         else:
-            self._device.send(found.answer().pack(self._roster.probe_key))
+            self._send(found.answer())
 
     # What it tells
 

@@ -1,15 +1,17 @@
 """The agent's side of links: what it tells its traffic process of the other nodes, and people of the ways. Pure.
 
-Offers are gossiped facts, and subnets are agreed in the log. Keys don't travel: every node derives them from the
-cluster's primary key, so a rotation of that key renews them. Decision record 0157.
+Offers are gossiped facts, and subnets are agreed in the log. In a cluster with certificates each node has a key of
+its own, whose public half is in its identity. With a shared key every node derives all keys from the primary one, so a
+rotation of that renews them. Decision records 0157 and 0170.
 """
 
-from base64 import b64encode
+import hmac
+from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
@@ -17,7 +19,9 @@ from swarmlet.model.observed import ObservedState
 from swarmlet.model.state import ClusterState
 from swarmlet.model.subnets import own_subnet
 from swarmlet.security.keyring import ClusterKey
+from swarmlet.security.node_key import NodeKey
 from swarmlet.traffic.links.choice import LinkEnd, LinkNode, LinkReport, LinkRoster, trusts
+from swarmlet.traffic.links.packets import probe_address
 
 RELAYS = {True: "tls", False: "unencrypted relay", None: "relay"}
 """By whether they are encrypted."""
@@ -30,15 +34,23 @@ class WayToPeer(NamedTuple):
 
 
 def roster_of(
-    own: NodeId, range_: str, primary: Callable[[], ClusterKey], state: ClusterState, observed: ObservedState
+    own: NodeId,
+    range_: str,
+    own_key: NodeKey,
+    primary: Callable[[], ClusterKey],
+    state: ClusterState,
+    observed: ObservedState,
 ) -> LinkRoster:
     """`range_`: of all tasks' addresses. A node whose agent restarts stays in it; one that is down does not."""
-    key = primary()
     nodes = {
-        id_: LinkNode(subnet, _end_of(observed, id_), _key_pair(key, id_)[1])
+        id_: LinkNode(subnet, _end_of(observed, id_), "")
         for id_, node in state.nodes.items()
         if node.value.status is not NodeStatus.DOWN and (subnet := own_subnet(state, id_, range_))
     }
+    if state.has_certificates:
+        return _with_own_keys(nodes, own_key, state)
+    key = primary()
+    nodes = {id_: node._replace(public_key=_key_pair(key, id_)[1]) for id_, node in nodes.items()}
     return LinkRoster(nodes, _key_pair(key, own)[0], key.derive("link probes"))
 
 
@@ -63,6 +75,30 @@ def _end_of(observed: ObservedState, id_: NodeId) -> LinkEnd | None:
     if node is None or node.facts is None or node.facts.link is None:
         return None
     return LinkEnd(*node.address, node.facts.link.is_direct, node.facts.link.unencrypted_networks)
+
+
+def _with_own_keys(nodes: Mapping[NodeId, LinkNode], own_key: NodeKey, state: ClusterState) -> LinkRoster:
+    """WireGuard knows peers by their keys. So a node that has joined with another's gets no link."""
+    owners: dict[bytes, NodeId] = {}
+    linked, probe_keys = {}, {}
+    for stored in sorted(state.identities.values(), key=lambda each: each.created):
+        id_, public = stored.value.node, stored.value.keys.link
+        probe_key = _probe_key(own_key, public) if id_ in nodes and not stored.value.is_removed else None
+        if probe_key and owners.setdefault(probe_key, id_) == id_:
+            linked[id_] = nodes[id_]._replace(public_key=public)
+            probe_keys[probe_address(nodes[id_].subnet)] = probe_key
+    return LinkRoster(linked, b64encode(own_key.link.private_bytes_raw()).decode(), probe_keys)
+
+
+@lru_cache(maxsize=4096)
+def _probe_key(own_key: NodeKey, public: str) -> bytes | None:
+    """Both ends find the same. None for what is no key as WireGuard writes them."""
+    try:
+        raw = b64decode(public)
+        shared = own_key.link.exchange(X25519PublicKey.from_public_bytes(raw))
+    except ValueError:
+        return None
+    return hmac.digest(shared, b"swarmlet link probes", "sha256") if b64encode(raw).decode() == public else None
 
 
 @lru_cache(maxsize=4096)

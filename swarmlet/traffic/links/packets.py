@@ -60,6 +60,11 @@ class ProbePacket(NamedTuple):
         return cls(inet_ntoa(addresses[:4]), inet_ntoa(addresses[4:]), probe, is_answer)
 
 
+def source_of(packet: bytes) -> str:
+    """As it claims."""
+    return inet_ntoa(packet[IP.size - 8 : IP.size - 4].ljust(4))
+
+
 def probe_address(subnet: str) -> str:
     return subnet.partition("/")[0]
 
