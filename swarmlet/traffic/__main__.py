@@ -18,7 +18,7 @@ def main() -> None:
     start = Start.unpack(sys.stdin.buffer.read())
     interpreter.tune()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(help_out(start) if start.helps else TrafficProcess.run(Path(sys.argv[1]), start))
+        runner.run((help_out if start.helps else TrafficProcess.run)(Path(sys.argv[1]), start))
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from pathlib import Path
 import msgpack
 import structlog
 
+from swarmlet.traffic.gate_file import follow_gate
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.ingress.measures import together as together_served
 from swarmlet.traffic.launch import command, environment, launch
@@ -176,7 +177,7 @@ class Helpers:
                 log_told(*what)  # type: ignore[arg-type]
 
 
-async def help_out(start: Start) -> None:
+async def help_out(directory: Path, start: Start) -> None:
     """What a helping process does."""
     assert start.helps is not None
     control, clients = (socket.socket(fileno=number) for number in start.helps)
@@ -200,6 +201,7 @@ async def help_out(start: Start) -> None:
             break
         if stage is Stage.DRAINING:
             plane.stop_accepting()
+            follow_gate(directory, plane)
         elif (report := plane.report()) != reported:
             write(first, ControlKind.REPORT, *report)
             reported = report

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
+from swarmlet.traffic.gate_file import follow_gate, save_gate
 from swarmlet.traffic.helpers import Helpers
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.launch import OUTPUT_NAME, launch
@@ -113,6 +114,7 @@ class TrafficProcess:
         else:
             self._let_go()
             self._plane.stop_accepting()
+            follow_gate(self._directory, self._plane)
         return stage
 
     def _can_be_found(self) -> bool:
@@ -175,6 +177,8 @@ class TrafficProcess:
                 self._links.learn(*what)
         elif self._plane.hear(kind, what):
             self._helpers.tell(kind, what)
+            if kind == ControlKind.GATE:
+                save_gate(self._directory, what)
         else:
             write(agent, ControlKind.REFUSED)
 

@@ -6,14 +6,18 @@ import socket
 
 import pytest
 from traffic_builders import DEADLINE_S, WEB, a_backend, a_table, an_endpoint, ask, until
-from traffic_host import Host, heard
+from traffic_host import RING, Host, heard
 
 from lab.ports import a_free_port
-from swarmlet.model.ids import Address
+from lab.stolen import hold_relay
+from swarmlet.model.ids import Address, NodeId
+from swarmlet.security.peer_certificates import PeerCredentials
+from swarmlet.security.peer_gate import PeerGate
 from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME
 from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, write
 from swarmlet.traffic.shown import shown_ports
-from swarmlet.traffic.table import UDP, PublishedAddress, Route, Stamp, Update
+from swarmlet.traffic.table import HERE, UDP, PublishedAddress, Route, Stamp, Update
+from swarmlet.transport import PeerNetwork, PeerUnavailable
 
 
 async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None:
@@ -147,3 +151,30 @@ async def test_a_process_whose_directory_is_gone_ends(host: Host) -> None:
         (host.directory / SOCKET_NAME).unlink()
 
     await until(lambda: process.poll() is not None)
+
+
+@pytest.mark.parametrize("drains", [False, True])
+async def test_t2_8_a_removed_nodes_relay_ends_also_in_a_process_that_drains(host: Host, drains: bool) -> None:
+    first, stolen = host.start(), NodeId("stolen")
+    credentials = PeerCredentials(RING, stolen)
+    thief = PeerNetwork(stolen, credentials, Address("127.0.0.1", 0), lambda _: host.setup.relays)
+    async with a_backend("1") as one, thief, asyncio.timeout(DEADLINE_S):
+        async with host.agent() as (agent, said):
+            task = an_endpoint("a", one.address)
+            table = Update(Stamp(("log", 1, ""), 1), True, True, {HERE: Route(WEB, (task,))})
+            write(agent, ControlKind.UPDATE, table.pack())
+            write(agent, ControlKind.SHOW)
+            await heard(said, ControlKind.SHOWN)
+            relay = await hold_relay(thief, host.setup.node, task.task, task.target_port)
+            if drains:
+                first.terminate()
+                await heard(said, ControlKind.LOG, "traffic_process_drains")
+                host.start()
+
+        async with host.agent() as (agent, _):
+            assert not relay.ended.done()
+            write(agent, ControlKind.GATE, *PeerGate(removed=(stolen,)))
+
+            await relay.ended
+            with pytest.raises(PeerUnavailable):
+                await hold_relay(thief, host.setup.node, task.task, task.target_port)

@@ -16,6 +16,7 @@ from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
 from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path
 
+RING = KeyRing((ClusterKey(b"k" * 32),))
 Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
 
 
@@ -26,7 +27,7 @@ class Host:
         self.directory = directory
         self.setup = Setup("1", ALICE, "127.0.0.1", Address("127.0.0.1", a_free_port()), 60.0, 1_024)
         self.started: list[subprocess.Popen[bytes]] = []
-        self._credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
+        self._credentials = PeerCredentials(RING, ALICE)
 
     def start(self) -> subprocess.Popen[bytes]:
         start = Start(self.setup, self._credentials.pem)

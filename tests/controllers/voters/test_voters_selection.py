@@ -38,6 +38,7 @@ def scene(
     behind: str = "",
     gone_for_s: float = 60,
     zones: str = "",
+    workers: str = "",
 ) -> tuple[ConsensusStatus, GossipView]:
     """Node `a` leads; all that are named live unless said otherwise, and have caught up unless `behind`.
 
@@ -54,12 +55,29 @@ def scene(
     of |= dict.fromkeys(ids(dead), Liveness.DEAD) | dict.fromkeys(ids(left), Liveness.LEFT)
     of |= dict.fromkeys(ids(suspect), Liveness.SUSPECT)
     zone_of = {NodeId(node): f"zone-{zone}" for zone in zones.split() for node in zone}
-    return consensus, GossipView(of, dict.fromkeys(ids(dead + left), NOW - gone_for_s), zone_of)
+    return consensus, GossipView(of, dict.fromkeys(ids(dead + left), NOW - gone_for_s), zone_of, ids(workers))
 
 
 def change(voters: str, learners: str = "", listed: str | None = None, **more: object) -> MembershipChange | None:
     consensus, members = scene(voters, learners, **more)  # type: ignore[arg-type]
     return next_change(consensus, members, NOW, None if listed is None else ids(listed))
+
+
+# Roles
+
+
+def test_t2_5_a_worker_never_gets_a_vote() -> None:
+    assert change("a", "bcdefg", workers="cdefg") is None
+    assert change("abc", "d", dead="c", workers="d") is None
+    assert change("abc", "d", listed="abd", workers="d") is None
+    assert change("abc", "d", zones="abc d", workers="d") is None
+
+
+def test_a_demoted_voter_is_replaced_at_once_also_a_leader() -> None:
+    assert change("abc", "d", workers="c") == voting("abd")
+    assert change("abc", "de", listed="abe", behind="e", workers="c") == voting("abd")
+    assert change("a", "b", workers="a") == voting("b")
+    assert change("a", "b", behind="b", workers="a") is None
 
 
 # Learners

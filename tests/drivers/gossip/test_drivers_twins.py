@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgpack
 import pytest
 from drivers_builders import RING
 
@@ -64,6 +65,16 @@ async def test_what_is_no_answer_is_no_twin(answer: bytes) -> None:
 
         there.on_call(twins.IDENTITY, other)
         assert not await a_twin(here).check(there.address)
+
+
+async def test_t2_4_another_node_that_claims_to_be_an_older_twin_ends_nobody() -> None:
+    async with a_network(OTHER) as liar, a_network(NODE) as here:
+
+        async def claim(_sender: NodeId, _body: bytes) -> bytes:
+            return msgpack.packb((NODE, 3600.0))
+
+        liar.on_call(twins.IDENTITY, claim)
+        assert not await a_twin(here).check(liar.address)
 
 
 async def test_a_twin_is_asked_while_it_answers_and_anew_when_it_is_seen_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -93,6 +93,21 @@ async def test_a_leader_without_a_quorum_renews_nothing(tmp_path: Path) -> None:
         assert await calls.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) is None
 
 
+async def test_t2_7_nobody_releases_or_renews_the_lease_of_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarmlet.traffic.vip.lease.LEASE_S", 600.0)
+    monkeypatch.setattr("swarmlet.traffic.vip.calls.CALL_TIMEOUT_S", 20.0)
+    async with nodes(tmp_path) as made:
+        await made.led()
+        holder, thief, _ = (VipCalls(each.consensus, each.network) for each in made)
+        assert await holder.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) == 0
+
+        await thief.ask(LeaseRequest(Verb.RELEASE, ADDRESS, "a"))
+
+        assert await thief.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) > 0
+
+
 async def test_a_leader_that_freezes_judges_as_of_the_arrival(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its successor may have renewed meanwhile what looks expired."""
     frozen_s = [0.0]

@@ -1,0 +1,65 @@
+"""What a thief can do with a node's data directory: speak to the other agents and traffic processes as that node."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from lab.cluster import Agent, Cluster
+from swarmlet.model.identity import NodeIdentity, NodeRole
+from swarmlet.model.ids import Address, NodeId, TaskId
+from swarmlet.security.identity.authority import ClusterCa, read_node
+from swarmlet.security.identity.trust_file import load_trust
+from swarmlet.security.node_key import NodeKey
+from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.traffic.relay import RelayHeader, encode_header
+from swarmlet.transport import PeerNetwork
+
+AGENT_PORT, RELAY_PORT = 8421, 8422
+OPENED_WITHIN_S = 20.0
+
+
+class HeldRelay(asyncio.Protocol):
+    def __init__(self) -> None:
+        self.ended: asyncio.Future[float] = asyncio.get_running_loop().create_future()
+        """When, by the monotonic clock."""
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self.ended.done():
+            self.ended.set_result(time.monotonic())
+
+
+async def hold_relay(thief: PeerNetwork, node: NodeId, task: str, port: int) -> HeldRelay:
+    held = HeldRelay()
+    await thief.open_relay(node, encode_header(RelayHeader(TaskId(task), port)), lambda: held, OPENED_WITHIN_S)
+    return held
+
+
+def id_of(agent: Agent) -> NodeId:
+    return read_node(load_trust(agent.data_directory).certificate).node
+
+
+def keys_of(agent: Agent) -> PeerContexts:
+    trust = load_trust(agent.data_directory)
+    return _contexts(trust.certificate, NodeKey.load_or_make(agent.data_directory), "".join(trust.roots))
+
+
+def certified(ca: ClusterCa, node: NodeId, key: NodeKey) -> PeerContexts:
+    """As a voter, by whoever has the CA's key."""
+    identity = NodeIdentity(node=node, name=node, role=NodeRole.VOTER, keys=key.public)
+    return _contexts(ca.sign_node(identity, time.time()), key, ca.certificate)
+
+
+@asynccontextmanager
+async def posing_as(victim: Agent, made: Cluster, port: int = AGENT_PORT) -> AsyncIterator[PeerNetwork]:
+    """`port`: where it dials the others."""
+    addresses = {id_of(agent): Address(agent.host.address, port) for agent in made.agents}
+    async with PeerNetwork(id_of(victim), keys_of(victim), Address("127.0.0.1", 0), addresses.get) as network:
+        yield network
+
+
+def _contexts(chain: str, key: NodeKey, roots: str) -> PeerContexts:
+    private = key.signing.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return PeerContexts(chain.encode() + private, roots.encode())
