@@ -14,6 +14,7 @@ import structlog
 
 import swarmlet
 from swarmlet import interpreter
+from swarmlet.agent.audit_parts import AuditParts
 from swarmlet.agent.facts import keep_address, tell_problems
 from swarmlet.agent.from_config import (
     address_ranges,
@@ -81,7 +82,7 @@ class Agent:
         self.node_id = data.node_id
         self.key = NodeKey.load_or_make(data.path)
         self.trust = TrustStore(data.path)
-        self.audit = AuditLog(data.path, config.name)
+        self.audit = AuditLog(data.path, config.name, config.audit.size_max)
         self.peers = KnownPeers(data, config.join)
         now = asyncio.get_running_loop().time()
         ranges = address_ranges(config)
@@ -122,6 +123,7 @@ class Agent:
         )
         self.consensus.on_silent = self.membership.miss
         self.catch_up = TrustCatchUp(self.trust, self.consensus, self.network, lambda: self.storage.lineage)
+        self.auditing = AuditParts(config, self.audit, self.network)
         self.log_positions = LogPositionCalls(self.consensus, self.network)
         self.rotation = KeyRotation(self.keyring, self.network, self.membership, lambda: self.consensus.replica)
         self.formation = Formation(
@@ -202,6 +204,7 @@ class Agent:
             imports=self.imports,
             problems=self._problems,
             audit=self.audit,
+            audit_calls=self.auditing.calls,
             served=lambda: self.traffic.served,
             links=lambda: self.traffic.links,
             free_ports=range(self.config.proxy.free_ports[0], self.config.proxy.free_ports[1] + 1),
@@ -227,7 +230,7 @@ class Agent:
             self.twins.run(),
             self.rights.run(),
             self.catch_up.run(),
-            self.audit.run(),
+            self.auditing.run(),
             self.keyring.run(),
             self.trust.run(self.consensus.replica),
             self.formation.run(),
@@ -298,7 +301,7 @@ class Agent:
         problems = [*self.node.problems(), *self.proxy.problems(), *self.state_guard.problems()]
         problems += self._budget.problems(asyncio.get_running_loop().time())
         problems += self.catch_up.problems() + self.consensus.problems()
-        problems += self.consensus.replica.problems() + self.audit.problems()
+        problems += self.consensus.replica.problems() + self.auditing.problems()
         problems += feature_level.problems(self.consensus.replica.state, self.membership.observed())
         if (filling := self.consensus.quota.problem(self.consensus.store)) is not None:
             problems.append(filling)

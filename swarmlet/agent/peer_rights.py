@@ -10,6 +10,7 @@ from enum import Flag, auto
 
 from swarmlet.agent import peer_calls
 from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
+from swarmlet.drivers.audit import gathering
 from swarmlet.drivers.gossip import death_quorum, formation, memberlist, stream_probes, twins
 from swarmlet.drivers.identity import catch_up
 from swarmlet.drivers.identity.trust_store import TrustStore
@@ -49,6 +50,7 @@ RIGHTS = {
     death_quorum.GONE: Caller.VOTER,
     peer_calls.LOGS: Caller.VOTER,
     peer_calls.RETRY: Caller.VOTER,
+    gathering.FIND: Caller.VOTER,
     peer_calls.TRAFFIC: Caller.VOTER,
     formation.GRANT: Caller.KEY_HOLDER,
     keyring.STATE: Caller.KEY_HOLDER | Caller.MEMBER,

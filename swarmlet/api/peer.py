@@ -13,6 +13,7 @@ from swarmlet.controllers.nodes.eligibility import Eligibility
 from swarmlet.controllers.nodes.feature_level import behind
 from swarmlet.controllers.nodes.records import node_account
 from swarmlet.controllers.view.pods import held_by_data
+from swarmlet.drivers.audit.gathering import AuditCalls
 from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.gossip.memberlist import Memberlist
@@ -112,6 +113,7 @@ class Peer(Struct, frozen=True):
     problems: Callable[[], list[str]]
     """What keeps this agent from doing its work, a line each; empty when all is well."""
     audit: AuditLog
+    audit_calls: AuditCalls
 
     served: Callable[[], Iterable[Measured]] = tuple
     """What this node's ingress has served."""

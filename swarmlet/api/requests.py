@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import wraps
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import structlog
@@ -48,6 +49,7 @@ View = TypeVar("View", bound=Callable[[Moment, web.Request], BaseModel | Sequenc
 RAISED_WITHIN_S = 3.0
 """The leader raises it within moments after the last node was upgraded, or a cluster was formed."""
 ONE_AT_A_TIME = web.AppKey("one view at a time", asyncio.Lock)
+COMMITTED_AS = web.RequestKey("reason of the transaction", str)
 T = TypeVar("T")
 NUMBER_MAX = 2**63 - 1
 FLAGS = {"1": True, "true": True, "0": False, "false": False}
@@ -64,6 +66,7 @@ class ApiRoutes(web.RouteTableDef):
         """`GET`, answered from one moment: by a model, or by several as a listing."""
 
         def add(view: View) -> View:
+            @wraps(view)  # with the right that it needs
             async def handle(request: web.Request) -> web.Response:
                 if takes_long:
                     moment, said = await aside(request, lambda moment: view(moment, request))
@@ -72,7 +75,6 @@ class ApiRoutes(web.RouteTableDef):
                     said = view(moment, request)
                 return answer(said, moment.state.revision)
 
-            vars(handle).update(vars(view))  # with the right that it needs
             self.get(path)(handle)
             return view
 
@@ -132,12 +134,12 @@ async def commit(
     is_latest = False
     for _ in range(CONFLICT_ATTEMPTS_MAX):
         transaction = await _made(peer, make)
-        resource = request.match_info.route.resource
-        if resource is not None and resource.canonical.startswith((DRY_RUNS, PLAN)):
+        if is_dry_run(request):
             from swarmlet.api.resources.plan import foretold
 
             raise web.HTTPOk(text=await foretold(request, transaction, parsed), content_type="application/json")
         if transaction.operations:
+            request[COMMITTED_AS] = transaction.reason
             result = await peer.consensus.submit(transaction)
             if result.succeeded:
                 return result.revision, transaction
@@ -147,6 +149,11 @@ async def commit(
         await peer.consensus.barrier()
         is_latest = True
     raise Contended
+
+
+def is_dry_run(request: web.Request) -> bool:
+    resource = request.match_info.route.resource
+    return resource is not None and resource.canonical.startswith((DRY_RUNS, PLAN))
 
 
 async def write(request: web.Request, make: Callable[[ClusterState], Transaction]) -> web.Response:

@@ -15,7 +15,9 @@ from pathlib import Path
 
 from aiohttp import web
 
+from swarmlet.api.access.auditing import audit_middleware
 from swarmlet.api.access.gate import GATE, Gatekeeper
+from swarmlet.api.access.id_tokens import IdTokenBearer
 from swarmlet.api.access.middleware import access_middleware
 from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.connections import IDLE_S, ApiConnections, body_middleware
@@ -23,6 +25,7 @@ from swarmlet.api.peer import Peer
 from swarmlet.api.problems import problem_middleware
 from swarmlet.api.requests import ONE_AT_A_TIME, PEER, with_dry_runs
 from swarmlet.api.resources import (
+    audit,
     certificates,
     events,
     explain,
@@ -32,6 +35,7 @@ from swarmlet.api.resources import (
     kv,
     networks,
     nodes,
+    oidc,
     services,
     stacks,
     status,
@@ -45,6 +49,7 @@ from swarmlet.model.observed import Address
 from swarmlet.transport.sockets import open_listener
 
 RESOURCES = (
+    audit, oidc,
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
 )  # fmt: skip
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -57,9 +62,12 @@ SHUTDOWN_S = 1.0
 
 def make_app(peer: Peer, token: str | None, counters: Counters) -> web.Application:
     app = web.Application(
-        middlewares=[problem_middleware, access_middleware, body_middleware], client_max_size=BODY_BYTES_MAX
+        middlewares=[audit_middleware, problem_middleware, access_middleware, body_middleware],
+        client_max_size=BODY_BYTES_MAX,
     )
     app[PEER], app[GATE], app[ONE_AT_A_TIME] = peer, Gatekeeper(peer, token), asyncio.Lock()
+    app[GATE].bearers.append(id_tokens := IdTokenBearer(peer))
+    app.on_cleanup.append(id_tokens.close)
     for resource in RESOURCES:
         app.add_routes(with_dry_runs(resource.routes))
     app.add_routes([_metrics_route(peer, counters)])

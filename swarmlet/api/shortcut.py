@@ -15,6 +15,7 @@ from typing import cast
 
 from multidict import CIMultiDict
 
+from swarmlet.api.access.auditing import record_failure, record_request
 from swarmlet.api.access.callers import ApiCaller
 from swarmlet.api.access.gate import Gatekeeper
 from swarmlet.api.access.rights import check_right
@@ -22,6 +23,7 @@ from swarmlet.api.connections import IDLE_S
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import answer_to
 from swarmlet.api.resources.kv import OBJECT_HANDLERS, OBJECT_RIGHTS, ROOT, ObjectRequest
+from swarmlet.api.schema import REVISION_HEADER
 from swarmlet.http_date import http_date
 from swarmlet.transport.task_scope import TaskScope
 
@@ -124,13 +126,23 @@ class _PlainConnection(asyncio.Protocol):
         return self._stopped
 
     async def _answer(self, request: ObjectRequest) -> None:
+        audit, principal, may_change = self._shortcut.peer.audit, None, False
+        asked = (self._caller.source, request.method, ROOT + request.key)
         try:
             principal = await self._shortcut.gate.authenticate(self._caller, request.headers)
             check_right(principal, OBJECT_RIGHTS[request.method])
+            may_change = request.method != "GET"
             reply = await OBJECT_HANDLERS[request.method](self._shortcut.peer, request)
             message = _message("200 OK", reply.headers, reply.body)
+            if may_change:
+                record_request(audit, principal, *asked, "done", int(reply.headers[REVISION_HEADER]))
+        except asyncio.CancelledError:
+            if may_change:
+                record_request(audit, principal, *asked, "unknown")
+            raise
         except Exception as error:  # noqa: BLE001 - the client is told, and a fault of ours is logged
             told = answer_to(error, request.method, ROOT + request.key)
+            record_failure(audit, principal, *asked, told, may_change)
             message = _message(f"{told.status} {told.reason}", told.headers, cast(bytes, told.body))
         self._answering = None
         if not self.transport.is_closing():

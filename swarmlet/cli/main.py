@@ -30,7 +30,7 @@ PANELS = {
     "How it is": (
         "status.status", "services.services", "services.tasks", "logs.logs", "explain.inspect", "explain.explain",
         "explain.trace", "services.top", "services.networks", "ingress.ingress_app", "nodes.proxy", "status.events",
-        "stacks.stacks",
+        "stacks.stacks", "audit.audit",
     ),
     "Where it runs": ("nodes.nodes", "nodes.node_app", "nodes.rebalance", "nodes.voters"),
     "The cluster": (

@@ -256,6 +256,19 @@ class OfferedResources(ConfigSection):
         return {kind: {device.id: device.name for device in has} for kind, has in named.items()}
 
 
+class AuditSettings(ConfigSection):
+    """What this node records of changes and refusals (`swarmlet audit`)."""
+
+    size_max: values.SizeBytes = Field(default=160 * MIB, ge=MIB, le=1024 * MIB, examples=["160MiB"])
+    """On disk; a record takes about 200 bytes. Changes have a fifth of it, from which nothing else pushes them out."""
+    sink: values.Url | None = Field(default=None, examples=["https://logs.example.org/swarmlet"])
+    """Where this node posts its records, as JSON lines. Not given: nowhere."""
+    sink_token_file: values.FilePath | None = Field(default=None, examples=["sink.token"])
+    """A file with a bearer token for the sink."""
+    sink_ca_file: values.FilePath | None = Field(default=None, examples=["sink-ca.pem"])
+    """The authority of the sink's certificate. Not given: those that this host trusts."""
+
+
 class LogSettings(ConfigSection):
     """The agent's own log, on standard error."""
 
@@ -311,6 +324,7 @@ class Config(ConfigSection):
     scheduling: SchedulingSettings = Field(default_factory=SchedulingSettings)
     store: StoreSettings = Field(default_factory=StoreSettings)
     resources: OfferedResources = Field(default_factory=OfferedResources)
+    audit: AuditSettings = Field(default_factory=AuditSettings)
     log: LogSettings = Field(default_factory=LogSettings)
 
     _source: ConfigFile = PrivateAttr(default=ConfigFile(Path("(no file)"), ""))

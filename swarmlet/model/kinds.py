@@ -22,6 +22,7 @@ from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, Cert
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, Trust
+from swarmlet.model.oidc import OIDC, OidcProvider
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
 from swarmlet.model.releases.versions import LEVEL_OF_THE_SILENT
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, Rollout
@@ -135,6 +136,7 @@ KINDS: Mapping[str, Kind] = {
         Kind(NODE_CERTIFICATES, CertificateInUse, since=8, of_nodes=True),
         Kind(JOIN_TOKENS, JoinToken, since=8, of_nodes=True),
         Kind(DATA_KEYS, DataKey, since=6),
+        Kind(OIDC, OidcProvider, since=8),
         Kind(CERTIFICATES, Certificate, sealed="private_key", since=6),
         Kind(ORDERS, CertificateOrder, sealed="private_key", since=6),
         Kind(ACCOUNTS, AcmeAccount, sealed="private_key", writer=Writer.LEADER, since=6),

@@ -11,6 +11,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app
+from swarmlet.drivers.audit.gathering import AuditCalls
 from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.certificates.records import AgreedRecords
@@ -95,6 +96,7 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
                     imports=Imports(AgreedRecords(consensus), Vault(lambda: keyring.ring)),
                     problems=list,
                     audit=audit,
+                    audit_calls=AuditCalls(audit, network),
                 )
             finally:
                 running.cancel()

@@ -1,0 +1,58 @@
+"""Bearer tokens that are ID tokens of the cluster's provider. Roles follow the mappings as they are at each request."""
+
+import asyncio
+import time
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from swarmlet.api.access.gate import Unauthenticated
+from swarmlet.api.peer import Peer
+from swarmlet.errors import SwarmletError
+from swarmlet.model.access import Principal
+from swarmlet.model.oidc import OIDC, PROVIDER, OidcClient, OidcProvider
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Versioned
+
+if TYPE_CHECKING:
+    from swarmlet.security.oidc.keys import ProviderKeys
+
+
+def provider_of(state: ClusterState) -> Versioned[OidcProvider] | None:
+    return state.tables[OIDC].objects.get(PROVIDER)
+
+
+class IdTokenBearer:
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+        self._keys: ProviderKeys | None = None
+        self._changing = asyncio.Lock()
+
+    async def __call__(self, token: str) -> Principal | None:
+        if token.count(".") != 2:
+            return None
+        await self._peer.consensus.recall()  # after a start, the removal of a mapping may be in the end of the log
+        state = self._peer.consensus.replica.state
+        if (stored := provider_of(state)) is None or stored.key in state.unreadable:
+            return None
+        keys = await self._keys_of(stored.value.client)
+        try:
+            return await keys.authenticate(token, stored.value, time.time(), time.monotonic())
+        except SwarmletError as refused:
+            raise Unauthenticated(str(refused)) from None
+
+    async def close(self, _app: web.Application | None = None) -> None:
+        keys, self._keys = self._keys, None
+        if keys is not None:
+            await keys.close()
+
+    async def _keys_of(self, client: OidcClient) -> "ProviderKeys":
+        """Only an agent that meets an ID token loads joserfc."""
+        async with self._changing:
+            if self._keys is None or self._keys.client != client:
+                await self.close()
+                self._keys = (await asyncio.to_thread(import_module, "swarmlet.security.oidc.keys")).ProviderKeys(
+                    client
+                )
+            return self._keys

@@ -1,0 +1,72 @@
+"""The audit log of the whole cluster. A voter asks each node for its part."""
+
+import asyncio
+from collections.abc import Mapping
+from typing import get_args
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from swarmlet.api.access.rights import Right, needs
+from swarmlet.api.peer import Peer
+from swarmlet.api.problems import NotFound
+from swarmlet.api.requests import PEER, ApiRoutes, answer, flag, seconds, streamed, whole_number
+from swarmlet.api.schema.audit import AUDIT_LINES_TYPE, AuditRecordView, AuditView
+from swarmlet.drivers.audit.gathering import GatheredRecords
+from swarmlet.drivers.audit.records import PAGE_MAX, TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
+from swarmlet.model.ids import NodeId
+
+POLL_S = 1.0
+FOLLOWED_MAX = 3_000
+"""Records of all nodes in one line of a stream."""
+routes = ApiRoutes()
+
+
+@routes.get("/v1/audit")
+@needs(Right.OPERATE, by_voter=True)
+async def read_audit(request: web.Request) -> web.StreamResponse:
+    """The last `limit` records. With `follow`: all since `since` (or from now on), and then the new ones."""
+    peer, wanted, only = request.app[PEER], _wanted(request.query), request.query.get("node")
+    if not (names := _names(peer, only)):
+        raise NotFound(f"no node is called {only!r}: see 'swarmlet nodes'")
+    if not flag(request.query, "follow"):
+        return answer(_view(await peer.audit_calls.gather(names, wanted), names), peer.consensus.store.revision)
+    cursors: dict[NodeId, int] = {}
+    if "since" not in request.query:
+        cursors = (await peer.audit_calls.gather(names, AuditQuery(limit=0))).cursors
+    async with streamed(request, {"Content-Type": AUDIT_LINES_TYPE, "Cache-Control": "no-store"}) as response:
+        while names := _names(peer, only):
+            limit = min(FOLLOWED_MAX // len(names) + 1, PAGE_MAX)
+            gathered = await peer.audit_calls.gather(names, replace(wanted, limit=limit), cursors)
+            cursors |= gathered.cursors
+            await response.write(_view(gathered, names).model_dump_json().encode() + b"\n")
+            if len(gathered.records) < limit:
+                await asyncio.sleep(POLL_S)
+    return response
+
+
+def _wanted(query: Mapping[str, str]) -> AuditQuery:
+    if any(len(text) > TEXT_LENGTH_MAX or not text.isprintable() for text in query.values()):
+        raise web.HTTPBadRequest(text=f"write each filter in at most {TEXT_LENGTH_MAX} printable characters")
+    if (outcome := query.get("outcome", "")) not in ("", *get_args(AuditOutcome)):
+        raise web.HTTPBadRequest(text=f"outcome is {outcome!r}; write one of {', '.join(get_args(AuditOutcome))}")
+    return AuditQuery(
+        who=query.get("who", ""),
+        action=query.get("action", ""),
+        target=query.get("target", ""),
+        source=query.get("source", ""),
+        outcome=outcome,
+        since=seconds(query.get("since", "0"), "since"),
+        until=seconds(query["until"], "until") if "until" in query else None,
+        limit=min(max(whole_number(query.get("limit", "100"), "limit"), 1), PAGE_MAX),
+    )
+
+
+def _names(peer: Peer, only: str | None) -> dict[NodeId, str]:
+    names = {node: each.value.name for node, each in peer.consensus.replica.state.nodes.items()}
+    return {node: name for node, name in (names | {peer.node_id: peer.name}).items() if only in (None, node, name)}
+
+
+def _view(gathered: GatheredRecords, names: Mapping[NodeId, str]) -> AuditView:
+    missing = {names[node]: why for node, why in gathered.missing.items()}
+    return AuditView(items=[AuditRecordView.model_validate(each) for each in gathered.records], missing=missing)

@@ -1,0 +1,93 @@
+"""The OpenID provider by which people log in, and the mappings from its claims to roles."""
+
+from aiohttp import web
+
+from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind, Refused
+from swarmlet.api.access.id_tokens import provider_of
+from swarmlet.api.access.rights import Right, needs, public
+from swarmlet.api.peer import Moment
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, write
+from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest, ProviderView
+from swarmlet.model import transaction
+from swarmlet.model.oidc import OIDC, PROVIDER, ClaimMapping, OidcClient, OidcProvider
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.security.oidc.discovery import discover
+
+routes = ApiRoutes()
+
+
+@routes.get("/v1/login")
+@public
+async def show_login(request: web.Request) -> web.Response:
+    """Where people log in. It needs no credential, and tells nothing else of the cluster."""
+    client: OidcClient = _known(request.app[PEER].consensus.replica.state).value.client
+    return answer(client, 0)
+
+
+@routes.shows("/v1/oidc")
+@needs(Right.ADMINISTER)
+def show_provider(moment: Moment, _request: web.Request) -> ProviderView:
+    return ProviderView.of(_known(moment.state).value)
+
+
+@routes.put("/v1/oidc")
+@needs(Right.ADMINISTER)
+async def set_provider(request: web.Request) -> web.Response:
+    """The provider must answer. Another issuer is refused while there are mappings for the present one."""
+    wanted = await body(request, ProviderRequest)
+    await discover(wanted.client)
+
+    def make(state: ClusterState) -> Transaction:
+        before = provider_of(state)
+        mappings = before.value.mappings if before else ()
+        if before and mappings and before.value.client.issuer != wanted.client.issuer:
+            told = f"the mappings are for people of {before.value.client.issuer}: run 'swarmlet oidc unset' first"
+            raise _refused("other-issuer", told, RefusalKind.IN_THE_WAY)
+        after = OidcProvider(client=wanted.client, username_claim=wanted.username_claim, mappings=mappings)
+        return transaction.write(after, before, f"people log in at {wanted.client.issuer}")
+
+    return await write(request, make)
+
+
+@routes.delete("/v1/oidc")
+@needs(Right.ADMINISTER)
+async def unset_provider(request: web.Request) -> web.Response:
+    """With its mappings. All logins end."""
+    return await write(request, lambda state: _known(state).deleted("people no longer log in"))
+
+
+@routes.put("/v1/oidc/mappings/{mapping}")
+@needs(Right.ADMINISTER)
+async def set_mapping(request: web.Request) -> web.Response:
+    wanted = await body(request, MappingRequest)
+    mapping = ClaimMapping(name=request.match_info["mapping"], **dict(wanted))
+    return await write(request, lambda state: _mapped(state, mapping.name, mapping))
+
+
+@routes.delete("/v1/oidc/mappings/{mapping}")
+@needs(Right.ADMINISTER)
+async def remove_mapping(request: web.Request) -> web.Response:
+    return await write(request, lambda state: _mapped(state, request.match_info["mapping"], None))
+
+
+def _mapped(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Transaction:
+    before = _known(state)
+    mappings = {each.name: each for each in before.value.mappings}
+    if mapping is not None:
+        mappings[name], reason = mapping, f"{mapping.claim} {mapping.value!r} makes {mapping.grant}"
+    elif mappings.pop(name, None) is not None:
+        reason = f"mapping {name} is removed"
+    else:
+        raise _refused("unknown-mapping", f"no mapping is called {name!r}: see 'swarmlet oidc show'")
+    return transaction.write(OidcProvider(**dict(before.value, mappings=tuple(mappings.values()))), before, reason)
+
+
+def _known(state: ClusterState) -> Versioned[OidcProvider]:
+    if (found := provider_of(state)) is None:
+        raise _refused("no-provider", "this cluster has no OpenID provider: an admin names one by 'swarmlet oidc set'")
+    return found
+
+
+def _refused(rule: str, message: str, kind: RefusalKind = RefusalKind.UNKNOWN) -> Refused:
+    return Refused(AdmissionRefusal(rule=rule, object=OIDC + PROVIDER, message=message, kind=kind))

@@ -1,0 +1,50 @@
+"""One request to a server outside the cluster that is trusted with credentials: an OpenID provider, an audit sink.
+
+It uses HTTPS only, follows no redirect (which would take the credentials elsewhere), and has limits of time and size.
+"""
+
+import asyncio
+import ssl
+from collections.abc import Mapping
+from functools import lru_cache
+
+import aiohttp
+
+from swarmlet.errors import SwarmletError, one_line
+
+ANSWER_WITHIN_S = 5.0
+ANSWER_BYTES_MAX = 256 * 1024
+
+
+class HttpsFailed(SwarmletError):
+    def __init__(self, url: str, cause: str) -> None:
+        super().__init__(one_line(f"{url}: {cause}"))
+        self.cause = cause
+
+
+async def https_request(
+    url: str, ca: str, content: bytes | Mapping[str, str] | None = None, headers: Mapping[str, str] | None = None
+) -> tuple[int, bytes]:
+    """Status and body of a GET, or of a POST of bytes or a form. `ca`: PEM, or empty for the host's authorities."""
+    if not url.startswith("https://"):
+        raise HttpsFailed(url, "it must begin with https://")
+    try:
+        trusted = await asyncio.to_thread(_trusting, ca)
+        method, body = "GET" if content is None else "POST", bytearray()
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ANSWER_WITHIN_S), trust_env=True) as session,
+            session.request(method, url, data=content, headers=headers, ssl=trusted, allow_redirects=False) as answer,
+        ):
+            async for part in answer.content.iter_any():
+                body += part
+                if len(body) > ANSWER_BYTES_MAX:
+                    raise HttpsFailed(url, f"its answer is longer than {ANSWER_BYTES_MAX} bytes")
+            return answer.status, bytes(body)
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        raise HttpsFailed(url, str(error) or f"no answer within {ANSWER_WITHIN_S:.0f} s") from error
+
+
+@lru_cache(4)
+def _trusting(ca: str) -> ssl.SSLContext:
+    # Bundles have comments in any language; `ssl` takes ASCII only.
+    return ssl.create_default_context(cadata=ca.encode("ascii", "replace").decode() or None)

@@ -1,0 +1,113 @@
+"""Whom an ID token stands for (OpenID Connect Core 1.0, §3.1.3.7; RFC 8725). Pure: keys and time are arguments.
+
+Rules:
+- Only the provider's published RSA and EC keys verify. Keys and URLs in a token's header are never used.
+- The token is for this cluster's client: `aud` has it, and `azp` is it where there is one or `aud` has others too.
+- No refusal repeats anything of the token.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+from joserfc import jws
+from joserfc.errors import JoseError
+from joserfc.jwk import ECKey, RSAKey
+from msgspec import Struct
+
+from swarmlet.errors import SwarmletError
+from swarmlet.model.access import Principal
+from swarmlet.model.oidc import OidcProvider, claim_of
+
+ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512")
+REGISTRY = jws.JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
+CLOCK_SKEW_S = 60.0
+"""The provider's clock may be ahead by so much. A token's end has no such allowance."""
+MODULUS_LENGTH_MIN = 342
+"""2048 bits in base64."""
+NAME_LENGTH_MAX = 255
+MALFORMED = (JoseError, msgspec.DecodeError, ValueError, TypeError, KeyError, RecursionError)
+"""joserfc raises Python's own errors for JSON of an unexpected shape."""
+ProviderKey = RSAKey | ECKey
+
+
+class IdTokenRefused(SwarmletError):
+    def __init__(self, cause: str) -> None:
+        super().__init__(f"the ID token is refused: {cause}")
+
+
+class _Header(Struct):
+    alg: str
+    kid: str | None = None
+    typ: str = "JWT"
+    crit: None = None
+
+
+class _Claims(Struct):
+    iss: str
+    sub: str
+    aud: str | list[str]
+    exp: float
+    iat: float
+    nbf: float = 0.0
+    azp: str | None = None
+
+
+class IdToken:
+    def __init__(self, text: str) -> None:
+        """Raises `IdTokenRefused`."""
+        try:
+            self._signed = jws.extract_compact(text.encode("ascii"), registry=REGISTRY)
+            self._header = msgspec.convert(self._signed.headers(), _Header)
+            self._all = msgspec.json.decode(self._signed.payload, type=dict[str, Any])
+            self._claims = msgspec.convert(self._all, _Claims)
+        except MALFORMED:
+            raise IdTokenRefused("it is malformed, or lacks one of iss, sub, aud, exp and iat") from None
+        if self._header.alg not in ALGORITHMS:
+            raise IdTokenRefused(f"its algorithm is none of {', '.join(ALGORITHMS)}")
+        if self._header.typ.upper() != "JWT" or "events" in self._all:
+            raise IdTokenRefused("it is another kind of token, such as an access or a logout token")
+
+    def is_signed_by(self, keys: Sequence[ProviderKey]) -> bool:
+        return any(self._verifies(key) for key in keys if self._header.kid in (None, key.kid))
+
+    def principal(self, provider: OidcProvider, now: float) -> Principal:
+        """Of a token whose signature is good. Raises `IdTokenRefused`."""
+        claims, client = self._claims, provider.client
+        audience = {claims.aud} if isinstance(claims.aud, str) else set(claims.aud)
+        if claims.iss != client.issuer:
+            raise IdTokenRefused(f"its issuer is not {client.issuer}")
+        if client.client_id not in audience:
+            raise IdTokenRefused(f"its audience is not {client.client_id}")
+        if (claims.azp is not None or len(audience) > 1) and claims.azp != client.client_id:
+            raise IdTokenRefused(f"its authorized party is not {client.client_id}")
+        if now >= claims.exp:
+            raise IdTokenRefused("it has expired; run 'swarmlet login'")
+        if max(claims.iat, claims.nbf) > now + CLOCK_SKEW_S:
+            raise IdTokenRefused("it is not valid yet; compare the clocks of this node and of the provider")
+        name = claim_of(self._all, provider.username_claim)
+        if not (isinstance(name, str) and 0 < len(name) <= NAME_LENGTH_MAX and name.isprintable()):
+            wanted = "verified email" if provider.username_claim == "email" else f"'{provider.username_claim}'"
+            raise IdTokenRefused(f"it has no {wanted}; an admin can name people by another claim (--username-claim)")
+        grants = tuple(each.grant for each in provider.mappings if each.holds_for(self._all))
+        return Principal(f"oidc:{name}", grants, claims.exp)
+
+    def _verifies(self, key: ProviderKey) -> bool:
+        try:
+            return jws.validate_compact(self._signed, key, registry=REGISTRY)
+        except MALFORMED:
+            return False  # the key is for another algorithm or use
+
+
+def usable_keys(published: Iterable[dict[str, Any]]) -> Iterator[ProviderKey]:
+    """Keys that are weak or not understood are left out, and spoil no other (RFC 7517, §5)."""
+    for each in published:
+        try:
+            if "d" in each:
+                continue  # the private half is published: anybody can sign
+            if each["kty"] == "RSA" and len(each["n"]) >= MODULUS_LENGTH_MIN:
+                yield RSAKey.import_key(each)
+            elif each["kty"] == "EC":
+                yield ECKey.import_key(each)
+        except MALFORMED:
+            continue
