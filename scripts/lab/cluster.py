@@ -20,6 +20,9 @@ from urllib.parse import urlencode
 from lab.hosts import Host, NamespaceHost, make_hosts
 from lab.release import PRESENT, Release
 from lab.workspace import Workspace, end_process, run, start_time
+from swarmlet.install.founding import found_cluster
+from swarmlet.model.identity import NodeRole
+from swarmlet.security.identity.join_tokens import TokenTerms
 
 ROOT = Path(__file__).resolve().parents[2]
 SWARMLET = PRESENT.program
@@ -27,6 +30,7 @@ EXAMPLE = ROOT / "scripts/lab/hello.yaml"
 EVENT_BEGINS = re.compile(r"^(?=\d{4}-\d\d-\d\dT)", re.MULTILINE)
 """Where an agent's log begins its next event; the lines of a stack belong to the event before."""
 READY_DEADLINE_S = 20.0
+TOKENS_VALID_S = 366 * 86_400
 POLL_S = 0.02
 LOAD_S_MAX = 600
 LOOK_COSTS_S = 0.02
@@ -84,6 +88,7 @@ class Agent:
     """One host's agent process."""
 
     def __init__(self, host: Host, key: str, token: str, release: Release = PRESENT) -> None:
+        """`key`: the shared one; empty in a cluster with certificates."""
         self.host = host
         self.release = release
         """What `start` and `cli` run."""
@@ -92,7 +97,10 @@ class Agent:
         self.socket = self.data_directory / "api.sock"
         self.log_file = host.directory / "agent.log"
         self.key_file = host.directory / "cluster.key"
-        self.give_key(key)
+        if key:
+            self.give_key(key)
+        self.join_token = ""
+        self.before_start: Callable[[], None] = lambda: None
         self.token_file = host.directory / "api.token"
         _write_secret(self.token_file, token)
         self.process: subprocess.Popen[bytes] | None = None
@@ -107,10 +115,11 @@ class Agent:
 
     def settings(self, peers: list[str]) -> list[str]:
         """What differs from the file in `configs/`: paths in the lab, and the lab's addresses."""
+        shared = {"key_file": str(self.key_file), "bootstrap_expect": "3"}
         values = {
             "address": f"{self.host.address}:8421",
             "data_dir": str(self.data_directory),
-            "key_file": str(self.key_file),
+            **(shared if self.key_file.exists() else {"join_token": self.join_token}),
             "api.token_file": str(self.token_file),
             "join": json.dumps([f"{address}:8421" for address in peers if address != self.host.address]),
             **self.host.settings(),
@@ -119,6 +128,7 @@ class Agent:
         return [word for key, value in values.items() for word in ("--set", f"{key}={value}")]
 
     def start(self, peers: list[str], *extra: str) -> None:
+        self.before_start()
         config = self.release.configs / f"node{(self.host.index - 1) % 3 + 1}.toml"
         naming = ("--set", f"name={self.name}")
         argv = [str(self.release.program), "agent", "--config", str(config), *self.settings(peers), *naming, *extra]
@@ -179,16 +189,38 @@ class Agent:
 
 class Cluster:
     def __init__(
-        self, workspace: Workspace, count: int, runtime: str, release: Release = PRESENT, images: Path | None = None
+        self,
+        workspace: Workspace,
+        count: int,
+        runtime: str,
+        release: Release = PRESENT,
+        images: Path | None = None,
+        *,
+        shared_key: bool = True,
+        workers: int = 0,
     ) -> None:
-        """`images`: as of `NamespaceHost`."""
+        """`images`: as of `NamespaceHost`. `shared_key`: in place of certificates. The last `workers` are no voters."""
         self.workspace = workspace
         self.runtime = runtime
-        key = base64.b64encode(secrets.token_bytes(32)).decode() + "\n"
+        key = base64.b64encode(secrets.token_bytes(32)).decode() + "\n" if shared_key else ""
         self.hosts = make_hosts(workspace, count, runtime, images)
         self.token = secrets.token_hex(16)
         """Of the API of all agents, for requests over TCP."""
         self.agents = [Agent(host, key, self.token, release) for host in self.hosts]
+        self._roles = [NodeRole.VOTER] * (count - workers) + [NodeRole.NODE] * workers
+        self._is_founded = shared_key
+        for agent in self.agents:
+            agent.before_start = self._found
+
+    def _found(self) -> None:
+        """As `swarmlet init` on the first host, with a token for each other one. Late: a test may mount disks first."""
+        if not self._is_founded:
+            self._is_founded = True
+            first, *others = self.agents
+            terms = [TokenTerms(role, TOKENS_VALID_S, 1) for role in self._roles[1:]]
+            tokens = found_cluster(first.data_directory, "swarmlet", first.name, terms)
+            for agent, token in zip(others, tokens, strict=True):
+                agent.join_token = token
 
     @property
     def addresses(self) -> list[str]:
@@ -202,6 +234,8 @@ class Cluster:
     def wait_formed(self, timeout_s: float = READY_DEADLINE_S) -> None:
         """Until every agent knows the leader, all nodes are up and as many vote as should."""
         voters = 1 if len(self.agents) < 3 else 3 if len(self.agents) < 7 else 5
+        eligible = self._roles.count(NodeRole.VOTER)
+        voters = min(voters, eligible - 1 + eligible % 2)
 
         def formed() -> bool:
             for agent in self.alive():
@@ -344,12 +378,18 @@ def kill_container(agent: Agent, task: str) -> None:
 
 @contextmanager
 def cluster(
-    count: int = 3, runtime: str = "podman", release: Release = PRESENT, images: Path | None = None
+    count: int = 3,
+    runtime: str = "podman",
+    release: Release = PRESENT,
+    images: Path | None = None,
+    *,
+    shared_key: bool = True,
+    workers: int = 0,
 ) -> Iterator[Cluster]:
     """A cluster that is gone when the block ends, however it ends."""
     workspace = Workspace.create()
     try:
-        made = Cluster(workspace, count, runtime, release, images)
+        made = Cluster(workspace, count, runtime, release, images, shared_key=shared_key, workers=workers)
         try:
             yield made
         except BaseException:

@@ -23,6 +23,7 @@ from swarmlet.agent.from_config import (
     raft_settings,
 )
 from swarmlet.agent.gossip_parts import gossip_of
+from swarmlet.agent.identity_parts import IdentityParts, own_ring
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_rights import PeerRights
 from swarmlet.agent.peers import KnownPeers
@@ -59,9 +60,9 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.node.watchdog import Watchdog
 from swarmlet.runtime.interface import Runtime
-from swarmlet.security.keyring import KeyRing, load_or_make_ring
+from swarmlet.security.identity.credentials import NodeCredentials
+from swarmlet.security.keyring import KeyRing
 from swarmlet.security.node_key import NodeKey
-from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.security.seal import DatagramSealer
 from swarmlet.security.vault import Vault
 from swarmlet.storage import DataDirectory, RaftStorage, finish_setting_aside
@@ -86,7 +87,7 @@ class Agent:
         self.peers = KnownPeers(data, config.join)
         now = asyncio.get_running_loop().time()
         ranges = address_ranges(config)
-        self._credentials = PeerCredentials(ring, self.node_id)
+        self._credentials = NodeCredentials(self.node_id, self.key, ring, self.trust.bundle)
         self._sealer = DatagramSealer(ring, config.cluster, now)
         descriptors = interpreter.raise_descriptor_limit()
         self._budget = ConnectionBudget.of(descriptors)
@@ -126,9 +127,8 @@ class Agent:
         self.auditing = AuditParts(config, self.audit, self.network)
         self.log_positions = LogPositionCalls(self.consensus, self.network)
         self.rotation = KeyRotation(self.keyring, self.network, self.membership, lambda: self.consensus.replica)
-        self.formation = Formation(
-            config.bootstrap_expect, config.join, data, self.consensus, self.membership, self.network
-        )
+        expected = 0 if self.trust.roots else config.bootstrap_expect  # a member founds no second cluster
+        self.formation = Formation(expected, config.join, data, self.consensus, self.membership, self.network)
         transfer = StateTransfer(self.consensus, self.network)
         self.state_guard = StateGuard(self.consensus, self.membership, transfer)
         self.state_refresh = StateRefresh(self.consensus, transfer)
@@ -157,6 +157,7 @@ class Agent:
         self.traffic = self.proxy.traffic
         self.rights = PeerRights(self.trust, self.network, self.consensus, self.membership, self.traffic.tell_gate)
         vault = Vault(lambda: self.keyring.ring, self.key)
+        self.identity = IdentityParts(self, self._credentials, vault, clocks)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now
         )
@@ -173,7 +174,7 @@ class Agent:
     async def opened(cls, config: Config, ring: KeyRing | None, token: str | None) -> AsyncIterator["Agent"]:
         async with AsyncExitStack() as stack:
             data = stack.enter_context(DataDirectory.open(config.data_dir, config.cluster, config.name))
-            found_ring = ring or load_or_make_ring(config.cluster_key_path)
+            found_ring = ring or own_ring(config)
             runtime = open_runtime(config, data.path, data.node_id)
             stack.push_async_callback(runtime.close)
             agent = cls(config, data, found_ring, runtime)
@@ -198,6 +199,7 @@ class Agent:
             membership=self.membership,
             log_positions=self.log_positions,
             rotation=self.rotation,
+            authority=self.identity.authority,
             logs=self.node.calls.logs,
             retry=self.node.calls.retry,
             traffic=self.proxy.calls.show,
@@ -216,7 +218,7 @@ class Agent:
         if not (self.consensus.formed or self.config.bootstrap or self.config.bootstrap_expect or self.config.join):
             log.warning("nobody_to_join", hint="give join, bootstrap or bootstrap_expect in the configuration")
         log.info("agent_started", node=self.node_id, name=self.config.name, version=swarmlet.__version__)
-        if self.config.bootstrap and self.consensus.is_blank:
+        if self.config.bootstrap and self.consensus.is_blank and not self.trust.roots:
             await self.consensus.bootstrap()
         await self.twins.check(self.data.last_address())
         await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
@@ -233,6 +235,7 @@ class Agent:
             self.auditing.run(),
             self.keyring.run(),
             self.trust.run(self.consensus.replica),
+            *self.identity.loops(),
             self.formation.run(),
             self.deaths.run(),
             self.hosts.run(),
@@ -288,7 +291,7 @@ class Agent:
 
     def _renew_keys(self, ring: KeyRing) -> None:
         self._sealer.rotate(ring, asyncio.get_running_loop().time())
-        self._credentials.renew(ring)
+        self._credentials.renew(ring, self.trust.bundle)
         self.traffic.renew_certificates()
         self.certificates.ring_changed.set()
 
@@ -299,6 +302,7 @@ class Agent:
 
     def _problems(self) -> list[str]:
         problems = [*self.node.problems(), *self.proxy.problems(), *self.state_guard.problems()]
+        problems += self.identity.problems()
         problems += self._budget.problems(asyncio.get_running_loop().time())
         problems += self.catch_up.problems() + self.consensus.problems()
         problems += self.consensus.replica.problems() + self.auditing.problems()

@@ -12,7 +12,7 @@ from swarmlet.agent import peer_calls
 from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
 from swarmlet.drivers.audit import gathering
 from swarmlet.drivers.gossip import death_quorum, formation, memberlist, stream_probes, twins
-from swarmlet.drivers.identity import catch_up
+from swarmlet.drivers.identity import authority_keeper, catch_up
 from swarmlet.drivers.identity.trust_store import TrustStore
 from swarmlet.drivers.raft import consensus, log_positions, state_transfer
 from swarmlet.drivers.waiting import listening
@@ -38,6 +38,7 @@ RIGHTS = {
     stream_probes.PROBE: Caller.CERTIFIED,
     twins.IDENTITY: Caller.CERTIFIED,
     consensus.RAFT: Caller.CERTIFIED,  # only answers, unless `PeerRights.may_lead`
+    authority_keeper.RENEW: Caller.MEMBER,  # its own certificate
     catch_up.TRUSTED: Caller.MEMBER,
     consensus.READ_INDEX: Caller.MEMBER,
     log_positions.LOG_POSITIONS: Caller.MEMBER,

@@ -8,6 +8,7 @@ import structlog
 import uvloop
 
 from swarmlet import interpreter
+from swarmlet.agent.identity_parts import join_first
 from swarmlet.agent.parts import Agent
 from swarmlet.config import Config, check_host, load_secrets
 from swarmlet.drivers.raft.log_filter import LogSuperseded
@@ -47,6 +48,7 @@ async def _run(config: Config) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+    await join_first(config, stop)
     while not stop.is_set():
         superseded = await _run_until_superseded(config, stop)
         if superseded is None:

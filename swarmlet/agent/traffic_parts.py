@@ -15,7 +15,7 @@ from swarmlet.drivers.keyring import Keyring
 from swarmlet.drivers.sleepers import WAKE, Sleepers
 from swarmlet.model.observed import USES_KEY, Address
 from swarmlet.security.node_key import NodeKey
-from swarmlet.security.peer_certificates import PeerCredentials
+from swarmlet.security.peer_tls import PeerContexts
 from swarmlet.storage import RaftStorage
 from swarmlet.traffic.feeder import Traffic
 from swarmlet.traffic.links.offers import roster_of
@@ -31,7 +31,7 @@ class TrafficParts:
         self,
         config: Config,
         node: NodeParts,
-        credentials: PeerCredentials,
+        credentials: PeerContexts,
         keyring: Keyring,
         key: NodeKey,
         storage: RaftStorage,

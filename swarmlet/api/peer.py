@@ -17,6 +17,7 @@ from swarmlet.drivers.audit.gathering import AuditCalls
 from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.gossip.memberlist import Memberlist
+from swarmlet.drivers.identity.authority_keeper import AuthorityKeeper
 from swarmlet.drivers.keyring import KeyRotation
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.log_positions import LogPositionCalls
@@ -103,6 +104,7 @@ class Peer(Struct, frozen=True):
     membership: Memberlist
     log_positions: LogPositionCalls
     rotation: KeyRotation
+    authority: AuthorityKeeper
     logs: Logs
     retry: Callable[[Task], Awaitable[None]]
     """Has the task's node try now what waits for another attempt. Raises the node's refusal."""

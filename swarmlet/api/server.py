@@ -29,6 +29,7 @@ from swarmlet.api.resources import (
     certificates,
     events,
     explain,
+    identity,
     ingress,
     jobs,
     keyring,
@@ -49,6 +50,7 @@ from swarmlet.model.observed import Address
 from swarmlet.transport.sockets import open_listener
 
 RESOURCES = (
+    identity,
     audit, oidc,
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
 )  # fmt: skip

@@ -34,9 +34,10 @@ PANELS = {
     ),
     "Where it runs": ("nodes.nodes", "nodes.node_app", "nodes.rebalance", "nodes.voters"),
     "The cluster": (
+        "identity.token_app", "identity.ca_app",
         "certificates.cert_app", "kv.kv_app", "keyring.keyring_app", "host.backup", "host.restore", "host.recover",
     ),
-    "This host": ("host.agent", "host.config_app", "host.keygen", "host.version"),
+    "This host": ("install.init", "install.join", "host.agent", "host.config_app", "host.keygen", "host.version"),
 }  # fmt: skip
 """Where the commands are below `commands`, in groups for `swarmlet --help`, in the order in which people come to need
 them. A function is a command of its name, and `NAME_app` the commands below `swarmlet NAME`."""
@@ -65,8 +66,6 @@ HINTS = {
     "describe": "`swarmlet inspect`",
     "info": "`swarmlet status`",
     "drain": "`swarmlet node drain NODE`",
-    "join": "`join` in the new node's configuration: see 'swarmlet config example'",
-    "init": "`bootstrap` in the first node's configuration: see 'swarmlet config example'",
 }
 """What people type who know other tools, and what it is called here: hidden commands that name the right one."""
 ALIASES = {"network": "networks"}

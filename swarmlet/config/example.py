@@ -1,7 +1,7 @@
 """A commented file with every key, made of the model: it can't say other than what the agent does.
 
 Prose lines begin with `# `, keys that may stay away with `#` right before the key. As it stands the file is a
-first node's, and loads.
+first node's (`swarmlet init --config FILE`), and loads.
 """
 
 import textwrap
@@ -15,7 +15,7 @@ from swarmlet.config.reading import descriptions_of, section_of
 from swarmlet.config.settings import DERIVED, Config
 from swarmlet.config.values import toml_text
 
-SET_IN_EXAMPLE = {"name": "node1", "address": "10.77.0.1:8421", "key_file": "cluster.key", "bootstrap": True}
+SET_IN_EXAMPLE = {"name": "node1", "address": "10.77.0.1:8421"}
 """What the file sets; everything else is shown with its default."""
 WIDTH = 100
 HEADER = """\

@@ -33,6 +33,8 @@ SIZE_BYTES_MAX = 1024 * 1024
 """No configuration is longer; a wrong file (a disk image, a log) should be refused before it is read."""
 VALUE_SHOWN_MAX = 60
 """Characters of a value in a message: the whole error has to stay one line."""
+SECRET_VALUE = "swjoin"
+"""A join token is shown in no error, also not under a misspelt key."""
 ON_COMMAND_LINE = Path("--set")
 """Stands for the file in an error about a key that was set so."""
 MESSAGES = {
@@ -86,6 +88,7 @@ class ConfigFile(Struct, frozen=True):
 
     def error(self, key: str, value: str, message: str) -> ConfigError:
         """An error about a dotted key, with its place; an item of a list is `key[0]`."""
+        value = "" if SECRET_VALUE in value or key == "join_token" else value
         plain_key = re.sub(r"\[\d+\]", "", key)
         wanted = key_parts(plain_key)
         for setting in self.settings:
@@ -115,7 +118,7 @@ def read_model(model: type[ModelT], source: ConfigFile) -> ModelT:
         document = tomllib.loads(source.text)
     except tomllib.TOMLDecodeError as error:
         raise _syntax_error(source, str(error)) from error
-    _override(document, source.settings)
+    override(document, source.settings)
     try:
         return model.model_validate(document, context={"directory": source.file.absolute().parent})
     except ValidationError as error:
@@ -124,7 +127,7 @@ def read_model(model: type[ModelT], source: ConfigFile) -> ModelT:
         raise _config_error(model, source, first) from error
 
 
-def _override(document: dict[str, Any], settings: Sequence[str]) -> None:
+def override(document: dict[str, Any], settings: Sequence[str]) -> None:
     """Puts each `KEY=VALUE` into the document. Raises `ConfigError` for one of another form."""
     for setting in settings:
         key, equals, text = setting.partition("=")

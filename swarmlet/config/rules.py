@@ -39,6 +39,11 @@ def broken_rules(config: "Config") -> Iterator[Broken]:
 
 
 def _start(config: "Config") -> Iterator[Broken]:
+    for key in ("key_file", "bootstrap", "bootstrap_expect"):
+        if config.join_token and getattr(config, key):
+            yield key, "is for a cluster with a shared key, and join_token for one with certificates: remove one"
+    if config.join_token and not config.join:
+        yield "join_token", "needs join: name the address of at least one node of the cluster"
     if config.bootstrap and config.bootstrap_expect:
         message = (
             "excludes bootstrap_expect: bootstrap starts a cluster with this node alone, bootstrap_expect starts it "
@@ -59,12 +64,6 @@ def _addresses(config: "Config") -> Iterator[Broken]:
     peer, api = config.address, config.api.listen
     if config.advertise is not None and is_wildcard(config.advertise.host):
         yield "advertise", "is no address that peers can reach: give one of this host's own"
-    if config.key_file is None and not is_loopback(peer.host):
-        message = (
-            "is open to the network, so it needs key_file: make one with `(umask 077; swarmlet keygen > cluster.key)`, "
-            "copy it to every node (mode 0600) and name it in key_file; or use 127.0.0.1 for a node alone"
-        )
-        yield "address", message
     if config.api.token_file is None and not is_loopback(api.host):
         message = (
             "is open to the network, so api.token_file is needed: make one with `(umask 077; head -c 32 /dev/urandom | "

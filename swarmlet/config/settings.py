@@ -285,7 +285,7 @@ class Config(ConfigSection):
     """The cluster's name, the same on all its nodes. Others are not talked to."""
     address: values.PeerAddress = Field(examples=["10.77.0.1:8421"])
     """Where this node and its peers talk, UDP and TCP: an IP address of this host and a port (8421 where none is
-    given). An address other than a loopback one needs `key_file`."""
+    given)."""
     advertise: values.PeerAddress | None = Field(default=None, examples=["10.77.0.1:8421"])
     """Where peers reach this node, if not at `address`. Not given: `address`; where that is 0.0.0.0 or [::], the
     address of this host's way to its peers."""
@@ -293,20 +293,22 @@ class Config(ConfigSection):
     """What the node remembers: who it is, the cluster's log. Its own, never shared. Not given: /var/lib/swarmlet for
     root, ~/.local/share/swarmlet/NAME for others."""
     key_file: values.FilePath | None = Field(default=None, examples=["cluster.key"])
-    """The cluster's key, which seals all that peers say to each other: make it once with `swarmlet keygen` and copy it
+    """Only for a cluster with a shared key in place of certificates: make it once with `swarmlet keygen` and copy it
     to every node (mode 0600). May hold several, one a line: the first one seals, all are accepted; `swarmlet
-    keyring` replaces the file. Not given: one is made in the data directory, for a node whose address is a loopback
-    one."""
+    keyring` replaces the file. A node on a loopback address that has neither makes a key in its data directory."""
     bootstrap: bool = False
-    """Start a new cluster with this node alone; others join it. For one node only, and ignored by a node that belongs
-    to a cluster already."""
+    """With a shared key: start a new cluster with this node alone; others join it. For one node only, and ignored by
+    a node that belongs to a cluster already."""
     bootstrap_expect: int = Field(default=0, ge=0, le=99)
-    """Start a new cluster together: set it to the same number on that many nodes, and let them find each other through
-    `join`. 0: no."""
+    """With a shared key: start a new cluster together. Set it to the same number on that many nodes, and let them
+    find each other through `join`. 0: no."""
     join: tuple[values.PeerAddress, ...] = Field(
         default=(), strict=False, max_length=JOIN_MAX, examples=[["10.77.0.2:8421", "10.77.0.3:8421"]]
     )
     """Peers through which to find the cluster; one that answers is enough. Tried for ever while none does."""
+    join_token: str = Field(default="", repr=False)
+    """With it the agent joins at its first start, through the peers of `join`: `swarmlet token create` prints one. A
+    member ignores it. Keep the file from other users (mode 0600) while the token is valid."""
     labels: dict[str, str] = Field(
         default_factory=dict, max_length=LABELS_MAX, examples=[{"disk": "ssd", "owner": "team-a"}]
     )

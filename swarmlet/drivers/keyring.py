@@ -26,6 +26,7 @@ from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.state_machine import Replica
 from swarmlet.drivers.waiting import listening, next_multiple_of, wait_at_most
 from swarmlet.errors import SwarmletError
+from swarmlet.model.identity import TrustStage
 from swarmlet.model.ids import KeyId, NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.security.keyring import ClusterKey, KeyRing, RingMalformed, RingRefused, generate_key, save_ring
@@ -57,6 +58,7 @@ class Keyring:
         foreign: Callable[[], int],
     ) -> None:
         self.ring = ring
+        self.stage: Callable[[], TrustStage] = lambda: TrustStage.CLUSTER_KEY
         self._path, self._network, self._membership = path, network, membership
         self._renew, self._foreign = renew, foreign
         self._taking = asyncio.Lock()
@@ -70,7 +72,7 @@ class Keyring:
         network.on_call(TAKE, self._on_take)
 
     async def run(self) -> None:
-        while True:
+        while self.stage() is not TrustStage.CERTIFICATES:
             await next_multiple_of(LOOK_EVERY_S)
             if self._drop_at is not None and time.monotonic() >= self._drop_at:
                 self._drop_at = None
@@ -183,16 +185,19 @@ class KeyRotation:
 
     async def look(self) -> list[NodeKeys]:
         """Every node's ring: the live ones are asked, those that are away are named."""
+        self._need_cluster_key()
         return await self._asked(STATE, b"")
 
     async def install(self) -> tuple[KeyId, list[NodeKeys]]:
         """A new key for every live node's ring. Raises `RingRefused`."""
+        self._need_cluster_key()
         async with self._changing:
             key = ClusterKey.parse(generate_key())
             return key.id, await self._spread(self._keyring.ring.with_key(key))
 
     async def use(self, key: str) -> list[NodeKeys]:
         """Seal with this key from now on. Raises `RingRefused`, naming the nodes that aren't ready."""
+        self._need_cluster_key()
         async with self._changing:
             ring = self._keyring.ring.with_primary(key)
             here, _ = await self._here_and_away()
@@ -202,6 +207,7 @@ class KeyRotation:
 
     async def remove(self, key: str, force: bool) -> list[NodeKeys]:
         """Accept this key no longer. Raises `RingRefused`, naming the nodes that aren't ready."""
+        self._need_cluster_key()
         async with self._changing:
             ring = self._keyring.ring.without(key)
             await self._secrets_sealed_by_others(KeyId(key))
@@ -215,6 +221,10 @@ class KeyRotation:
                     "repeat with --force if that is fine",
                 )
             return await self._spread(ring)
+
+    def _need_cluster_key(self) -> None:
+        if self._keyring.stage() is not TrustStage.CLUSTER_KEY:
+            raise RingRefused("this cluster has certificates in place of a shared key: see `swarmlet ca --help`")
 
     async def _secrets_sealed_by_others(self, key: KeyId) -> None:
         """The leader sees to it as soon as there is another key. Raises `RingRefused`."""

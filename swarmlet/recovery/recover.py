@@ -12,13 +12,18 @@ Rules:
   beyond what it may have acknowledged (`LostTail`). Where that is not known, it can't keep its id.
 """
 
+import time
+from base64 import b64encode
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 
 from swarmlet.config import Config
+from swarmlet.drivers.raft.state_machine import Replica
 from swarmlet.errors import SwarmletError
+from swarmlet.install.founding import Founding
 from swarmlet.model.frozen import decode
+from swarmlet.model.identity import TRUST, NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, VOTERS, Node
@@ -36,11 +41,17 @@ from swarmlet.raft.durable import (
 )
 from swarmlet.raft.events import Persist
 from swarmlet.recovery.backup_file import BackupHead, BadBackup, read_backup
+from swarmlet.security.identity.roots import signer_of
+from swarmlet.security.identity.trust_file import RECOVERY_PURPOSE, CaRecovery, TrustBundle, save_trust
+from swarmlet.security.node_key import NodeKey, wrap_for
+from swarmlet.security.trust import TrustedNodes
+from swarmlet.security.vault import Vault
 from swarmlet.storage import DataDirectory, Lineage, finish_setting_aside, new_lineage, set_log_aside
 from swarmlet.storage.errors import REJOIN
 from swarmlet.storage.log_database import LogDatabase, last_known_progress
 from swarmlet.store import Store, UnreadableSnapshot, decode_transaction, encode_transaction
 
+RENEWS_OTHERS_S = 86_400.0
 Confirmed = Callable[[Sequence[str]], bool]
 """Shows people these lines, and says whether to go on."""
 
@@ -182,7 +193,37 @@ def restore(config: Config, file: Path, other_cluster: bool = False) -> BackupHe
                     f"data directory {config.data_dir} holds a cluster's state already: a backup is restored into an "
                     "empty one; give this node another `data_dir`, or move this one away"
                 )
+            if any(store.scan(TRUST)):
+                # A new authority, so that no node of the old cluster gets in.
+                founding = Founding(store, index)
+                founding.make_authority(directory, config.name, time.time())
+                index = founding.index
             membership = Membership(voters=frozenset({directory.node_id}))
             snapshot = Snapshot(index, head.term, membership, joined(store.view().pieces()))
             database.initialize(RestoredState(HardState(head.term, None), snapshot, ()), new_lineage())
     return head
+
+
+def recover_certificates(config: Config, now: float) -> float:
+    """Sign this voter's certificate with the root in its log; until when it will do so for the other members.
+
+    The log does not change. Raises `RecoveryRefused`, `AuthorityRefused` and what opening a data directory raises.
+    """
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        if not directory.raft_log.exists():
+            raise _no_state(config)
+        with closing(LogDatabase.open(directory.raft_log)) as database:
+            state = Replica(_replayed(database.load())[0]).state
+        trusted, key = TrustedNodes.of(state), NodeKey.load_or_make(directory.path)
+        if trusted.role_of(directory.node_id) is not NodeRole.VOTER:
+            raise RecoveryRefused(f"node {config.name} is no voter, so it has no key to sign with: run this on a voter")
+        signer = signer_of(state, Vault(lambda: None, key))
+        recovery = CaRecovery(
+            until=now + RENEWS_OTHERS_S,
+            root=signer.certificate,
+            cross_signed=signer.cross_signed,
+            wrapped_key=b64encode(wrap_for(key.public, RECOVERY_PURPOSE, signer.private_key)).decode(),
+        )
+        certificate = signer.sign_node(trusted.identities[directory.node_id], now)
+        save_trust(directory.path, TrustBundle(certificate=certificate, recovery=recovery).following(state))
+    return recovery.until

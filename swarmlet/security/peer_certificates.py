@@ -18,7 +18,8 @@ import datetime
 
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from swarmlet.model.ids import NodeId
@@ -37,16 +38,28 @@ class PeerCredentials(PeerContexts):
 
     def renew(self, ring: KeyRing) -> None:
         """Show and accept what this ring says, from the next connection on. Takes a few milliseconds."""
-        primary, *others = authorities = [_Authority(key) for key in ring.keys]
-        leaf_key = Ed25519PrivateKey.generate()
-        chain = [
-            _pem(_leaf_certificate(self.node_id, leaf_key, primary)),
-            *(_pem(primary.signed_by(other)) for other in others[:1]),
-            leaf_key.private_bytes(
-                serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-            ),
-        ]
-        self.use(b"".join(chain), b"".join(_pem(authority.signed_by(authority)) for authority in authorities))
+        self.use(*shared_key_pem(ring, self.node_id))
+
+
+def shared_key_pem(ring: KeyRing, node_id: NodeId) -> tuple[bytes, bytes]:
+    """The chain to show with its key, and the authorities to trust."""
+    primary, *others = authorities = [_Authority(key) for key in ring.keys]
+    leaf_key = Ed25519PrivateKey.generate()
+    chain = [
+        _pem(_leaf_certificate(node_id, leaf_key, primary)),
+        *(_pem(primary.signed_by(other)) for other in others[:1]),
+        leaf_key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        ),
+    ]
+    return (b"".join(chain), b"".join(_pem(authority.signed_by(authority)) for authority in authorities))
+
+
+def cross_signed(root_pem: str, ring: KeyRing) -> bytes:
+    """A root of the cluster's own authority, for peers that know only the shared key yet."""
+    root = x509.load_pem_x509_certificate(root_pem.encode())
+    extensions = (each.value for each in root.extensions)
+    return _pem(_Authority(ring.primary).certify(root.subject, root.public_key(), root.serial_number, *extensions))
 
 
 class _Authority:
@@ -69,7 +82,7 @@ class _Authority:
         )
 
     def certify(
-        self, name: x509.Name, key: Ed25519PublicKey, serial_number: int, *extensions: x509.ExtensionType
+        self, name: x509.Name, key: CertificatePublicKeyTypes, serial_number: int, *extensions: x509.ExtensionType
     ) -> x509.Certificate:
         builder = (
             x509.CertificateBuilder()

@@ -24,6 +24,8 @@ CONNECT_TIMEOUT_S = 2.0
 HANDSHAKE_TIMEOUT_S = 10.0
 SHUTDOWN_TIMEOUT_S = 1.0
 """How long a closed connection may wait for the peer's own goodbye."""
+OUT_OF_DATE = (9, 10)
+"""OpenSSL's codes for a certificate that is not valid yet, or no longer."""
 DIALS_AT_ONCE = 4
 TURN_S = 0.05
 """Longer than a handshake on a local network takes."""
@@ -91,7 +93,7 @@ async def dial(
     except TimeoutError as error:
         raise failure(target, missed) from error
     except ssl.SSLCertVerificationError as error:
-        raise ForeignPeer(target, address) from error
+        raise ForeignPeer(target, address, is_out_of_date=error.verify_code in OUT_OF_DATE) from error
     except ConnectionRefusedError as error:
         raise PeerRefused(target, f"{address}: {in_words(error)}") from error
     except (OSError, SwarmletError) as error:

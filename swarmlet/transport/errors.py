@@ -49,14 +49,15 @@ class PeerBusy(PeerUnavailable):
 
 
 class ForeignPeer(PeerUnavailable):
-    """Somebody answers there, but with a certificate that none of this node's cluster keys vouches for."""
+    """Somebody answers there, but with a certificate that this node does not accept."""
 
-    def __init__(self, target: Target, address: Address) -> None:
-        super().__init__(
-            target,
-            f"{address} is not of this cluster: its certificate has another key. Or one of the two was away while the "
-            "cluster's key was changed: then copy the key file of a node in the cluster to that one and restart it",
+    def __init__(self, target: Target, address: Address, *, is_out_of_date: bool = False) -> None:
+        foreign = (
+            f"{address} is not of this cluster: its certificate has another key. Or one of the two was away while a "
+            "shared cluster key was changed: then copy the key file of a node in the cluster to that one and restart it"
         )
+        dated = f"the certificate of {address} is not valid by this host's clock: it has ended, or the clock is wrong"
+        super().__init__(target, dated if is_out_of_date else foreign)
 
 
 class PeerTimeout(CallFailed):

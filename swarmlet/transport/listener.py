@@ -14,7 +14,7 @@ Rules:
 
 import asyncio
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
 
@@ -24,7 +24,7 @@ from msgspec import Struct
 from swarmlet.connection_budget import ConnectionBudget, Grant
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.security.peer_gate import Barred
-from swarmlet.security.peer_tls import CALLS, PeerContexts, Proof, UnknownPeer, proof_of
+from swarmlet.security.peer_tls import CALLS, JOIN, PeerContexts, Proof, UnknownPeer, proof_of
 from swarmlet.transport import unencrypted
 from swarmlet.transport.accepting import COSTLY_BATCH_MAX, Acceptor, NothingSaid, first_bytes
 from swarmlet.transport.dial import HANDSHAKE_TIMEOUT_S, SHUTDOWN_TIMEOUT_S
@@ -138,6 +138,8 @@ class PeerListener:
         self._under_way: dict[Handshake, InboundConnection] = {}
         self._acceptor: Acceptor | None = None
         self._logged_at = -LOG_INTERVAL_S
+        self.on_join: Callable[[socket.socket, str], Awaitable[None]] | None = None
+        """Serves a host that asks for a certificate, within a deadline. That host stays a stranger here."""
         self.batch_max = COSTLY_BATCH_MAX
         """Connections that one turn of the loop accepts."""
         self.member_hosts: Collection[str] = ()
@@ -254,6 +256,10 @@ class PeerListener:
         try:
             hello = await first_bytes(connection.accepted, FIRST_BYTES_TIMEOUT_S)
             self._handshakes.spoke(handshake)
+            if self.on_join is not None and JOIN.encode() in hello:
+                await self.on_join(connection.accepted, handshake.host)
+                self._drop(connection)
+                return
             await self._take_over(connection, hello)
         except NothingSaid:
             self.counters.knocks += 1

@@ -23,7 +23,7 @@ from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import Address, KeyId, NodeId
 from swarmlet.mux import Urgency
 from swarmlet.security.peer_gate import PeerGate
-from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.security.peer_tls import BY_THE_CA, PeerContexts
 from swarmlet.transport.dial import DialTurns
 from swarmlet.transport.errors import (
     STOPPING,
@@ -255,7 +255,7 @@ class PeerNetwork:
 
     def drop_unvouched(self, keys: Collection[KeyId]) -> int:
         """End every connection whose peer another key than these vouched for; how many. Relays on them are cut."""
-        dropped = [each for each in self._connections() if each.is_open and each.vouched_by not in keys]
+        dropped = [each for each in self._connections() if each.is_open and each.vouched_by not in (*keys, BY_THE_CA)]
         for connection in dropped:
             connection.abort()
         return len(dropped)

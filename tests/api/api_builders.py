@@ -16,9 +16,12 @@ from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.imports import Imports
 from swarmlet.drivers.certificates.records import AgreedRecords
 from swarmlet.drivers.gossip.memberlist import Memberlist
+from swarmlet.drivers.identity.authority_keeper import AuthorityKeeper
+from swarmlet.drivers.identity.trust_store import TrustStore
 from swarmlet.drivers.keyring import Keyring, KeyRotation
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.log_positions import LogPositionCalls
+from swarmlet.drivers.voter_clocks import VoterClocks
 from swarmlet.gossip.core import Gossip
 from swarmlet.gossip.messages import Member
 from swarmlet.gossip.settings import GossipSettings
@@ -90,6 +93,9 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
                     membership=membership,
                     log_positions=LogPositionCalls(consensus, network),
                     rotation=KeyRotation(keyring, network, membership, lambda: consensus.replica),
+                    authority=AuthorityKeeper(
+                        consensus, Vault(lambda: keyring.ring), TrustStore(directory), VoterClocks(consensus, network)
+                    ),
                     logs=_no_logs,
                     retry=_no_retry,
                     traffic=_no_traffic,

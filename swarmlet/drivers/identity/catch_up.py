@@ -77,4 +77,4 @@ class TrustCatchUp:
         lineage, revision = msgpack.decode(body, type=tuple[Lineage, int])
         if lineage not in (NO_LINEAGE, self._lineage()) or revision >= self._trust.bundle.revision:
             return b""
-        return self._trust.bundle.model_dump_json(exclude_defaults=True).encode()
+        return self._trust.bundle.model_dump_json(exclude={"recovery"}, exclude_defaults=True).encode()

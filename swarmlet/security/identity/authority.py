@@ -2,7 +2,7 @@
 
 Rules:
 - A node's certificate has its id in a URI, its name as the common name, and its role as the organisational unit.
-- No other certificate has such a URI, so none passes as a node's. A node's has no host name and no client's URI.
+- No other certificate has such a URI, so none passes as a node's. A node's names no real host and no client.
 - A new root is also signed by the one before it. Whoever trusts only the older root accepts the newer one's
   certificates, so nodes need not change at the same moment.
 
@@ -35,6 +35,8 @@ RENEW_AFTER_S, ALARM_AFTER_S = LIFE_S / 3, 2 * LIFE_S / 3
 CLOCK_SKEW_S = 2 * DAY_S
 """A certificate is valid from so long before it was signed: clocks differ."""
 CLIENT_URI_PREFIX = "swarmlet:client:"
+NO_HOST = "invalid"
+"""Clients take the common name for the host's where a certificate has no host name (RFC 6125, 6.4.4)."""
 ROOT_ID_DIGITS = 12
 CROSS_SIGNED_MAX = 4
 """A node can catch up with so many rotations."""
@@ -88,8 +90,9 @@ class ClusterCa:
 
     def sign_node(self, identity: NodeIdentity, now: float) -> str:
         role = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, identity.role.value)
-        name, uri = x509.Name([role, *_name(identity.name)]), _uri(NODE_URI_PREFIX + identity.node)
-        return self._leaf(name, signing_key_of(identity.keys), uri, (SERVER, CLIENT), now, LIFE_S)
+        name = x509.Name([role, *_name(identity.name)])
+        names = x509.SubjectAlternativeName([*_uri(NODE_URI_PREFIX + identity.node), x509.DNSName(NO_HOST)])
+        return self._leaf(name, signing_key_of(identity.keys), names, (SERVER, CLIENT), now, LIFE_S)
 
     def sign_server(self, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], now: float) -> str:
         """For the API under these host names and addresses."""

@@ -52,6 +52,7 @@ def new_root(state: ClusterState, vault: Vault, now: float, overlap_s: float = 0
         cross_signed=made.cross_signed,
         private_key=sealed,
         first_sealed_by=sealed.by,
+        is_under_cluster_key=not state.has_certificates,
         made_at=now,
     )
     end = now + overlap_s

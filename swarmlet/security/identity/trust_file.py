@@ -1,4 +1,4 @@
-"""`trust.json` in the data directory: this node's certificate, and whom it trusts. It holds nothing secret.
+"""`trust.json` in the data directory: this node's certificate, and whom it trusts.
 
 A node has to judge peers before it has the log. The answer to its join seeds the file; later it follows the log.
 """
@@ -15,10 +15,21 @@ from swarmlet.security.identity.roots import roots_of
 from swarmlet.security.trust import TrustedNodes
 
 TRUST_FILE = "trust.json"
+RECOVERY_PURPOSE = "key of the root"
 
 
 class BadTrustFile(SwarmletError):
     """The file can't be read or written."""
+
+
+class CaRecovery(Frozen):
+    """Left by `swarmlet ca recover`. Without a leader a voter can't apply its log, so it needs the root at hand."""
+
+    until: float
+    root: str
+    cross_signed: tuple[str, ...]
+    wrapped_key: str
+    """For this node's key, in base64."""
 
 
 class TrustBundle(Frozen):
@@ -30,8 +41,7 @@ class TrustBundle(Frozen):
     """As PEM; the one that signs comes first."""
     certificate: str = ""
     """This node's chain, as PEM."""
-    recovering_until: float = 0.0
-    """Set by `swarmlet ca recover`: until then this voter renews members' expired certificates."""
+    recovery: CaRecovery | None = None
 
     def following(self, state: ClusterState) -> Self:
         trusted = TrustedNodes.of(state)

@@ -1,0 +1,107 @@
+"""Join tokens, and the cluster's certificate authority."""
+
+import time
+
+from aiohttp import web
+
+from swarmlet.api.access.rights import Right, needs
+from swarmlet.api.problems import NotFound
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body
+from swarmlet.api.schema import Listing, WriteReply
+from swarmlet.api.schema.identity import (
+    CaView,
+    JoinTokenRequest,
+    JoinTokenView,
+    NewJoinToken,
+    NodeCertificateView,
+    RootView,
+    RotationRequest,
+)
+from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES
+from swarmlet.model.identity import TrustStage
+from swarmlet.model.observed import Liveness
+from swarmlet.security.identity.join_tokens import TokenTerms, why_invalid
+from swarmlet.security.identity.lifecycle import without_certificate
+from swarmlet.security.identity.roots import roots_of
+from swarmlet.security.trust import TrustedNodes
+
+routes = ApiRoutes()
+
+
+@routes.get("/v1/join-tokens")
+@needs(Right.ADMINISTER)
+async def list_join_tokens(request: web.Request) -> web.Response:
+    """The join tokens, without their secrets."""
+    await request.app[PEER].consensus.barrier()
+    state = request.app[PEER].consensus.replica.state
+    trusted = TrustedNodes.of(state)
+    items = [
+        JoinTokenView.of(
+            each.value,
+            used_by=[trusted.identities[node].name for node in each.value.used_by if node in trusted.identities],
+            state=why_invalid(each.value, state, trusted, time.time()) or "valid",
+        )
+        for each in sorted(state.tables[JOIN_TOKENS].objects.values(), key=lambda each: each.created)
+    ]
+    return answer(Listing[JoinTokenView](revision=state.revision, items=items), state.revision)
+
+
+@routes.post("/v1/join-tokens")
+@needs(Right.ADMINISTER)
+async def create_join_token(request: web.Request) -> web.Response:
+    """Make a token with which hosts join."""
+    peer, wanted = request.app[PEER], await body(request, JoinTokenRequest)
+    text, stored = await peer.authority.create_token(TokenTerms(wanted.role, wanted.ttl_s, wanted.uses, wanted.labels))
+    moment = peer.moment()
+    voters = (node for node in moment.voters if moment.observed.liveness(node) is Liveness.ALIVE)
+    addresses = sorted(str(moment.observed.nodes[node].address) for node in voters)
+    return answer(NewJoinToken(id=stored.id, token=text, addresses=addresses), moment.state.revision)
+
+
+@routes.delete("/v1/join-tokens/{id}")
+@needs(Right.ADMINISTER)
+async def revoke_join_token(request: web.Request) -> web.Response:
+    """Nodes that have joined with the token stay."""
+    peer = request.app[PEER]
+    if not await peer.authority.revoke_token(request.match_info["id"]):
+        raise NotFound("there is no such join token: `swarmlet token list` shows their ids")
+    return answer(WriteReply(revision=peer.consensus.store.revision), peer.consensus.store.revision)
+
+
+@routes.get("/v1/ca")
+@needs(Right.READ)
+async def show_ca(request: web.Request) -> web.Response:
+    """The roots, and the certificate that each node uses."""
+    await request.app[PEER].consensus.recall()
+    return _ca(request)
+
+
+@routes.post("/v1/ca/rotate")
+@needs(Right.ADMINISTER)
+async def rotate_ca(request: web.Request) -> web.Response:
+    """Make a new root. The old one retires after the overlap."""
+    await request.app[PEER].authority.rotate((await body(request, RotationRequest)).overlap_s)
+    return _ca(request)
+
+
+@routes.post("/v1/ca/adopt")
+@needs(Right.ADMINISTER)
+async def adopt_ca(request: web.Request) -> web.Response:
+    """Begin to replace the shared cluster key by certificates."""
+    await request.app[PEER].authority.adopt()
+    return _ca(request)
+
+
+def _ca(request: web.Request) -> web.Response:
+    state = request.app[PEER].consensus.replica.state
+    trusted = TrustedNodes.of(state)
+    in_use = {node: each.value for node, each in state.tables[NODE_CERTIFICATES].objects.items()}
+    members = sorted((each for each in trusted.identities.values() if not each.is_removed), key=lambda each: each.name)
+    view = CaView(
+        stage=trusted.stage,
+        roots=[RootView.of(each.value) for each in roots_of(state)],
+        nodes=[NodeCertificateView.of(each, in_use.get(each.node)) for each in members],
+        is_open_to_cluster_key=any(each.value.is_under_cluster_key for each in roots_of(state)),
+        waiting_for=without_certificate(state) if trusted.stage is TrustStage.CHANGING else [],
+    )
+    return answer(view, state.revision)

@@ -1,0 +1,130 @@
+"""`swarmlet token` and `swarmlet ca`: join tokens, and the cluster's certificate authority."""
+
+import time
+from typing import Annotated
+
+import typer
+from pydantic import ValidationError
+
+from swarmlet.api.schema import Listing
+from swarmlet.api.schema.identity import CaView, JoinTokenRequest, JoinTokenView, NewJoinToken, RotationRequest
+from swarmlet.cli.client import ApiClient, path_to
+from swarmlet.cli.commands.host import ConfigOption, SettingsOption
+from swarmlet.cli.output import Failed, report, show_table, told_programs
+from swarmlet.cli.words import duration_s
+from swarmlet.model.identity import NodeRole, TrustStage
+
+token_app = typer.Typer(no_args_is_help=True, help="Tokens with which hosts join the cluster.")
+ca_app = typer.Typer(no_args_is_help=True, help="The certificate authority that tells who the nodes are.")
+
+ADOPTED_WITHIN_S, POLL_S = 60.0, 0.2
+
+
+@token_app.command()
+def create(
+    ttl: Annotated[str, typer.Option(help="How long it is valid.")] = "1h",
+    uses: Annotated[int, typer.Option(help="How many hosts can join with it.")] = 1,
+    role: Annotated[
+        NodeRole, typer.Option(help="A node runs tasks. A voter also decides, and can read all secrets.")
+    ] = NodeRole.NODE,
+    label: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="For the hosts that join.")] = None,
+) -> None:
+    """Print the line that joins a host. The token is shown this once."""
+    if any("=" not in each for each in label or ()):
+        raise Failed("BadOption", "--label: write KEY=VALUE")
+    labels = dict(each.split("=", 1) for each in label or ())
+    try:
+        wanted = JoinTokenRequest(role=role, ttl_s=duration_s(ttl), uses=uses, labels=labels)
+    except ValidationError as error:
+        raise _bad_option(error) from error
+    client = ApiClient.from_environment()
+    made = client.request("POST", "/v1/join-tokens", NewJoinToken, wanted, shown_by="swarmlet token list")
+    report(made, f"swarmlet join {made.token} {' '.join(made.addresses)}")
+
+
+@token_app.command("list")
+def list_tokens() -> None:
+    """The tokens by their ids, and who has joined with each."""
+    show_table(
+        ApiClient.from_environment().get("/v1/join-tokens", Listing[JoinTokenView]).items,
+        "id role state ends used by labels",
+        ends=lambda each: _moment(each.ends_at),
+        used=lambda each: f"{len(each.used_by)} of {each.uses}",
+        by=lambda each: ",".join(each.used_by) or None,
+        labels=lambda each: ",".join(map("=".join, each.labels.items())) or None,
+    )
+
+
+@token_app.command()
+def revoke(id_: Annotated[str, typer.Argument(metavar="ID", help="As `swarmlet token list` shows it.")]) -> None:
+    """Nobody can join with this token any more. Nodes that have joined stay."""
+    if "-" in id_:  # the path goes into the audit log
+        raise Failed("BadOption", "give the token's id, which `swarmlet token list` shows, and not the token itself")
+    report(ApiClient.from_environment().write("DELETE", path_to("join-tokens", id_)), f"token {id_} is revoked")
+
+
+@ca_app.command()
+def status() -> None:
+    """The roots, and the certificate that each node uses."""
+    view = ApiClient.from_environment().get("/v1/ca", CaView)
+    if told_programs(view):
+        return
+    if view.stage is TrustStage.CLUSTER_KEY:
+        print("this cluster has a shared key: `swarmlet ca adopt` gives each node a certificate instead")
+        return
+    if view.stage is TrustStage.CHANGING:
+        print(_still_counts(view))
+    for root in view.roots:
+        part = f"retires after {_moment(root.retires_at)}" if root.retires_at else "signs"
+        print(f"root {root.id}, made {_moment(root.made_at)}, {part}")
+    show_table(view.nodes, "node=name role root ends", ends=lambda each: _moment(each.ends_at))
+
+
+@ca_app.command()
+def rotate(
+    overlap: Annotated[str, typer.Option(help="How long the old root still counts; 0s if its key has leaked.")] = "24h",
+) -> None:
+    """Replace the root. Nodes renew at once; join tokens and client certificates end with the old root."""
+    try:
+        wanted = RotationRequest(overlap_s=duration_s(overlap))
+    except ValidationError as error:
+        raise _bad_option(error) from error
+    view = ApiClient.from_environment().request("POST", "/v1/ca/rotate", CaView, wanted, shown_by="swarmlet ca status")
+    report(view, f"root {view.roots[0].id} signs from now on: `swarmlet ca status` shows the nodes follow")
+
+
+@ca_app.command()
+def adopt() -> None:
+    """Give each node of a running cluster a certificate in place of the shared key. There is no way back."""
+    client, deadline = ApiClient.from_environment(), time.monotonic() + ADOPTED_WITHIN_S
+    view = client.request("POST", "/v1/ca/adopt", CaView)
+    while view.stage is not TrustStage.CERTIFICATES or view.is_open_to_cluster_key:
+        if time.monotonic() > deadline:
+            raise Failed("NotAdopted", f"{_still_counts(view)}. The change goes on by itself: `swarmlet ca status`")
+        time.sleep(POLL_S)
+        view = client.get("/v1/ca", CaView)
+    report(view, "every node has its certificate: remove key_file from the configurations, and delete the key's files")
+
+
+@ca_app.command()
+def recover(config: ConfigOption, settings: SettingsOption = None) -> None:
+    """Bring back a cluster that was off until its certificates ended. Run it on one voter, with its agent stopped."""
+    from swarmlet.config import Config
+    from swarmlet.recovery.recover import recover_certificates
+
+    until = recover_certificates(Config.load(config, settings or []), time.time())
+    print(f"this node has a new certificate: start its agent. Until {_moment(until)} it renews the other members', too")
+
+
+def _still_counts(view: CaView) -> str:
+    awaited = f": start or remove {', '.join(view.waiting_for)}" if view.waiting_for else ""
+    return f"the cluster key still counts{awaited}"
+
+
+def _bad_option(error: ValidationError) -> Failed:
+    first = error.errors()[0]
+    return Failed("BadOption", f"{first['loc'][0]}: {first['msg']}")
+
+
+def _moment(at: float | None) -> str | None:
+    return None if at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(at))

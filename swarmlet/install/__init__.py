@@ -1,0 +1,1 @@
+"""What `swarmlet init` and `swarmlet join` do to a host: its configuration, its data directory, its service."""
