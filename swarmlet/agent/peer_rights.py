@@ -23,7 +23,7 @@ from swarmlet.traffic.vip.calls import VIP_LEASE
 from swarmlet.transport import PeerNetwork
 
 
-class Caller(Flag):
+class Asker(Flag):
     CERTIFIED = auto()
     """Also a node that this one has not heard of yet."""
     MEMBER = auto()
@@ -34,36 +34,36 @@ class Caller(Flag):
 
 
 RIGHTS = {
-    memberlist.EXCHANGE: Caller.CERTIFIED,  # this is how a node becomes known
-    stream_probes.PROBE: Caller.CERTIFIED,
-    twins.IDENTITY: Caller.CERTIFIED,
-    consensus.RAFT: Caller.CERTIFIED,  # only answers, unless `PeerRights.may_lead`
-    authority_keeper.RENEW: Caller.MEMBER,  # its own certificate
-    catch_up.TRUSTED: Caller.MEMBER,
-    consensus.READ_INDEX: Caller.MEMBER,
-    log_positions.LOG_POSITIONS: Caller.MEMBER,
-    state_transfer.STATE: Caller.MEMBER,  # no more than the log tells it
-    voter_clocks.CLOCK: Caller.MEMBER,
-    exclusive_leases.RENEW: Caller.MEMBER,  # for its own tasks
-    VIP_LEASE: Caller.MEMBER,  # for itself
-    sleepers.WAKE: Caller.MEMBER,
-    consensus.SUBMIT: Caller.VOTER,
-    death_quorum.GONE: Caller.VOTER,
-    peer_calls.LOGS: Caller.VOTER,
-    peer_calls.RETRY: Caller.VOTER,
-    gathering.FIND: Caller.VOTER,
-    peer_calls.TRAFFIC: Caller.VOTER,
-    formation.GRANT: Caller.KEY_HOLDER,
-    keyring.STATE: Caller.KEY_HOLDER | Caller.MEMBER,
-    keyring.FETCH: Caller.KEY_HOLDER | Caller.MEMBER,
-    keyring.TAKE: Caller.KEY_HOLDER | Caller.MEMBER,
+    memberlist.EXCHANGE: Asker.CERTIFIED,  # this is how a node becomes known
+    stream_probes.PROBE: Asker.CERTIFIED,
+    twins.IDENTITY: Asker.CERTIFIED,
+    consensus.RAFT: Asker.CERTIFIED,  # only answers, unless `PeerRights.may_lead`
+    authority_keeper.RENEW: Asker.MEMBER,  # its own certificate
+    catch_up.TRUSTED: Asker.MEMBER,
+    consensus.READ_INDEX: Asker.MEMBER,
+    log_positions.LOG_POSITIONS: Asker.MEMBER,
+    state_transfer.STATE: Asker.MEMBER,  # no more than the log tells it
+    voter_clocks.CLOCK: Asker.MEMBER,
+    exclusive_leases.RENEW: Asker.MEMBER,  # for its own tasks
+    VIP_LEASE: Asker.MEMBER,  # for itself
+    sleepers.WAKE: Asker.MEMBER,
+    consensus.SUBMIT: Asker.VOTER,
+    death_quorum.GONE: Asker.VOTER,
+    peer_calls.LOGS: Asker.VOTER,
+    peer_calls.RETRY: Asker.VOTER,
+    gathering.FIND: Asker.VOTER,
+    peer_calls.TRAFFIC: Asker.VOTER,
+    formation.GRANT: Asker.KEY_HOLDER,
+    keyring.STATE: Asker.KEY_HOLDER | Asker.MEMBER,
+    keyring.FETCH: Asker.KEY_HOLDER | Asker.MEMBER,
+    keyring.TAKE: Asker.KEY_HOLDER | Asker.MEMBER,
 }
 """The caller has to be all that its line names."""
 
 WITH_ROLE = {
-    None: Caller.CERTIFIED,
-    NodeRole.NODE: Caller.CERTIFIED | Caller.MEMBER,
-    NodeRole.VOTER: Caller.CERTIFIED | Caller.MEMBER | Caller.VOTER,
+    None: Asker.CERTIFIED,
+    NodeRole.NODE: Asker.CERTIFIED | Asker.MEMBER,
+    NodeRole.VOTER: Asker.CERTIFIED | Asker.MEMBER | Asker.VOTER,
 }
 
 
@@ -93,7 +93,7 @@ class PeerRights:
         needed = RIGHTS.get(method)
         if needed is None:
             return False
-        return needed is Caller.CERTIFIED or peer == self._network.node_id or needed in self._standing(peer)
+        return needed is Asker.CERTIFIED or peer == self._network.node_id or needed in self._standing(peer)
 
     def may_lead(self, peer: NodeId) -> bool:
         """And campaign, and vote. A demoted voter may until it is replaced, as that may need its vote."""
@@ -103,14 +103,14 @@ class PeerRights:
         # It may have joined and won an election while this node was away.
         return peer not in self._trusted.identities and self._network.certified_roles(peer) == {NodeRole.VOTER}
 
-    def _standing(self, peer: NodeId) -> Caller:
+    def _standing(self, peer: NodeId) -> Asker:
         role, log = self._trusted.role_of(peer), self._log
         if self._trusted.stage is TrustStage.CERTIFICATES:
             return WITH_ROLE[role]
         is_known = (
             peer in self._gossip.members() or peer in log.replica.state.nodes or peer in log.raft.membership.members
         )
-        return Caller.KEY_HOLDER | WITH_ROLE[role if is_known else None]
+        return Asker.KEY_HOLDER | WITH_ROLE[role if is_known else None]
 
     def _follow(self) -> None:
         """Rights and connections change in one step: nobody keeps a connection under an id that has got a key since."""
