@@ -23,7 +23,7 @@ from swarmlet.traffic.vip.calls import VIP_LEASE
 from swarmlet.transport import PeerNetwork
 
 
-class Asker(Flag):
+class PeerKind(Flag):
     CERTIFIED = auto()
     """Also a node that this one has not heard of yet."""
     MEMBER = auto()
@@ -34,36 +34,36 @@ class Asker(Flag):
 
 
 RIGHTS = {
-    memberlist.EXCHANGE: Asker.CERTIFIED,  # this is how a node becomes known
-    stream_probes.PROBE: Asker.CERTIFIED,
-    twins.IDENTITY: Asker.CERTIFIED,
-    consensus.RAFT: Asker.CERTIFIED,  # only answers, unless `PeerRights.may_lead`
-    authority_keeper.RENEW: Asker.MEMBER,  # its own certificate
-    catch_up.TRUSTED: Asker.MEMBER,
-    consensus.READ_INDEX: Asker.MEMBER,
-    log_positions.LOG_POSITIONS: Asker.MEMBER,
-    state_transfer.STATE: Asker.MEMBER,  # no more than the log tells it
-    voter_clocks.CLOCK: Asker.MEMBER,
-    exclusive_leases.RENEW: Asker.MEMBER,  # for its own tasks
-    VIP_LEASE: Asker.MEMBER,  # for itself
-    sleepers.WAKE: Asker.MEMBER,
-    consensus.SUBMIT: Asker.VOTER,
-    death_quorum.GONE: Asker.VOTER,
-    peer_calls.LOGS: Asker.VOTER,
-    peer_calls.RETRY: Asker.VOTER,
-    gathering.FIND: Asker.VOTER,
-    peer_calls.TRAFFIC: Asker.VOTER,
-    formation.GRANT: Asker.KEY_HOLDER,
-    keyring.STATE: Asker.KEY_HOLDER | Asker.MEMBER,
-    keyring.FETCH: Asker.KEY_HOLDER | Asker.MEMBER,
-    keyring.TAKE: Asker.KEY_HOLDER | Asker.MEMBER,
+    memberlist.EXCHANGE: PeerKind.CERTIFIED,  # this is how a node becomes known
+    stream_probes.PROBE: PeerKind.CERTIFIED,
+    twins.IDENTITY: PeerKind.CERTIFIED,
+    consensus.RAFT: PeerKind.CERTIFIED,  # only answers, unless `PeerRights.may_lead`
+    authority_keeper.RENEW: PeerKind.MEMBER,  # its own certificate
+    catch_up.TRUSTED: PeerKind.MEMBER,
+    consensus.READ_INDEX: PeerKind.MEMBER,
+    log_positions.LOG_POSITIONS: PeerKind.MEMBER,
+    state_transfer.STATE: PeerKind.MEMBER,  # no more than the log tells it
+    voter_clocks.CLOCK: PeerKind.MEMBER,
+    exclusive_leases.RENEW: PeerKind.MEMBER,  # for its own tasks
+    VIP_LEASE: PeerKind.MEMBER,  # for itself
+    sleepers.WAKE: PeerKind.MEMBER,
+    consensus.SUBMIT: PeerKind.VOTER,
+    death_quorum.GONE: PeerKind.VOTER,
+    peer_calls.LOGS: PeerKind.VOTER,
+    peer_calls.RETRY: PeerKind.VOTER,
+    gathering.FIND: PeerKind.VOTER,
+    peer_calls.TRAFFIC: PeerKind.VOTER,
+    formation.GRANT: PeerKind.KEY_HOLDER,
+    keyring.STATE: PeerKind.KEY_HOLDER | PeerKind.MEMBER,
+    keyring.FETCH: PeerKind.KEY_HOLDER | PeerKind.MEMBER,
+    keyring.TAKE: PeerKind.KEY_HOLDER | PeerKind.MEMBER,
 }
 """The caller has to be all that its line names."""
 
 WITH_ROLE = {
-    None: Asker.CERTIFIED,
-    NodeRole.NODE: Asker.CERTIFIED | Asker.MEMBER,
-    NodeRole.VOTER: Asker.CERTIFIED | Asker.MEMBER | Asker.VOTER,
+    None: PeerKind.CERTIFIED,
+    NodeRole.NODE: PeerKind.CERTIFIED | PeerKind.MEMBER,
+    NodeRole.VOTER: PeerKind.CERTIFIED | PeerKind.MEMBER | PeerKind.VOTER,
 }
 
 
@@ -93,7 +93,7 @@ class PeerRights:
         needed = RIGHTS.get(method)
         if needed is None:
             return False
-        return needed is Asker.CERTIFIED or peer == self._network.node_id or needed in self._standing(peer)
+        return needed is PeerKind.CERTIFIED or peer == self._network.node_id or needed in self._standing(peer)
 
     def may_lead(self, peer: NodeId) -> bool:
         """And campaign, and vote. A demoted voter may until it is replaced, as that may need its vote."""
@@ -103,14 +103,14 @@ class PeerRights:
         # It may have joined and won an election while this node was away.
         return peer not in self._trusted.identities and self._network.certified_roles(peer) == {NodeRole.VOTER}
 
-    def _standing(self, peer: NodeId) -> Asker:
+    def _standing(self, peer: NodeId) -> PeerKind:
         role, log = self._trusted.role_of(peer), self._log
         if self._trusted.stage is TrustStage.CERTIFICATES:
             return WITH_ROLE[role]
         is_known = (
             peer in self._gossip.members() or peer in log.replica.state.nodes or peer in log.raft.membership.members
         )
-        return Asker.KEY_HOLDER | WITH_ROLE[role if is_known else None]
+        return PeerKind.KEY_HOLDER | WITH_ROLE[role if is_known else None]
 
     def _follow(self) -> None:
         """Rights and connections change in one step: nobody keeps a connection under an id that has got a key since."""
