@@ -5,6 +5,7 @@ the node's name. A service's id is its stack's name and its own, joined by the f
 none.
 """
 
+import re
 from functools import lru_cache
 from ipaddress import ip_address
 from random import Random
@@ -37,11 +38,12 @@ def new_node_id(rng: Random) -> NodeId:
 
 @lru_cache(maxsize=4096)
 def is_ip_address(host: str) -> bool:
+    """`ipaddress` alone takes any text as the zone of an IPv6 address; here it has to be an interface's name."""
     try:
         ip_address(host)
     except ValueError:
         return False
-    return True
+    return re.fullmatch(r"[A-Za-z0-9_.-]{0,15}", host.partition("%")[2]) is not None
 
 
 class Address(NamedTuple):

@@ -18,6 +18,7 @@ from traffic_builders import (
     observed_nodes,
 )
 
+from swarmlet.api.resources.events import observed_events
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
 from swarmlet.model.objects import Desired, Subnet, VirtualAddress
@@ -51,6 +52,16 @@ def test_a_port_leads_to_local_and_remote_tasks() -> None:
         RoutedEndpoint(ALICE, TaskId("t1"), 8080, HERE),
         RoutedEndpoint(BOB, TaskId("t2"), 8080, None),
     )
+
+
+def test_t3_11_a_status_counts_only_from_the_node_that_has_the_task() -> None:
+    task = a_task("t1", BOB, TEMPLATE)
+    state = a_state(a_service("web", TEMPLATE), task)
+
+    observed = observed_nodes({BOB: [], CAROL: [a_status(task, (8080, THERE))]})
+
+    assert tasks_of(RouteTable.of(state, observed, ALICE)) == []
+    assert list(observed_events(observed_nodes({BOB: [], CAROL: []}), observed, state, revision=1)) == []
 
 
 def test_a_port_stays_open_when_a_newer_agent_writes_what_this_one_cant_read_whole() -> None:

@@ -27,6 +27,7 @@ from swarmlet.model.releases.reading import text_field
 from swarmlet.model.revisions import HISTORY, ROLLOUTS
 from swarmlet.model.service.autoscale import AUTOSCALING
 from swarmlet.model.service.job import JOB_RUNS, JOBS
+from swarmlet.model.state import ClusterState
 from swarmlet.store import Change, Compacted
 
 KEEPALIVE_S = 15.0
@@ -69,7 +70,7 @@ async def _follow(peer: Peer, principal: Principal, last: int, response: web.Str
                 is_last = following is None or following.revision != change.revision
                 await response.write(_frame(event, event_id=change.revision if is_last else None))
             now_observed = peer.membership.observed()
-            for event in observed_events(observed, now_observed, last, principal.sees):
+            for event in observed_events(observed, now_observed, peer.consensus.replica.state, last, principal.sees):
                 await response.write(_frame(event))
             observed = now_observed
             # Also while much happens: it may all be of stacks that this client does not see.
@@ -122,7 +123,7 @@ def _frame(event: EventView, event_id: int | None = None) -> bytes:
 
 
 def observed_events(
-    before: ObservedState, after: ObservedState, revision: int, sees: Callable[[str], bool] = bool
+    before: ObservedState, after: ObservedState, state: ClusterState, revision: int, sees: Callable[[str], bool] = bool
 ) -> Iterator[EventView]:
     """What differs between two moments, a line for each node and task that changed. `sees`: a service."""
     now = time.time()
@@ -135,7 +136,8 @@ def observed_events(
                 revision=revision, kind="node", key=node_id, message=f"{node.name} is {node.liveness}", at=now
             )
         for task, status in node.tasks.items():
-            if not sees(status.service):
+            assigned = state.tasks.get(task)
+            if not sees(status.service) or (assigned is not None and assigned.value.node != node_id):
                 continue
             was = known.tasks.get(task) if known else None
             if was is None or (was.phase, was.health, was.message) != (status.phase, status.health, status.message):

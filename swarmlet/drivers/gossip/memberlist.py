@@ -11,6 +11,7 @@ from typing import TypeVar
 import structlog
 from msgspec.structs import replace
 
+from swarmlet.drivers.gossip.plausibility import implausible_field
 from swarmlet.drivers.gossip.stream_probes import StreamProbes
 from swarmlet.drivers.waiting import Alarm, Signal, listening
 from swarmlet.gossip import events
@@ -22,7 +23,7 @@ from swarmlet.model.frozen import Frozen, encode
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Address, ObservedNode, ObservedState
 from swarmlet.model.releases.features import FeatureLevel, at_level
-from swarmlet.model.releases.reading import read
+from swarmlet.model.releases.reading import Reading, read
 from swarmlet.model.releases.versions import LEVEL, LEVEL_OF_THE_SILENT
 from swarmlet.model.voting import SMALL_CLUSTER
 from swarmlet.transport import CallFailed, PeerNetwork
@@ -282,6 +283,8 @@ class Memberlist:
         if value is None:
             return None
         found = read(kind, value)
+        if found.value is not None and (field := implausible_field(found.value)):
+            found = Reading(None, f"{field}: no agent writes such a value")
         if found.problem:
             self.undecodable += 1
             log.warning("gossip_record_undecodable", kind=kind.__name__, error=found.problem)

@@ -16,6 +16,7 @@ from swarmlet.api.resources.events import observed_events
 from swarmlet.api.schema.cluster import EventView
 from swarmlet.model.ids import RevisionHash, TaskId
 from swarmlet.model.observed import ObservedState, Phase, TaskStatus
+from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.raft.durable import Membership, Snapshot
 from swarmlet.raft.events import Persist
@@ -154,6 +155,8 @@ def test_an_event_says_nothing_of_a_health_that_is_not_known_yet() -> None:
     status = TaskStatus(task=TaskId("t1"), service=APP, revision=RevisionHash("r"), phase=Phase.PULLING)
     pulling = replace(idle, tasks={status.task: status})
 
-    (event,) = observed_events(ObservedState({idle.id: idle}), ObservedState({idle.id: pulling}), revision=1)
+    (event,) = observed_events(
+        ObservedState({idle.id: idle}), ObservedState({idle.id: pulling}), ClusterState.of([], 0), revision=1
+    )
 
     assert event.message == "web.app on n1: pulling"

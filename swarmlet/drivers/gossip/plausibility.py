@@ -1,0 +1,70 @@
+"""Finds values in a peer's records that no agent writes. Such a record counts as absent.
+
+A signature says who wrote a record, not that it is true. But addresses and ports go into the firewall rules of other
+hosts, and numbers into the leader's arithmetic: a lying node must not break either. The models don't check this
+themselves, since a field that was released is never narrowed.
+"""
+
+import math
+import re
+from collections.abc import Iterable
+from ipaddress import ip_network
+
+from swarmlet.model import observed as records
+from swarmlet.model.frozen import Frozen
+from swarmlet.model.ids import is_ip_address
+
+PORT_MAX = 65_535
+AMOUNT_MAX = 1 << 62
+CPUS_MAX = DEVICES_MAX = 1 << 32
+WALL_TIME_MAX = 1e11
+"""In the year 5138."""
+DIGEST = re.compile(r"([a-z0-9]+:[0-9a-f]+)?")
+
+
+def implausible_field(record: Frozen) -> str:
+    """The name of the first; empty where there is none."""
+    return next((name for name, is_plausible in _checks(record).items() if not is_plausible), "")
+
+
+def _checks(record: Frozen) -> dict[str, bool]:
+    match record:
+        case records.TaskStatus(address=address, endpoints=endpoints):
+            return {
+                "address": not address or is_ip_address(address),
+                "endpoints": all(_within((each.port, each.target_port), PORT_MAX) for each in endpoints),
+                "changed_at": _within([record.changed_at], WALL_TIME_MAX),
+                "image_digest": bool(DIGEST.fullmatch(record.image_digest)),
+                "restarts": _within([record.restarts]),
+            }
+        case records.NodeFacts(link=link):
+            return {
+                "cpus": _within([record.cpus], CPUS_MAX),
+                "memory_bytes": _within([record.memory_bytes]),
+                "devices": _within(record.devices.values(), DEVICES_MAX),
+                "vips": all(map(is_ip_address, record.vips)),
+                "link": link is None or all(map(_is_network, link.unencrypted_networks)),
+            }
+        case records.HostPorts(agent=agent, others=others):
+            return {"agent": _within(agent, PORT_MAX), "others": _within(others, PORT_MAX)}
+        case records.CanaryCounts(requests=requests, errors=errors, slow=slow):
+            return {"requests": _within((requests, errors, slow))}
+        case records.NodeUsage(tasks=tasks, metrics=metrics):
+            return {
+                "tasks": all(map(_within, tasks.values())),
+                "metrics": all(math.isfinite(value) for each in metrics.values() for value in each.values()),
+            }
+    return {}
+
+
+def _within(values: Iterable[float], highest: float = AMOUNT_MAX) -> bool:
+    """False for NaN, too."""
+    return all(0 <= value <= highest for value in values)
+
+
+def _is_network(text: str) -> bool:
+    try:
+        ip_network(text)
+    except ValueError:
+        return False
+    return True

@@ -1,0 +1,49 @@
+"""What a node says of itself, with values that would harm others. See the threats in docs/security/gossip.md."""
+
+from math import inf, nan
+from pathlib import Path
+
+import pytest
+from drivers_builders import nodes, until
+
+from swarmlet.drivers.gossip.plausibility import implausible_field
+from swarmlet.model import observed as records
+from swarmlet.model.frozen import Frozen
+
+STATUS = records.TaskStatus(task="t", service="web.app", revision="r", phase=records.Phase.RUNNING, address="10.2.1.5")
+FACTS = records.NodeFacts(name="a", version="1", runtime="podman", cpus=2, memory_bytes=1 << 30)
+RULES = " }; flush ruleset"
+
+
+@pytest.mark.parametrize(
+    ("record", "field", "value"),
+    [
+        (STATUS, "address", "10.2.1.5" + RULES),
+        (STATUS, "address", "fe80::1%" + RULES),
+        (STATUS, "endpoints", (records.Endpoint(target_port=1 << 20, host="10.2.1.5", port=80),)),
+        (STATUS, "changed_at", nan),
+        (STATUS, "image_digest", "../../other/image:latest"),
+        (FACTS, "cpus", -1),
+        (FACTS, "cpus", inf),
+        (FACTS, "vips", {"10.0.0.1" + RULES: records.VipStatus()}),
+        (FACTS, "link", records.LinkOffer(unencrypted_networks=("everything",))),
+        (records.HostPorts(), "agent", (70_000,)),
+        (records.CanaryCounts(window="1"), "requests", -1000),
+        (records.NodeUsage(), "metrics", {"t": {"queue": nan}}),
+    ],
+)
+def test_t3_12_a_value_that_no_agent_writes_is_found(record: Frozen, field: str, value: object) -> None:
+    assert implausible_field(record) == ""
+    assert implausible_field(record.model_copy(update={field: value})) == field
+
+
+async def test_t3_12_a_record_with_such_a_value_counts_as_absent(tmp_path: Path) -> None:
+    async with nodes(tmp_path, count=1) as made:
+        node = await made.led()
+        node.membership.publish_task(STATUS.task, STATUS)
+        await until(lambda: node.membership.observed().status(node.id, STATUS.task))
+
+        node.membership.publish_task(STATUS.task, STATUS.model_copy(update={"changed_at": 1e300}))
+
+        assert node.membership.observed().status(node.id, STATUS.task) is None
+        assert node.membership.undecodable == 1
