@@ -383,5 +383,7 @@ def _delta_row(delta: messages.NodeDelta) -> list[Any]:
 def _delta(
     node_id: NodeId, generation: int, spans: list[messages.Span], entries: list[EntryRow], reset: bool, floor: int
 ) -> messages.NodeDelta:
+    if any(first > last for first, last in spans):
+        raise Malformed("a span that ends before it begins")
     written = tuple([messages.RecordEntry(_key(row.key), row.version, row.value, row.signature) for row in entries])
     return messages.NodeDelta(node_id, generation, tuple(spans), written, reset, floor)

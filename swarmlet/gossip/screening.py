@@ -125,7 +125,7 @@ class Screening(GossipPart):
         news = [each for each in delta.entries if self._is_news(each.record_of(owner, generation))]
         proven = tuple(each for each in news if self._is_proven(each.record_of(owner, generation)))
         top = max([copy.version if generation == copy.generation else 0, *(each.version for each in proven)])
-        is_whole = len(proven) == len(news) and all(first <= last <= top for first, last in delta.spans)
+        is_whole = len(proven) == len(news) and all(last <= top for _, last in delta.spans)
         if is_whole and not delta.reset and not copy.has_diverged:
             return NodeDelta(owner, generation, delta.spans, proven) if top else None
         self.doubts.incomplete.append(owner)

@@ -271,6 +271,21 @@ def test_t3_10_nobody_doubts_a_healthy_node_on_a_workers_word(cluster: SignedClu
     assert not cluster.doubted
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_t3_10_nothing_that_a_worker_says_of_itself_spoils_what_others_send(cluster: SignedCluster, seed: int) -> None:
+    rng, liar, cluster.cut = Random(seed), node("w"), "w"
+
+    for turn in range(200):
+        first, last, version, floor = rng.choices((0, 1, 2, 5, 9, HUGE), k=4)
+        generation, entry = turn // 5, RecordEntry(rng.choice("klm"), version, rng.choice((b"", None)))
+        cluster.lie(NodeDelta(liar, generation, ((first, last),), (entry,), rng.random() < 0.2, floor), to="a")
+        cluster.lie(Verdict(liar, rng.choice(list(Liveness)[1:]), generation, first, node("b")), to="a")
+        cluster.lie(alive("w", generation, last), to="a")
+        cluster.run(TICK_S)
+
+    assert [cluster.cores[name].counters.malformed for name in "bcd"] == [0, 0, 0]
+
+
 def test_t3_10_a_voter_that_has_just_started_takes_no_death_from_a_worker(cluster: SignedCluster) -> None:
     cluster.start("a", generation=2)
 

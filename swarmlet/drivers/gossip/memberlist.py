@@ -37,6 +37,8 @@ EXCHANGES_MAX = 16
 """Full exchanges under way at once, one with each address; the core asks again later for one that was not begun."""
 FIRST_STEPS = (records.Phase.PULLING, records.Phase.STARTING)
 FIRST_STEPS_HELD_S = 1.0
+FAULTS_MAX = 32
+"""Unknown parts of a record that is still read."""
 
 log = structlog.get_logger()
 RecordT = TypeVar("RecordT", bound=Frozen)
@@ -282,7 +284,7 @@ class Memberlist:
         """As much as can be read of a record that a newer agent may have written."""
         if value is None:
             return None
-        found = read(kind, value)
+        found = read(kind, value, faults_max=FAULTS_MAX)
         if found.value is not None and (field := implausible_field(found.value)):
             found = Reading(None, f"{field}: no agent writes such a value")
         if found.problem:

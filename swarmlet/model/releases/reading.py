@@ -6,6 +6,7 @@ those who use it (`ClusterState.unreadable`); who writes it anew gives back what
 """
 
 from collections.abc import Callable
+from math import inf
 from typing import Any, Generic
 
 import msgpack
@@ -29,21 +30,24 @@ Refer = Callable[[int, bytes], Any]
 """What a reference in an object stands for (`references`), by msgpack's code for it and the key."""
 
 
-def read(kind: type[ModelT], data: bytes, refer: Refer = msgpack.ExtType) -> Reading[ModelT]:
+def read(kind: type[ModelT], data: bytes, refer: Refer = msgpack.ExtType, faults_max: float = inf) -> Reading[ModelT]:
+    """`faults_max`: for data that a peer may have crafted, since each fault costs another pass over all of it."""
     try:
         plain = msgpack.unpackb(data, ext_hook=refer)
     except (msgpack.UnpackException, ValueError) as error:
         return Reading(None, str(error) or type(error).__name__)
-    return understood(kind, plain)
+    return understood(kind, plain, faults_max)
 
 
-def understood(kind: type[ModelT], plain: Any) -> Reading[ModelT]:
+def understood(kind: type[ModelT], plain: Any, faults_max: float = inf) -> Reading[ModelT]:
     """Of an object as plain data, which loses what is not understood."""
     problem = ""
     for _ in range(PARTS_MAX):
         try:
             return Reading(kind.model_validate(plain), problem)
         except ValidationError as error:
+            if error.error_count() > faults_max:
+                return Reading(None, f"{error.error_count()} parts are not understood")
             fault = error.errors(include_url=False, include_context=False, include_input=False)[0]
         problem = problem or f"{'.'.join(map(str, fault['loc']))}: {fault['msg']}"
         if not _take_out(plain, fault["loc"], is_missing=fault["type"] == "missing"):

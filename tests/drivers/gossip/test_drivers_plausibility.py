@@ -3,12 +3,15 @@
 from math import inf, nan
 from pathlib import Path
 
+import msgpack
 import pytest
 from drivers_builders import nodes, until
 
+from swarmlet.drivers.gossip.memberlist import FAULTS_MAX
 from swarmlet.drivers.gossip.plausibility import implausible_field
 from swarmlet.model import observed as records
 from swarmlet.model.frozen import Frozen
+from swarmlet.model.releases.reading import Reading, read
 
 STATUS = records.TaskStatus(task="t", service="web.app", revision="r", phase=records.Phase.RUNNING, address="10.2.1.5")
 FACTS = records.NodeFacts(name="a", version="1", runtime="podman", cpus=2, memory_bytes=1 << 30)
@@ -35,6 +38,12 @@ RULES = " }; flush ruleset"
 def test_t3_12_a_value_that_no_agent_writes_is_found(record: Frozen, field: str, value: object) -> None:
     assert implausible_field(record) == ""
     assert implausible_field(record.model_copy(update={field: value})) == field
+
+
+def test_t3_12_a_record_full_of_faults_is_given_up_at_once() -> None:
+    crafted = msgpack.packb({"agent": [None] * 60_000})
+
+    assert read(records.HostPorts, crafted, faults_max=FAULTS_MAX) == Reading(None, "60000 parts are not understood")
 
 
 async def test_t3_12_a_record_with_such_a_value_counts_as_absent(tmp_path: Path) -> None:
