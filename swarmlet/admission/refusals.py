@@ -24,6 +24,8 @@ class RefusalKind(StrEnum):
     """Something else has what it needs, or is not over: the same may be admitted later."""
     UNKNOWN = "unknown"
     """What it is about is not there."""
+    FORBIDDEN = "forbidden"
+    """The same would be admitted from somebody with more rights."""
 
 
 class AdmissionRefusal(Struct, frozen=True):

@@ -14,6 +14,7 @@ import structlog
 
 import swarmlet
 from swarmlet import interpreter
+from swarmlet.agent.api_parts import ApiParts
 from swarmlet.agent.audit_parts import AuditParts
 from swarmlet.agent.facts import keep_address, tell_problems
 from swarmlet.agent.from_config import (
@@ -29,7 +30,6 @@ from swarmlet.agent.peer_rights import PeerRights
 from swarmlet.agent.peers import KnownPeers
 from swarmlet.agent.traffic_parts import TrafficParts
 from swarmlet.api.peer import Peer
-from swarmlet.api.server import make_app, serve
 from swarmlet.config import Config, advertised_address
 from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.controllers.certificates.problems import problems_of_certificates
@@ -166,6 +166,7 @@ class Agent:
         self.imports = Imports(AgreedRecords(self.consensus), vault)
         files = [(each.cert, each.key) for each in config.ingress.certificates]
         self.certificate_files = CertificateFilesLoop(files, self.imports)
+        self.api = ApiParts(config, self.consensus, self.network, self.trust, vault, self._address_of)
         self.watchdog = Watchdog(is_urgent=lambda: self.consensus.votes)
         self._open_api: Callable[[], None] = lambda: None
 
@@ -184,8 +185,7 @@ class Agent:
             await stack.enter_async_context(agent.datagrams)
             stack.push_async_callback(agent.proxy.old_relays.close)
             stack.push_async_callback(agent.proxy.sleepers.close)
-            app = make_app(agent.peer(), token, agent.counters)
-            api = serve(app, config.api.listen, config.api.unix, agent._budget.api)
+            api = agent.api.serve(agent.peer(), token, agent.counters, agent._budget.api)
             agent._open_api = await stack.enter_async_context(api)
             stack.enter_context(agent.watchdog)
             yield agent
@@ -210,6 +210,7 @@ class Agent:
             served=lambda: self.traffic.served,
             links=lambda: self.traffic.links,
             free_ports=range(self.config.proxy.free_ports[0], self.config.proxy.free_ports[1] + 1),
+            is_worker=self.api.is_worker,
             http_ports=self.config.ingress.ports,
             has_names=bool(self.config.proxy.virtual_addresses),
         )
@@ -317,7 +318,7 @@ class Agent:
         elif self.consensus.leader_id is None:
             problems.append("no leader: nothing can be changed until a majority of voters is back")
         problems += self.deaths.problems() + self.leadership.problems()
-        problems += self.certificates.problems() + self.certificate_files.problems()
+        problems += self.certificates.problems() + self.certificate_files.problems() + self.api.tls.problems()
         problems += self.host_certificates.problems(self.consensus.replica.state)
         problems += problems_of_certificates(self.consensus.replica.state, time.time())
         return problems

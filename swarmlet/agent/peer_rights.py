@@ -9,10 +9,12 @@ from collections.abc import Callable
 from enum import Flag, auto
 
 from swarmlet.agent import peer_calls
+from swarmlet.api.access.forwarding import API_REQUEST
 from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
 from swarmlet.drivers.audit import gathering
 from swarmlet.drivers.gossip import death_quorum, formation, memberlist, stream_probes, twins
 from swarmlet.drivers.identity import authority_keeper, catch_up
+from swarmlet.drivers.identity.api_certificates import API_CERTIFICATE
 from swarmlet.drivers.identity.trust_store import TrustStore
 from swarmlet.drivers.raft import consensus, log_positions, state_transfer
 from swarmlet.drivers.waiting import listening
@@ -47,6 +49,8 @@ RIGHTS = {
     exclusive_leases.RENEW: PeerKind.MEMBER,  # for its own tasks
     VIP_LEASE: PeerKind.MEMBER,  # for itself
     sleepers.WAKE: PeerKind.MEMBER,
+    API_REQUEST: PeerKind.MEMBER,  # with the rights of the token in it
+    API_CERTIFICATE: PeerKind.MEMBER,  # for its own address
     consensus.SUBMIT: PeerKind.VOTER,
     death_quorum.GONE: PeerKind.VOTER,
     peer_calls.LOGS: PeerKind.VOTER,

@@ -1,10 +1,11 @@
 """Who may talk to the API at once: accepts its clients and hands them to the HTTP server.
 
 Rules:
-- So many connections as the budget says. One more takes the place of the oldest that has not said a byte yet; where all
-  others have spoken it is answered `503` with `Retry-After`, never left waiting.
+- So many connections as the budget says. One more takes the place of one that has not authenticated (`access.limits`);
+  where all have, it is answered `503` with `Retry-After`, never left waiting.
 - Whoever comes by the Unix socket is counted apart: no stranger can keep the people on this host out.
-- A connection has `REQUEST_WITHIN_S` for its first byte, and for each body; one that is idle is kept for `IDLE_S`.
+- A connection has `REQUEST_WITHIN_S` to authenticate, and for each body; one that is idle is kept for `IDLE_S`.
+- The port speaks TLS and plain HTTP, told apart by the first byte: a client that forgot TLS gets an answer.
 """
 
 import asyncio
@@ -14,6 +15,10 @@ from collections.abc import Callable
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from swarmlet.api.access.gate import Gatekeeper
+from swarmlet.api.access.limits import ConnectionOwners
+from swarmlet.api.access.rights import PRINCIPAL
+from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.problems import RETRY_AFTER_S
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
 from swarmlet.connection_budget import Account
@@ -27,21 +32,32 @@ IDLE_S = 75.0
 FAREWELLS_MAX = 16
 """Clients that are being told that there are too many. More are reset."""
 FAREWELL_S = 1.0
+HANDSHAKE_WITHIN_S = 10.0
+TLS_HANDSHAKE = b"\x16"
+"""The type of a record (RFC 8446, section 5.1)."""
 
 
 class ApiConnections:
     """Those of one listening socket. Answers from `open` on."""
 
-    def __init__(self, listener: socket.socket, server: Callable[[], asyncio.Protocol], account: Account) -> None:
+    def __init__(
+        self,
+        listener: socket.socket,
+        server: Callable[[], asyncio.Protocol],
+        account: Account,
+        gate: Gatekeeper | None = None,
+    ) -> None:
+        """`gate`: None for the Unix socket, which no stranger can open."""
         self._listener = listener
         self._server = server
         self._account = account
         self._scope = TaskScope("api")
         self._acceptor: Acceptor | None = None
-        self._silent: dict[socket.socket, asyncio.Task[None]] = {}
-        """Have not said a byte; the oldest comes first."""
-        self._served: set[socket.socket] = set()
-        """Have spoken. Those that are closed since are dropped when their number matters."""
+        self._gate = gate
+        self._owners = gate.connections if gate is not None else ConnectionOwners()
+        self._owners.limit = account.limit
+        self._deadlines: dict[int, asyncio.TimerHandle] = {}
+        """By descriptor, so there are never more than the process has."""
         self._farewells = TaskScope("api farewells")
 
     def open(self) -> None:
@@ -52,36 +68,48 @@ class ApiConnections:
         if self._acceptor is not None:
             self._acceptor.close()
         self._listener.close()
+        for deadline in self._deadlines.values():
+            deadline.cancel()
         await self._scope.close()
         await self._farewells.close()
 
-    def _on_accepted(self, accepted: socket.socket, _source: object) -> None:
-        if self._is_full():
-            if not self._silent:
-                self._account.refuse(asyncio.get_running_loop().time())
-                self._turn_away(accepted)
-                return
-            self._silent.pop(next(iter(self._silent))).cancel()
-        serving = self._silent[accepted] = self._scope.spawn(self._serve(accepted))
-        serving.add_done_callback(lambda task: self._ended(accepted, task))
-
-    def _is_full(self) -> bool:
-        if len(self._silent) + len(self._served) < self._account.limit:
-            return False
-        self._served = {each for each in self._served if each.fileno() >= 0}
-        return len(self._silent) + len(self._served) >= self._account.limit
+    def _on_accepted(self, accepted: socket.socket, source: object) -> None:
+        loop = asyncio.get_running_loop()
+        if not self._owners.admit(accepted, source[0] if isinstance(source, tuple) else ""):
+            self._account.refuse(loop.time())
+            self._turn_away(accepted)
+            return
+        if (of_closed := self._deadlines.get(accepted.fileno())) is not None:
+            of_closed.cancel()
+        self._deadlines[accepted.fileno()] = loop.call_later(REQUEST_WITHIN_S, self._owners.end_if_stranger, accepted)
+        self._scope.spawn(self._serve(accepted)).add_done_callback(lambda task: self._ended(accepted, task))
 
     async def _serve(self, accepted: socket.socket) -> None:
         try:
-            await first_bytes(accepted, REQUEST_WITHIN_S)
-            self._silent.pop(accepted, None)
-            self._served.add(accepted)
+            said = await first_bytes(accepted, REQUEST_WITHIN_S)
+            if self._gate is None:
+                self._owners.claim(accepted.fileno(), "", is_limited=False)
+            elif said.startswith(TLS_HANDSHAKE):
+                await self._serve_tls(accepted, self._gate.tls)
+                return
             await asyncio.get_running_loop().connect_accepted_socket(self._server, accepted)
         except OSError:
-            accepted.close()  # it has gone, or had nothing to say
+            accepted.close()  # it has gone, had nothing to say, or failed the handshake
+
+    async def _serve_tls(self, accepted: socket.socket, tls: ApiTls) -> None:
+        if (context := await tls.context()) is None:
+            await _say(accepted, NO_TLS)
+            accepted.close()
+            return
+        await asyncio.get_running_loop().connect_accepted_socket(
+            self._server,
+            accepted,
+            ssl=context,
+            ssl_handshake_timeout=HANDSHAKE_WITHIN_S,
+            ssl_shutdown_timeout=REQUEST_WITHIN_S,
+        )
 
     def _ended(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
-        self._silent.pop(accepted, None)
         if task.cancelled() or task.exception() is not None:
             accepted.close()
 
@@ -89,13 +117,18 @@ class ApiConnections:
         if len(self._farewells) >= FAREWELLS_MAX:
             refuse(accepted)
         else:
-            self._farewells.spawn(_say_busy(accepted)).add_done_callback(lambda _: accepted.close())
+            self._farewells.spawn(_say(accepted, TOO_BUSY)).add_done_callback(lambda _: accepted.close())
 
 
 @web.middleware
 async def body_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Handlers don't wait for the body: it is all here."""
-    if not request.content.is_eof():  # a small one comes with its head and needs no timer
+    if request.headers.get("Content-Encoding", "identity") != "identity":
+        raise web.HTTPUnsupportedMediaType(text="the API takes no compressed bodies: send it without Content-Encoding")
+    if (size_bytes := request.content_length or 0) > request.client_max_size:
+        raise web.HTTPRequestEntityTooLarge(request.client_max_size, size_bytes)
+    # A small body comes with its head and needs no timer. That of a stranger is never kept.
+    if not request.content.is_eof() and PRINCIPAL in request:
         try:
             async with asyncio.timeout(REQUEST_WITHIN_S):
                 await request.read()
@@ -105,12 +138,12 @@ async def body_middleware(request: web.Request, handler: Handler) -> web.StreamR
     return await handler(request)
 
 
-async def _say_busy(accepted: socket.socket) -> None:
+async def _say(accepted: socket.socket, answer: bytes) -> None:
     """What the client says is read to its end: otherwise the kernel would reset the connection under our answer."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(FAREWELL_S):
-            await loop.sock_sendall(accepted, TOO_BUSY)
+            await loop.sock_sendall(accepted, answer)
             accepted.shutdown(socket.SHUT_WR)
             while await loop.sock_recv(accepted, 1 << 16):
                 pass
@@ -132,3 +165,4 @@ def _too_busy() -> bytes:
 
 
 TOO_BUSY = _too_busy()
+NO_TLS = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"

@@ -46,6 +46,7 @@ OF_REFUSALS = {
     RefusalKind.INVALID: (422, "Refused"),
     RefusalKind.IN_THE_WAY: (409, "In the way"),
     RefusalKind.UNKNOWN: (404, "Not found"),
+    RefusalKind.FORBIDDEN: (403, "Forbidden"),
 }
 STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (NoLeader, 503, "No leader"),
@@ -84,7 +85,7 @@ class NotFound(web.HTTPNotFound):
 def problem_response(problem: Problem, told: Mapping[str, str] | None = None) -> web.Response:
     """`told`: the headers of the answer that it takes the place of."""
     headers = {name: told[name] for name in KEPT_HEADERS if name in told} if told else {}
-    if problem.status == 503:
+    if problem.status in (429, 503):
         headers["Retry-After"] = str(RETRY_AFTER_S)
     return web.Response(
         text=problem.model_dump_json(exclude_none=True),

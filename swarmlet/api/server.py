@@ -16,15 +16,18 @@ from pathlib import Path
 from aiohttp import web
 
 from swarmlet.api.access.auditing import audit_middleware
+from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedCalls, forwarding_middleware
 from swarmlet.api.access.gate import GATE, Gatekeeper
 from swarmlet.api.access.id_tokens import IdTokenBearer
 from swarmlet.api.access.middleware import access_middleware
 from swarmlet.api.access.rights import Right, needs
+from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.connections import IDLE_S, ApiConnections, body_middleware
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import problem_middleware
 from swarmlet.api.requests import ONE_AT_A_TIME, PEER, with_dry_runs
 from swarmlet.api.resources import (
+    access,
     audit,
     certificates,
     events,
@@ -44,6 +47,7 @@ from swarmlet.api.resources import (
     voters,
 )
 from swarmlet.api.shortcut import Shortcut
+from swarmlet.config import ApiSettings
 from swarmlet.connection_budget import Account
 from swarmlet.counting import Counters
 from swarmlet.model.observed import Address
@@ -53,6 +57,7 @@ RESOURCES = (
     identity,
     audit, oidc,
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
+    access,
 )  # fmt: skip
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BODY_BYTES_MAX = 4 * 1024 * 1024
@@ -62,12 +67,15 @@ SHUTDOWN_S = 1.0
 """Streams that clients keep open are ended after this long when the agent stops."""
 
 
-def make_app(peer: Peer, token: str | None, counters: Counters) -> web.Application:
+def make_app(
+    peer: Peer, token: str | None, counters: Counters, tls: ApiTls | None = None, requests_per_s: float = 0.0
+) -> web.Application:
+    gate = Gatekeeper(peer, token, tls or ApiTls(ApiSettings(), lambda: peer.consensus.replica.state), requests_per_s)
     app = web.Application(
-        middlewares=[audit_middleware, problem_middleware, access_middleware, body_middleware],
+        middlewares=[audit_middleware, problem_middleware, access_middleware, body_middleware, forwarding_middleware],
         client_max_size=BODY_BYTES_MAX,
     )
-    app[PEER], app[GATE], app[ONE_AT_A_TIME] = peer, Gatekeeper(peer, token), asyncio.Lock()
+    app[PEER], app[GATE], app[ONE_AT_A_TIME] = peer, gate, asyncio.Lock()
     app[GATE].bearers.append(id_tokens := IdTokenBearer(peer))
     app.on_cleanup.append(id_tokens.close)
     for resource in RESOURCES:
@@ -95,6 +103,7 @@ async def serve(
     runner = web.AppRunner(
         app,
         access_log=None,
+        auto_decompress=False,
         shutdown_timeout=SHUTDOWN_S,
         handler_cancellation=True,
         keepalive_timeout=IDLE_S,
@@ -103,6 +112,8 @@ async def serve(
     await runner.setup()
     assert runner.server is not None, "it is set up"
     shortcut = Shortcut(app[PEER], app[GATE], runner.server)
+    if NETWORK in app:
+        app[NETWORK].on_stream(API_REQUEST, ForwardedCalls(app[PEER], runner.server))
     doors: list[ApiConnections] = []
 
     def open_doors() -> None:
@@ -110,7 +121,7 @@ async def serve(
             door.open()
 
     try:
-        doors.append(ApiConnections(open_listener(listen), shortcut, account))
+        doors.append(ApiConnections(open_listener(listen), shortcut, account, app[GATE]))
         if unix is not None:
             local = Account("local API clients", LOCAL_CONNECTIONS_MAX)
             doors.append(ApiConnections(_private_socket(unix), shortcut, local))

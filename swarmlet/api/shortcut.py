@@ -6,6 +6,7 @@ that are not answered: nothing here has to know the rest of HTTP, or what is wro
 
 A request is plain if it came whole and by itself, is about one object, has nothing to be decoded, and has only headers
 of `PLAIN_HEADERS`, each once. It meets the same check of access and the same handler as on aiohttp's way.
+A worker has no shortcut, since it passes writes on.
 """
 
 import asyncio
@@ -106,7 +107,7 @@ class _PlainConnection(asyncio.Protocol):
         if self._answering is not None or self._is_full or self._stopped is not None:
             self._early += data
             self.transport.pause_reading()
-        elif (request := plain_request(data)) is not None:
+        elif (request := plain_request(data)) is not None and not self._shortcut.peer.is_worker():
             self._asked_at = self._loop.time()
             self._answering = self._shortcut.scope.spawn(self._answer(request))
         else:
@@ -130,6 +131,7 @@ class _PlainConnection(asyncio.Protocol):
         asked = (self._caller.source, request.method, ROOT + request.key)
         try:
             principal = await self._shortcut.gate.authenticate(self._caller, request.headers)
+            self._shortcut.gate.count(self._caller, principal)
             check_right(principal, OBJECT_RIGHTS[request.method])
             may_change = request.method != "GET"
             reply = await OBJECT_HANDLERS[request.method](self._shortcut.peer, request)

@@ -1,6 +1,6 @@
 """A small HTTP client for the API: several addresses tried in turn, TCP or a Unix socket, problems as errors.
 
-People write where peers are as HOST:PORT, http://HOST:PORT, or unix:///PATH of a socket on this host.
+People write where peers are as HOST:PORT, http(s)://HOST:PORT, or unix:///PATH of a socket on this host.
 
 What did not reach a peer, or was certainly not done there, goes to the next address. Where that is uncertain (no
 answer came, or a leader may have done it) it depends: most requests may be done twice, and also go on to the next. What
@@ -11,8 +11,9 @@ import http.client
 import os
 import re
 import socket
+import ssl
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
 from http import HTTPStatus
 from pathlib import Path
@@ -24,6 +25,7 @@ from pydantic import BaseModel, ValidationError
 
 from swarmlet.api.schema import DRY_RUNS, ROOT, Problem, WriteReply
 from swarmlet.cli.output import Failed
+from swarmlet.cli.tls import ClientTls, TlsFiles, explained
 from swarmlet.errors import SwarmletError
 
 ADDRESS_VARIABLE = "SWARMLET_ADDR"
@@ -32,7 +34,7 @@ SYSTEM_SOCKET = "/var/lib/swarmlet/api.sock"
 USER_SOCKETS = ".local/share/swarmlet/*/api.sock"
 """Where agents put their sockets, unless told otherwise: root's, and in another user's home one a node."""
 PORT_MAX = 65_535
-ADDRESS = re.compile(r"(?:http://)?(\[[^\x00-\x20\x7f\[\]]+\]|[^\x00-\x20\x7f/:\[\]?#@]+)(?::([0-9]{1,5}))?/?")
+ADDRESS = re.compile(r"(?:https?://)?(\[[^\x00-\x20\x7f\[\]]+\]|[^\x00-\x20\x7f/:\[\]?#@]+)(?::([0-9]{1,5}))?/?")
 TOKEN_VARIABLE = "SWARMLET_TOKEN"
 PART_BYTES = 256 * 1024
 FOREIGN_TEXT_MAX = 200
@@ -40,6 +42,7 @@ FOREIGN_TEXT_MAX = 200
 JSON_HEADERS = {"Content-Type": "application/json"}
 PASSING = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 """The peer that answers can't have what is asked for now, from the leader or from a task's node."""
+ASK_ANOTHER = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.MISDIRECTED_REQUEST)
 TIMEOUT_S = 15.0
 """Longer than a peer takes to say that there is no leader."""
 
@@ -135,7 +138,7 @@ def _connection_to(address: str) -> http.client.HTTPConnection:
             host.encode("idna")
             if 0 < port <= PORT_MAX:
                 return http.client.HTTPConnection(host.strip("[]"), port, timeout=TIMEOUT_S)
-    raise NoPeer([f"{address}: write HOST:PORT, http://HOST:PORT or unix:///PATH"])
+    raise NoPeer([f"{address}: write HOST:PORT, https://HOST:PORT or unix:///PATH"])
 
 
 def _notice_lost_host(connection: socket.socket) -> None:
@@ -191,7 +194,13 @@ def parsed(kind: type[ModelT], text: str | bytes, address: str = "") -> ModelT:
 
 
 class ApiClient:
-    def __init__(self, addresses: tuple[str, ...], token: str | None, ruled_out: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self,
+        addresses: tuple[str, ...],
+        token: str | None,
+        ruled_out: tuple[str, ...] = (),
+        tls: TlsFiles | None = None,
+    ) -> None:
         """`ruled_out`: where else a peer was looked for, and why in vain.
 
         Raises `NoPeer` and `Failed` for addresses and a token that can be none.
@@ -199,10 +208,11 @@ class ApiClient:
         for address in addresses:
             _connection_to(address)
         if token is not None and (not (token.isascii() and token.isprintable()) or " " in token):
-            remedy = "set it to the one word that is in the peer's api.token_file"
+            remedy = "set it to the one word that 'swarmlet access token' has printed"
             raise Failed("BadToken", f"{TOKEN_VARIABLE} holds what can be no token: {remedy}")
         self._addresses = addresses
         self._token = token
+        self._tls = ClientTls(TlsFiles.from_environment() if tls is None else tls, token)
         self._ruled_out = ruled_out
 
     @classmethod
@@ -288,8 +298,9 @@ class ApiClient:
         unavailable: ApiError | None = None
         for address in self._addresses:
             is_connected = False
-            with closing(_connection_to(address)) as connection:
+            with ExitStack() as opened:
                 try:
+                    connection = opened.enter_context(closing(self._connection(address)))
                     connection.connect()
                     is_connected = True
                     connection.sock.settimeout(timeout_s)
@@ -306,13 +317,19 @@ class ApiClient:
                         yield address, response
                         return
                     problem = _problem(address, response)
-                if response.status != 503:
+                if response.status not in ASK_ANOTHER:
                     raise ApiError(problem)
-                if request.shown_by is not None and not problem.nothing_done:
+                if request.shown_by is not None and response.status == 503 and not problem.nothing_done:
                     raise OutcomeUnknown(address, problem.detail, request.shown_by)
-                # Another peer may know a leader that this one does not.
+                # Another peer may know a leader that this one does not, or be a voter.
                 unavailable = ApiError(problem)
         raise unavailable or NoPeer(failures)
+
+    def _connection(self, address: str) -> http.client.HTTPConnection:
+        plain = _connection_to(address)
+        if isinstance(plain, _UnixConnection) or not self._tls.is_meant(address, plain.host):
+            return plain
+        return self._tls.connection(plain.host, plain.port, TIMEOUT_S)
 
     def _send(self, connection: http.client.HTTPConnection, request: _Request) -> http.client.HTTPResponse:
         sent = {"Accept": "application/json", **(request.headers or {})}
@@ -346,4 +363,4 @@ def _problem(address: str, response: http.client.HTTPResponse) -> Problem:
 
 
 def _why(error: Exception) -> str:
-    return str(error) or type(error).__name__
+    return explained(error) if isinstance(error, ssl.SSLError) else str(error) or type(error).__name__

@@ -33,6 +33,7 @@ PANELS = {
         "stacks.stacks", "audit.audit",
     ),
     "Where it runs": ("nodes.nodes", "nodes.node_app", "nodes.rebalance", "nodes.voters"),
+    "Who may use it": ("access.access_app", "access.whoami"),
     "The cluster": (
         "identity.token_app", "identity.ca_app",
         "certificates.cert_app", "kv.kv_app", "keyring.keyring_app", "host.backup", "host.restore", "host.recover",

@@ -64,12 +64,9 @@ def _addresses(config: "Config") -> Iterator[Broken]:
     peer, api = config.address, config.api.listen
     if config.advertise is not None and is_wildcard(config.advertise.host):
         yield "advertise", "is no address that peers can reach: give one of this host's own"
-    if config.api.token_file is None and not is_loopback(api.host):
-        message = (
-            "is open to the network, so api.token_file is needed: make one with `(umask 077; head -c 32 /dev/urandom | "
-            'base64 > api.token)` and set token_file = "api.token" in [api]; or listen on 127.0.0.1'
-        )
-        yield "api.listen", message
+    if (config.api.cert_file is None) != (config.api.key_file is None):
+        given = "api.key_file" if config.api.cert_file is None else "api.cert_file"
+        yield given, "is not enough: give both api.cert_file and api.key_file, or neither"
     is_taken = api.port - peer.port in (0, 1, 2)  # the others are for connections to tasks
     if is_taken and (peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)):
         yield (

@@ -49,14 +49,24 @@ class ApiSettings(ConfigSection):
     """The HTTP API of this node."""
 
     listen: values.ApiAddress = Address("127.0.0.1", values.API_PORT)
-    """Where the HTTP API listens: IP and port. An address other than a loopback one needs `token_file`; without that
-    file only `/healthz` is answered here."""
+    """Where the HTTP API listens: IP and port. Requests need a credential there, and from the network also TLS."""
     unix: values.SocketPath = Field(default=DERIVED, examples=["/var/lib/swarmlet/api.sock"])
     """The Unix socket on which the API listens too, for root and the agent's own user. Not given: `api.sock` in the
     data directory. "" for none."""
     token_file: values.FilePath | None = Field(default=None, examples=["api.token"])
-    """A file (mode 0600) with the token that every request over TCP has to carry, from this host too. Not given: the
-    API is on the Unix socket alone."""
+    """A file (mode 0600) with a token that is an admin's on this node. Tokens of `swarmlet access token` are better:
+    they have roles, expire and can be revoked."""
+    names: tuple[values.HostName, ...] = Field(default=(), strict=False, examples=[["swarm.example.org"]])
+    """More host names and addresses for a voter's certificate, by which clients reach its API."""
+    cert_file: values.FilePath | None = Field(default=None, examples=["api.crt"])
+    """A certificate with its issuers (PEM), which is read again when it changes. Not given: the cluster's authority
+    issues one."""
+    key_file: values.FilePath | None = Field(default=None, examples=["api.key"])
+    """The private key of `cert_file` (PEM)."""
+    allow_plain: bool = False
+    """Take plain HTTP from the network, too: behind a proxy that ends TLS, or in a VPN."""
+    requests_per_s: float = Field(default=200.0, ge=0, le=1_000_000)
+    """Of each client but admins, on average over ten seconds. 0 for no limit."""
 
 
 class RuntimeSettings(ConfigSection):

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import AfterValidator, BeforeValidator, PlainValidator, ValidationInfo
 
-from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.ids import NAME_PATTERN, is_ip_address
 from swarmlet.model.observed import Address
 from swarmlet.model.quantities import BadQuantity, duration_s, size_bytes
 from swarmlet.model.service.container import CDI_NAME_PATTERN, DEVICE_ID_PATTERN
@@ -200,6 +200,13 @@ def _check_podman_socket(value: str) -> str:
     return value
 
 
+def _check_host(value: str) -> str:
+    if not (is_ip_address(value) or re.fullmatch(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*", value)):
+        raise ValueError('must be an IP address or a host name in lower case, as in "swarm.example.org"')
+    return value
+
+
+HostName = Annotated[str, AfterValidator(_check_host)]
 PeerAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, PEER_PORT))]
 ApiAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, API_PORT))]
 IpAddress = Annotated[str, AfterValidator(_ip_only)]

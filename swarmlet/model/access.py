@@ -103,6 +103,8 @@ class Credential(Stored, key=CREDENTIALS + "{name}"):
     created_by: str
     created_at: float
     expires_at: float
+    root: str = ""
+    """In PEM: the root that the token pins, or that signed the certificate. It is kept here beyond its rotation."""
 
     @property
     def principal(self) -> Principal:

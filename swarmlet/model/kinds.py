@@ -129,7 +129,8 @@ KINDS: Mapping[str, Kind] = {
         Kind(AUTOSCALING, Autoscaling, owners=(OF_AUTOSCALED,)),
         Kind(JOBS, Job, owners=(OF_JOB,)),
         Kind(JOB_RUNS, JobRun, owners=(OF_JOB,)),
-        Kind(CREDENTIALS, Credential, (Index("digest"),), since=8),
+        # A restored backup must not revive what was revoked since.
+        Kind(CREDENTIALS, Credential, (Index("digest"), Index("root")), since=8, of_nodes=True),
         Kind(TRUST, Trust, since=8),
         Kind(IDENTITIES, NodeIdentity, since=8, of_nodes=True),
         Kind(ROOTS, RootCa, sealed="private_key", since=8, of_nodes=True),

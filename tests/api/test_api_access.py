@@ -84,7 +84,7 @@ async def test_web_pages_of_others_are_refused_even_with_the_token(tmp_path: Pat
     assert status == 403 and "web pages" in detail
 
 
-async def test_the_agents_user_needs_no_token_on_its_socket_but_a_local_name(tmp_path: Path) -> None:
+async def test_t4_11_the_agents_user_needs_no_token_on_its_socket_but_a_local_name(tmp_path: Path) -> None:
     """The socket may be forwarded to where a browser is: a page whose name leads there must not use it."""
     async with a_socket(tmp_path) as path:
         local = await ask(*await asyncio.open_unix_connection(path), "/v1/nodes/none", b"Host: localhost")

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from api_builders import a_peer
+from api_builders import TOKEN, a_peer
 
 from lab.ports import a_free_address
 from swarmlet.api import connections
@@ -15,13 +15,15 @@ from swarmlet.api.server import make_app, serve
 from swarmlet.connection_budget import Account
 from swarmlet.model.observed import Address
 
+HEADERS = f"Host: localhost\r\nAuthorization: Bearer {TOKEN}\r\n".encode()
+
 
 @asynccontextmanager
 async def an_api_for(clients: int, directory: Path) -> AsyncIterator[tuple[Address, Account]]:
     address, account = a_free_address(), Account("API", clients)
     async with (
         a_peer(directory) as peer,
-        serve(make_app(peer, None, dict), address, directory / "api.sock", account) as open_api,
+        serve(make_app(peer, TOKEN, dict), address, directory / "api.sock", account) as open_api,
     ):
         open_api()
         yield address, account
@@ -35,7 +37,7 @@ class Client:
 
     async def ask(self) -> str:
         """The answer's head."""
-        self.writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        self.writer.write(b"GET /v1/whoami HTTP/1.1\r\n%b\r\n" % HEADERS)
         async with asyncio.timeout(5):
             return (await self.reader.readuntil(b"\r\n\r\n")).decode()
 
@@ -85,7 +87,7 @@ async def test_silent_strangers_keep_nobody_out(tmp_path: Path) -> None:
 async def test_a_request_that_never_ends_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "REQUEST_WITHIN_S", 1.5)  # the slow one has to begin within it
     async with an_api_for(8, tmp_path) as (address, _), clients(address, 2) as [silent, slow]:
-        slow.writer.write(b"PUT /healthz HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\nhalf")
+        slow.writer.write(b"PUT /v1/kv/a HTTP/1.1\r\n%bContent-Length: 10\r\n\r\nhalf" % HEADERS)
 
         async with asyncio.timeout(5):
             assert await silent.reader.read() == b""

@@ -173,7 +173,7 @@ def test_a_web_page_instead_of_a_problem_document_is_shortened_to_a_line(raw_pee
 @pytest.mark.parametrize(
     "address",
     [
-        "localhost:http", "localhost:99999", "localhost:0", "localhost:\u00b2", "https://localhost", "http://localhost/v1",
+        "localhost:http", "localhost:99999", "localhost:0", "localhost:\u00b2", "ftp://localhost", "http://localhost/v1",
         "a b:8420", "a..b:8420", "::1", "user@host", f"{'x' * 64}:8420", "host\udcff:8420", "a\x01b", "unix://", "unix:///a\0b",
     ],
 )  # fmt: skip

@@ -115,7 +115,7 @@ def test_a_long_value_is_cut_so_that_the_error_stays_one_line() -> None:
         ('bootstrap = true\njoin = ["127.0.0.2"]', "bootstrap", "excludes join: bootstrap starts a new cluster"),
         ('join = ["127.0.0.1:8421"]', "join", "names this node alone"),
         ('advertise = "0.0.0.0"', "advertise", "no address that peers can reach"),
-        ('[api]\nlisten = "0.0.0.0:8420"', "api.listen", "head -c 32 /dev/urandom"),
+        ('[api]\ncert_file = "api.crt"', "api.cert_file", "give both"),
         ('[api]\nlisten = "127.0.0.1:8421"', "api.listen", "taken by this node's own peer address"),
         ('[api]\nlisten = "127.0.0.1:8422"', "api.listen", "and the two ports above it"),
         (f'[api]\nunix = "/{"x" * 107}"', "api.unix", "at most 107 bytes"),

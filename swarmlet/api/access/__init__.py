@@ -1,1 +1,5 @@
-"""Who may use the API: `callers` says how a request came, `gate` whose it is, `rights` whether it is allowed."""
+"""Who may use the API.
+
+`tls` protects a connection and `callers` says what it proves. `gate` authenticates a request, `limits` counts it,
+`rights` authorizes it, and on a worker `forwarding` passes it to a voter. `middleware` puts them in this order.
+"""

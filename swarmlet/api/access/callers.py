@@ -14,6 +14,7 @@ from functools import lru_cache
 from aiohttp import web
 from msgspec import Struct
 
+from swarmlet.transport.listener import IPV4_MAPPED
 from swarmlet.transport.sockets import borrowed
 
 PEER_CREDENTIALS = struct.Struct("iII")
@@ -22,14 +23,21 @@ PEER_CREDENTIALS = struct.Struct("iII")
 
 class ApiCaller(Struct, frozen=True):
     source: str
-    """An IP address, or `unix`."""
+    """An IP address, or `unix`; followed by `via NODE` where a worker has passed the request on."""
     user: int | None = None
     """As the kernel reports it on the Unix socket."""
     certificate: bytes | None = None
     """In DER. The client has proved that it holds the key."""
+    worker: str = ""
+    descriptor: int = -1
+    """Of its TCP connection."""
+    is_exposed: bool = False
+    """It has crossed a network without encryption."""
 
     @classmethod
     def of(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
+        if isinstance(forwarded := transport.get_extra_info("caller"), cls):
+            return forwarded
         connected = transport.get_extra_info("socket")
         if connected.family == socket.AF_UNIX:
             # Without another descriptor: the administrator has to get in also when there are none left.
@@ -37,7 +45,13 @@ class ApiCaller(Struct, frozen=True):
                 credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER_CREDENTIALS.size)
             return cls("unix", user=PEER_CREDENTIALS.unpack(credentials)[1])
         address, tls = transport.get_extra_info("peername"), transport.get_extra_info("ssl_object")
-        return cls(address[0] if address else "", certificate=tls.getpeercert(binary_form=True) if tls else None)
+        source = address[0].removeprefix(IPV4_MAPPED) if address else ""
+        return cls(
+            source,
+            certificate=tls.getpeercert(binary_form=True) if tls else None,
+            descriptor=connected.fileno(),
+            is_exposed=tls is None and not _is_local(f"[{source}]"),
+        )
 
 
 CALLER = web.RequestKey("caller", ApiCaller)

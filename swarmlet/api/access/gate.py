@@ -18,17 +18,25 @@ from collections.abc import Awaitable, Callable, Mapping
 from aiohttp import web
 
 from swarmlet.api.access.callers import ApiCaller, check_browser_headers
+from swarmlet.api.access.limits import ConnectionOwners, RequestRates
 from swarmlet.api.access.rights import catch_up
+from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.peer import Peer
-from swarmlet.model.access import CREDENTIALS, AccessGrant, AccessRole, Credential, CredentialKind, Principal
+from swarmlet.api.schema.access import TOKEN_PREFIX
+from swarmlet.model.access import CREDENTIALS, AccessGrant, AccessRole, Credential, CredentialKind, Principal, Right
 
-TOKEN_PREFIX = "swapi_"
+FAILURES_PART = 0.1
+"""Of the rate of requests: so many of one address may fail to authenticate."""
 ROOT_USER = 0
 ADMIN, VIEWER = (AccessGrant(role=AccessRole.ADMIN),), (AccessGrant(role=AccessRole.VIEWER),)
 OF_TOKEN_FILE = Principal("token-file", ADMIN)
 HOW_TO = (
     "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token of 'swarmlet access token', or use the "
     "command as root on a voter's host, where it reaches the agent by its Unix socket"
+)
+NEEDS_TLS = (
+    "this API takes no plain HTTP from the network: write https://…, and revoke a token that was sent this way. In a "
+    "cluster with a shared key, first run 'swarmlet ca adopt' or set api.cert_file"
 )
 
 Bearer = Callable[[str], Awaitable[Principal | None]]
@@ -45,23 +53,41 @@ def digest_of(credential: bytes) -> str:
 
 
 class Gatekeeper:
-    def __init__(self, peer: Peer, token: str | None) -> None:
+    def __init__(self, peer: Peer, token: str | None, tls: ApiTls, requests_per_s: float) -> None:
         """`token`: that of `api.token_file`."""
         self.bearers: list[Bearer] = []
-        self._peer = peer
+        self._peer, self.tls, self.connections = peer, tls, ConnectionOwners()
+        self._requests, self._failures = RequestRates(requests_per_s), RequestRates(requests_per_s * FAILURES_PART)
         self._file_digest = digest_of(token.encode()) if token else ""
 
     async def authenticate(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
-        """Raises `Unauthenticated` and `HTTPForbidden`."""
+        """Raises `Unauthenticated`, `HTTPForbidden` and `HTTPTooManyRequests`."""
+        try:
+            return await self._identify(caller, headers)
+        except Unauthenticated:
+            if self._failures.take(caller.worker or caller.source, time.monotonic()):
+                raise
+        raise web.HTTPTooManyRequests(text=f"too many requests from {caller.source} had no valid credential: {HOW_TO}")
+
+    def count(self, caller: ApiCaller, principal: Principal) -> None:
+        """One request. Raises `HTTPTooManyRequests`."""
+        is_limited = caller.user is None and principal is not OF_TOKEN_FILE and not principal.may(Right.ADMINISTER)
+        self.connections.claim(caller.descriptor, principal.name, is_limited=is_limited)
+        if is_limited and not self._requests.take(principal.name, time.monotonic()):
+            raise web.HTTPTooManyRequests(text=f"{principal.name} asks more often than api.requests_per_s allows")
+
+    async def _identify(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
+        if caller.is_exposed and not self.tls.takes_plain:
+            raise web.HTTPForbidden(text=NEEDS_TLS)
         if caller.user is not None and caller.user not in (ROOT_USER, os.geteuid()):
             raise web.HTTPForbidden(
                 text=f"this socket is for root and for the agent's own user, not for user {caller.user}"
             )
         check_browser_headers(caller, headers)
         if (authorization := headers.get("Authorization")) is not None:
-            principal = await self._of_token(authorization)
+            principal = await self._of_token(caller, authorization)
         elif caller.certificate is not None:
-            principal = await self._issued(CredentialKind.CERTIFICATE, digest_of(caller.certificate))
+            principal = await self._issued(caller, CredentialKind.CERTIFICATE, digest_of(caller.certificate))
         elif caller.user is not None:
             principal = Principal(f"unix:{caller.user}", VIEWER if self._peer.is_worker() else ADMIN)
         else:
@@ -70,22 +96,23 @@ class Gatekeeper:
             raise Unauthenticated(f"{principal.name} has expired: get a new credential")
         return principal
 
-    async def _of_token(self, authorization: str) -> Principal:
+    async def _of_token(self, caller: ApiCaller, authorization: str) -> Principal:
         scheme, _, token = authorization.partition(" ")
         if scheme.lower() == "bearer" and token.isascii():
             digest = digest_of(token.encode())
             if hmac.compare_digest(digest, self._file_digest):
                 return OF_TOKEN_FILE
             if token.startswith(TOKEN_PREFIX):
-                return await self._issued(CredentialKind.TOKEN, digest)
+                return await self._issued(caller, CredentialKind.TOKEN, digest)
             for bearer in self.bearers:
                 if (principal := await bearer(token)) is not None:
                     return principal
         raise Unauthenticated(f"{self._peer.name} does not know this token: {HOW_TO}")
 
-    async def _issued(self, kind: CredentialKind, digest: str) -> Principal:
+    async def _issued(self, caller: ApiCaller, kind: CredentialKind, digest: str) -> Principal:
         await self._peer.consensus.recall()  # after a start, a revocation may be in the end of the log
-        if (found := self._find(digest)) is None:
+        found = self._find(digest)
+        if found is None and self._failures.has_room(caller.worker or caller.source, time.monotonic()):
             await catch_up(self._peer)
             found = self._find(digest)
         if found is None or found.kind is not kind:

@@ -1,14 +1,25 @@
-"""The way of each request to its handler: it is authenticated, then authorized, before its body is read."""
+"""The way of each request to its handler: it is authenticated, counted and authorized before its body is read.
 
+A request that lasts is authenticated again each second. Its connection is cut when its credential is revoked or has
+expired, or its roles have changed.
+"""
+
+import asyncio
+
+import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 from msgspec.structs import replace
 
 from swarmlet.admission import RefusalKind, Refused
 from swarmlet.api.access.callers import CALLER, ApiCaller
-from swarmlet.api.access.gate import GATE
+from swarmlet.api.access.forwarding import ask_a_voter
+from swarmlet.api.access.gate import GATE, VIEWER
 from swarmlet.api.access.rights import PRINCIPAL, Right, authorize, requirement_of
 from swarmlet.api.requests import PEER
+
+RECHECK_EVERY_S = 1.0
+log = structlog.get_logger()
 
 
 @web.middleware
@@ -20,11 +31,16 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     if needed is not None and needed.right is None:
         return await handler(request)
     principal = request[PRINCIPAL] = await request.app[GATE].authenticate(caller, request.headers)
+    request.app[GATE].count(caller, principal)
     if request.match_info.http_exception is not None:
         raise request.match_info.http_exception
     if needed is None or needed.right is None:
         raise web.HTTPForbidden(text="this route names no right, so nobody may use it")
-    await authorize(request.app[PEER], principal, needed.right, needed.scope, request.match_info)
+    peer = request.app[PEER]
+    if principal.grants is VIEWER and not principal.may(needed.right):
+        raise web.HTTPForbidden(text=f"root is only a viewer here, since {ask_a_voter(peer)}")
+    await authorize(peer, principal, needed.right, needed.scope, request.match_info)
+    watching = asyncio.create_task(_end_when_revoked(request)) if principal.expires_at is not None else None
     try:
         return await handler(request)
     except Refused as refused:
@@ -33,3 +49,18 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
             raise
         # The rest of the message lists what there is instead, in all stacks.
         raise Refused(replace(first, message=first.message.partition("; there is ")[0])) from None
+    finally:
+        if watching is not None:
+            watching.cancel()
+
+
+async def _end_when_revoked(request: web.Request) -> None:
+    now = request[PRINCIPAL]
+    try:
+        while now.grants == request[PRINCIPAL].grants:
+            await asyncio.sleep(RECHECK_EVERY_S)
+            now = await request.app[GATE].authenticate(request[CALLER], request.headers)
+    except Exception as error:
+        log.info("request_cut_off", who=now.name, exc_info=not isinstance(error, web.HTTPException))
+    if request.transport is not None:
+        request.transport.abort()

@@ -26,6 +26,8 @@ from swarmlet.transport import RemoteError
 PRINCIPAL = web.RequestKey("principal", Principal)
 """Set once a request is authenticated, also where it is then refused."""
 CATCH_UP_S = 1.0
+ByVoter = bool | Callable[[web.Request], bool]
+"""Whether a worker passes a read to a voter, as it does with every change."""
 HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
 
 
@@ -43,12 +45,11 @@ class Requirement(Struct, frozen=True):
     right: Right | None
     """None: the route needs no credential."""
     scope: Scope = Scope.CLUSTER
-    by_voter: bool = False
-    """A worker passes the request to a voter, as it does with every change."""
+    by_voter: ByVoter = False
 
 
 def needs(
-    right: Right | None, scope: Scope = Scope.CLUSTER, *, by_voter: bool = False
+    right: Right | None, scope: Scope = Scope.CLUSTER, *, by_voter: ByVoter = False
 ) -> Callable[[HandlerT], HandlerT]:
     def mark(handler: HandlerT) -> HandlerT:
         vars(handler)["requirement"] = Requirement(right, scope, by_voter)
@@ -79,6 +80,8 @@ async def authorize(peer: Peer, principal: Principal, right: Right, scope: Scope
     """`path`: its variable parts. Raises `HTTPForbidden`, and `NotFound` for a task or run of no known stack."""
     if scope is Scope.CLUSTER or principal.may(right):
         check_right(principal, right)
+    elif not principal.may_anywhere(right):
+        raise _lacks(principal, right, "any stack")
     elif scope is Scope.STACK:
         if _stack_in(path, peer.consensus.replica.state) is None:
             await catch_up(peer)
@@ -86,8 +89,6 @@ async def authorize(peer: Peer, principal: Principal, right: Right, scope: Scope
         if stack is None:
             raise NotFound("; ".join(f"no {kind} has the id {name!r}" for kind, name in path.items()))
         check_right(principal, right, stack)
-    elif not principal.may_anywhere(right):
-        raise _lacks(principal, right, "a stack")
 
 
 async def catch_up(peer: Peer) -> None:

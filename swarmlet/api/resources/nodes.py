@@ -66,7 +66,7 @@ async def drain_node(request: web.Request) -> web.Response:
 
 
 @routes.get("/v1/traffic")
-@needs(Right.READ)
+@needs(Right.READ, by_voter=lambda request: request.query.get("node") not in (None, request.app[PEER].name))
 async def show_traffic(request: web.Request) -> web.Response:
     """What a node's proxy carries, by ports and endpoints: this peer's own, or with `node=NAME` another one's."""
     peer = request.app[PEER]

@@ -6,13 +6,14 @@ Of a revision's spec only what identifies it is shown: the rest may hold secrets
 import secrets
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from aiohttp import web
 from msgspec import Struct
 
 from swarmlet.admission import HTTP_PORTS
 from swarmlet.admission.refusals import known_service, known_stack
+from swarmlet.admission.tenancy import within_own_stacks
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import ApiRoutes, body, stack_asked_for, write
@@ -32,6 +33,7 @@ from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import Mode, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
 
 SALT_BYTES = 8
 """Nobody tries so many to guess what is in a revision."""
@@ -105,7 +107,7 @@ def stack_history(moment: Moment, request: web.Request) -> list[RevisionView]:
 async def roll_back(request: web.Request) -> web.Response:
     wanted = await body(request, schema.RollbackRequest)
     service = ServiceId(request.match_info["service"])
-    return await write(request, lambda state: revision_history.rollback(state, service, wanted.to, time.time()))
+    return await _go_back(request, lambda state: revision_history.rollback(state, service, wanted.to, time.time()))
 
 
 @routes.post("/v1/services/{service}/rollout")
@@ -119,7 +121,12 @@ async def steer_rollout(request: web.Request) -> web.Response:
         case schema.RolloutAction.RESUME:
             return await write(request, lambda state: revision_history.resume(state, service, time.time()))
         case schema.RolloutAction.ABORT:
-            return await write(request, lambda state: revision_history.abort(state, service, time.time()))
+            return await _go_back(request, lambda state: revision_history.abort(state, service, time.time()))
+
+
+async def _go_back(request: web.Request, make: Callable[[ClusterState], Transaction]) -> web.Response:
+    """An earlier revision may have a network or a volume that was taken from the stack since."""
+    return await write(request, lambda state: within_own_stacks(state, principal_of(request), make(state)))
 
 
 def service_views(moment: Moment) -> list[ServiceView]:

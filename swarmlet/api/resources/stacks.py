@@ -12,6 +12,7 @@ from aiohttp import web
 from swarmlet.admission import AdmissionRefusal, Refused
 from swarmlet.admission.ports import who_answers_http
 from swarmlet.admission.refusals import known_stack
+from swarmlet.admission.tenancy import check_certificates, within_own_stacks
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.requests import PEER, PLAN, ApiRoutes, answer, body, commit, read, write
@@ -57,11 +58,14 @@ async def deploy_stack(request: web.Request) -> web.Response:
     name, salt = StackName(parsed.spec.name), secrets.token_hex(SALT_BYTES)
     revisions: dict[ServiceId, RevisionHash] = {}
     certificates = await asyncio.to_thread(_checked_certificates, parsed)
+    principal, certified = principal_of(request), [name for each in certificates for name in each.chain.names]
 
     def make(state: ClusterState) -> Transaction:
         nonlocal revisions
         try:
             made = stacks.deploy(state, parsed.spec, time.time(), peer.admission_context(), salt)
+            within_own_stacks(state, principal, made)
+            check_certificates(state, principal, parsed.spec, certified)
         except Refused as refused:
             found = (_placed(each, parsed) for each in refused.refusals)
             raise Refused(*sorted(found, key=lambda each: (each.file, each.line))) from refused

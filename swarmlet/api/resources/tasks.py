@@ -64,6 +64,12 @@ def get_task(moment: Moment, request: web.Request) -> TaskView:
     return task_view(moment, named_task(request, moment.state))
 
 
+def _runs_elsewhere(request: web.Request) -> bool:
+    peer = request.app[PEER]
+    found = peer.consensus.replica.state.tasks.get(TaskId(request.match_info["task"]))
+    return found is not None and found.value.node != peer.node_id
+
+
 @routes.get("/v1/tasks/{task}/trace")
 @needs(Right.READ, Scope.STACK)
 async def trace_connection(request: web.Request) -> web.Response:
@@ -134,7 +140,7 @@ def task_views(moment: Moment, tasks: Iterable[Task]) -> list[TaskView]:
 
 
 @routes.get("/v1/tasks/{task}/logs")
-@needs(Right.READ, Scope.STACK, by_voter=True)
+@needs(Right.READ, Scope.STACK, by_voter=_runs_elsewhere)
 async def stream_logs(request: web.Request) -> web.StreamResponse:
     """`tail=N`: only the last N lines so far; `since=T`: only those after this wall time; `follow=1`: go on with what
     comes."""

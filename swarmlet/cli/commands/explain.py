@@ -151,7 +151,7 @@ def inspect(
         found = NamedObjects(service=service, declared=_declared(client, [service]))
     else:
         stack = _if_there(client, path_to("stacks", target), StackView)
-        node = _if_there(client, path_to("nodes", target), NodeView)
+        node = _if_there(client, path_to("nodes", target), NodeView, is_optional=stack is not None)
         if stack is None and node is None:
             told = f"no node, stack or task is called '{target}'; see 'swarmlet nodes', 'stacks' and 'tasks'"
             raise Failed("NothingCalledSo", told)
@@ -159,11 +159,14 @@ def inspect(
     print(found.model_dump_json(indent=2, exclude_none=True))
 
 
-def _if_there(client: ApiClient, path: str, kind: type[ModelT]) -> ModelT | None:
+def _if_there(client: ApiClient, path: str, kind: type[ModelT], is_optional: bool = False) -> ModelT | None:
+    """`is_optional`: None also where the caller may not read it."""
     try:
         return client.get(path, kind)
     except ApiError as error:
-        if error.problem.status == HTTPStatus.NOT_FOUND:
+        if error.problem.status == HTTPStatus.NOT_FOUND or (
+            is_optional and error.problem.status == HTTPStatus.FORBIDDEN
+        ):
             return None
         raise
 

@@ -1,0 +1,153 @@
+"""Tokens and client certificates for the API: issuing, listing and revoking them; and who the caller is."""
+
+import secrets
+import time
+
+from aiohttp import web
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from swarmlet.admission import AdmissionRefusal, RefusalKind, Refused, unknown
+from swarmlet.api.access.gate import GATE, digest_of
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
+from swarmlet.api.access.tls import roots_in_use
+from swarmlet.api.peer import Moment
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, write
+from swarmlet.api.schema.access import (
+    ROOTS_PATH,
+    TOKEN_PREFIX,
+    ApiRootsView,
+    ClientCertificateRequest,
+    CredentialRequest,
+    CredentialView,
+    IssuedCredential,
+    WhoAmIView,
+)
+from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential, CredentialKind
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.model.transaction import write as written
+from swarmlet.security.identity.authority import fingerprint
+from swarmlet.security.identity.roots import roots_of
+
+SECRET_BYTES = 32
+CREDENTIALS_MAX = 1_000
+PRUNED_MAX = 50
+"""Expired credentials that are deleted with each new one."""
+routes = ApiRoutes()
+
+
+@routes.shows("/v1/whoami")
+@needs(Right.READ, Scope.FILTERED)
+def whoami(_moment: Moment, request: web.Request) -> WhoAmIView:
+    """The caller's name and roles."""
+    return WhoAmIView.of(principal_of(request))
+
+
+@routes.get(ROOTS_PATH)
+@public
+async def show_roots(request: web.Request) -> web.Response:
+    """The roots that verify the API's certificate. With `pin=SHA256`: the one that a token names, even if retired."""
+    state, pin = request.app[PEER].consensus.replica.state, request.query.get("pin")
+    found = [each.value.certificate for each in roots_of(state)]
+    if pin is not None:
+        found = [each for each in roots_in_use(state) if fingerprint(each).hex() == pin]
+    return answer(ApiRootsView(certificates=found), 0)  # a stranger does not learn the revision
+
+
+@routes.shows("/v1/access/credentials")
+@needs(Right.ADMINISTER)
+def list_credentials(moment: Moment, _request: web.Request) -> list[CredentialView]:
+    """Tokens and client certificates, without their digests."""
+    found = sorted(moment.state.tables[CREDENTIALS].objects.items())
+    return [CredentialView.of(each.value, each.value.grant) for _, each in found]
+
+
+@routes.post("/v1/access/tokens")
+@needs(Right.ADMINISTER)
+async def issue_token(request: web.Request) -> web.Response:
+    """Make a token. Only this answer has it."""
+    wanted, root = await body(request, CredentialRequest), request.app[GATE].tls.vouching_root
+    token = TOKEN_PREFIX + secrets.token_hex(SECRET_BYTES) + (f"_{fingerprint(root).hex()}" if root else "")
+    made, revision = await _store(request, wanted, CredentialKind.TOKEN, digest_of(token.encode()), root)
+    return answer(IssuedCredential.of(made, made.grant, credential=token), revision)
+
+
+@routes.post("/v1/access/certificates")
+@needs(Right.ADMINISTER)
+async def issue_certificate(request: web.Request) -> web.Response:
+    """Sign a client certificate for the key of a certificate signing request."""
+    wanted = await body(request, ClientCertificateRequest)
+    key, authority = _requested_key(wanted.csr), request.app[GATE].tls.authority()
+    chain = authority.sign_client(key, wanted.name, time.time(), wanted.ttl_s)
+    digest = fingerprint(chain).hex()
+    made, revision = await _store(request, wanted, CredentialKind.CERTIFICATE, digest, authority.certificate)
+    return answer(IssuedCredential.of(made, made.grant, credential=chain), revision)
+
+
+@routes.delete("/v1/access/credentials/{name}")
+@needs(Right.ADMINISTER)
+async def revoke_credential(request: web.Request) -> web.Response:
+    """Revoke a token or a client certificate. Its open streams end."""
+    name = request.match_info["name"]
+
+    def make(state: ClusterState) -> Transaction:
+        known = state.tables[CREDENTIALS].objects
+        if name not in known:
+            raise unknown("credential", CREDENTIALS + name, name, sorted(known))
+        return known[name].deleted(f"revoke the credential {name}")
+
+    return await write(request, make)
+
+
+async def _store(
+    request: web.Request, wanted: CredentialRequest, kind: CredentialKind, digest: str, root: str
+) -> tuple[Credential, int]:
+    now = time.time()
+    made = Credential(
+        name=wanted.name,
+        kind=kind,
+        digest=digest,
+        root=root,
+        grant=AccessGrant(role=wanted.role, stacks=tuple(wanted.stacks), rights=tuple(map(Right, wanted.rights))),
+        created_by=principal_of(request).name,
+        created_at=now,
+        expires_at=now + wanted.ttl_s,
+    )
+    revision, _ = await commit(request, lambda state: _added(state, made))
+    return made, revision
+
+
+def _added(state: ClusterState, new: Credential) -> Transaction:
+    known = state.tables[CREDENTIALS].objects
+    valid = {name for name, each in known.items() if each.value.expires_at > new.created_at}
+    if new.name in valid:
+        message = f"a credential is called '{new.name}' already: use another name, or 'swarmlet access revoke' it"
+        raise Refused(AdmissionRefusal("name-taken", new.key, message, RefusalKind.IN_THE_WAY))
+    if len(valid) >= CREDENTIALS_MAX:
+        message = f"the cluster has {CREDENTIALS_MAX} credentials already: revoke some"
+        raise Refused(AdmissionRefusal("too-many", new.key, message, RefusalKind.IN_THE_WAY))
+    transaction = written(new, known.get(new.name), f"issue the {new.kind} {new.name}")
+    for name in sorted(known.keys() - valid - {new.name})[:PRUNED_MAX]:
+        transaction = transaction.plus(known[name].deleted())
+    return transaction
+
+
+def _requested_key(pem: str) -> ec.EllipticCurvePublicKey:
+    refusal = web.HTTPUnprocessableEntity(
+        text="csr: this is no signed request for a key of P-256; make one by 'openssl req -new -newkey ec -pkeyopt "
+        "ec_paramgen_curve:P-256 -nodes -subj /CN=me -keyout client.key -out client.csr'"
+    )
+    try:
+        csr = x509.load_pem_x509_csr(pem.encode())
+        key = csr.public_key()
+        if (
+            isinstance(key, ec.EllipticCurvePublicKey)
+            and isinstance(key.curve, ec.SECP256R1)
+            and csr.is_signature_valid
+        ):
+            return key
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
+        raise refusal from error
+    raise refusal

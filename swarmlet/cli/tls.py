@@ -1,0 +1,97 @@
+"""How the command verifies a peer's certificate, and shows its own.
+
+It trusts the first of these that there is: the roots in `SWARMLET_CA_FILE`; the root whose digest the token carries;
+the system's roots. The pinned root is fetched without a credential, and used only if its digest is right.
+"""
+
+import hashlib
+import http.client
+import os
+import re
+import ssl
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from swarmlet.cli.output import Failed
+
+VARIABLES = ("SWARMLET_CA_FILE", "SWARMLET_CERT_FILE", "SWARMLET_KEY_FILE")
+ISSUED_TOKEN = re.compile(r"swapi_(?:[^_]+_(?P<pin>[0-9a-f]+)|.*)|[\w-]+\.[\w-]+\.[\w-]+")
+"""By the cluster (`api.schema.access`), or by an identity provider."""
+ROOTS_BYTES_MAX = 64 * 1024
+
+
+class TlsFiles(NamedTuple):
+    """In PEM."""
+
+    ca: Path | None = None
+    certificate: Path | None = None
+    key: Path | None = None
+    """None also where it is in the certificate's file."""
+
+    @classmethod
+    def from_environment(cls) -> "TlsFiles":
+        return cls(*(Path(found) if (found := os.environ.get(name)) else None for name in VARIABLES))
+
+
+class ClientTls:
+    def __init__(self, files: TlsFiles, token: str | None) -> None:
+        self._files, self._issued = files, ISSUED_TOKEN.fullmatch(token or "")
+        self._context: ssl.SSLContext | None = None
+
+    def is_meant(self, address: str, host: str) -> bool:
+        """Without a scheme, only the token of `api.token_file` leaves this host unencrypted, as it always did."""
+        if "://" in address:
+            return address.startswith("https://")
+        is_local = re.fullmatch(r"localhost|::1|127(\.[0-9]+){3}", host) is not None
+        return any(self._files) or (self._issued is not None and not is_local)
+
+    def connection(self, host: str, port: int, timeout_s: float) -> http.client.HTTPSConnection:
+        """Not opened yet. Raises `Failed` for files that can't be used, `OSError` and `HTTPException` for the peer."""
+        if self._context is None:
+            pin = self._issued["pin"] if self._issued and self._files.ca is None else None
+            self._context = self._made(_pinned_root(host, port, pin, timeout_s) if pin else None)
+        return http.client.HTTPSConnection(host, port, timeout=timeout_s, context=self._context)
+
+    def _made(self, root: bytes | None) -> ssl.SSLContext:
+        try:
+            context = ssl.create_default_context(cafile=self._files.ca, cadata=root)
+            if self._files.certificate is not None:
+                context.load_cert_chain(self._files.certificate, self._files.key)
+        except OSError as error:
+            named = ", ".join(str(each) for each in self._files if each)
+            raise Failed("BadTlsFiles", f"{named}: {error}: name files in PEM in {', '.join(VARIABLES)}") from error
+        # The common name of a node's certificate is a name that the node chose itself.
+        context.hostname_checks_common_name = False
+        return context
+
+
+def explained(error: ssl.SSLError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return (
+            f"its certificate is not trusted ({error.verify_message}): use the node's own address or one of its "
+            f"api.names, and a new token or {VARIABLES[0]} with what 'swarmlet access roots' prints"
+        )
+    if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
+        return "it has no certificate for TLS: see its 'swarmlet status', or write http://… on a trusted network"
+    return str(error)
+
+
+def _pinned_root(host: str, port: int, pin: str, timeout_s: float) -> bytes:
+    """In DER, so that exactly the bytes that have the digest are trusted."""
+    from swarmlet.api.schema.access import ROOTS_PATH, ApiRootsView
+
+    unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+    with closing(http.client.HTTPSConnection(host, port, timeout=timeout_s, context=unverified)) as connection:
+        connection.request("GET", f"{ROOTS_PATH}?pin={pin}")
+        with connection.getresponse() as response:
+            text = response.read(ROOTS_BYTES_MAX)
+    try:
+        roots = [ssl.PEM_cert_to_DER_cert(each) for each in ApiRootsView.model_validate_json(text).certificates]
+    except ValueError as error:
+        raise ConnectionError(f"it answers {response.status} and shows no root certificate") from error
+    for root in roots:
+        if hashlib.sha256(root).hexdigest() == pin:
+            return root
+    raise ConnectionError("it is not of the cluster that issued the token, so the token was not sent")

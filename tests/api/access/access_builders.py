@@ -1,0 +1,110 @@
+"""A voter's API as an agent serves it, with a real certificate authority, and ways to ask it."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+from aiohttp import web
+from api_builders import ANY_PORT, NODE, RING, TOKEN, a_peer
+
+from lab.ports import a_free_address
+from swarmlet.api.access.forwarding import NETWORK
+from swarmlet.api.access.tls import ApiTls
+from swarmlet.api.peer import Peer
+from swarmlet.api.server import make_app, serve
+from swarmlet.config import ApiSettings
+from swarmlet.connection_budget import Account
+from swarmlet.drivers.identity.api_certificates import ApiCertificates
+from swarmlet.drivers.identity.trust_store import TrustStore
+from swarmlet.model.ids import Address, NodeId
+from swarmlet.security.identity.roots import new_root, retirement
+from swarmlet.security.peer_certificates import PeerCredentials
+from swarmlet.security.vault import Vault
+from swarmlet.transport import PeerNetwork
+
+WITHIN_S = 30.0
+
+
+@dataclass
+class GuardedApi:
+    peer: Peer
+    app: web.Application
+    address: Address
+    session: aiohttp.ClientSession
+    trust: TrustStore
+    vault: Vault
+    own_names: list[str]
+    addresses: dict[NodeId, Address]
+    """Of other nodes."""
+
+    async def ask(self, token: str | None, line: str, **options: Any) -> tuple[int, str]:
+        """`line`: method and path."""
+        async with await self.open(token, line, **options) as response:
+            return response.status, await response.text(errors="replace")
+
+    async def open(self, token: str | None, line: str, **options: Any) -> aiohttp.ClientResponse:
+        headers = ({"Authorization": f"Bearer {token}"} if token else {}) | options.pop("headers", {})
+        return await self.session.request(*line.split(), headers=headers, **options)
+
+    async def issue(self, role: str, *stacks: str, name: str = "", **more: Any) -> str:
+        """A token; with `csr` a certificate."""
+        wanted = {"name": name or role, "role": role, "stacks": stacks, **more}
+        line = f"POST /v1/access/{'certificates' if 'csr' in more else 'tokens'}"
+        async with await self.open(TOKEN, line, json=wanted) as response:
+            assert response.status == 200, await response.text()
+            return str((await response.json())["credential"])
+
+    async def deploy(self, token: str, stack: str, service: str = "", rest: str = "") -> tuple[int, str]:
+        compose = f"services:\n  web: {{image: 'web:1', {service}}}\n{rest}"
+        return await self.ask(token, f"PUT /v1/stacks/{stack}", json={"compose": compose})
+
+    async def raw(self, token: str, line: str, *headers: str) -> int:
+        """The status for a request that no library has tidied."""
+        reader, writer = await asyncio.open_connection(*self.address)
+        with closing(writer):
+            lines = (f"{line} HTTP/1.1", "Host: localhost", f"Authorization: Bearer {token}", *headers, "", "")
+            writer.write("\r\n".join(lines).encode())
+            return int((await asyncio.wait_for(reader.readline(), WITHIN_S)).split()[1])
+
+    async def rotate(self) -> None:
+        """Makes the first root, or one that replaces the last."""
+        consensus = self.peer.consensus
+        state = consensus.replica.state
+        if (first := self.vault.needs(state)) is not None:
+            await consensus.submit(first)
+        await consensus.submit(new_root(state, self.vault, time.time()))
+        if (retired := retirement(state, (), time.time() + 1)) is not None:
+            await consensus.submit(retired)
+        self.trust.follow(state)
+
+
+@asynccontextmanager
+async def a_guarded_api(
+    directory: Path, connections: int = 64, requests_per_s: float = 0.0, **settings: Any
+) -> AsyncIterator[GuardedApi]:
+    address, names, addresses = a_free_address(), ["127.0.0.1"], {}
+    trust, vault = TrustStore(directory), Vault(lambda: RING)
+    async with (
+        a_peer(directory) as peer,
+        PeerNetwork(NODE, PeerCredentials(RING, NODE), ANY_PORT, lambda _: None) as network,
+    ):
+        issuer = ApiCertificates(peer.consensus, network, trust, vault, lambda: names, addresses.get)
+        tls = ApiTls(ApiSettings().model_copy(update=settings), lambda: peer.consensus.replica.state, issuer)
+        app = make_app(peer, TOKEN, dict, tls, requests_per_s)
+        app[NETWORK] = network
+        app.router.add_get("/forgotten", _without_a_right)
+        async with (
+            serve(app, address, None, Account("API", connections)) as open_api,
+            aiohttp.ClientSession(f"http://{address}", timeout=aiohttp.ClientTimeout(WITHIN_S)) as session,
+        ):
+            open_api()
+            yield GuardedApi(peer, app, address, session, trust, vault, names, addresses)
+
+
+async def _without_a_right(_request: web.Request) -> web.Response:
+    return web.Response()
