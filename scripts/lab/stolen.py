@@ -1,9 +1,10 @@
 """What a thief can do with a node's data directory: speak to the other agents and traffic processes as that node."""
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -14,6 +15,7 @@ from swarmlet.security.identity.authority import ClusterCa, read_node
 from swarmlet.security.identity.trust_file import load_trust
 from swarmlet.security.node_key import NodeKey
 from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.storage.progress import Lineage, Mark, mark_path
 from swarmlet.traffic.relay import RelayHeader, encode_header
 from swarmlet.transport import PeerNetwork
 
@@ -39,6 +41,17 @@ async def hold_relay(thief: PeerNetwork, node: NodeId, task: str, port: int) -> 
 
 def id_of(agent: Agent) -> NodeId:
     return read_node(load_trust(agent.data_directory).certificate).node
+
+
+def lineage_of(agent: Agent) -> Lineage:
+    with closing(Mark(mark_path(agent.data_directory / "raft.db"))) as mark:
+        progress = mark.read()
+    assert progress is not None, "it has a log"
+    return progress.lineage
+
+
+def counted(agent: Agent, event: str) -> float:
+    return sum(map(float, re.findall(rf'^swarmlet_events_total.*name="{event}".* (\S+)$', agent.get("/metrics"), re.M)))
 
 
 def keys_of(agent: Agent) -> PeerContexts:

@@ -1,0 +1,63 @@
+"""How soon a removed node is cut off: `scripts/bench removal`.
+
+Workers are removed one by one. A thief with the worker's keys holds relays to every voter's agent and traffic process,
+and the worker's own agent goes on gossiping. Times count from the moment before the request, to the last voter.
+"""
+
+import argparse
+import asyncio
+import json
+import sys
+import time
+
+from benchmarks.report import finish
+from benchmarks.three_hosts import slowest
+from lab import image
+from lab.cluster import Agent, Cluster, ask, cluster, eventually
+from lab.stolen import AGENT_PORT, RELAY_PORT, counted, hold_relay, id_of, posing_as
+
+VOTERS, PORT = 3, 8080
+BAR_S, WITHIN_S = 3.0, 30.0
+WEB = {"image": image.NAME, "command": ["web"], "ports": [f"{PORT}:{PORT}"], "deploy": {"mode": "global"}}
+
+
+async def remove(made: Cluster, stolen: Agent) -> tuple[float, float]:
+    """After how many seconds its last stream ended, and the last voter was seen to refuse one of its datagrams."""
+    voters, tasks = made.agents[:VOTERS], {task["node"]: task["id"] for task in made.tasks("bench.web")}
+    async with posing_as(stolen, made, AGENT_PORT) as agent, posing_as(stolen, made, RELAY_PORT) as proxy:
+        relays = [await hold_relay(by, id_of(to), tasks[to.name], PORT) for by in (agent, proxy) for to in voters]
+        before = {voter: counted(voter, "dropped_removed") for voter in voters}
+
+        def all_refuse() -> bool:
+            return all(counted(voter, "dropped_removed") > count for voter, count in before.items())
+
+        began_at = time.monotonic()
+        await asyncio.to_thread(voters[0].request, "POST", f"/v1/nodes/{stolen.name}/remove")
+        await asyncio.to_thread(eventually, "all voters refuse its datagrams", all_refuse, WITHIN_S)
+        refused_at = time.monotonic()
+        ended_at = await asyncio.wait_for(asyncio.gather(*(each.ended for each in relays)), WITHIN_S)
+    assert min(ended_at) > began_at, "every relay was open before"
+    stolen.stop()
+    return max(ended_at) - began_at, refused_at - began_at
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="scripts/bench removal", description=__doc__)
+    parser.add_argument("--workers", type=int, default=3, help="3 unless given")
+    workers = parser.parse_args().workers
+    with cluster(VOTERS + workers, "process", shared_key=False, workers=workers) as made:
+        made.start()
+        made.deploy("bench", json.dumps({"services": {"web": WEB}}))
+        made.wait_converged("bench")
+        for agent in made.agents:
+            eventually("its traffic process serves", lambda agent=agent: ask(agent.host.address), WITHIN_S)
+        times_s = [asyncio.run(remove(made, stolen)) for stolen in made.agents[VOTERS:]]
+    rows = [
+        slowest("all its streams have ended", [streams for streams, _ in times_s], BAR_S),
+        slowest("all voters have refused a datagram of it", [datagrams for _, datagrams in times_s], BAR_S),
+    ]
+    return finish("removal", rows)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
