@@ -231,7 +231,9 @@ def choose(
         raise _refused("too-many-voters", f"{many}; name {VOTERS_MAX} at most")
     for node, name in chosen.items():
         if state.role_of(node) is not NodeRole.VOTER:
-            raise _refused("not-a-voter", f"'{name}' has not the role voter: run `swarmlet node promote {name}` first")
+            raise _refused(
+                "not-a-voter", f"'{name}' does not have the role voter: run `swarmlet node promote {name}` first"
+            )
     gone = {node: name for node, name in chosen.items() if observed.liveness(node) is not Liveness.ALIVE}
     for node, name in gone.items():
         if node not in voters:

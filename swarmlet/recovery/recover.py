@@ -69,6 +69,11 @@ def recover_survivor(config: Config, confirmed: Confirmed) -> None:
             if restored.snapshot is None and not restored.entries:
                 raise _no_state(config)
             store, voters = _replayed(restored)
+            if Replica(store).state.role_of(node) is not NodeRole.VOTER:
+                raise RecoveryRefused(
+                    f"node {config.name} does not have the role voter, so no other node would follow it: run this on "
+                    "a node with that role; if none is left, `swarmlet restore` a backup"
+                )
             if confirmed(_findings(node, restored, database.lineage, store, voters)):
                 (last_index, _), term = _end(restored), restored.hard_state.term + 1
                 membership = encode_membership(Membership(voters=frozenset({node})))

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ FILE_SYSTEM_BYTES = 8 * 1024 * 1024
 
 @pytest.fixture(scope="module")
 def made() -> Iterator[Cluster]:
-    with cluster(3, "process") as made:
+    with cluster(3, "process", shared_key=False) as made:
         made.start()
         made.agents[0].cli("deploy", "hello", str(EXAMPLE))
         yield made
@@ -298,7 +299,12 @@ def test_a_backup_from_any_peer_becomes_a_new_cluster(made: Cluster, tmp_path: P
         agent.data_directory.rename(agent.data_directory.with_name("data.old"))
 
     offline(made, made.agents[0], "restore", str(files[1]))
-    for agent in made.agents:
+    first, *others = made.agents
+    first.start(made.addresses)
+    for agent in others:
+        agent.join_token = eventually(
+            "it makes a token", partial(first.request, "POST", "/v1/join-tokens", {"role": "voter"}), 30
+        )["token"]
         agent.start(made.addresses)
 
     made.wait_formed(30)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from lab import image
-from lab.cluster import Agent, Cluster, ask, cluster, eventually
+from lab.cluster import ROOT, Agent, Cluster, ask, cluster, eventually
 from lab.stolen import AGENT_PORT, RELAY_PORT, counted, hold_relay, id_of, lineage_of, posing_as
 from swarmlet.agent import peer_calls
 from swarmlet.drivers import keyring
@@ -122,6 +122,8 @@ def test_a_worker_that_was_away_follows_a_leader_that_was_promoted_meanwhile(mad
     first, _, _, promoted, away = made.agents
     assert first.cli("nodes").stdout.count(" worker ") == 2
     away.stop()
+    config = "--config", str(ROOT / "configs/node2.toml"), *away.settings([]), "--set", f"name={away.name}"
+    assert "not have the role voter" in away.cli("recover", "--survivor", "--yes", *config, check=False).stderr
     first.cli("node", "promote", promoted.name)
     first.request("PUT", "/v1/voters", {"voters": [promoted.name]})
     wait_for_voters(first, promoted)
