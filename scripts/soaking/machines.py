@@ -16,6 +16,10 @@ RUNNABLE_A_CORE_MAX = 4
 def prepare(agent: Agent) -> None:
     """Before its first start."""
     disk.mount(agent, DISK_MIB)
+    give_clock(agent)
+
+
+def give_clock(agent: Agent) -> None:
     library = agent.host.directory / "clock.so"
     run("cc", "-shared", "-fPIC", "-O2", "-o", str(library), str(CLOCK_SOURCE), "-ldl")
     set_clock(agent, 0)

@@ -132,8 +132,14 @@ def test_a_contradiction_is_explained_at_the_key_to_change(text: str, key: str, 
     assert words in error.message
 
 
-def test_a_peer_address_that_is_open_to_the_network_needs_a_key() -> None:
-    error = the_error_of('name = "a"\naddress = "10.77.0.1"\n')
+def test_a_join_token_needs_peers_excludes_a_shared_key_and_is_never_shown() -> None:
+    own = 'name = "a"\naddress = "10.77.0.1"\n'
+    for text, told in {
+        'join_token = "swjoin1-secret"': "needs join",
+        'join_token = "swjoin1-secret"\nkey_file = "k"': "remove one",
+        'jointoken = "swjoin1-secret"': "join_token",
+    }.items():
+        error = the_error_of(own + text)
 
-    assert (error.key, error.value, error.line) == ("address", '"10.77.0.1:8421"', 2)
-    assert "swarmlet keygen" in error.message
+        assert told in error.message
+        assert "secret" not in str(error)

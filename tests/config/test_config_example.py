@@ -30,7 +30,6 @@ def test_the_example_loads_as_it_stands() -> None:
     config = Config.parse(ConfigFile(Path("/etc/swarmlet/node.toml"), example()))
 
     assert config.name == "node1"
-    assert config.bootstrap
     assert config.model_dump(exclude={*SET_IN_EXAMPLE}) == Config(name="node1", address=config.address).model_dump(
         exclude={*SET_IN_EXAMPLE}
     )

@@ -111,9 +111,8 @@ def test_the_configs_that_come_with_the_project_load() -> None:
     assert Config.load(configs / "single.toml").bootstrap
     assert [node.address.host for node in nodes] == ["10.77.0.1", "10.77.0.2", "10.77.0.3"]
     for node in nodes:
-        assert node.bootstrap_expect == 3
         assert set(node.join) == {other.address for other in nodes} - {node.address}
-        assert node.key_file == nodes[0].key_file
+        assert node.key_file is None
     assert len({node.data_dir for node in nodes}) == 3
 
 

@@ -1,0 +1,144 @@
+"""The life of certificates among real agents with clocks of their own: init, renewal, rotation, recovery, adoption."""
+
+import asyncio
+import json
+import shutil
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from lab.cluster import ROOT, Agent, Cluster, cluster, eventually
+from lab.first_steps import init, join, options
+from lab.stolen import id_of
+from soaking.machines import give_clock, set_clock
+from swarmlet.model.ids import Address
+from swarmlet.security.identity.trust_file import load_trust
+from swarmlet.security.keyring import load_ring
+from swarmlet.security.peer_certificates import PeerCredentials
+from swarmlet.transport import PeerNetwork
+from swarmlet.transport.errors import PeerUnavailable
+
+DAY_S = 86_400
+WITHIN_S = 60.0
+
+
+@pytest.fixture
+def four() -> Iterator[Cluster]:
+    if shutil.which("cc") is None:
+        pytest.skip("clocks of their own need a C compiler")
+    with cluster(4, "process", workers=1) as made:
+        for agent in made.agents:
+            give_clock(agent)
+        made.start()
+        yield made
+
+
+def told(agent: Agent, words: str) -> None:
+    eventually(f"{agent.name} says {words!r}", lambda: words in str(agent.get("/v1/status")["problems"]), WITHIN_S)
+
+
+def certificates(agent: Agent, field: str) -> list[Any]:
+    return [each[field] for each in agent.get("/v1/ca")["nodes"]]
+
+
+def go_to_day(made: Cluster, day: int) -> None:
+    for agent in made.agents:
+        set_clock(agent, day * DAY_S)
+
+
+def offline(agent: Agent) -> list[str]:
+    return ["--config", str(ROOT / "configs/node1.toml"), *agent.settings(["127.0.0.99"]), f"--set=name={agent.name}"]
+
+
+def test_three_commands_make_three_voters() -> None:
+    with cluster(3, "process") as made:
+        one, two, three = made.agents
+        line = init(made, one)
+        refused = two.cli("join", *line, *options(two), "--set=name=node1", check=False)
+        join(made, two, line)
+        join(made, three, line)
+
+        eventually("all vote", lambda: len(three.get("/v1/status")["voters"]) == 3, WITHIN_S)
+        assert "name node1 is taken" in refused.stderr
+        assert "belongs to a cluster already" in one.cli("init", *options(one), check=False).stderr
+        assert "has certificates" in one.cli("keyring", "install", check=False).stderr
+        assert line[0] not in (two.host.directory / "node.toml").read_text()
+
+
+def test_a_node_that_was_away_is_missed_and_catches_up_with_a_rotation(four: Cluster) -> None:
+    one, two, _, away = four.agents
+    away.stop()
+    before = max(certificates(one, "ends_at"))
+
+    go_to_day(four, 21)
+    eventually("the others renew", lambda: min(certificates(one, "ends_at")[:3]) > before + 20 * DAY_S, WITHIN_S)
+    told(two, "certificate of node4 was not renewed")
+    new = json.loads(one.cli("ca", "rotate", "--overlap", "0s", "-o", "json").stdout)["roots"][0]["id"]
+    eventually("the old root retires", lambda: len(one.get("/v1/ca")["roots"]) == 1, WITHIN_S)
+    away.start(four.addresses)
+
+    eventually("it has caught up", lambda: certificates(away, "root") == [new] * 4, WITHIN_S)
+    set_clock(away, (21 + 365) * DAY_S)
+    told(away, "clock is 365 days ahead")
+
+
+def test_t1_14_ended_certificates_let_nobody_in_until_one_voter_is_recovered(four: Cluster) -> None:
+    one, *_, worker = four.agents
+    for agent in four.agents:
+        agent.stop()
+    go_to_day(four, 40)
+    assert "is no voter" in worker.cli("ca", "recover", *offline(worker), check=False).stderr
+    for agent in four.agents[1:]:
+        agent.start(four.addresses)
+    told(worker, "run `swarmlet ca recover`")
+
+    one.cli("ca", "recover", *offline(one))
+    one.start(four.addresses)
+
+    four.wait_formed(WITHIN_S)
+
+
+def test_t1_14_a_node_whose_certificate_has_ended_needs_a_token(four: Cluster) -> None:
+    one, *_, away = four.agents
+    away.stop()
+    before = max(certificates(one, "ends_at"))
+    go_to_day(four, 29)
+    eventually("the others renew", lambda: min(certificates(one, "ends_at")[:3]) > before + 20 * DAY_S, WITHIN_S)
+    go_to_day(four, 31)
+    away.start(four.addresses)
+    told(away, "`swarmlet join` with a new token")
+    away.stop()
+
+    away.cli(*one.cli("token", "create").stdout.split()[1:], *options(away), "--no-start")
+    away.start(four.addresses)
+
+    four.wait_formed(WITHIN_S)
+
+
+def test_t1_5_an_adoption_waits_for_every_node_and_ends_the_shared_key() -> None:
+    with cluster(3, "process", shared_key=True) as made:
+        made.start()
+        one, two, away = made.agents
+        eventually("the level is agreed", lambda: one.get("/v1/status")["feature_level"] >= 8, WITHIN_S)
+        away.stop()
+        (first,) = one.request("POST", "/v1/ca/adopt")["roots"]
+        told(two, "waits for node3")
+        away.start(made.addresses)
+
+        one.cli("ca", "adopt")
+
+        assert first["id"] not in str(one.get("/v1/ca")), "the shared key opens that root in an old copy of the log"
+        with pytest.raises(PeerUnavailable):
+            asyncio.run(ask_with_shared_key(one, two))
+        two.stop()
+        two.key_file.unlink()
+        two.start(made.addresses, "--set", f"key_file={two.key_file}")
+        made.wait_formed(WITHIN_S)
+
+
+async def ask_with_shared_key(asked: Agent, posing_as: Agent) -> None:
+    credentials = PeerCredentials(load_ring(asked.key_file), id_of(posing_as))
+    credentials.use(credentials.pem[0], "".join(load_trust(asked.data_directory).roots).encode())
+    async with PeerNetwork(id_of(posing_as), credentials, Address("127.0.0.1", 0), lambda _: None) as network:
+        await network.call(Address(asked.host.address, 8421), "store.read_index", b"", WITHIN_S)
