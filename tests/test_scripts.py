@@ -88,7 +88,7 @@ def test_the_soak_sees_an_exclusive_service_that_ran_twice(second_began: str, ov
 
 def test_the_soak_sees_a_traffic_process_that_crashed_and_was_replaced() -> None:
     with cluster(1, "process") as made:
-        made.start("--set", "bootstrap_expect=1")
+        made.start()
         (agent,) = made.agents
         agent.cli("deploy", "hello", str(EXAMPLE))
         eventually("its port answers", lambda: ask(agent.host.address), 30)

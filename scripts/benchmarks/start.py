@@ -17,7 +17,6 @@ COMMAND_S_MAX = 0.20
 AGENT_S_MAX = 0.7
 ADDRESS = "127.0.0.42"
 """Not one of those that a cluster in the lab has."""
-SETTINGS = ("--set", "bootstrap_expect=0", "--set", "bootstrap=true")
 
 
 def main() -> int:
@@ -50,7 +49,7 @@ def main() -> int:
 
 def _start_s(made: Cluster, agent: Agent) -> float:
     def start() -> None:
-        agent.start(made.addresses, *SETTINGS)
+        agent.start(made.addresses)
         eventually("its API answers", lambda: agent.get("/v1/status?consistency=local"))
 
     return _took_s(start)

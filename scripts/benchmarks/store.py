@@ -102,7 +102,7 @@ class Measurements:
     def _ours(self, kind: str, action: str, rate: float) -> Measured:
         leader = self.cluster.leader()
         member = next(agent for agent in self.cluster.agents if agent is not leader)
-        speaks_as = ("--key-file", str(member.key_file), "--member", member.get("/v1/status")["node_id"])
+        speaks_as = ("--data-dir", str(member.data_directory), "--member", member.get("/v1/status")["node_id"])
         return load(kind, action, leader.host.address, self.seconds, rate, *speaks_as)
 
     def _etcd(self, action: str, rate: float = 0.0) -> Measured:

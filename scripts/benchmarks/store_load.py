@@ -80,7 +80,7 @@ class Load:
 
 
 async def run(options: argparse.Namespace) -> dict[str, object]:
-    target = make_target(options.kind, options.hosts, options.key_file, options.member)
+    target = make_target(options.kind, options.hosts, options.data_dir, options.member)
     await target.open(options.clients)
     load = Load(target, options.action, options.clients, options.seconds)
     used_s = time.process_time()
@@ -108,7 +108,7 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--rate", type=float, default=0.0, help="requests a second; 0: as many as are answered")
-    parser.add_argument("--key-file", default="")
+    parser.add_argument("--data-dir", default="")
     parser.add_argument("--member", default="", help="the id of the node that the peers' protocol is spoken for")
     options = parser.parse_args()
     # Its own collections of garbage would count as the store's latency.

@@ -17,12 +17,11 @@ from typing import Any
 
 from benchmarks.report import Row, finish, row
 from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.stolen import credentials_in
 from swarmlet.drivers.raft.consensus import SUBMIT
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.transaction import Put, Transaction
-from swarmlet.security.keyring import load_ring
-from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.store import encode_transaction
 from swarmlet.transport import PeerNetwork
 
@@ -35,7 +34,7 @@ SNAPSHOT_EVERY = 500
 DEADLINE_S = 120.0
 ADDRESS = "127.0.0.41"
 """Not one of those that a cluster in the lab has."""
-SETTINGS = ("--set", "bootstrap_expect=0", "--set", "bootstrap=true", "--set", f"raft.snapshot_every={SNAPSHOT_EVERY}")
+SETTINGS = ("--set", f"raft.snapshot_every={SNAPSHOT_EVERY}")
 
 
 def store_size_rows(rounds: int = 5) -> list[Row]:
@@ -103,7 +102,7 @@ async def _small_writes(agent: Agent, round_number: int) -> None:
 async def _submit_all(agent: Agent, writes: Iterator[list[Put]]) -> None:
     """By the peers' protocol, in the agent's own name; `UNDER_WAY` at once."""
     own, target = NodeId(agent.get("/v1/status")["node_id"]), Address(agent.host.address, 8421)
-    credentials = PeerCredentials(load_ring(agent.key_file), own)
+    credentials = credentials_in(agent.data_directory)
     async with PeerNetwork(own, credentials, Address("127.0.0.1", 0), lambda _: None) as network:
 
         async def work() -> None:

@@ -10,11 +10,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from benchmarks.h2 import CallFailed, H2Connection
+from lab.stolen import credentials_in
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.transaction import Put, RequestId, Transaction
-from swarmlet.security.keyring import load_ring
-from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.store.codec import decode_result, encode_transaction
 from swarmlet.transport import PeerNetwork
 
@@ -121,12 +120,12 @@ class HttpTarget:
 
 
 class PeerTarget:
-    """Speaks for a member of the cluster, with the cluster's key; writes are exactly-once."""
+    """Speaks for a member of the cluster, with its keys; writes are exactly-once."""
 
-    def __init__(self, hosts: list[str], key_file: Path, member: NodeId) -> None:
+    def __init__(self, hosts: list[str], data_dir: Path, member: NodeId) -> None:
         self._hosts, self._node_id = hosts, member
         self._client = secrets.token_hex(8)
-        credentials = PeerCredentials(load_ring(key_file), self._node_id)
+        credentials = credentials_in(data_dir)
         self._network = PeerNetwork(self._node_id, credentials, Address("127.0.0.1", 0), lambda _: None)
         self._value = os.urandom(VALUE_BYTES)
 
@@ -190,12 +189,12 @@ class EtcdTarget:
         await self._connections[client % len(self._connections)].call("/etcdserverpb.KV/Range", message)
 
 
-def make_target(kind: str, hosts: list[str], key_file: str, member: str) -> Any:
+def make_target(kind: str, hosts: list[str], data_dir: str, member: str) -> Any:
     match kind:
         case "http":
             return HttpTarget(hosts)
         case "peer":
-            return PeerTarget(hosts, Path(key_file), NodeId(member))
+            return PeerTarget(hosts, Path(data_dir), NodeId(member))
         case "etcd":
             return EtcdTarget(hosts)
     raise ValueError(f"no target of kind {kind}")

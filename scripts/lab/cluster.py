@@ -178,7 +178,7 @@ class Agent:
         return self.request("GET", path)
 
     def cli(self, *argv: str, check: bool = True, timeout_s: float = 180.0) -> subprocess.CompletedProcess[str]:
-        env = {**os.environ, "SWARMLET_ADDR": f"unix://{self.socket}"}
+        env = {**os.environ, **self.environment, "SWARMLET_ADDR": f"unix://{self.socket}"}
         done = subprocess.run(
             [str(self.release.program), *argv], capture_output=True, text=True, env=env, timeout=timeout_s, check=False
         )
@@ -196,12 +196,13 @@ class Cluster:
         release: Release = PRESENT,
         images: Path | None = None,
         *,
-        shared_key: bool = True,
+        shared_key: bool = False,
         workers: int = 0,
     ) -> None:
         """`images`: as of `NamespaceHost`. `shared_key`: in place of certificates. The last `workers` are no voters."""
         self.workspace = workspace
         self.runtime = runtime
+        shared_key = shared_key or release.configs != PRESENT.configs  # earlier releases know nothing else
         key = base64.b64encode(secrets.token_bytes(32)).decode() + "\n" if shared_key else ""
         self.hosts = make_hosts(workspace, count, runtime, images)
         self.token = secrets.token_hex(16)
@@ -383,7 +384,7 @@ def cluster(
     release: Release = PRESENT,
     images: Path | None = None,
     *,
-    shared_key: bool = True,
+    shared_key: bool = False,
     workers: int = 0,
 ) -> Iterator[Cluster]:
     """A cluster that is gone when the block ends, however it ends."""

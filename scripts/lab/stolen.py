@@ -5,6 +5,7 @@ import re
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -55,8 +56,12 @@ def counted(agent: Agent, event: str) -> float:
 
 
 def keys_of(agent: Agent) -> PeerContexts:
-    trust = load_trust(agent.data_directory)
-    return _contexts(trust.certificate, NodeKey.load_or_make(agent.data_directory), "".join(trust.roots))
+    return credentials_in(agent.data_directory)
+
+
+def credentials_in(data_dir: Path) -> PeerContexts:
+    trust = load_trust(data_dir)
+    return _contexts(trust.certificate, NodeKey.load_or_make(data_dir), "".join(trust.roots))
 
 
 def certified(ca: ClusterCa, node: NodeId, key: NodeKey) -> PeerContexts:

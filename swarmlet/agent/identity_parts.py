@@ -11,7 +11,7 @@ from swarmlet.config import Config
 from swarmlet.drivers.identity.authority_keeper import RENEW, AuthorityKeeper
 from swarmlet.drivers.identity.join_client import JoinUnanswered
 from swarmlet.drivers.identity.join_server import JoinServer
-from swarmlet.drivers.identity.renewal import Renewal
+from swarmlet.drivers.identity.renewal import NodeRenewal
 from swarmlet.drivers.voter_clocks import VoterClocks
 from swarmlet.drivers.waiting import listening, wait_at_most
 from swarmlet.install.joining import join_cluster
@@ -36,7 +36,7 @@ class IdentityParts:
         self._agent, self._credentials = agent, credentials
         own = agent.config.cluster, agent.key, agent.trust
         self.authority = AuthorityKeeper(agent.consensus, vault, agent.trust, clocks)
-        self.renewal = Renewal(*own, agent.consensus, agent.network, agent.peers.all)
+        self.renewal = NodeRenewal(*own, agent.consensus, agent.network, agent.peers.all)
         agent.network.on_call(RENEW, self.authority.on_renewal)
         agent.network.inbound.on_join = JoinServer(*own, self.authority, agent.audit, agent.peers.address).serve
         agent.keyring.stage = lambda: agent.trust.current.stage

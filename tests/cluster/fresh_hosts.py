@@ -1,7 +1,7 @@
 """Hosts as a new user has them, on which the commands of a page are typed as they are printed.
 
 Each is a root directory of a Debian release of its own, a network namespace and a process namespace. What such a host
-lacks has a stand-in: `systemctl` starts what the units say, `scp` is a copy from root to root, and the images that the
+lacks has a stand-in: `systemctl` starts what the units say, and the images that the
 page takes from a registry are made here.
 """
 
@@ -71,13 +71,14 @@ class FreshHost:
         (self.root / "etc/hostname").write_text(self.name)
         _put_checkout(self.root)
         # Its first process: whatever is typed runs beside it, and ends with it.
-        argv = [*link.enter(), *distribution.enter(self.root), "sleep", "infinity"]
+        argv = [*link.enter(), "unshare", "--uts", *distribution.enter(self.root), "sleep", "infinity"]
         self._outside = workspace.spawn(argv, link.directory / "first.log")
         self._first = eventually(f"{self.name} is up", self._entered)
+        self.type(f"hostname {self.name}; mkdir -p /run/systemd/system")
 
     def type(self, commands: str, check: bool = True) -> str:
         """Run them in the checkout, as in a terminal; what they say."""
-        inside = ("nsenter", f"--target={self._first}", "--mount", "--pid", "--net")
+        inside = ("nsenter", f"--target={self._first}", "--mount", "--pid", "--net", "--uts")
         try:
             done = subprocess.run(
                 [*inside, "env", "-i", "HOME=/root", PATH, "bash", "-ec", f"cd {CHECKOUT}\n{commands}"],

@@ -1,7 +1,6 @@
 """docs/getting-started.md as a new user follows it: its commands, as printed, on three fresh hosts of each release."""
 
 import re
-from pathlib import Path
 
 import pytest
 from fresh_hosts import PUBLIC_IMAGE, FreshHost, blocks, fresh_hosts
@@ -12,35 +11,24 @@ from lab.cluster import ROOT, eventually
 PAGE = ROOT / "docs/getting-started.md"
 FORMED_DEADLINE_S = 60.0
 """A command takes seconds to begin where three hosts share two processors with all else."""
-COPY = re.compile(r"^scp -p (\S+) root@10\.77\.0\.(\d):(\S+)$", re.MULTILINE)
+TOKEN = re.compile(r"swarmlet join (\S+)")
 
 pytestmark = pytest.mark.cluster
 
 
 def typed(hosts: list[FreshHost], where: str, commands: str) -> str:
-    """On the hosts that the page says, with their own addresses and names; what the last one answers."""
+    """On the hosts that the page says, with their own addresses; what the last one answers."""
     said = ""
-    for host in {"every": hosts, "first": hosts[:1], "last": hosts[-1:]}[where]:
-        own = COPY.sub("", commands).replace('name = "node1"', f'name = "{host.name}"')
-        own = own.replace('\naddress = "10.77.0.1"', f'\naddress = "{host.address}"')
-        said = host.type(own.replace("10.77.0.", hosts[0].address.removesuffix("1")))
+    for host in {"every": hosts, "first": hosts[:1], "other": hosts[1:], "last": hosts[-1:]}[where]:
+        said = host.type(commands.replace("10.77.0.", hosts[0].address.removesuffix("1")))
         if "systemctl restart" in commands:
             wait_formed(host)
-        for source, number, folder in COPY.findall(commands):
-            copy(host.root / source.lstrip("/"), hosts[int(number) - 1].root / folder.lstrip("/"))
     return said
 
 
 def wait_formed(host: FreshHost) -> None:
     """As the page says: a few seconds after the start, and before the next host."""
     eventually("all are alive", lambda: "3 of 3 alive" in host.type("swarmlet status", check=False), FORMED_DEADLINE_S)
-
-
-def copy(file: Path, folder: Path) -> None:
-    """As `scp -p` does it."""
-    target = folder / file.name
-    target.touch(mode=file.stat().st_mode & 0o777)
-    target.write_bytes(file.read_bytes())
 
 
 @pytest.mark.parametrize("release", distribution.RELEASES)
@@ -61,8 +49,10 @@ def follow(release: str) -> None:
         for where, commands in rest:
             if commands.startswith("swarmlet nodes"):
                 wait_formed(first)
-            said[commands.split("\n")[0]] = typed(hosts, where, commands)
+            token = "".join(TOKEN.findall(said.get("swarmlet init", "")))
+            said[commands.split("\n")[0]] = typed(hosts, where, commands.replace("TOKEN", token))
 
+        assert "runs as a service" in said["swarmlet init"]
         assert "hello from node" in said["swarmlet deploy hello docs/examples/hello/compose.yaml"]
         assert "node3" not in first.type("swarmlet nodes")
         assert "7 of 7 ready" in first.type("swarmlet status")

@@ -95,7 +95,7 @@ def test_a_port_without_a_number_gets_one_that_answers_on_every_host(three_hosts
 
 def test_free_ports_are_those_of_the_configured_range() -> None:
     with cluster(1, "process") as made:
-        made.start("--set", "bootstrap=true", "--set", "bootstrap_expect=0", "--set", "proxy.free_ports=[18500, 18501]")
+        made.start("--set", "proxy.free_ports=[18500, 18501]")
         web = {"image": "swarmlet-demo:latest", "command": ["web"], "ports": ["8080"]}
         made.deploy("shop", json.dumps({"services": {"web": web}}))
         made.wait_converged("shop")

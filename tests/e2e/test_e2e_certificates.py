@@ -45,7 +45,7 @@ def settings(authority: CertificateAuthority) -> list[str]:
 
 @pytest.fixture(scope="module")
 def five(settings: list[str]) -> Iterator[Cluster]:
-    with cluster(5, "process") as made:
+    with cluster(5, "process", shared_key=True) as made:
         made.start(*settings)
         yield made
         assert made.stalls() == [], "no agent's event loop may stall"

@@ -42,7 +42,7 @@ API_ANSWERS_WITHIN_S = 0.1
 @pytest.fixture(scope="module")
 def made() -> Iterator[Cluster]:
     with cluster(2, "process") as made:
-        made.start("--set", "bootstrap_expect=2")
+        made.start()
         made.agents[0].cli("deploy", "hello", str(EXAMPLE))
         # Not by a request: the relay that it leaves would count as a descriptor that was there before.
         eventually("the published port is open", lambda: made.agents[0].get("/v1/traffic")["items"])
@@ -201,7 +201,7 @@ services:
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
 def test_a_client_whose_bytes_went_to_a_lost_host_is_told_so_soon() -> None:
     with cluster(2, "linked") as made:
-        made.start("--set", "bootstrap_expect=2")
+        made.start()
         made.deploy("far", ONE_TASK)
         near, far = made.agents
         eventually("the far task answers", lambda: ask(near.host.address), 30)

@@ -10,7 +10,7 @@ from lab.cluster import Agent, Cluster, cluster, eventually
 
 @pytest.fixture(scope="module")
 def five() -> Iterator[Cluster]:
-    with cluster(5, "process") as made:
+    with cluster(5, "process", shared_key=True) as made:
         yield made
 
 

@@ -10,7 +10,7 @@ from lab.cluster import Agent, Cluster, cluster, eventually
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[Cluster]:
-    with cluster(3, "process") as made:
+    with cluster(3, "process", shared_key=True) as made:
         made.start()
         yield made
         assert made.stalls() == [], "no agent's event loop may stall"

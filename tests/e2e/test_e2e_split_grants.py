@@ -12,7 +12,7 @@ from swarmlet.storage import DataDirectory
 @pytest.mark.parametrize("holders", [(0, 1, 1), (2, 1, 2)])
 def test_candidates_that_have_split_the_grants_form_one_cluster(holders: tuple[int, ...]) -> None:
     """`holders`: who has each node's grant, in the order of their ids."""
-    with cluster(3, "process") as made:
+    with cluster(3, "process", shared_key=True) as made:
         name = Config.model_fields["cluster"].default
         with ExitStack() as stack:
             opened = [

@@ -39,7 +39,7 @@ ASKED_MAX = 3
 log = structlog.get_logger()
 
 
-class Renewal:
+class NodeRenewal:
     def __init__(
         self,
         cluster: str,
