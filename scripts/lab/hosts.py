@@ -16,7 +16,7 @@ from pathlib import Path
 
 from lab import image
 from lab.bridge import filter_bridges
-from lab.workspace import Workspace, end_supervised, end_traffic, kill_monitored, run
+from lab.workspace import Workspace, end_supervised, end_traffic, kill_monitored, lose_secrets, run
 
 PODMAN_PACKAGES = (
     "podman",
@@ -149,6 +149,7 @@ class NamespaceHost(Host):
         self._service = self._mounts = None
         kill_monitored(self.directory)
         end_traffic(self.directory)
+        lose_secrets(self.directory)
         for lost in ("run", "tmp"):
             shutil.rmtree(self.directory / lost, ignore_errors=True)
         # The engine gives out its addresses anew, and a bridge that stayed would remember other links (ARP) for them.
@@ -278,6 +279,7 @@ class LinkedHost(NamespaceHost):
     def power_off(self) -> None:
         self.cut()
         end_traffic(self.directory)
+        lose_secrets(self.directory)
         end_supervised(self.directory)
 
     def power_on(self) -> None:
@@ -307,6 +309,7 @@ class LoopbackHost(Host):
 
     def power_off(self) -> None:
         end_traffic(self.directory)
+        lose_secrets(self.directory)
         end_supervised(self.directory)
 
     def power_on(self) -> None:

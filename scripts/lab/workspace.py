@@ -101,6 +101,7 @@ class Workspace:
         for entry in each("podman"):
             _empty_podman(list(entry["remote"]))  # type: ignore[call-overload]
         kill_monitored(self.path)
+        lose_secrets(self.path)
         for entry in each("engine"):
             end_process(int(str(entry["pid"])), entry["start"])
         for child in self._children:
@@ -182,6 +183,22 @@ def traffic_processes(path: Path) -> list[int]:
 def end_traffic(path: Path) -> None:
     for pid in traffic_processes(path):
         end_process(pid, start_time(pid), signal.SIGKILL)
+
+
+def secret_folders(path: Path) -> list[Path]:
+    """Where the nodes whose data is below the directory have their tasks' secrets: in this machine's memory."""
+    nodes = []
+    for file in (*path.glob("data/identity.json"), *path.glob("*/data/identity.json")):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # tests damage such files
+            nodes.append(json.loads(file.read_text())["node_id"])
+    roots = (Path("/run"), Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}"))
+    prefixes = ("/dev/shm/swarmlet-secrets-", *(f"{root}/swarmlet/secrets-" for root in roots))
+    return [Path(f"{prefix}{node}") for node in nodes for prefix in prefixes]
+
+
+def lose_secrets(path: Path) -> None:
+    for folder in secret_folders(path):
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def end_supervised(state: Path) -> None:

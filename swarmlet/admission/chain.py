@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.admission import ingress, nodes, ports, services
+from swarmlet.admission import ingress, nodes, ports, secrets, services
 from swarmlet.admission.change import NOTHING_KNOWN, AdmissionContext, DesiredChange, Review, Who
 from swarmlet.admission.refusals import AdmissionRefusal, Refused
 from swarmlet.model.objects import NODES, SERVICES, STACKS, PortsTaken
@@ -25,6 +25,7 @@ RULES: tuple[Rule, ...] = (
     services.jobs_are_not_restarted,
     services.dependencies_end,
     services.pods_fit,
+    secrets.secrets_are_granted,
     ports.ports_are_free,
     ports.ports_are_not_the_nodes,
     ingress.places_are_free,

@@ -41,6 +41,8 @@ class DesiredChange(Struct, frozen=True):
     """Whose number of tasks is set. It is among the services, as are those that have as many tasks as it."""
     restarts: ServiceId | None = None
     """Likewise, whose tasks are to be replaced."""
+    rotates_to: str = ""
+    """The id of a secret's value that is written with the change; nothing else of the services changes."""
 
     @classmethod
     def of_stack(cls, spec: StackSpec) -> "DesiredChange":

@@ -19,12 +19,13 @@ from swarmlet.controllers.scaling.sleep import is_woken
 from swarmlet.drivers.exclusive_leases import ExclusiveLeases
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.drivers.secrets.delivery import SecretDelivery
 from swarmlet.drivers.waiting import listening
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import ADDRESSES
-from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, Address
+from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, Address, TaskStatus
 from swarmlet.model.subnets import own_subnet
 from swarmlet.node.host_news import HostPortsLoop, ImageCacheLoop, given_ports
 from swarmlet.node.loop import NodeLoop
@@ -56,18 +57,21 @@ class NodeParts:
         network: PeerNetwork,
         membership: Memberlist,
         consensus: Consensus,
+        secrets: SecretDelivery,
     ) -> None:
         self.node_id, self.data, self.ranges, self.runtime = data.node_id, data, ranges, runtime
         self.network, self.membership, self.consensus = network, membership, consensus
+        self._secrets = secrets
         self.loop = NodeLoop(
             self.node_id,
             config.name,
             runtime,
-            membership.publish_task,
+            self._publish,
             settings=NodeSettings(drain_s=config.proxy.drain_s, has_names=bool(ranges.virtual)),
             devices=config.resources.named_devices,
             network=self._network_of,
             is_proven=lambda task: is_woken(consensus.replica.state, task),
+            provide_files=secrets.provide,
         )
         self.facts = Facts(config, consensus, membership)
         self.image_cache = ImageCacheLoop(runtime, lambda: self.loop.changes, self.facts.take_cache)
@@ -110,6 +114,10 @@ class NodeParts:
                 return Address(endpoint.host, endpoint.port)
         return Address(status.address, target_port) if status.address and status.ready else None
 
+    def _publish(self, task: TaskId, status: TaskStatus | None) -> None:
+        self.membership.publish_task(task, status)
+        self._secrets.observe(task, status)
+
     async def _feed_loop(self, traffic: Traffic) -> None:
         """This node's assignments, once it is certain that they are not an old copy: before that nothing is stopped."""
         while True:
@@ -130,6 +138,7 @@ class NodeParts:
                 self.loop.desired(state.tasks_on(self.node_id), state.unreadable_tasks())
                 if is_first:
                     is_first = False
+                    self._secrets.keep_only({*state.tasks, *state.unreadable_tasks()})
                     asyncio.get_running_loop().call_later(HEARD_WITHIN_S, self.facts.has_told_of_tasks)
                 await changed.wait()
 

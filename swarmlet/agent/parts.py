@@ -28,6 +28,7 @@ from swarmlet.agent.identity_parts import IdentityParts, own_ring
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_rights import PeerRights
 from swarmlet.agent.peers import KnownPeers
+from swarmlet.agent.secret_parts import SecretParts
 from swarmlet.agent.traffic_parts import TrafficParts
 from swarmlet.api.peer import Peer
 from swarmlet.config import Config, advertised_address
@@ -134,7 +135,11 @@ class Agent:
         self.state_refresh = StateRefresh(self.consensus, transfer)
         self.deaths = DeathQuorum(self.consensus, self.membership, self.network)
         self.hosts = HostProbes(self.membership, config.scheduling.agent_grace, lambda: self.consensus.votes)
-        self.node = NodeParts(config, data, ranges, runtime, self.network, self.membership, self.consensus)
+        vault = Vault(lambda: self.keyring.ring, self.key)
+        self.secrets = SecretParts(config, vault, self.network, self.membership, self.consensus, self.audit)
+        self.node = NodeParts(
+            config, data, ranges, runtime, self.network, self.membership, self.consensus, self.secrets.delivery
+        )
         clocks = VoterClocks(self.consensus, self.network)
         self.leadership = Leadership(
             self.consensus,
@@ -156,13 +161,13 @@ class Agent:
         )
         self.traffic = self.proxy.traffic
         self.rights = PeerRights(self.trust, self.network, self.consensus, self.membership, self.traffic.tell_gate)
-        vault = Vault(lambda: self.keyring.ring, self.key)
         self.identity = IdentityParts(self, self._credentials, vault, clocks)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now
         )
         self.host_certificates = HostCertificates(vault, (config.name, local.address.host))
-        self.traffic.certificates = self.host_certificates
+        if config.takes_ingress:
+            self.traffic.certificates = self.host_certificates
         self.imports = Imports(AgreedRecords(self.consensus), vault)
         files = [(each.cert, each.key) for each in config.ingress.certificates]
         self.certificate_files = CertificateFilesLoop(files, self.imports)
@@ -204,6 +209,7 @@ class Agent:
             retry=self.node.calls.retry,
             traffic=self.proxy.calls.show,
             imports=self.imports,
+            vault=self.secrets.vault,
             problems=self._problems,
             audit=self.audit,
             audit_calls=self.auditing.calls,
@@ -247,6 +253,8 @@ class Agent:
             *self.proxy.loops(),
             self.certificates.run(),
             self.certificate_files.run(),
+            self.host_certificates.keep_fetching(self.secrets.calls.certificates, self.traffic.look_again),
+            *self.secrets.loops(self.node.loop.send_signal),
             self._feed_membership(),
             keep_address(self.config, self.membership, self.data),
             tell_problems(
@@ -319,6 +327,7 @@ class Agent:
             problems.append("no leader: nothing can be changed until a majority of voters is back")
         problems += self.deaths.problems() + self.leadership.problems()
         problems += self.certificates.problems() + self.certificate_files.problems() + self.api.tls.problems()
+        problems += self.secrets.problems()
         problems += self.host_certificates.problems(self.consensus.replica.state)
         problems += problems_of_certificates(self.consensus.replica.state, time.time())
         return problems

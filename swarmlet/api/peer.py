@@ -26,6 +26,7 @@ from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, ObservedState, ServiceProblem, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.runtime.interface import LogLine
+from swarmlet.security.vault import Vault
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.links.choice import LinkReport
 from swarmlet.traffic.shown import ShownPort
@@ -110,6 +111,7 @@ class Peer(Struct, frozen=True):
     """Has the task's node try now what waits for another attempt. Raises the node's refusal."""
     traffic: Callable[[NodeId], Awaitable[list[ShownPort]]]
     """What a node's traffic process carries. Raises the node's refusal."""
+    vault: Vault
     imports: Imports
     """Takes certificates that people bring."""
     problems: Callable[[], list[str]]

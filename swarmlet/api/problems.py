@@ -12,6 +12,7 @@ from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem, RefusalV
 from swarmlet.drivers.raft.leader_calls import NoLeader, NotTaken, TooManyWrites
 from swarmlet.errors import SwarmletError
 from swarmlet.node.loop import NoContainerYet, UnknownTask
+from swarmlet.security.envelope import BadEnvelope
 from swarmlet.security.host_certificates import CertificateRefused
 from swarmlet.security.keyring import UnknownKey
 from swarmlet.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
@@ -66,6 +67,7 @@ STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (UnknownTask, 404, "Not found"),
     (NoContainerYet, 404, "No log yet"),
     (CertificateRefused, 422, "Refused"),
+    (BadEnvelope, 400, "Bad value"),
     (SwarmletError, 409, "Refused"),
 )
 """First match wins: a more special error comes first."""

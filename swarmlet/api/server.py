@@ -40,6 +40,7 @@ from swarmlet.api.resources import (
     networks,
     nodes,
     oidc,
+    secrets,
     services,
     stacks,
     status,
@@ -58,6 +59,7 @@ RESOURCES = (
     audit, oidc,
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
     access,
+    secrets,
 )  # fmt: skip
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BODY_BYTES_MAX = 4 * 1024 * 1024

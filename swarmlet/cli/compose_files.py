@@ -11,11 +11,11 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
+from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest, SealedDeployRequest
 from swarmlet.compose import (
     CONTENT_BYTES_MAX,
     ComposeSource,
@@ -26,6 +26,9 @@ from swarmlet.compose import (
     parse_env_file,
 )
 from swarmlet.errors import SwarmletError
+
+if TYPE_CHECKING:
+    from swarmlet.cli.client import ApiClient
 
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 STANDARD_INPUT = Path("-")
@@ -109,6 +112,16 @@ def deploy_request(given: Given) -> DeployRequest:
     overrides = [ComposeFileText(filename=each.filename, compose=each.text) for each in others]
     profiles = sorted(given.profiles)
     return DeployRequest.of(given, compose=first.text, filename=first.filename, overrides=overrides, profiles=profiles)
+
+
+def sealed_request(client: "ApiClient", stack: str, given: Given) -> DeployRequest:
+    """With the contents of its configs and secrets sealed, where the cluster takes them so."""
+    if not given.contents and not given.variables:
+        return deploy_request(given)
+    from swarmlet.cli.sealing import sealed_contents
+
+    rest, sealed = sealed_contents(client, stack, given)
+    return SealedDeployRequest.of(deploy_request(rest), sealed=sealed) if sealed else deploy_request(given)
 
 
 @contextmanager

@@ -25,7 +25,7 @@ PANELS = {
     "What runs": (
         "stacks.deploy", "stacks.plan", "compose.compose_app", "stacks.remove", "services.scale", "services.restart",
         "services.retry", "services.rollout_app", "services.history", "services.rollback", "jobs.job_app",
-        "compose.export_app",
+        "compose.export_app", "secrets.secret_app",
     ),
     "How it is": (
         "status.status", "services.services", "services.tasks", "logs.logs", "explain.inspect", "explain.explain",
@@ -36,13 +36,14 @@ PANELS = {
     "Who may use it": ("access.access_app", "access.whoami"),
     "The cluster": (
         "identity.token_app", "identity.ca_app",
-        "certificates.cert_app", "kv.kv_app", "keyring.keyring_app", "host.backup", "host.restore", "host.recover",
+        "certificates.cert_app", "kv.kv_app", "keyring.keyring_app",
+        "backup.backup_app", "host.restore", "host.recover",
     ),
-    "This host": ("install.init", "install.join", "host.agent", "host.config_app", "host.keygen", "host.version"),
+    "This host": ("install.init", "install.join", "host.agent", "secrets.config_app", "host.keygen", "host.version"),
 }  # fmt: skip
 """Where the commands are below `commands`, in groups for `swarmlet --help`, in the order in which people come to need
 them. A function is a command of its name, and `NAME_app` the commands below `swarmlet NAME`."""
-PLAIN = {"agent", "authority", "example", "get", "inspect", "recover", "restore"}
+PLAIN = {"agent", "authority", "example", "get", "inspect", "recover", "restore", "reveal"}
 """Commands that print the same for everybody. All others have `--output`."""
 OUTPUTS = {(): Output.TABLE, ("-o", "json"): Output.JSON, ("--output", "json"): Output.JSON}
 INTERRUPTED_STATUS = 128 + signal.SIGINT

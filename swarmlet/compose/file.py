@@ -1,9 +1,8 @@
 """A Compose file from its top: `File`, and what it declares beside its services, for them to refer to.
 
 A volume belongs to its stack (`STACK_KEY`) unless it says its own name or is external, and is local to a node. Contents
-of configs and secrets are read where the stack is deployed and sent along: tasks run on other hosts. They become part
-of the template, so that a changed content replaces the tasks that have it. That bounds their size: each task's object
-in the store holds them.
+of configs and secrets are read where the stack is deployed and sent along: tasks run on other hosts. The cluster
+stores them sealed as `STACK:NAME`; an external one is there already, under a name of its own.
 
 `KEYS` has all keys by their paths (`services.*.ports[].target`): `*` is a name that the user chooses, `[]` an item of a
 list. Files are merged by these paths, and tests hold them against the specification's schema and against
@@ -15,6 +14,7 @@ import binascii
 import re
 from collections.abc import Callable, Iterator
 from collections.abc import Mapping as MappingOf
+from dataclasses import replace
 from typing import Any
 
 from swarmlet.compose.forms import resolved
@@ -32,16 +32,16 @@ from swarmlet.compose.keys import (
     unsupported,
     warned,
 )
-from swarmlet.compose.reading import DEFAULT_NETWORK, VOLUME_NAME, DeclaredVolume, StackReading, refused
+from swarmlet.compose.reading import DEFAULT_NETWORK, VOLUME_NAME, DeclaredFile, DeclaredVolume, StackReading, refused
 from swarmlet.compose.scalars import any_string, boolean, mapping, matching, one_of, pairs, string, texts
 from swarmlet.compose.service.mounts import moved, path_on_nodes
 from swarmlet.compose.service.service import ServiceFields
 from swarmlet.compose.tree.marks import Mapping, MappingEntry, Node, is_null
 from swarmlet.errors import shown
+from swarmlet.model.secrets import EXTERNAL_NAME, OWNER_MARK, VALUE_BYTES_MAX, SecretKind, secret_id
 from swarmlet.model.spec import own_network
 
-FILE_BYTES_MAX = 128 * 1024
-"""Of one config or secret: a certificate chain has a tenth of it."""
+FILE_BYTES_MAX = VALUE_BYTES_MAX
 _DRIVER_OPTIONS = ("type", "device", "o")
 _BINDS = frozenset({"bind", "rbind"})
 """Of `o`: the device is a path then, and as in Compose a relative one is seen from the Compose file."""
@@ -52,7 +52,7 @@ class ExternalName(Fields):
 
 
 def _external(node: Node, reading: StackReading) -> str | None:
-    """Of a volume or a network: None where it is the stack's own, else the name that the older form has for it."""
+    """None where it is the stack's own, else the name that the older form has for it."""
     if isinstance(node, Mapping):
         return ExternalName(node, reading).name
     return "" if boolean(node, reading) else None
@@ -153,7 +153,7 @@ def _base64(text: str) -> str:
 
 def _file(node: Node, reading: StackReading) -> str | None:
     path = string(node)
-    content = reading.given.contents.get(path)
+    content = reading.given.contents.get(path) if reading.stand_in is None else reading.stand_in
     if content is None:
         _refuse_missing(node, f"the file {path} is missing, create it before you deploy", reading)
         return None
@@ -166,6 +166,8 @@ def _file(node: Node, reading: StackReading) -> str | None:
 
 def _variable(node: Node, reading: StackReading) -> str | None:
     name = string(node)
+    if reading.stand_in is not None:
+        return reading.stand_in
     value = reading.given.variables.get(name)
     if value is None:
         _refuse_missing(node, f"the variable {shown(name)} is not set, set it before you deploy", reading)
@@ -179,15 +181,31 @@ def _refuse_missing(node: Node, message: str, reading: StackReading) -> None:
     reading.warn(node, message)
 
 
-class StoredFields(Fields):
+class StoredFields(MayBeExternal):
     """Of a config or a secret."""
 
+    kind = SecretKind.SECRET
     choices = "'file: PATH' or 'environment: NAME'"
+    name = key(string, "")
     file = key(_file, None, moved=resolved)
     environment = key(_variable, None)
-    external = unsupported("write `file` or `environment`: the cluster keeps none outside of stacks", ".name")
+    external = key(_external, None, below=ExternalName)
     labels = warned("have no effect, it is known by its stack and its name")
     template_driver = unsupported("remove it and write the content as it is to be")
+
+    def declared(self, written: str, own: str) -> DeclaredFile | None:
+        """`own`: its name unless it is external. None as of `content`. Raises `ComposeError`."""
+        if self.external is not None:
+            name = self.name or self.external or written
+            if not re.fullmatch(EXTERNAL_NAME, name):
+                raise refused(self.node, f"{shown(name)} is no name of a {self.kind}, write letters, digits and _ . -")
+            return DeclaredFile(name)
+        if (node := self.node_of("name")) is not None:
+            self.reading.warn(node, f"has no effect without 'external', the {self.kind} belongs to its stack")
+        content = self.content()
+        if content is not None and (self.has("file") or self.has("environment")):
+            self.reading.sealable[secret_id(self.kind, own)] = content
+        return None if content is None else DeclaredFile(own, content)
 
     def content(self) -> str | None:
         """In base64; None for a faulty one, or one that is not here yet. Raises `ComposeError`."""
@@ -205,25 +223,27 @@ class StoredFields(Fields):
 
 class ConfigFields(StoredFields):
     choices = "'file: PATH' or 'environment: NAME' or 'content: …'"
-    name = warned("has no effect, a config belongs to its stack")
+    kind = SecretKind.CONFIG
     written = key(lambda node: _base64(any_string(node)), None, name="content", means_empty=True)
 
 
 class SecretFields(StoredFields):
-    name = warned("has no effect, a secret belongs to its stack")
     driver = unsupported("remove it and write `file` or `environment`")
     driver_opts = unsupported("remove it and write `file` or `environment`")
 
 
-def stored(kind: type[StoredFields]) -> Callable[[Node, StackReading], MappingOf[str, str | None]]:
+def stored(kind: type[StoredFields]) -> Callable[[Node, StackReading], MappingOf[str, DeclaredFile | None]]:
     """Reads the contents of all configs or all secrets, by name; None for a faulty one, lest its users were blamed."""
 
-    def reader(node: Node, reading: StackReading) -> MappingOf[str, str | None]:
-        def content(entry: MappingEntry) -> str | None:
+    def reader(node: Node, reading: StackReading) -> MappingOf[str, DeclaredFile | None]:
+        def content(entry: MappingEntry) -> DeclaredFile | None:
             if not re.fullmatch(VOLUME_NAME, entry.key):
                 message = "cannot be its name, write letters, digits and _ . - (a letter or digit first)"
                 raise refused(entry, message)
-            return kind(entry.value, reading).content()
+            own = reading.stack + OWNER_MARK + entry.key
+            size = reading.given.sealed.get(secret_id(kind.kind, own))
+            stand_in = None if size is None else _base64("\0" * size)
+            return kind(entry.value, replace(reading, stand_in=stand_in)).declared(entry.key, own)
 
         found = each_named(node, content, reading)
         return {entry.key: found.get(entry.key) for entry in mapping(node).entries}

@@ -216,6 +216,17 @@ class Given:
     unbuilt: Unbuilt = Unbuilt.REFUSE
     proxy: str = ""
     """Who has the ports for HTTP in the cluster, if it is no node: labels for proxies are left to that one."""
+    sealed: Mapping[str, int] = field(default_factory=dict)
+    """Sizes of the configs and secrets whose values travel sealed, by their ids. Zeros stand in for their contents."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredFile:
+    """A config or a secret."""
+
+    source: str
+    """Its name in the cluster."""
+    content_base64: str = field(default="", repr=False)
 
 
 DEFAULT_NETWORK = "default"
@@ -246,8 +257,12 @@ class StackReading:
     """Of these, by which nobody gets out; filled while they are read."""
     subnets: dict[str, list[IPv4Network]] = field(default_factory=dict)
     """Of each network's `ipam`; filled likewise."""
-    contents: Mapping[str, Mapping[str, str | None]] = field(default_factory=dict)
-    """In base64, by `configs` or `secrets` and then by name; None for a faulty one, or where it is not here yet."""
+    contents: Mapping[str, Mapping[str, DeclaredFile | None]] = field(default_factory=dict)
+    """By `configs` or `secrets` and then by name; None for a faulty one, or where its content is not here yet."""
+    sealable: dict[str, str] = field(default_factory=dict, repr=False)
+    """Contents from files and variables that a peer need not see, in base64 by the secret's id; filled while read."""
+    stand_in: str | None = None
+    """While a config or a secret is read whose value travels sealed."""
     ports: ReadingBudget = field(default_factory=lambda: ReadingBudget(PORTS_MAX, _MANY_PORTS))
     env_texts: ReadingBudget = field(default_factory=lambda: ReadingBudget(ENV_TEXT_LENGTH_MAX, _LONG_ENV_FILES))
     unbuilt: dict[str, str] = field(default_factory=dict)

@@ -61,6 +61,8 @@ class ParsedStack:
     unbuilt: Mapping[str, str] = field(default_factory=dict)
     """Images that somebody must build, by service."""
     written: Services = field(default_factory=dict, repr=False)
+    sealable: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """As in `StackReading`."""
 
     @property
     def spec(self) -> StackSpec:
@@ -108,7 +110,7 @@ def _parsed(name: str, given: Given, deploying: bool) -> ParsedStack:
     specs: dict[str, ServiceSpec] = {}
     with suppress(ComposeError), findings.collecting():
         written, specs = _services(reading)
-    return ParsedStack(name, specs, findings.errors(), findings.warnings(), reading.unbuilt, written)
+    return ParsedStack(name, specs, findings.errors(), findings.warnings(), reading.unbuilt, written, reading.sealable)
 
 
 def _services(reading: StackReading) -> tuple[Services, dict[str, ServiceSpec]]:

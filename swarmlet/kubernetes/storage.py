@@ -51,7 +51,8 @@ def mounts_of(member: PodMember, storage: Storage, reveal: bool) -> list[Documen
     mounts = [_mount(member, storage, mount, f"volume-{at}") for at, mount in enumerate(template.mounts)]
     for is_secret, kind in ((False, "configs"), (True, "secrets")):
         if files := [file for file in template.files if file.secret is is_secret]:
-            mounts += _files(member, storage, files, kind, reveal or not is_secret)
+            are_here = not any(file.value or file.is_external for file in files)
+            mounts += _files(member, storage, files, kind, reveal and are_here)
     for at, device in enumerate(template.options.devices):
         if device.is_cdi:
             notes.add("devices", f"{device.source} is left out: a device plugin gives it, by a reservation")
@@ -129,14 +130,15 @@ def _files(member: PodMember, storage: Storage, files: list[FileMount], kind: st
     notes.add_if(total > OBJECT_BYTES_MAX, kind, f"{total} bytes are more than one object may hold, 1 MiB")
     if not reveal:
         shown = " ".join(f"--from-file={key}=FILE" for key in keys.values())
-        notes.add(kind, f"contents are shown to nobody: kubectl create secret generic {name} {shown}")
+        what = "secret generic" if kind == "secrets" else "configmap"
+        notes.add(kind, f"contents are shown to nobody: kubectl create {what} {name} {shown}")
     if kind == "secrets":
         source: Document = {"secret": {"secretName": name, "items": items}}
         data = {keys[file.target]: file.content_base64 for file in files if reveal}
         holder = said(apiVersion="v1", kind="Secret", metadata=names.metadata(name), type="Opaque", data=data)
     else:
         source = {"configMap": {"name": name, "items": items}}
-        contents = _contents({keys[file.target]: file.content for file in files})
+        contents = _contents({keys[file.target]: file.content for file in files if reveal})
         holder = said(apiVersion="v1", kind="ConfigMap", metadata=names.metadata(name), **contents)
     storage.documents.append(holder)
     return [storage.mount(member, kind, source, path, subPath=key, readOnly=True) for path, key in keys.items()]

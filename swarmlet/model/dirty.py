@@ -19,7 +19,7 @@ from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, PORTS, SERVICES, STACKS
 from swarmlet.model.observed import ObservedNode, ObservedState
-from swarmlet.model.secrets import DATA_KEYS
+from swarmlet.model.secrets import DATA_KEYS, RECIPIENTS, SECRET_VALUES, SECRETS
 from swarmlet.model.state import ClusterState, Versioned
 
 Key = TypeVar("Key")
@@ -27,7 +27,7 @@ Value = TypeVar("Value")
 Objects = Mapping[str, Mapping[Any, Versioned[Any]]]
 """By prefix and name."""
 
-DECIDE_NOTHING = (STACKS, PORTS, DATA_KEYS, CERTIFICATES, ORDERS, ACCOUNTS)
+DECIDE_NOTHING = (STACKS, PORTS, DATA_KEYS, RECIPIENTS, SECRETS, SECRET_VALUES, CERTIFICATES, ORDERS, ACCOUNTS)
 """Stacks say what services there are, and ports taken guard others; what follows from either is in the services.
 No pass decides anything by certificates."""
 

@@ -26,7 +26,16 @@ from swarmlet.model.oidc import OIDC, OidcProvider
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
 from swarmlet.model.releases.versions import LEVEL_OF_THE_SILENT
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, Rollout
-from swarmlet.model.secrets import DATA_KEYS, DataKey
+from swarmlet.model.secrets import (
+    DATA_KEYS,
+    RECIPIENTS,
+    SECRET_VALUES,
+    SECRETS,
+    BackupRecipients,
+    DataKey,
+    Secret,
+    SecretValue,
+)
 from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.service.job import JOB_RUNS, JOBS, Job, JobRun
@@ -138,6 +147,9 @@ KINDS: Mapping[str, Kind] = {
         Kind(JOIN_TOKENS, JoinToken, since=8, of_nodes=True),
         Kind(DATA_KEYS, DataKey, since=6),
         Kind(OIDC, OidcProvider, since=8),
+        Kind(RECIPIENTS, BackupRecipients, since=8),
+        Kind(SECRETS, Secret, since=8),
+        Kind(SECRET_VALUES, SecretValue, (Index("secret"),), sealed="value_key", since=8),
         Kind(CERTIFICATES, Certificate, sealed="private_key", since=6),
         Kind(ORDERS, CertificateOrder, sealed="private_key", since=6),
         Kind(ACCOUNTS, AcmeAccount, sealed="private_key", writer=Writer.LEADER, since=6),

@@ -73,7 +73,7 @@ class _Shared:
     def _known(self, prefix: str, plain: Any, value: bytes) -> str | None:
         """The name of an equal object, where the kind has an index to find it by."""
         table = self._state.tables[prefix]
-        alike = (table.by[field].get(plain.get(field), {}) for field in table.kind.all_indexes)
+        alike = (table.by[field].get(plain.get(field), {}) for field in table.kind.all_indexes if plain.get(field))
         return next((name for found in alike for name, each in found.items() if encode(each.value) == value), None)
 
     def _is_secured(self, key: str) -> bool:

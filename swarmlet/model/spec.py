@@ -8,7 +8,7 @@ them. Times are seconds, sizes are bytes.
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from typing import Annotated, Any, Literal
 
@@ -318,6 +318,8 @@ class TaskTemplate(Frozen):
     """It runs only while its node holds a lease of it, and no other task of its service meanwhile (see `exclusive`)."""
     salt: str = ""
     """Random, so that its revision, which everybody may see, tells nothing of its secrets (see `stacks.deploy`)."""
+    former_revisions: dict[RevisionHash, RevisionHash] = Field(default_factory=dict)
+    """What it was called before its files were sealed, by what it would be called now: sealing replaces no task."""
 
     @property
     def stops_within_s(self) -> float:
@@ -344,8 +346,9 @@ class TaskTemplate(Frozen):
 
     def revision(self) -> RevisionHash:
         """Equal templates have equal revisions, whatever the order of their mappings."""
-        canonical = self.model_copy(update={"options": self.options.canonical()}).canonical()
-        return RevisionHash(hashlib.sha256(encode(canonical)).hexdigest()[:12])
+        canonical = self.model_copy(update={"options": self.options.canonical(), "former_revisions": {}}).canonical()
+        digest = RevisionHash(hashlib.sha256(encode(canonical)).hexdigest()[:12])
+        return self.former_revisions.get(digest, digest)
 
 
 class DependencyCondition(StrEnum):
@@ -414,6 +417,9 @@ class ServiceSpec(Frozen):
     """Where nodes answer HTTP for it."""
     job: JobPolicy | None = None
     """Set for work that ends: a job, which has runs instead of replicas."""
+
+    def with_files(self, files: Iterable[FileMount]) -> "ServiceSpec":
+        return self.model_copy(update={"template": self.template.model_copy(update={"files": tuple(files)})})
 
     @property
     def answered(self) -> tuple[tuple[HttpRoute, HttpPolicy], ...]:

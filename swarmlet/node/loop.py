@@ -10,7 +10,7 @@ Rules:
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from itertools import takewhile
 from types import MappingProxyType
@@ -62,6 +62,10 @@ class NoContainerYet(SwarmletError):
         super().__init__(f"task {task} has no container yet" + (f": {message}" if message else ""))
 
 
+async def _no_files(_task: Task) -> str:
+    return ""
+
+
 class NodeLoop:
     def __init__(
         self,
@@ -75,8 +79,9 @@ class NodeLoop:
         devices: Offered = NO_DEVICES,
         network: Callable[[ServiceId], ContainerNetwork] = lambda _service: ENGINES_CHOICE,
         is_proven: Callable[[Task], bool] = lambda _task: False,
+        provide_files: Callable[[Task], Awaitable[str]] = _no_files,
     ) -> None:
-        """`network`, `is_proven`: as in `RunnerContext`."""
+        """`network`, `is_proven`, `provide_files`: as in `RunnerContext`."""
         self._node_id, self._runtime, self._settings = node_id, runtime, settings
         self._publish_out, self._clock, self._wall = publish, clock, wall
         self._desired: dict[TaskId, Task] | None = None
@@ -103,6 +108,7 @@ class NodeLoop:
             network=network,
             predecessors=lambda task: predecessors(task, (self._desired or {}).values()),
             is_proven=is_proven,
+            provide_files=provide_files,
             unreadable=lambda task: self._unreadable.get(task, ""),
         )
         self._engine = EngineWatch(runtime, lambda: bool(self._statuses), self._listing_wanted.set, wall)
@@ -136,6 +142,13 @@ class NodeLoop:
             raise NothingToRetry(task, status.phase.value)
         log.info("task_retry_asked", task=task, phase=status.phase.value, message=status.message)
         runner.feed(RetryAsked())
+
+    async def send_signal(self, task: TaskId, number: int) -> None:
+        """Raises `ContainerRuntimeError`, `TimeoutError`."""
+        runner = self._runners.get(task)
+        if runner is not None and runner.known.container is not None:
+            async with asyncio.timeout(self._settings.call_timeout_s):
+                await self._runtime.send_signal(runner.known.container, number)
 
     def statuses(self) -> Mapping[TaskId, TaskStatus]:
         return MappingProxyType(self._statuses)

@@ -28,6 +28,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, VOTERS, Node
 from swarmlet.model.pieces import joined
+from swarmlet.model.secrets import SECRETS
 from swarmlet.model.transaction import Delete, Transaction
 from swarmlet.raft.durable import (
     Entry,
@@ -40,7 +41,8 @@ from swarmlet.raft.durable import (
     encode_membership,
 )
 from swarmlet.raft.events import Persist
-from swarmlet.recovery.backup_file import BackupHead, BadBackup, read_backup
+from swarmlet.recovery.backup_file import BackupHead
+from swarmlet.recovery.sealed import loaded, state_of, vault_of
 from swarmlet.security.identity.roots import signer_of
 from swarmlet.security.identity.trust_file import RECOVERY_PURPOSE, CaRecovery, TrustBundle, save_trust
 from swarmlet.security.node_key import NodeKey, wrap_for
@@ -49,7 +51,7 @@ from swarmlet.security.vault import Vault
 from swarmlet.storage import DataDirectory, Lineage, finish_setting_aside, new_lineage, set_log_aside
 from swarmlet.storage.errors import REJOIN
 from swarmlet.storage.log_database import LogDatabase, last_known_progress
-from swarmlet.store import Store, UnreadableSnapshot, decode_transaction, encode_transaction
+from swarmlet.store import Store, decode_transaction, encode_transaction
 
 RENEWS_OTHERS_S = 86_400.0
 Confirmed = Callable[[Sequence[str]], bool]
@@ -167,25 +169,28 @@ def recover_discard(config: Config, confirmed: Confirmed) -> Path | None:
         return set_log_aside(directory.raft_log, "damaged", known._replace(lost_index=last_index, lost_term=term))
 
 
-def restore(config: Config, file: Path, other_cluster: bool = False) -> BackupHead:
+def restore(
+    config: Config, file: Path, other_cluster: bool = False, key_file: Path | None = None, without_secrets: bool = False
+) -> BackupHead:
     """Make an empty data directory the first node of a new cluster that holds a backup's state.
 
     What people declared comes back: stacks, services, and objects of their own. Nodes and the tasks bound to them are
     left out: the new leader would first wait for them, as for hosts that were lost. Without them it places every task
     anew, at once. Raises `BadBackup`, `RecoveryRefused` and what opening a data directory raises.
     """
-    head, pieces = read_backup(file)
+    head, store = loaded(file)
     if head.cluster != config.cluster and not other_cluster:
         raise RecoveryRefused(
             f"the backup is of cluster '{head.cluster}', the configuration is of '{config.cluster}': set `cluster` to "
             f"'{head.cluster}', or give --other-cluster to restore it under the configured name"
         )
-    try:
-        store = Store.restore(joined(pieces))
-    except UnreadableSnapshot as error:
-        raise BadBackup(str(error)) from error
-    if store.revision != head.revision:
-        raise BadBackup(f"its head says revision {head.revision}, its state is of {store.revision}")
+    state = state_of(store)
+    vault = vault_of(state, key_file) if key_file is not None else None
+    if vault is None and state.has_certificates and state.tables[SECRETS].objects and not without_secrets:
+        raise RecoveryRefused(
+            "the backup's secrets and configs are sealed: give --identity with a recipient's age key or a voter's "
+            "node.key, or give --without-secrets and bring them again afterwards"
+        )
     index = head.index + 1
     of_old_nodes = (found.key for kind in KINDS.values() if kind.of_nodes for found in store.scan(kind.prefix))
     store.apply(index, Transaction((), tuple(map(Delete, of_old_nodes)), reason="restored from a backup"))
@@ -198,6 +203,9 @@ def restore(config: Config, file: Path, other_cluster: bool = False) -> BackupHe
                     f"data directory {config.data_dir} holds a cluster's state already: a backup is restored into an "
                     "empty one; give this node another `data_dir`, or move this one away"
                 )
+            if vault and (handed := vault.handed_to(state, (NodeKey.load_or_make(directory.path).public,))):
+                index += 1
+                store.apply(index, handed)
             if any(store.scan(TRUST)):
                 # A new authority, so that no node of the old cluster gets in.
                 founding = Founding(store, index)

@@ -101,6 +101,8 @@ class ContainerSpec(Struct, frozen=True):
     network: ContainerNetwork = ENGINES_CHOICE
     predecessors: tuple[TaskId, ...] = ()
     """Who had its place on this node before, the latest first: it goes on with the latest one's anonymous volumes."""
+    files_dir: str = ""
+    """Where its sealed secrets and configs lie opened (`secret_files`); empty where it has none."""
 
 
 class Container(Struct, frozen=True):
@@ -259,6 +261,9 @@ class Runtime(Protocol):
 
         Returns when it ended. One that ended is left alone.
         """
+
+    async def send_signal(self, container_id: ContainerId, number: int) -> None:
+        """To its first process. One that has ended is left alone."""
 
     async def remove(self, container_id: ContainerId) -> None:
         """Remove it and its logs and anonymous volumes, killed first if it runs; one that is gone is no error."""

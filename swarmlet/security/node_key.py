@@ -36,7 +36,7 @@ class NotForThisNode(SwarmletError):
 
 class NodeKey:
     def __init__(self, signing: ec.EllipticCurvePrivateKey, wrapping: X25519PrivateKey) -> None:
-        self.signing, self._wrapping = signing, wrapping
+        self.signing, self.wrapping = signing, wrapping
         point = signing.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
         self.link = X25519PrivateKey.from_private_bytes(
             hmac.digest(wrapping.private_bytes_raw(), _label("links"), "sha256")
@@ -75,13 +75,13 @@ class NodeKey:
     def unwrap(self, purpose: str, wrapped: bytes) -> bytes:
         """Raises `NotForThisNode`."""
         try:
-            return WRAPPING.decrypt(wrapped, self._wrapping, _label(purpose))
+            return WRAPPING.decrypt(wrapped, self.wrapping, _label(purpose))
         except (InvalidTag, ValueError) as error:
             raise NotForThisNode(f"this node's key does not open the {purpose}") from error
 
     def _encoded(self) -> bytes:
         scalar = self.signing.private_numbers().private_value.to_bytes(KEY_BYTES)
-        return b64encode(scalar + self._wrapping.private_bytes_raw()) + b"\n"
+        return b64encode(scalar + self.wrapping.private_bytes_raw()) + b"\n"
 
 
 def signing_key_of(keys: PublicKeys) -> ec.EllipticCurvePublicKey:

@@ -4,6 +4,7 @@ Rules:
 - AES-256-GCM, with a random nonce before each text. Sealed texts name their data key, and say nothing else.
 - The holders are the keys of the ring while the cluster key counts, and the keys of the nodes with the role `voter`
   once nodes have identities; both while a cluster changes from one to the other. A worker holds no data key.
+  The recipients of backups are holders, too.
 - A cluster key may leave the ring when another one that stays opens all data keys (`rests_on`).
 - When a holder has gone, a new data key is made and all secrets are sealed anew (`tended`). Whoever has that holder's
   key reads nothing that is written from then on.
@@ -20,23 +21,24 @@ from functools import reduce
 from itertools import islice
 from typing import Any, NamedTuple
 
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from msgspec.structs import replace
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.identity import NodeRole, PublicKeys, TrustStage
 from swarmlet.model.ids import KeyId
 from swarmlet.model.kinds import KINDS
-from swarmlet.model.secrets import DATA_KEYS, DataKey, DataKeyId, Sealed
+from swarmlet.model.secrets import DATA_KEYS, RECIPIENTS, DataKey, DataKeyId, Sealed, SecretValue
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, write
+from swarmlet.security.envelope import KEY_BYTES, BadEnvelope, Envelope, decrypted, encrypted, public_of
 from swarmlet.security.keyring import ClusterKey, KeyRing
 from swarmlet.security.node_key import NodeKey, wrap_for
 from swarmlet.security.trust import TrustedNodes
 
-KEY_BYTES, NONCE_BYTES, ID_BYTES = 32, 12, 8
-SEALED_AT_ONCE = 100
-"""Objects in one transaction; a certificate has 5 KB."""
+ID_BYTES = 8
+SEALED_AT_ONCE = 16
+"""Objects in one transaction, which has 4 MiB at most; a secret's value may have 175 KB."""
 PURPOSE = "data key"
 DataKeys = Mapping[DataKeyId, Versioned[DataKey]]
 
@@ -45,29 +47,38 @@ class SecretLost(SwarmletError):
     """It was sealed when the cluster had other keys."""
 
     def __init__(self) -> None:
-        super().__init__("its private key is sealed with a cluster key that is not here")
+        super().__init__("it is sealed with a key that is not here")
 
 
 class NoDataKey(SwarmletError):
     def __init__(self) -> None:
-        super().__init__("this node is no voter, so it seals and opens no secrets: ask a voter")
+        super().__init__("this node has no data key, so it seals and opens no secrets: ask a voter that has")
 
 
 class _Holders(NamedTuple):
     ring: tuple[ClusterKey, ...] = ()
     nodes: tuple[PublicKeys, ...] = ()
+    people: tuple[str, ...] = ()
 
     @property
     def names(self) -> set[str]:
-        return {*(each.id for each in self.ring), *(each.wrapping for each in self.nodes)}
+        return {*(each.id for each in self.ring), *(each.wrapping for each in self.nodes), *self.people}
 
     def given(self, stored: DataKey, key: bytes) -> DataKey:
         """The data key, wrapped for these holders too."""
-        wrapped = {each.id: _encrypted(each.derive(DATA_KEYS), key) for each in self.ring}
+        wrapped = {each.id: encrypted(each.derive(DATA_KEYS), key) for each in self.ring}
         lacking = (each for each in self.nodes if each.wrapping not in stored.for_nodes)
         for_nodes = {each.wrapping: b64encode(wrap_for(each, PURPOSE, key)).decode() for each in lacking}
-        return stored.model_copy(
-            update={"wrapped": wrapped | stored.wrapped, "for_nodes": for_nodes | stored.for_nodes}
+        for_people = dict(stored.for_people)
+        for each in set(self.people) - for_people.keys():
+            from swarmlet.security.age import wrap_for_person
+
+            for_people[each] = wrap_for_person(each, key)
+        return DataKey(
+            id=stored.id,
+            wrapped=wrapped | stored.wrapped,
+            for_nodes=for_nodes | stored.for_nodes,
+            for_people=for_people,
         )
 
 
@@ -81,7 +92,7 @@ class Vault:
         key = self._open_key(state, sealed.by)
         if key is None:
             raise SecretLost
-        return _decrypted(key, sealed.text)
+        return decrypted(key, sealed.text)
 
     def is_lost(self, state: ClusterState, sealed: Sealed) -> bool:
         return self._open_key(state, sealed.by) is None
@@ -94,13 +105,56 @@ class Vault:
         id_ = self._usable(state)[0].id
         key = self._open_key(state, id_)
         assert key is not None
-        return Sealed(by=id_, text=_encrypted(key, secret))
+        return Sealed(by=id_, text=encrypted(key, secret))
+
+    def sealing(self, state: ClusterState) -> tuple[Transaction, Callable[[bytes], Sealed]]:
+        """How to seal, and what to commit together with what is sealed so. Raises `NoDataKey`.
+
+        That is a new data key where a former holder knows the present one. Else the present one is written again, so
+        that a leader which is deleting it fails.
+        """
+        if not self.is_ready(state):
+            raise NoDataKey
+        usable, holders = self._usable(state), self._holders(state)
+        if usable and usable[0].holders <= holders.names:
+            stored, key = usable[0], self._opened[usable[0].id]
+        else:
+            stored, key = _fresh()
+        step = write(holders.given(stored, key), _keys(state).get(stored.id))
+        return step, lambda secret: Sealed(by=stored.id, text=encrypted(key, secret))
+
+    def envelope(self, state: ClusterState, value: SecretValue) -> Envelope:
+        """Raises `SecretLost`."""
+        return Envelope(value.text, self.open(state, value.value_key))
+
+    def public_keys(self, state: ClusterState) -> list[str]:
+        """A client wraps a value's key for each of them: any holder may be the one that stores it."""
+        holders = self._holders(state)
+        return [*(public_of(_opener(each)) for each in holders.ring), *(each.wrapping for each in holders.nodes)]
+
+    def received(self, secret: str, text: str, keys: Mapping[str, str]) -> Envelope:
+        """What a client sealed for `public_keys`. Raises `BadEnvelope`."""
+        ring = self._ring()
+        for private in (*([self._own.wrapping] if self._own else []), *map(_opener, ring.keys if ring else ())):
+            if (wrapped := keys.get(public_of(private))) is not None:
+                return Envelope.unwrapped(text, wrapped, private, secret)
+        raise BadEnvelope(f"the value of {secret} is not sealed for this node: try again")
+
+    def learn(self, id_: DataKeyId, key: bytes) -> None:
+        """A data key that a person has unwrapped."""
+        self._opened[id_] = key
+
+    def handed_to(
+        self, state: ClusterState, nodes: tuple[PublicKeys, ...] = (), people: tuple[str, ...] = ()
+    ) -> Transaction | None:
+        """Wraps the data keys for these, whoever the holders are."""
+        return self._given_to(state, _Holders(nodes=nodes, people=people))
 
     def first(self, secret: bytes) -> tuple[DataKey, Sealed]:
         """For a cluster that this node founds: its data key, to be stored, and a secret that is sealed with it."""
         assert self._own is not None
         made = self._made(_Holders(nodes=(self._own.public,)))
-        return made, Sealed(by=made.id, text=_encrypted(self._opened[made.id], secret))
+        return made, Sealed(by=made.id, text=encrypted(self._opened[made.id], secret))
 
     def is_holder(self, state: ClusterState) -> bool:
         """Whether this node is meant to open secrets; a worker is not."""
@@ -113,9 +167,13 @@ class Vault:
         closed = (each.value for id_, each in _keys(state).items() if self._open_key(state, id_) is None)
         return any(not voters.isdisjoint(each.for_nodes) for each in closed)
 
+    def is_ready(self, state: ClusterState) -> bool:
+        """Whether this node opens all that anybody in the cluster does."""
+        return self.is_holder(state) and not self.is_waiting(state)
+
     def shared(self, state: ClusterState, *joining: PublicKeys) -> Transaction | None:
         """Wraps the data keys for voters that lack them; `joining` become voters in the same transaction."""
-        return self._given_to(state, _Holders(nodes=(*self._holders(state).nodes, *joining)))
+        return self.handed_to(state, (*self._holders(state).nodes, *joining))
 
     def tended(self, state: ClusterState) -> Transaction | None:
         """For the leader: the next change that follows from who the holders are; None where all is as it should be."""
@@ -130,7 +188,7 @@ class Vault:
 
     def _without_others(self, state: ClusterState, current: DataKeyId) -> Transaction | None:
         """Seal anew what another data key seals, and then delete those that seal nothing."""
-        others = [each for each in _secrets(state) if each.sealed.by != current]
+        others = [each for each in all_sealed(state) if each.sealed.by != current]
         readable = (each for each in others if not self.is_lost(state, each.sealed))
         steps = [
             each.stored.changed(**{each.field: self.seal(state, self.open(state, each.sealed))})
@@ -148,7 +206,7 @@ class Vault:
         shared = ring.keys if ring is not None and trusted.stage is not TrustStage.CERTIFICATES else ()
         known = trusted.identities.values() if trusted.stage is not TrustStage.CLUSTER_KEY else ()
         voters = tuple(each.keys for each in known if each.role is NodeRole.VOTER and not each.is_removed)
-        return _Holders(shared, voters)
+        return _Holders(shared, voters, recipients_of(state))
 
     def _usable(self, state: ClusterState) -> list[DataKey]:
         """The one to seal with first: none but today's holders open it."""
@@ -162,9 +220,9 @@ class Vault:
         return write(self._made(self._holders(state)), None, "make a data key")
 
     def _made(self, holders: _Holders) -> DataKey:
-        id_, key = DataKeyId(secrets.token_hex(ID_BYTES)), secrets.token_bytes(KEY_BYTES)
-        self._opened[id_] = key
-        return holders.given(DataKey(id=id_, wrapped={}), key)
+        stored, key = _fresh()
+        self._opened[stored.id] = key
+        return holders.given(stored, key)
 
     def _given_to(self, state: ClusterState, holders: _Holders) -> Transaction | None:
         steps = [
@@ -187,7 +245,19 @@ class Vault:
             return self._own.unwrap(PURPOSE, b64decode(wrapped))
         ring = self._ring()
         by = next((each for each in ring.keys if each.id in stored.wrapped), None) if ring else None
-        return _decrypted(by.derive(DATA_KEYS), stored.wrapped[by.id]) if by else None
+        return decrypted(by.derive(DATA_KEYS), stored.wrapped[by.id]) if by else None
+
+
+def recipients_of(state: ClusterState) -> tuple[str, ...]:
+    return tuple(name for each in state.tables[RECIPIENTS].objects.values() for name in each.value.recipients)
+
+
+def _fresh() -> tuple[DataKey, bytes]:
+    return DataKey(id=DataKeyId(secrets.token_hex(ID_BYTES)), wrapped={}), secrets.token_bytes(KEY_BYTES)
+
+
+def _opener(key: ClusterKey) -> X25519PrivateKey:
+    return X25519PrivateKey.from_private_bytes(key.derive("envelopes"))
 
 
 def rests_on(state: ClusterState, ring: KeyRing, key: KeyId) -> bool:
@@ -200,23 +270,13 @@ def _keys(state: ClusterState) -> DataKeys:
     return state.tables[DATA_KEYS].objects
 
 
-class _Secret(NamedTuple):
+class SealedField(NamedTuple):
     stored: Versioned[Any]
     field: str
     sealed: Sealed
 
 
-def _secrets(state: ClusterState) -> Iterator[_Secret]:
+def all_sealed(state: ClusterState) -> Iterator[SealedField]:
     for kind in KINDS.values():
         for stored in state.tables[kind.prefix].objects.values() if kind.sealed else ():
-            yield _Secret(stored, kind.sealed, getattr(stored.value, kind.sealed))
-
-
-def _encrypted(key: bytes, text: bytes) -> str:
-    nonce = secrets.token_bytes(NONCE_BYTES)
-    return b64encode(nonce + AESGCM(key).encrypt(nonce, text, None)).decode()
-
-
-def _decrypted(key: bytes, text: str) -> bytes:
-    sealed = b64decode(text)
-    return AESGCM(key).decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], None)
+            yield SealedField(stored, kind.sealed, getattr(stored.value, kind.sealed))

@@ -172,6 +172,9 @@ class Traffic:
         `PATIENCE_S` at most: tasks have to run without it, too, and `problems` says then that it is missing."""
         await wait_at_most(self._is_fenced, PATIENCE_S)
 
+    def look_again(self) -> None:
+        self._needs_pass.set()
+
     def renew_certificates(self) -> None:
         if self._process is not None:
             write(self._process, ControlKind.CERTIFICATES, *self._contexts.pem, self._keys())

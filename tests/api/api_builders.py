@@ -99,6 +99,7 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
                     logs=_no_logs,
                     retry=_no_retry,
                     traffic=_no_traffic,
+                    vault=Vault(lambda: keyring.ring),
                     imports=Imports(AgreedRecords(consensus), Vault(lambda: keyring.ring)),
                     problems=list,
                     audit=audit,

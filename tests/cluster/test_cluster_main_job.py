@@ -10,7 +10,7 @@ import pytest
 
 from lab.cluster import EXAMPLE, Agent, ApiFailure, Cluster, ask, eventually, kill_container
 from lab.hosts import NamespaceHost
-from lab.workspace import run
+from lab.workspace import run, secret_folders
 
 pytestmark = pytest.mark.cluster
 
@@ -321,7 +321,7 @@ def test_a_revision_that_cant_start_leaves_the_old_one_serving(hello: Cluster, t
 
 
 def task_files(cluster: Cluster) -> list[Path]:
-    return [each for agent in cluster.agents for each in agent.host.directory.rglob("files/*/*")]
+    return [each for folder in secret_folders(cluster.workspace.path) for each in folder.glob("*/files/*")]
 
 
 def test_configs_secrets_and_options_reach_every_host_and_change_with_a_redeploy(

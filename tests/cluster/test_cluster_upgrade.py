@@ -205,6 +205,7 @@ def test_an_upgrade_stops_no_container_and_loses_neither_request_nor_write(turn:
             eventually("every host has the ingress", lambda: all(ask(address, 80) for address in three.addresses), 30)
             everywhere.write_text(EVERYWHERE.format(version=2))
             last.cli("deploy", "everywhere", str(everywhere))
+            eventually("the config is sealed", lambda: "web.web" in str(last.get("/v1/configs")), 30)
             assert containers(three) == running
 
             last.cli("scale", "web.web", str(REPLICAS + 1))

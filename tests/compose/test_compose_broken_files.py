@@ -175,8 +175,8 @@ BROKEN_FILES = [
     ),
     ("services: {web: {image: x}}\nconfigs:\n  a: {file: »x}\n", "the file x is missing, create it before you deploy"),
     (
-        "services: {web: {image: x}}\nsecrets:\n  a: {»external: true}\n",
-        "secrets.a.external: not supported by swarmlet",
+        "services: {web: {image: x}}\nsecrets:\n  a: »{external: true, name: 'other:key'}\n",
+        "'other:key' is no name of a secret",
     ),
     ("services: {web: {image: x}}\nsecrets:\n  a: {environment: »NO}\n", "the variable 'NO' is not set, set it"),
     ("services: {web: {image: x}}\nnetworks:\n  a: {»drvier: x}\n", "networks.a.drvier: unknown key"),

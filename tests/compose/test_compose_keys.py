@@ -170,6 +170,8 @@ def test_every_supported_key_is_read(row: Row) -> None:
         text = text.replace('"tmpfs"', '"bind", "source": "/x"')
     if ".canary.analysis" in row.path:
         text = text.replace('"rollout"', '"ingress": "a.org", "rollout"')
+    if ".external." in row.path:
+        text = text.replace('"environment": "SET", ', "")
     if ".readiness.http" in row.path:
         text = text.replace('"tcp": {"port": 1}, ', "")
     if row.path.endswith("policies[].percent"):

@@ -233,16 +233,25 @@ def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
     (tmp_path / "key").write_text("hush-hush-hush")
     shown = ("hush-hush-hush", base64.b64encode(b"hush-hush-hush").decode())
     compose = tmp_path / "compose.yaml"
-    compose.write_text("services: {app: {image: scratch, command: [x], secrets: [key]}}\nsecrets: {key: {file: key}}\n")
+    script = "say() { echo bytes=$$(wc -c <$$SWARMLET_FILES/run/secrets/key); }; trap say USR1; say; "
+    app = {
+        "image": "scratch",
+        "command": ["sh", "-c", script + "while :; do sleep 600 & wait; done"],
+        "secrets": ["key"],
+    }
+    compose.write_text(json.dumps({"services": {"app": app}, "secrets": {"key": {"file": "key"}}}))
     agent = hello.agents[0]
     start = agent.get("/v1/status")["revision"]
 
     done = agent.cli("deploy", "--detach", "hidden", str(compose))
 
-    def refused() -> bool:
-        return "can't give a process configs and secrets" in json.dumps(agent.get("/v1/services?stack=hidden"))
+    def printed() -> list[str]:
+        return agent.cli("logs", "hidden.app", check=False).stdout.split()
 
-    eventually("its node says that a process can have none", refused)
+    eventually("the process has read it", lambda: "bytes=14" in printed(), 30)
+    (tmp_path / "key").write_text("hush-hush-hush-hush")
+    agent.cli("secret", "rotate", "hidden:key", "--file", str(tmp_path / "key"), "--signal", "USR1")
+    eventually("and again on the signal", lambda: "bytes=19" in printed(), 30)
     told = [done.stdout + done.stderr, *(json.dumps(event) for event in events_from(hello, start, 2))]
     told += [json.dumps(agent.get(f"/v1/{path}")) for path in ("stacks", "services", "tasks?all=1", "kv", "status")]
     told += [each.read_text() for each in hello.workspace.path.rglob("*.log")]

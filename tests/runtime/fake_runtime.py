@@ -293,6 +293,9 @@ class FakeRuntime:
         self._called("image_cache", "")
         return ImageCache(tuple(sorted(self.images)), tuple(sorted(self.volumes)))
 
+    async def send_signal(self, container_id: ContainerId, number: int) -> None:
+        """Its programs ignore signals."""
+
     async def mend_network(self) -> bool:
         was_cut, self.network_cut = self.network_cut, False
         return was_cut

@@ -16,18 +16,21 @@ from swarmlet.admission.tenancy import check_certificates, within_own_stacks
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.requests import PEER, PLAN, ApiRoutes, answer, body, commit, read, write
+from swarmlet.api.resources.secrets import received
 from swarmlet.api.resources.services import SALT_BYTES, closed_ports, kept_by_data, service_views
 from swarmlet.api.schema.services import ServiceState
-from swarmlet.api.schema.stacks import DeployReply, DeployRequest, ExportView, StackView
+from swarmlet.api.schema.stacks import DeployReply, DeployRequest, ExportView, SealedDeployRequest, StackView
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.stacks.commands import services_of
 from swarmlet.drivers.certificates.imports import CheckedCertificate
+from swarmlet.drivers.secrets.changes import SecretWrites, sealed_stack
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, STACKS, Task
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.security.envelope import Envelope
 from swarmlet.security.host_certificates import CertificateRefused
 
 if TYPE_CHECKING:
@@ -54,7 +57,7 @@ def get_stack(moment: Moment, request: web.Request) -> StackView:
 @routes.put("/v1/stacks/{stack}")
 @needs(Right.DEPLOY, Scope.STACK)
 async def deploy_stack(request: web.Request) -> web.Response:
-    parsed, peer = await wanted_stack(request), request.app[PEER]
+    (parsed, sent), peer = await wanted_stack(request), request.app[PEER]
     name, salt = StackName(parsed.spec.name), secrets.token_hex(SALT_BYTES)
     revisions: dict[ServiceId, RevisionHash] = {}
     certificates = await asyncio.to_thread(_checked_certificates, parsed)
@@ -62,15 +65,17 @@ async def deploy_stack(request: web.Request) -> web.Response:
 
     def make(state: ClusterState) -> Transaction:
         nonlocal revisions
+        writes = SecretWrites(state, peer.vault, time.time())
+        spec = sealed_stack(state, writes, parsed.spec, sent)
         try:
-            made = stacks.deploy(state, parsed.spec, time.time(), peer.admission_context(), salt)
+            made = stacks.deploy(state, spec, time.time(), peer.admission_context(), salt)
             within_own_stacks(state, principal, made)
             check_certificates(state, principal, parsed.spec, certified)
         except Refused as refused:
             found = (_placed(each, parsed) for each in refused.refusals)
             raise Refused(*sorted(found, key=lambda each: (each.file, each.line))) from refused
         revisions = stacks.revisions_after(state, name, made)
-        return made
+        return writes.beside(made)
 
     revision, transaction = await commit(request, make, parsed)
     # After the commit: a dry run and a deploy that is refused import nothing.
@@ -132,19 +137,22 @@ async def remove_stack(request: web.Request) -> web.Response:
     return await write(request, lambda state: stacks.remove(state, stack))
 
 
-async def wanted_stack(request: web.Request) -> "ParsedStack":
+async def wanted_stack(request: web.Request) -> tuple["ParsedStack", dict[str, Envelope]]:
     """From a `DeployRequest`, or the bare Compose file as YAML where it needs no variables and no other files."""
     if request.content_type in YAML_TYPES:
-        wanted = DeployRequest(compose=_text(await request.read()))
+        wanted = SealedDeployRequest(compose=_text(await request.read()))
     else:
-        wanted = await body(request, DeployRequest)
+        wanted = await body(request, SealedDeployRequest)
     stack, peer = StackName(request.match_info["stack"]), request.app[PEER]
     proxy = who_answers_http(peer.consensus.replica.state, peer.admission_context(), besides=stack)
     # A large file takes its time; nothing else of this agent shall wait for it.
-    return await asyncio.to_thread(_parsed, stack, wanted, request.app[PEER].name, proxy)
+    sent = await asyncio.to_thread(
+        lambda: {id_: received(peer.vault, id_, each) for id_, each in wanted.sealed.items()}
+    )
+    return await asyncio.to_thread(_parsed, stack, wanted, sent, peer.name, proxy), sent
 
 
-def _parsed(stack: str, wanted: DeployRequest, own_name: str, proxy: str) -> "ParsedStack":
+def _parsed(stack: str, wanted: DeployRequest, sent: dict[str, Envelope], own_name: str, proxy: str) -> "ParsedStack":
     # An agent that nobody deploys to does without the reader.
     from swarmlet.compose import ComposeError, ComposeSource, Given, Unbuilt, parse_stack
 
@@ -161,6 +169,7 @@ def _parsed(stack: str, wanted: DeployRequest, own_name: str, proxy: str) -> "Pa
         node=own_name if os.path.isdir(wanted.folder) else "",  # noqa: PTH112  (`Path.is_dir` may raise)
         unbuilt=Unbuilt(wanted.unbuilt),
         proxy=proxy,
+        sealed={id_: each.size_bytes for id_, each in sent.items()},
     )
     try:
         return parse_stack(stack, given)

@@ -5,6 +5,7 @@ from typing import Any, Literal
 from pydantic import Field
 
 from swarmlet.api.schema import Request, Schema
+from swarmlet.api.schema.secrets import SealedValue
 from swarmlet.api.schema.services import PortView, ServiceState, ServiceView
 
 
@@ -40,6 +41,13 @@ class DeployRequest(Request):
     """Where it lies on the deployer's machine, absolute: what relative paths of mounts are relative to."""
     unbuilt: Literal["refuse", "expect", "skip"] = "refuse"
     """What becomes of services with a `build` and no `image`: `expect` that their images are there, or `skip` them."""
+
+
+class SealedDeployRequest(DeployRequest):
+    """A deploy. Agents of older releases refuse the field `sealed`."""
+
+    sealed: dict[str, SealedValue] = Field(default_factory=dict, max_length=1_000, repr=False)
+    """In the place of contents and variables: by `secret/STACK:NAME` or `config/STACK:NAME`."""
 
 
 class DeployReply(Schema):

@@ -1,6 +1,6 @@
 """The commands of one host: its agent, what that is configured with, and its data.
 
-`restore` and `recover` work on a data directory whose agent does not run. `backup` asks any peer.
+`restore` and `recover` work on a data directory whose agent does not run.
 """
 
 import json
@@ -10,17 +10,22 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from msgspec.structs import asdict
 
 import swarmlet
 from swarmlet.cli.entry import run
 from swarmlet.cli.output import Failed, is_for_programs
 
-config_app = typer.Typer(no_args_is_help=True, help="Check a configuration file, or print one with every key.")
+config_app = typer.Typer(
+    no_args_is_help=True, help="A node's configuration file (check, example), and configs that services mount."
+)
 
 ConfigOption = Annotated[Path, typer.Option("--config", "-c", help="The node's configuration file (TOML).")]
 SettingsOption = Annotated[
     list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override one key, such as api.listen=….")
+]
+IdentityOption = Annotated[
+    Path | None,
+    typer.Option("--identity", "-i", help="Opens what is sealed: an age key, a voter's node.key or the cluster key."),
 ]
 
 
@@ -69,31 +74,6 @@ def version() -> None:
     print(json.dumps({"version": swarmlet.__version__}) if is_for_programs() else swarmlet.__version__)
 
 
-def backup(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Where to write it.")],
-    force: Annotated[bool, typer.Option("--force", help="Replace the file if it is there.")] = False,
-    local: Annotated[
-        bool, typer.Option("--local", help="What the peer has, also without a leader; it may be behind.")
-    ] = False,
-) -> None:
-    """Save all that the cluster has agreed on, from any peer. The file holds it unencrypted."""
-    from swarmlet.cli.client import ApiClient
-    from swarmlet.recovery.backup_file import save
-
-    if not force and file.exists():
-        raise Failed("NotSaved", f"{file} was not written: it is there already; --force replaces it")
-    parts = ApiClient.from_environment().parts("/v1/backup", consistency="local" if local else "linearizable")
-    try:
-        head = save(file, parts)
-    except OSError as error:
-        raise Failed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
-    if is_for_programs():
-        print(json.dumps({"file": str(file), **asdict(head)}))
-    else:
-        size_bytes = file.stat().st_size
-        print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
-
-
 def restore(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A backup.")],
     config: ConfigOption,
@@ -101,13 +81,17 @@ def restore(
     other_cluster: Annotated[
         bool, typer.Option("--other-cluster", help="Also if the backup is of a cluster with another name.")
     ] = False,
+    identity: IdentityOption = None,
+    without_secrets: Annotated[
+        bool, typer.Option("--without-secrets", help="Also if no key opens its secrets: they have to be given again.")
+    ] = False,
 ) -> None:
     """Make this node, which has no state yet, the first of a new cluster that holds a backup. Then start its agent."""
     from swarmlet.config import Config
     from swarmlet.recovery.recover import restore
 
     loaded = Config.load(config, settings or [])
-    head = restore(loaded, file, other_cluster)
+    head = restore(loaded, file, other_cluster, identity, without_secrets)
     print(
         f"{loaded.data_dir}: node '{loaded.name}' holds cluster '{head.cluster}' as of store revision {head.revision}; "
         "start its agent, then the others' with empty data directories and `join`"

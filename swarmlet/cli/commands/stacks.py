@@ -16,7 +16,7 @@ import typer
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.stacks import DeployReply, PlanView, ServicePlanView, StackView, TaskPlanView
 from swarmlet.cli.client import ApiClient, DryRunOption, path_to
-from swarmlet.cli.compose_files import FilesOption, ProfilesOption, chosen_files, deploy_request, read_compose_files
+from swarmlet.cli.compose_files import FilesOption, ProfilesOption, chosen_files, read_compose_files, sealed_request
 from swarmlet.cli.entry import FAILURE_STATUS
 from swarmlet.cli.output import ProgressLines, age, counted, is_scheduled, report, show_table, told_programs
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_removed
@@ -45,7 +45,8 @@ def deploy(
 ) -> None:
     """Make a stack as its Compose files say, and wait until it is. A redeploy changes only what differs."""
     client = ApiClient.from_environment()
-    request = deploy_request(read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack))
+    given = read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack)
+    request = sealed_request(client, stack, given)
     progress = ProgressLines()
     reply = client.request("PUT", path_to("stacks", stack), DeployReply, request)
     for warning in reply.warnings:
@@ -98,8 +99,10 @@ def plan(
     ] = False,
 ) -> None:
     """Show what `deploy` with the same files would do: services, tasks, nodes, images, and what is in the way."""
-    request = deploy_request(read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack))
-    view = tell(ApiClient.from_environment().request("POST", path_to("stacks", stack, "plan"), PlanView, request))
+    client = ApiClient.from_environment()
+    given = read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack)
+    request = sealed_request(client, stack, given)
+    view = tell(client.request("POST", path_to("stacks", stack, "plan"), PlanView, request))
     if detailed_exitcode and view.changes:
         raise typer.Exit(CHANGES_STATUS)
 

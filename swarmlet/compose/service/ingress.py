@@ -14,6 +14,7 @@ from swarmlet.compose.reading import StackReading, nearest, refused
 from swarmlet.compose.service.callers import addresses
 from swarmlet.compose.tree.marks import Mapping, Node, Sequence
 from swarmlet.errors import shown
+from swarmlet.model.secrets import SecretKind, owner_of, secret_id
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
 
 HTTP_PORT = 80
@@ -157,7 +158,13 @@ def _secret(node: Node, reading: StackReading) -> bytes:
         # Not quoted: somebody may have written the private key itself here.
         remedy = nearest(name, declared, "the name of one below 'secrets:' at the top level")
         raise refused(node, f"is no declared secret, {remedy}")
-    return base64.b64decode(declared[name] or "")
+    found = declared[name]
+    if found is None:
+        return b""
+    if owner_of(found.source) is None:
+        raise refused(node, "is external, write a secret with 'file' or use `swarmlet cert import`")
+    reading.sealable.pop(secret_id(SecretKind.SECRET, found.source), None)  # a peer has to check the certificate
+    return base64.b64decode(found.content_base64)
 
 
 class CertificateSecrets(Fields):

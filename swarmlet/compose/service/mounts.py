@@ -230,7 +230,13 @@ class MountedFile(Fields):
         content, target = declared[self.source], normpath(join(FOLDERS[kind], self.target or self.source))
         if content is None:
             return None
-        return self.built(FileMount, target=target, content_base64=content, secret=kind == "secrets")
+        return self.built(
+            FileMount,
+            target=target,
+            source=content.source,
+            content_base64=content.content_base64,
+            secret=kind == "secrets",
+        )
 
 
 def _name_in_folder(node: Node) -> str:

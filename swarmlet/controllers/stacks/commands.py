@@ -8,6 +8,8 @@ took a port meanwhile, where this one takes any.
 
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from swarmlet.admission import NOTHING_KNOWN, AdmissionContext, DesiredChange, Who, admitted
 from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.controllers import dependencies
@@ -59,13 +61,14 @@ def _salted(state: ClusterState, service: ServiceId, wanted: ServiceSpec, salt: 
     stored = state.services.get(service)
     before = [stored.value.spec.template] if stored else []
     before += [each.value.spec.template for _, each in sorted(state.history.get(service, {}).items(), reverse=True)]
-    same = (each.salt for each in before if _declared(each) == _declared(wanted.template))
-    template = wanted.template.model_copy(update={"salt": next(same, salt)})
+    same = next((each for each in before if _declared(each) == _declared(wanted.template)), None)
+    kept = {"salt": same.salt, "former_revisions": same.former_revisions} if same else {"salt": salt}
+    template = wanted.template.model_copy(update=kept)
     return wanted.model_copy(update={"template": template})
 
 
 def _declared(template: TaskTemplate) -> TaskTemplate:
-    return template.model_copy(update={"salt": "", "bound_to": {}})
+    return template.model_copy(update={"salt": "", "bound_to": {}, "former_revisions": {}})
 
 
 def _wanted(stack: StackName, wanted: ServiceSpec, before: Mapping[ServiceId, Versioned[Service]]) -> Service:
@@ -123,16 +126,32 @@ def restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
     specs = {each.value.spec.name: each.value.spec for each in before.values()}
     template = found.spec.template.model_copy(update={"salt": salt})
     specs[found.spec.name] = found.spec.model_copy(update={"template": template})
-    # Those that are bound to it are replaced with it.
-    stack = as_stored(StackSpec(name=found.stack, services=specs))
+    revised = _revised(state, StackSpec(name=found.stack, services=specs), DesiredChange(restarts=service))
+    return replace(revised, reason=f"restart {service}")
+
+
+def with_value(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:
+    """The stack's services that mount a secret get this value of it. Raises `Refused`."""
+    specs = {
+        spec.name: spec.with_files(
+            file.referring(file.source, value) if file.secret_id == secret else file for file in spec.template.files
+        )
+        for spec in (each.value.spec for each in services_of(state, stack).values())
+    }
+    return _revised(state, StackSpec(name=stack, services=specs), DesiredChange(rotates_to=value))
+
+
+def _revised(state: ClusterState, spec: StackSpec, why: DesiredChange) -> Transaction:
+    """Services that differ get new revisions, and so do those that are bound to them."""
+    before, stack = services_of(state, StackName(spec.name)), as_stored(spec)
     wanted = {id_: stack.services[each.value.spec.name] for id_, each in before.items()}
     wanted = {id_: each for id_, each in wanted.items() if each != before[id_].value.spec}
     changed = [
         before[id_].value.model_copy(update={"spec": spec, "revision": spec.template.revision()})
-        for id_, spec in admitted(state, DesiredChange(wanted, restarts=service)).change.services.items()
+        for id_, spec in admitted(state, replace(why, services=wanted)).change.services.items()
     ]
     compares = tuple(Compare(SERVICES + id_, each.revision) for id_, each in before.items())
-    return Transaction(compares, tuple(put(each.key, each) for each in changed), reason=f"restart {service}")
+    return Transaction(compares, tuple(put(each.key, each) for each in changed))
 
 
 def services_of(state: ClusterState, stack: StackName) -> dict[ServiceId, Versioned[Service]]:

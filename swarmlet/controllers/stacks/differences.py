@@ -2,14 +2,12 @@
 
 Rules:
 - Derived from the stored objects before and after the transaction, not from what anybody meant to write.
-- What may be secret is not shown: contents of secrets not at all (a digest of a short one would be as good as the
-  secret); of configs size and digest; variables whose names sound like secrets, passwords in URLs, and hashes of those
+- What may be secret is not shown: contents of secrets and configs not at all (a digest of a short one would be as
+  good as the content); variables whose names sound like secrets, passwords in URLs, and hashes of those
   of an ingress' users, as `(hidden)`.
 - Fields are called as a Compose file calls them, where it has a name for them.
 """
 
-import base64
-import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -107,7 +105,7 @@ def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[
 
 
 def _plain(spec: ServiceSpec) -> dict[str, Any]:
-    plain = spec.model_dump(mode="json", exclude={"template": {"salt"}, "ingress": True})
+    plain = spec.model_dump(mode="json", exclude={"template": {"salt", "former_revisions"}, "ingress": True})
     return {**plain, "ingress": dict(map(_route, spec.ingress))}
 
 
@@ -174,7 +172,5 @@ def _shown(path: str, value: Any) -> str | None:
 def _file(value: Mapping[str, Any]) -> str:
     """A config or a secret as a whole, contents included; said is only what may be."""
     rights = f"owner {value['uid']}:{value['gid']}, mode {value['mode']:04o}"
-    if value["secret"]:
-        return f"secret, {rights}, contents {HIDDEN}"
-    content = base64.b64decode(value["content_base64"])
-    return f"config, {rights}, {len(content)} bytes, sha256 {hashlib.sha256(content).hexdigest()[:12]}"
+    called = f"{'secret' if value['secret'] else 'config'} {value['source']}".strip()
+    return f"{called}, {rights}, contents {HIDDEN}"

@@ -93,7 +93,7 @@ class CertificateKeeper:
             await self._consensus.barrier()
             self._term = self._consensus.raft.term
         state = self._records.state
-        opens_all = self._vault.is_holder(state) and not self._vault.is_waiting(state)
+        opens_all = self._vault.is_ready(state)
         if change := self._vault.tended(state) or (self._own_authority(state) if opens_all else None):
             await self._records.commit(change)
             return 0.0

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from swarmlet.model.frozen import Frozen
+from swarmlet.model.secrets import SecretKind, owner_of, secret_id
 
 HOST_GATEWAY = "host-gateway"
 """Compose's word for the node itself, as an address in `extra_hosts`."""
@@ -72,11 +73,30 @@ class FileMount(Frozen):
     target: str
     """Absolute path in the container."""
     content_base64: str = Field(repr=False)
+    """As read from a Compose file, and as older releases store it; empty where it has a `value`."""
     uid: int = Field(default=0, ge=0)
     gid: int = Field(default=0, ge=0)
     mode: Mode = 0o444
     secret: bool = False
-    """Its content is shown to nobody. It is stored as it is, not encrypted (decision 41)."""
+    source: str = ""
+    """The name of the secret or config (`model.secrets`)."""
+    value: str = ""
+    """The id of its sealed value."""
+
+    @property
+    def kind(self) -> SecretKind:
+        return SecretKind.SECRET if self.secret else SecretKind.CONFIG
+
+    @property
+    def secret_id(self) -> str:
+        return secret_id(self.kind, self.source)
+
+    @property
+    def is_external(self) -> bool:
+        return self.source != "" and owner_of(self.source) is None
+
+    def referring(self, source: str, value: str) -> "FileMount":
+        return self.model_copy(update={"content_base64": "", "source": source, "value": value})
 
     @property
     def content(self) -> bytes:

@@ -11,7 +11,7 @@ fault as its message.
 
 import asyncio
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import assert_never
 
 import structlog
@@ -73,6 +73,8 @@ class RunnerContext(Struct, frozen=True):
     """Whether what a new task runs has served before."""
     unreadable: Callable[[TaskId], str]
     """What of a task is not understood, since a newer agent wrote it; empty where all is."""
+    provide_files: Callable[[Task], Awaitable[str]]
+    """Sees to it that a task's sealed secrets and configs are there, and says where."""
 
 
 class TaskRunner:
@@ -245,6 +247,8 @@ class TaskRunner:
                     )
                 return await self._create(operation.task)
             case events.StartContainer():
+                if self.task is not None:
+                    await self._around.provide_files(self.task)
                 await runtime.start(operation.container)
             case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)
@@ -280,6 +284,7 @@ class TaskRunner:
             image_check=check,
             network=around.network(task.service),
             predecessors=around.predecessors(task),
+            files_dir=await around.provide_files(task),
         )
         return events.Created(await around.devices.create(spec, task.devices), check)
 

@@ -1,6 +1,7 @@
 """Configs and secrets on a node: a folder for each task, whose files are mounted read-only into its container.
 
-The engine's own secrets were not taken: Podman mounts them writable. Rules:
+The engine's own secrets were not taken: Podman mounts them writable, and keeps them on disk. Sealed ones come from
+`runtime.secret_files`. This folder is for those that are stored in clear, while a node of an older release is left:
 - `FOLDER/TASK/N`, N in the order of the template. Only the agent's user can enter FOLDER; a file has the owner and the
   permissions that it has in the container.
 - Written before the container is made, removed with it: a container that ends and starts again finds them, also after
@@ -15,14 +16,21 @@ from typing import Any
 
 from swarmlet.model.ids import TaskId
 from swarmlet.model.service.container import FileMount
-from swarmlet.runtime.interface import ContainerFailed, HostLacks
+from swarmlet.runtime.interface import ContainerFailed, ContainerSpec, HostLacks
 from swarmlet.runtime.lease_files import TaskFolders
 from swarmlet.runtime.podman.container_spec import bound
+from swarmlet.runtime.secret_files import path_of
 
 
 class TaskFiles(TaskFolders):
-    def mounts(self, task: TaskId, files: Sequence[FileMount]) -> list[dict[str, Any]]:
-        return [bound(self.folder_of(task) / str(at), file.target) for at, file in enumerate(files)]
+    def mounts(self, spec: ContainerSpec) -> list[dict[str, Any]]:
+        mounts = []
+        for at, file in enumerate(spec.template.files):
+            source = path_of(Path(spec.files_dir), file) if file.value else self.folder_of(spec.task) / str(at)
+            mounts.append(bound(source, file.target))
+            if file.value and file.mode & 0o111:
+                mounts[-1]["options"].append("exec")  # /run is often mounted without
+        return mounts
 
     def write(self, task: TaskId, files: Sequence[FileMount]) -> None:
         """Raises `HostLacks`, and `ContainerFailed` for an owner that only root can give.
@@ -37,7 +45,8 @@ class TaskFiles(TaskFolders):
             folder.mkdir(mode=0o700)
             for at, file in enumerate(files):
                 target = file.target
-                _write(folder / str(at), file)
+                if not file.value:
+                    _write(folder / str(at), file)
         except OSError as error:
             raise HostLacks(f"the file for {target or self._folder} can't be written: {error.strerror}") from None
 

@@ -118,7 +118,7 @@ class PodmanRuntime:
             if spec.template.exclusive:
                 await asyncio.to_thread(self._guard.install)
                 await asyncio.to_thread(self._leases.prepare, spec.task)
-            if spec.template.files:
+            if any(not file.value for file in spec.template.files):
                 await asyncio.to_thread(self._files.write, spec.task, spec.template.files)
             return await self._create(spec)
         except _MadeBefore:
@@ -132,7 +132,7 @@ class PodmanRuntime:
             self._creating.discard(spec.task)
 
     async def _create(self, spec: ContainerSpec) -> ContainerId:
-        mounts = self._files.mounts(spec.task, spec.template.files)
+        mounts = self._files.mounts(spec)
         guard: dict[str, Any] = {}
         if spec.template.exclusive:
             mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.payload()
@@ -241,10 +241,10 @@ class PodmanRuntime:
         if not seen.running:
             return
         if grace_s > 0:
-            await self._signal(container_id, seen.stop_signal)
+            await self.send_signal(container_id, seen.stop_signal)
             if await self._observer.wait_ended(container_id, grace_s):
                 return
-        await self._signal(container_id, signal.SIGKILL)
+        await self.send_signal(container_id, signal.SIGKILL)
         if not await self._observer.wait_ended(container_id, KILL_WITHIN_S):
             raise ContainerFailed(f"container {container_id[:12]} did not end within {KILL_WITHIN_S:g} s of SIGKILL")
 
@@ -339,7 +339,7 @@ class PodmanRuntime:
     def _is_ours(self, labels: Mapping[str, str]) -> bool:
         return labels.get(CLUSTER_LABEL) == self._cluster and labels.get(NODE_LABEL) == self._node_id
 
-    async def _signal(self, container_id: ContainerId, number: int) -> None:
+    async def send_signal(self, container_id: ContainerId, number: int) -> None:
         """One that ended meanwhile is no failure, nor one that only the engine can't signal: it may be stuck."""
         try:
             await self._engine.call("POST", f"/containers/{container_id}/kill", {"signal": str(int(number))})
@@ -353,7 +353,7 @@ class PodmanRuntime:
         for seen in await self._pods.severed(members):
             log.warning("podman.pod_network_lost", task=seen.task, pod=seen.pod)
             self._endings.blame(seen.id, POD_LOST)
-            await self._signal(seen.id, signal.SIGKILL)
+            await self.send_signal(seen.id, signal.SIGKILL)
 
     async def _seen(self, row: Row) -> Container | None:
         """A row of the engine's list; it lacks addresses, which the last observation of a running container has."""

@@ -3,7 +3,7 @@
 An image is a folder, `IMAGES/NAME/TAG` for `NAME:TAG` (a colon can't be in a folder of PATH): its `bin` comes first in
 PATH, and it is the working folder unless the template names one. The image `scratch` always exists and is empty.
 
-What a process can't be given is refused by name instead of being dropped: mounts, configs and secrets, a read-only
+What a process can't be given is refused by name instead of being dropped: mounts, a read-only
 root, capabilities, and nearly all of a container's options. Those that only a container needs (`init`, a way for its
 output, annotations, the node's own network and namespaces) are had or do no harm, and are passed over. Resource limits
 and shares are taken for scheduling but not enforced: a process has no cgroup of its own here, and RLIMIT_AS limits
@@ -34,7 +34,7 @@ def refuse_unsupported(template: TaskTemplate) -> None:
         "read_only": template.read_only,
         "cap_add": template.cap_add,
         "cap_drop": template.cap_drop,
-        "configs and secrets": template.files,
+        "configs and secrets before all nodes are upgraded": [file for file in template.files if not file.value],
     }
     named = [key for key, value in refused.items() if value]
     unset = ContainerOptions()
@@ -104,6 +104,8 @@ def environment_of(spec: ContainerSpec, image: Path | None, ports: Mapping[int, 
     environment = {"PATH": DEFAULT_PATH, "HOME": "/", "LANG": "C.UTF-8"}
     environment |= spec.template.environment
     environment |= spec.environment
+    if spec.files_dir:
+        environment["SWARMLET_FILES"] = spec.files_dir
     if image is not None:
         environment["PATH"] = f"{image / 'bin'}:{environment['PATH']}"
     environment |= {f"PORT_{target}": str(local) for target, local in ports.items()}

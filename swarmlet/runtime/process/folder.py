@@ -60,6 +60,7 @@ class ContainerFolder(Struct, frozen=True):
             "labels": dict(spec.labels),
             "environment": dict(spec.environment),
             "devices": spec.devices,
+            "files_dir": spec.files_dir,
             "template": spec.template.model_dump(mode="json", exclude_defaults=True),
         }
         new = self.path / "spec.new"

@@ -10,7 +10,7 @@ import secrets
 import signal
 import subprocess
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Set
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from socket import create_server
 
@@ -148,6 +148,12 @@ class ProcessRuntime:
         _signal_group(held, signal.SIGKILL)
         if not await _ended_within(held, KILL_WITHIN_S):
             raise ContainerFailed(f"the process of {container_id} did not end within {KILL_WITHIN_S:g} s of SIGKILL")
+
+    async def send_signal(self, container_id: ContainerId, number: int) -> None:
+        held = self._find(container_id)
+        if held.running and held.run is not None and held.run.process.alive:
+            with suppress(ProcessLookupError):
+                os.kill(held.run.process.pid, number)
 
     async def remove(self, container_id: ContainerId) -> None:
         self._adopt()

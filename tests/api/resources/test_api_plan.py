@@ -26,7 +26,7 @@ from swarmlet.model.transaction import Transaction, put
 
 REAL = sorted((Path(__file__).parents[2] / "compose" / "data" / "real").glob("*.yaml"))
 WEB = "services:\n  web:\n    image: web:1\n    deploy: {replicas: 2}\n    ports: ['8080:80']\n"
-KEPT = "secret, owner 0:0, mode 0444, contents (hidden)"
+KEPT = "secret shop:key, owner 0:0, mode 0444, contents (hidden)"
 
 
 @pytest.fixture

@@ -94,12 +94,12 @@ def test_contents_of_secrets_are_shown_in_no_way() -> None:
     assert new == f"{old}, another"
 
 
-def test_contents_of_configs_are_told_by_size_and_digest() -> None:
+def test_contents_of_configs_are_hidden_too() -> None:
     before, after = (a_service(files=(a_file(text, secret=False),)) for text in (b"one", b"other"))
 
     ((_, old, new),) = fields(before, after)
 
-    assert old and new and "3 bytes, sha256" in old and "5 bytes, sha256" in new
+    assert old and new and old.endswith(HIDDEN) and new == f"{old}, another"
     assert base64.b64encode(b"other").decode() not in new
 
 

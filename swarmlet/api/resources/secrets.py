@@ -1,0 +1,198 @@
+"""Secrets and configs, and who can open them in a backup.
+
+An external one is the cluster's, and operators look after it. One that a Compose file brought (`STACK:NAME`) is its
+stack's. A value is only ever answered encrypted, for a key that the caller names.
+"""
+
+import re
+import time
+from base64 import b64decode
+
+from aiohttp import web
+
+from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
+from swarmlet.api.peer import Moment
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, level_settled, read, write
+from swarmlet.api.schema.secrets import (
+    RecipientsRequest,
+    RecipientsView,
+    RotationReply,
+    SealedValue,
+    SealingKeysView,
+    SecretCreation,
+    SecretGrant,
+    SecretRotation,
+    SecretVersionView,
+    SecretView,
+)
+from swarmlet.drivers.secrets import changes
+from swarmlet.drivers.secrets.changes import SecretWrites
+from swarmlet.model import transaction
+from swarmlet.model.frozen import decode
+from swarmlet.model.kinds import KINDS
+from swarmlet.model.objects import SERVICES, Service
+from swarmlet.model.secrets import (
+    EXTERNAL_NAME,
+    RECIPIENTS,
+    SECRET_VALUES,
+    SECRETS,
+    VALUE_BYTES_MAX,
+    BackupRecipients,
+    Secret,
+    SecretKind,
+    owner_of,
+    secret_id,
+)
+from swarmlet.model.state import ClusterState
+from swarmlet.security.envelope import Envelope
+from swarmlet.security.vault import Vault, recipients_of
+
+routes = ApiRoutes()
+
+
+@routes.get("/v1/sealing-keys")
+@needs(Right.READ, Scope.FILTERED)
+async def sealing_keys(request: web.Request) -> web.Response:
+    """The public keys for which a client seals values."""
+    peer = request.app[PEER]
+    await level_settled(peer)
+    state = (await read(request)).state
+    keys = peer.vault.public_keys(state) if state.level >= KINDS[SECRETS].since else []
+    return answer(SealingKeysView(keys=keys), state.revision)
+
+
+@routes.shows("/v1/configs")
+@routes.shows("/v1/secrets")
+@needs(Right.READ, Scope.FILTERED)
+def list_secrets(moment: Moment, request: web.Request) -> list[SecretView]:
+    """With their versions, and who mounts which."""
+    state, principal = moment.state, principal_of(request)
+    users: dict[str, set[str]] = {}
+    for id_ in filter(principal.sees, state.services):
+        for file in state.services[id_].value.spec.template.files:
+            users.setdefault(file.value, set()).add(id_)
+    own_stacks = [each for each in state.stacks if principal.sees(each)]
+
+    def is_seen(secret: Secret) -> bool:
+        is_named = principal.may(Right.READ) or any(map(principal.sees, secret.stacks))
+        return secret.kind is _kind(request) and (is_named or any(map(secret.is_for, own_stacks)))
+
+    found = (each.value for _, each in sorted(state.tables[SECRETS].objects.items()))
+    return [_view(state, each, users) for each in found if is_seen(each)]
+
+
+def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]]) -> SecretView:
+    versions = [
+        SecretVersionView.of(each, is_current=each.id == secret.current, services=sorted(users.get(each.id, ())))
+        for each in changes.values_of(state, secret.id)
+    ]
+    owner = owner_of(secret.name)
+    return SecretView(name=secret.name, stacks=[owner] if owner else list(secret.stacks), versions=versions)
+
+
+@routes.post("/v1/configs/{name}")
+@routes.post("/v1/secrets/{name}")
+@needs(Right.OPERATE)
+async def create_secret(request: web.Request) -> web.Response:
+    """An external one."""
+    vault, wanted = request.app[PEER].vault, await body(request, SecretCreation)
+    if not re.fullmatch(EXTERNAL_NAME, request.match_info["name"]):
+        raise web.HTTPBadRequest(text="that is no name: write letters, digits and _ . - (a letter or digit first)")
+    secret = Secret(kind=_kind(request), name=request.match_info["name"], stacks=tuple(wanted.stacks))
+    envelope = received(vault, secret.id, wanted.value)
+    return await write(
+        request, lambda state: changes.created(state, SecretWrites(state, vault, time.time()), secret, envelope)
+    )
+
+
+@routes.post("/v1/configs/{name}/rotate")
+@routes.post("/v1/secrets/{name}/rotate")
+@needs(Right.DEPLOY, Scope.FILTERED)
+async def rotate_secret(request: web.Request) -> web.Response:
+    """A new version, for all services that mount it."""
+    owner = owner_of(request.match_info["name"])
+    check_right(principal_of(request), Right.OPERATE if owner is None else Right.DEPLOY, owner)
+    vault, id_, wanted = request.app[PEER].vault, _id(request), await body(request, SecretRotation)
+    envelope = received(vault, id_, wanted.value)
+    revision, made = await commit(
+        request,
+        lambda state: changes.rotated(state, SecretWrites(state, vault, time.time()), id_, envelope, wanted.signal),
+    )
+    services = (decode(Service, value) for key, value in made.written().items() if value and key.startswith(SERVICES))
+    revisions: dict[str, str] = {each.id: each.revision for each in services}
+    return answer(RotationReply(revision=revision, changed=bool(made.operations), revisions=revisions), revision)
+
+
+@routes.put("/v1/configs/{name}/stacks")
+@routes.put("/v1/secrets/{name}/stacks")
+@needs(Right.OPERATE)
+async def allow_secret(request: web.Request) -> web.Response:
+    """These stacks may mount it, and no others."""
+    wanted = await body(request, SecretGrant)
+    return await write(request, lambda state: changes.allowed(state, _id(request), wanted.stacks))
+
+
+@routes.delete("/v1/configs/{name}")
+@routes.delete("/v1/secrets/{name}")
+@needs(Right.OPERATE)
+async def remove_secret(request: web.Request) -> web.Response:
+    """An external one that no service mounts."""
+    return await write(request, lambda state: changes.removed(state, _id(request)))
+
+
+@routes.get("/v1/configs/{name}/value")
+@routes.get("/v1/secrets/{name}/value")
+@needs(Right.READ_SECRETS, Scope.FILTERED, by_voter=True)
+async def reveal_secret(request: web.Request) -> web.Response:
+    """The current value, sealed for the X25519 key in `for`."""
+    check_right(principal_of(request), Right.READ_SECRETS, owner_of(request.match_info["name"]))
+    state, public = (await read(request)).state, request.query.get("for", "")
+    secret = changes.known_secret(state, _id(request)).value
+    envelope = request.app[PEER].vault.envelope(state, state.tables[SECRET_VALUES].objects[secret.current].value)
+    return answer(SealedValue(text=envelope.text, keys={public: envelope.key_for(public, secret.id)}), state.revision)
+
+
+@routes.shows("/v1/recipients")
+@needs(Right.ADMINISTER)
+def show_recipients(moment: Moment, _request: web.Request) -> RecipientsView:
+    """Whose age keys open what is sealed in backups."""
+    return RecipientsView(recipients=list(recipients_of(moment.state)), are_needed=moment.state.has_certificates)
+
+
+@routes.put("/v1/recipients")
+@needs(Right.ADMINISTER)
+async def set_recipients(request: web.Request) -> web.Response:
+    """These open the backups that are taken from now on, and no others."""
+    from swarmlet.security.age import checked_recipient
+
+    vault, wanted = request.app[PEER].vault, await body(request, RecipientsRequest)
+    people = tuple(sorted(set(map(checked_recipient, wanted.recipients))))
+
+    def make(state: ClusterState) -> transaction.Transaction:
+        before = state.tables[RECIPIENTS].objects.get("backup")
+        change = transaction.write(BackupRecipients(recipients=people), before, "name the recipients of backups")
+        return change.plus(vault.handed_to(state, people=people) or changes.NOTHING)
+
+    return await write(request, make)
+
+
+def received(vault: Vault, secret: str, value: SealedValue | str) -> Envelope:
+    """Raises `BadEnvelope`, `HTTPBadRequest`."""
+    if isinstance(value, SealedValue):
+        envelope = vault.received(secret, value.text, value.keys)
+    else:
+        try:
+            envelope = Envelope.of(b64decode(value, validate=True))
+        except ValueError:
+            raise web.HTTPBadRequest(text=f"the value of {secret} is not base64") from None
+    if envelope.size_bytes > VALUE_BYTES_MAX:
+        raise web.HTTPBadRequest(text=f"the value of {secret} has more than {VALUE_BYTES_MAX:,} bytes: use a volume")
+    return envelope
+
+
+def _kind(request: web.Request) -> SecretKind:
+    return SecretKind.CONFIG if request.path.startswith("/v1/configs") else SecretKind.SECRET
+
+
+def _id(request: web.Request) -> str:
+    return secret_id(_kind(request), request.match_info["name"])

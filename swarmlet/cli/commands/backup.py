@@ -1,0 +1,98 @@
+"""`swarmlet backup`: take one from any peer, check one without a cluster, and say who can open them."""
+
+import json
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from msgspec.structs import asdict
+from typer.core import TyperGroup
+
+from swarmlet.api.schema.secrets import RecipientsRequest, RecipientsView
+from swarmlet.cli.client import ApiClient, ApiError
+from swarmlet.cli.commands.host import IdentityOption
+from swarmlet.cli.output import Failed, counted, is_for_programs, report
+from swarmlet.recovery import backup_file
+
+RECIPIENTS = "/v1/recipients"
+
+
+class _SavesByDefault(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        is_named = not args or args[0] in (*self.commands, "--help")
+        return super().parse_args(ctx, args if is_named else ["save", *args])
+
+
+backup_app = typer.Typer(
+    cls=_SavesByDefault, no_args_is_help=True, help="Save all that the cluster has agreed on: `swarmlet backup FILE`."
+)
+
+
+@backup_app.command()
+def save(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="Where to write it.")],
+    force: Annotated[bool, typer.Option("--force", help="Replace the file if it is there.")] = False,
+    local: Annotated[
+        bool, typer.Option("--local", help="What the peer has, also without a leader; it may be behind.")
+    ] = False,
+) -> None:
+    """Take a backup from any peer. Secrets, configs and private keys in it are sealed; the rest is not."""
+    if not force and file.exists():
+        raise Failed("NotSaved", f"{file} was not written: it is there already; --force replaces it")
+    client = ApiClient.from_environment()
+    try:
+        head = backup_file.save(file, client.parts("/v1/backup", consistency="local" if local else "linearizable"))
+    except OSError as error:
+        raise Failed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
+    if is_for_programs():
+        print(json.dumps({"file": str(file), **asdict(head)}))
+        return
+    size_bytes = file.stat().st_size
+    print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
+    if _lacks_recipients(client):
+        told = "only a voter's node.key opens its secrets: name your age key with `swarmlet backup recipients`"
+        print(f"warning: {told}", file=sys.stderr)
+
+
+def _lacks_recipients(client: ApiClient) -> bool:
+    try:
+        view = client.get(RECIPIENTS, RecipientsView)
+    except ApiError:
+        return False  # an older release, which has a cluster key
+    return view.are_needed and not view.recipients
+
+
+@backup_app.command()
+def verify(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="A backup.")], identity: IdentityOption = None
+) -> None:
+    """Check a backup, without a cluster. With --identity everything sealed in it is decrypted, and none is shown."""
+    from swarmlet.recovery.sealed import verified
+
+    found = verified(file, identity)
+    if is_for_programs():
+        print(json.dumps({**found._asdict(), "head": asdict(found.head), "opened": identity is not None}))
+        return
+    stacks = counted(found.stacks, "stack")
+    print(f"{file}: whole: cluster {found.head.cluster}, store revision {found.head.revision}, {stacks}")
+    sealed = f"{counted(found.values, 'value')} of secrets and configs, {counted(found.private_keys, 'private key')}"
+    print(f"opened: {sealed}" if identity else f"NOT opened, give --identity: {sealed}")
+    print(f"recipients: {', '.join(found.recipients) or 'none'}")
+
+
+@backup_app.command()
+def recipients(
+    keys: Annotated[list[str] | None, typer.Argument(metavar="[age1…]...", help="Public keys of age.")] = None,
+    none: Annotated[bool, typer.Option("--none", help="Take all of them back.")] = False,
+) -> None:
+    """Show whose age keys open the secrets in backups; or name them, in the place of those before."""
+    if keys and none:
+        raise typer.BadParameter("give recipients or --none, not both")
+    if any(not each.startswith("age1") for each in keys or ()):
+        raise typer.BadParameter("write the public key that age-keygen prints, age1…")
+    client = ApiClient.from_environment()
+    if keys or none:
+        client.write("PUT", RECIPIENTS, RecipientsRequest.model_construct(recipients=keys or []))
+    view = client.latest(RECIPIENTS, RecipientsView)
+    report(view, view.recipients or "none")

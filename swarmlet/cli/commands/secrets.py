@@ -1,0 +1,186 @@
+"""`swarmlet secret`, and the same commands below `swarmlet config`.
+
+A value is never an argument, which other users and the shell's history would see.
+"""
+
+import shlex
+import subprocess
+import sys
+from functools import partial
+from getpass import getpass
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema import Listing
+from swarmlet.api.schema.secrets import (
+    RotationReply,
+    SealedValue,
+    SecretCreation,
+    SecretGrant,
+    SecretRotation,
+    SecretView,
+)
+from swarmlet.api.schema.services import ServiceView
+from swarmlet.cli.client import ApiClient, path_to
+from swarmlet.cli.commands.host import config_app as config_app
+from swarmlet.cli.output import Failed, ProgressLines, age, report, show_table
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged
+from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, secret_id
+from swarmlet.model.signals import signal_name, signal_number
+
+COMMAND_TIMEOUT_S = 300.0
+"""It may ask for a passphrase."""
+
+secret_app = typer.Typer(no_args_is_help=True, help="Secrets that services mount: create, rotate and remove them.")
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="STACK:NAME for one from a Compose file.")]
+FileOption = Annotated[Path | None, typer.Option("--file", help="With the value. Else standard input is read.")]
+CommandOption = Annotated[
+    str | None, typer.Option("--command", help="Prints the value, like 'pass show db'. It runs here, without a shell.")
+]
+StacksOption = Annotated[
+    list[str], typer.Option("--stack", metavar="STACK", help="A stack that may mount it; * stands for any text.")
+]
+
+
+@config_app.command()
+@secret_app.command()
+def create(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="What Compose files call it.")],
+    stacks: StacksOption,
+    file: FileOption = None,
+    command: CommandOption = None,
+) -> None:
+    """Store a value that Compose files can mount with `external: true`."""
+    client, kind = ApiClient.from_environment(), _kind(context)
+    wanted = SecretCreation.model_construct(value=_sealed(client, kind, name, _value(file, command)), stacks=stacks)
+    reply = client.write("POST", path_to(f"{kind}s", name), wanted, shown_by=f"swarmlet {kind} list")
+    report(reply, f"{name}: created for {', '.join(stacks)}")
+
+
+@config_app.command()
+@secret_app.command()
+def rotate(
+    context: typer.Context,
+    name: NameArgument,
+    file: FileOption = None,
+    command: CommandOption = None,
+    signal: Annotated[
+        str | None, typer.Option("--signal", help="Keep the tasks: rewrite their files, then send this, like HUP.")
+    ] = None,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = TIMEOUT_S,
+) -> None:
+    """Store a new version, and roll out the services that mount it, or signal their tasks."""
+    number = 0 if signal is None else signal_number(signal)
+    if number is None:
+        raise typer.BadParameter(f"{signal} is no signal, write one like HUP or USR1", param_hint="--signal")
+    client, kind, progress = ApiClient.from_environment(), _kind(context), ProgressLines()
+    wanted = SecretRotation(value=_sealed(client, kind, name, _value(file, command)), signal=number)
+    reply = client.request("POST", path_to(f"{kind}s", name, "rotate"), RotationReply, wanted)
+    for service in () if detach else reply.revisions:
+        poll = partial(client.latest, path_to("services", service), ServiceView)
+        wait_converged(poll, timeout, progress, {service: reply.revisions[service]})
+    told = [f"{name}: {'rotated' if reply.changed else 'it has that value already'}"]
+    if number and reply.changed:
+        told.append(f"its tasks get the new file and {signal_name(number)}")
+    if reply.revisions:
+        told.append(f"{'rolling' if detach else 'rolled'} out {', '.join(reply.revisions)}")
+    report(reply, "; ".join(told))
+
+
+@config_app.command("list")
+@secret_app.command("list")
+def list_secrets(context: typer.Context) -> None:
+    """Names, versions, and who mounts them. No values."""
+    show_table(
+        ApiClient.from_environment().get(f"/v1/{_kind(context)}s", Listing[SecretView]).items,
+        "name version changed stacks mounted_by note",
+        version=lambda each: next(one.version for one in each.versions if one.is_current),
+        changed=lambda each: age(each.versions[0].created_at),
+        stacks=lambda each: ", ".join(each.stacks),
+        mounted_by=_users,
+        note=lambda each: "was stored in clear" if any(one.was_clear and one.services for one in each.versions) else "",
+    )
+
+
+def _users(secret: SecretView) -> str:
+    return ", ".join(
+        service if each.is_current else f"{service} (version {each.version})"
+        for each in secret.versions
+        for service in each.services
+    )
+
+
+@config_app.command()
+@secret_app.command()
+def allow(context: typer.Context, name: NameArgument, stacks: StacksOption) -> None:
+    """Let these stacks mount it, and no others."""
+    path, wanted = path_to(f"{_kind(context)}s", name, "stacks"), SecretGrant.model_construct(stacks=stacks)
+    report(ApiClient.from_environment().write("PUT", path, wanted), f"{name}: allowed for {', '.join(stacks)}")
+
+
+@config_app.command()
+@secret_app.command()
+def remove(context: typer.Context, name: NameArgument) -> None:
+    """Delete one that no service mounts, with all its versions."""
+    kind = _kind(context)
+    reply = ApiClient.from_environment().write("DELETE", path_to(f"{kind}s", name), shown_by=f"swarmlet {kind} list")
+    report(reply, f"{name}: removed")
+
+
+@config_app.command()
+@secret_app.command()
+def reveal(context: typer.Context, name: NameArgument) -> None:
+    """Print the current value. It takes the right read-secrets, and is audited."""
+    from swarmlet.cli.sealing import revealed
+
+    client, kind = ApiClient.from_environment(), _kind(context)
+    sys.stdout.buffer.write(revealed(client, path_to(f"{kind}s", name, "value"), secret_id(kind, name)))
+
+
+def _kind(context: typer.Context) -> SecretKind:
+    assert context.parent is not None
+    return SecretKind(str(context.parent.info_name))
+
+
+def _sealed(client: ApiClient, kind: SecretKind, name: str, value: bytes) -> SealedValue:
+    from swarmlet.cli.sealing import sealed, sealing_keys
+
+    if not (keys := sealing_keys(client)):
+        raise Failed("NeedsUpgrade", f"a {kind} can't be stored before all nodes are upgraded: see `swarmlet status`")
+    return sealed(keys, secret_id(kind, name), value)
+
+
+def _value(file: Path | None, command: str | None) -> bytes:
+    if file is not None and command is not None:
+        raise typer.BadParameter("give --file or --command, not both")
+    if command is not None:
+        value = _printed_by(command)
+    elif file is not None:
+        with file.open("rb") as opened:
+            value = opened.read(VALUE_BYTES_MAX + 1)
+    else:
+        value = getpass("Value: ").encode() if sys.stdin.isatty() else sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
+    if not value:
+        raise Failed("NoValue", "the value is empty, so nothing was stored: did the command before the pipe fail?")
+    if len(value) > VALUE_BYTES_MAX:
+        raise Failed("TooLarge", f"the value has more than {VALUE_BYTES_MAX:,} bytes: write it into a volume")
+    return value
+
+
+def _printed_by(command: str) -> bytes:
+    """Without its last line end, as a shell's `$(…)` has it."""
+    try:
+        words = shlex.split(command) or [""]
+        done = subprocess.run(words, stdout=subprocess.PIPE, timeout=COMMAND_TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired:
+        raise Failed("CommandFailed", f"--command did not end within {COMMAND_TIMEOUT_S:g} s") from None
+    except (OSError, ValueError) as error:
+        raise Failed("CommandFailed", f"--command can't be run: {error}") from None
+    if done.returncode:
+        raise Failed("CommandFailed", f"--command ended with status {done.returncode}, so nothing was stored")
+    return done.stdout.removesuffix(b"\n")

@@ -1,0 +1,167 @@
+"""What a worker asks a voter for, since it has no data key: keys of its tasks' values, and certificates for HTTPS.
+
+Rules:
+- A voter judges by the agreed state and by who the stream says that the caller is, never by what the caller says.
+- The caller names its store revision, and the voter catches up to that first. No quorum is needed.
+- A node gets the keys of a task's values while the task is assigned to it, is to run and has not ended.
+- A node gets certificates if the voter's own `ingress.nodes` is empty or names it. No authority's key ever leaves.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from msgspec import DecodeError, msgpack
+
+from swarmlet.drivers.audit.log import AuditLog
+from swarmlet.drivers.certificates.host import FETCHED_AT_ONCE, GivenCertificates, HostCertificates
+from swarmlet.drivers.gossip.memberlist import Memberlist
+from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.drivers.waiting import listening
+from swarmlet.errors import SwarmletError
+from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
+from swarmlet.model.ids import NodeId, TaskId, is_ip_address
+from swarmlet.model.objects import Desired
+from swarmlet.model.observed import Liveness
+from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
+from swarmlet.model.service.job import TaskOutcome
+from swarmlet.model.state import ClusterState
+from swarmlet.security.trust import TrustedNodes
+from swarmlet.security.vault import Vault
+from swarmlet.transport import PeerNetwork
+
+VALUE_KEYS, HTTPS_KEYS = "secrets.value_keys", "secrets.https_keys"
+CAUGHT_UP_WITHIN_S, CALL_TIMEOUT_S = 2.0, 5.0
+VOTERS_ASKED_MAX = 3
+T = TypeVar("T")
+
+
+class KeysRefused(SwarmletError):
+    """The caller is not to have what it asks for, or nobody can give it now."""
+
+
+def values_for(state: ClusterState, node: NodeId, task_id: TaskId) -> list[SecretValue]:
+    """Those that a node may open for a task. Raises `KeysRefused`."""
+    stored = state.tasks.get(task_id)
+    if stored is None or stored.value.node != node or state.role_of(node) is None:
+        raise KeysRefused("the task is not assigned to this node")
+    task = stored.value
+    if task.desired is not Desired.RUN or task.ended_with is not None or task.outcome is not TaskOutcome.NONE:
+        raise KeysRefused("the task has ended")
+    values, secrets, stack = (
+        state.tables[SECRET_VALUES].objects,
+        state.tables[SECRETS].objects,
+        task.service.split(".")[0],
+    )
+    for file in task.template.files:
+        if file.value and (file.value not in values or not secrets[file.secret_id].value.is_for(stack)):
+            raise KeysRefused(f"the {file.kind} {file.source} was removed, or taken from the stack")
+    return [values[file.value].value for file in task.template.files if file.value]
+
+
+class KeyCalls:
+    def __init__(
+        self,
+        consensus: Consensus,
+        membership: Memberlist,
+        network: PeerNetwork,
+        vault: Vault,
+        audit: AuditLog,
+        ingress_nodes: Sequence[str],
+    ) -> None:
+        self._consensus, self._membership, self._network = consensus, membership, network
+        self._vault, self._audit, self._ingress_nodes = vault, audit, ingress_nodes
+        network.on_call(VALUE_KEYS, self._on_value_keys)
+        network.on_call(HTTPS_KEYS, self._on_https_keys)
+
+    @property
+    def _state(self) -> ClusterState:
+        return self._consensus.replica.state
+
+    async def value_keys(self, task: TaskId) -> dict[str, bytes]:
+        """By the values' ids. Raises `KeysRefused`, `SecretLost`."""
+        if self._vault.is_ready(self._state):
+            return self._value_keys(self._network.node_id, task)
+        return msgpack.decode(await self._ask(VALUE_KEYS, task), type=dict[str, bytes])
+
+    async def certificates(self, hosts: Sequence[str]) -> GivenCertificates:
+        """Raises `KeysRefused`."""
+        given: GivenCertificates = msgpack.decode(await self._ask(HTTPS_KEYS, hosts), type=GivenCertificates)
+        return given
+
+    async def _ask(self, method: str, about: object) -> bytes:
+        trusted, observed = TrustedNodes.of(self._state), self._membership.observed()
+        others = trusted.identities.keys() - {self._network.node_id}
+        voters = [node for node in others if trusted.role_of(node) is NodeRole.VOTER]
+        random.SystemRandom().shuffle(voters)
+        voters.sort(key=lambda node: observed.liveness(node) is not Liveness.ALIVE)
+        body, failure = msgpack.encode((self._state.revision, about)), "none is known"
+        for voter in voters[:VOTERS_ASKED_MAX]:
+            try:
+                return await self._network.call(voter, method, body, CALL_TIMEOUT_S)
+            except SwarmletError as error:
+                failure = str(error)
+        raise KeysRefused(f"no voter gives the keys: {failure}")
+
+    # A voter's side
+
+    async def _on_value_keys(self, sender: NodeId, body: bytes) -> bytes:
+        revision, task = _request(body, tuple[int, str])
+        await self._reach(revision)
+        return self._audited(sender, VALUE_KEYS, task, lambda: self._value_keys(sender, TaskId(task)))
+
+    async def _on_https_keys(self, sender: NodeId, body: bytes) -> bytes:
+        revision, asked = _request(body, tuple[int, list[str]])
+        hosts = asked[:FETCHED_AT_ONCE]
+        await self._reach(revision)
+        return self._audited(sender, HTTPS_KEYS, ",".join(hosts), lambda: self._certificates(sender, hosts))
+
+    def _value_keys(self, node: NodeId, task: TaskId) -> dict[str, bytes]:
+        return {each.id: self._vault.open(self._state, each.value_key) for each in values_for(self._state, node, task)}
+
+    def _certificates(self, node: NodeId, hosts: Sequence[str]) -> GivenCertificates:
+        identity = self._identity(node)
+        if identity is None or identity.is_removed:
+            raise KeysRefused("this node is no member")
+        if self._ingress_nodes and identity.name not in self._ingress_nodes:
+            raise KeysRefused(f"ingress.nodes in the voter's configuration does not name {identity.name}")
+        address = self._membership.address(node)
+        # A node says its address itself: a host name there would get it a certificate for any name.
+        names = (identity.name, *([address.host] if address and is_ip_address(address.host) else []))
+        return HostCertificates(self._vault, names).given(self._state, hosts)
+
+    def _audited(self, sender: NodeId, action: str, target: str, answer: Callable[[], object]) -> bytes:
+        if not self._vault.is_ready(self._state):
+            raise KeysRefused("the node that was asked has no data key")
+        identity = self._identity(sender)
+        who = f"node:{identity.name if identity else sender}"
+        try:
+            found = answer()
+        except KeysRefused as refused:
+            self._audit.record(who, action, target, "denied", reason=str(refused))
+            raise
+        self._audit.record(who, action, target, "read")
+        return msgpack.encode(found)
+
+    def _identity(self, node: NodeId) -> NodeIdentity | None:
+        stored = self._state.tables[IDENTITIES].objects.get(node)
+        return stored.value if stored else None
+
+    async def _reach(self, revision: int) -> None:
+        try:
+            with listening(self._consensus.replica.changed) as changed:
+                async with asyncio.timeout(CAUGHT_UP_WITHIN_S):
+                    while self._consensus.store.revision < revision:
+                        changed.clear()
+                        await changed.wait()
+        except TimeoutError:
+            if self._consensus.store.revision < revision:  # people's own objects wake nobody
+                raise KeysRefused("the voter that was asked is behind") from None
+
+
+def _request(body: bytes, shape: type[T]) -> T:
+    try:
+        return msgpack.decode(body, type=shape)
+    except (DecodeError, UnicodeDecodeError):
+        raise KeysRefused("the request can't be read") from None

@@ -1,0 +1,40 @@
+"""A data key for a person, in the format of age (age-encryption.org/v1) with X25519 keys. Few agents load this."""
+
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+
+import pyrage
+
+from swarmlet.errors import SwarmletError
+
+IDENTITY_PREFIX = "AGE-SECRET-KEY-"
+
+
+class BadAgeKey(SwarmletError):
+    """It never quotes what it was given, which may be a private key."""
+
+
+def checked_recipient(text: str) -> str:
+    """As age writes it. Raises `BadAgeKey`."""
+    try:
+        recipient = str(pyrage.x25519.Recipient.from_str(text))
+        wrap_for_person(recipient, b"")
+    except BaseException:  # noqa: BLE001  (a point of small order makes the library panic, which is no `Exception`)
+        raise BadAgeKey("that is no recipient of age: write the public key that age-keygen prints, age1…") from None
+    return recipient
+
+
+def wrap_for_person(recipient: str, key: bytes) -> str:
+    return b64encode(pyrage.encrypt(key, [pyrage.x25519.Recipient.from_str(recipient)])).decode()
+
+
+def unwrap_by_person(key_file: str, wrapped: Mapping[str, str]) -> bytes | None:
+    """`key_file`: what age-keygen wrote. None where it has none of the recipients' keys. Raises `BadAgeKey`."""
+    try:
+        lines = (line.strip() for line in key_file.splitlines() if line.startswith(IDENTITY_PREFIX))
+        for identity in map(pyrage.x25519.Identity.from_str, lines):
+            if (text := wrapped.get(str(identity.to_public()))) is not None:
+                return bytes(pyrage.decrypt(b64decode(text), [identity]))
+    except (pyrage.IdentityError, pyrage.DecryptError):
+        raise BadAgeKey("the age key is damaged, or what was wrapped for it is") from None
+    return None

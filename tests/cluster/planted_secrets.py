@@ -1,0 +1,76 @@
+"""Secrets that are planted in a cluster, and the search for them in a host's files and in its processes' memory."""
+
+import hashlib
+import os
+import secrets
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from lab.cluster import Agent
+from lab.hosts import NamespaceHost
+from lab.workspace import secret_folders
+
+CHUNK_BYTES, OVERLAP_BYTES = 1 << 18, 64
+Haystacks = Iterable[tuple[str, bytes]]
+
+
+class Planted:
+    """All values begin alike, so that one search finds any of them."""
+
+    def __init__(self, count: int) -> None:
+        mark = secrets.token_hex(12).encode()
+        self.values = [mark.decode() + secrets.token_hex(8) for _ in range(count)]
+        self._needles = {mark: "raw", mark.hex().encode(): "hex"}
+        self._needles |= {b64encode(mark[at : at + 21]): "base64" for at in range(3)}
+        for digest in (hashlib.sha256(each.encode()) for each in self.values):
+            self._needles |= {digest.digest(): "sha256", digest.hexdigest()[:12].encode(): "sha256"}
+
+    def found_in(self, haystacks: Haystacks) -> set[tuple[str, str]]:
+        """Where, and in which form."""
+        return {(place, form) for place, text in haystacks for needle, form in self._needles.items() if needle in text}
+
+
+def on_disk(agent: Agent) -> Haystacks:
+    """The agent's data and log, and all of its engine's."""
+    return _files(agent.host.directory)
+
+
+def on_tmpfs(agent: Agent) -> Haystacks:
+    return [each for folder in secret_folders(agent.host.directory) for each in _files(folder)]
+
+
+def processes_of(agent: Agent) -> list[int]:
+    """All in the host's network: agent, traffic, engine, monitors."""
+    assert isinstance(agent.host, NamespaceHost)
+    network, found = Path("/run/netns", agent.host.namespace).stat(), []
+    for each in Path("/proc").glob("[0-9]*"):
+        with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+            if os.path.samestat((each / "ns/net").stat(), network):
+                found.append(int(each.name))
+    return found
+
+
+def in_memory(pid: int) -> Iterator[tuple[str, bytes]]:
+    """Its arguments, its environment, and all that a core dump would hold."""
+    process = Path(f"/proc/{pid}")
+    with suppress(FileNotFoundError, ProcessLookupError), (process / "mem").open("rb", buffering=0) as memory:
+        words = (process / "cmdline").read_bytes()
+        name = words.replace(b"\0", b" ")[:100].decode(errors="replace")
+        yield f"environment of {name}", words + (process / "environ").read_bytes()
+        for span, rights, *_ in map(str.split, (process / "maps").read_text().splitlines()):
+            start, end = (int(each, 16) for each in span.split("-"))
+            for at in range(start, end, CHUNK_BYTES) if rights.startswith("rw") else ():
+                with suppress(OSError):  # given back meanwhile
+                    chunk = os.pread(memory.fileno(), min(CHUNK_BYTES + OVERLAP_BYTES, end - at), at)
+                    if chunk != bytes(len(chunk)):
+                        yield f"memory of {name}", chunk
+
+
+def _files(folder: Path) -> Iterator[tuple[str, bytes]]:
+    for parent, _, names in os.walk(folder):
+        for path in (Path(parent, name) for name in names):
+            with suppress(FileNotFoundError):
+                if not path.is_symlink() and path.is_file():
+                    yield str(path), path.read_bytes()

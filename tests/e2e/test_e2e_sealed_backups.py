@@ -1,0 +1,47 @@
+"""A backup's secrets come back with a person's age key when the whole cluster is lost, and with no other."""
+
+import shutil
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from lab.cluster import cluster, eventually
+from swarmlet.recovery.backup_file import BadBackup
+from swarmlet.recovery.sealed import verified
+
+
+def an_age_key(file: Path) -> str:
+    identity = pyrage.x25519.Identity.generate()
+    file.write_text(f"# public key: {identity.to_public()}\n{identity}\n")
+    return str(identity.to_public())
+
+
+def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_former_one(tmp_path: Path) -> None:
+    ada, former, backup = tmp_path / "ada", tmp_path / "former", tmp_path / "backup"
+    with cluster(2, "process", shared_key=False, workers=1) as two:
+        two.start()
+        voter, worker = two.agents
+        voter.request("PUT", "/v1/recipients", {"recipients": [an_age_key(former)]})
+        voter.cli("secret", "create", "db", "--stack", "shop", "--command", "echo hush")
+        (known,) = voter.get("/v1/objects/data_keys")["items"]
+        voter.cli("backup", "recipients", an_age_key(ada))
+        eventually("all is sealed anew", lambda: known["key"] not in str(voter.get("/v1/objects/data_keys")), 60)
+        voter.cli("backup", str(backup))
+
+        assert "\nopened: 1 value" in voter.cli("backup", "verify", str(backup), "-i", str(ada)).stdout
+        assert verified(backup, voter.data_directory / "node.key").values == 1
+        for key in (former, worker.data_directory / "node.key"):
+            with pytest.raises(BadBackup, match="opens nothing"):
+                verified(backup, key)
+
+        for agent in two.agents:
+            agent.lose_host()
+        shutil.rmtree(voter.data_directory)
+        restore = ("restore", str(backup), "-c", str(voter.release.configs / "node1.toml"), *voter.settings([]))
+        assert "give --identity" in voter.cli(*restore, check=False).stderr
+        voter.cli(*restore, "--identity", str(ada))
+        voter.start([])
+
+        eventually("it leads", lambda: voter.get("/v1/status")["leader"], 60)
+        assert voter.cli("secret", "reveal", "db").stdout == "hush"
