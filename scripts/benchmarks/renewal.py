@@ -1,0 +1,149 @@
+"""Whether anybody notices that certificates are renewed and the authority rotated: `scripts/bench renewal`, as root.
+
+The wall clocks of three voters and a worker run `--speed` times as fast, through three lives of a certificate; half way
+the authority is rotated. Meanwhile every node takes writes and requests, and relays connections that stay open. Each
+new one of these needs a TLS handshake with the certificates of that moment. `--speed 1000` takes 130 minutes.
+"""
+
+import http.client
+import socket
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+from benchmarks.report import Row, finish
+from benchmarks.three_hosts import control, never, options
+from lab.cluster import Agent, ApiFailure, Cluster, cluster
+from lab.tasks import a_service, deploy, echoing, program
+from lab.workspace import traffic_processes
+from soaking.machines import give_clock, set_clock
+from swarmlet.security.identity.authority import DAY_S, LIFE_S, RENEW_AFTER_S
+
+SPAN_S = 3 * LIFE_S
+WEB_PORT, ECHO_PORT = 8080, 7000
+TICK_S, PAUSE_S, PATIENCE_S = 0.05, 0.1, 30.0
+BARS_SPEED = 1000
+
+
+class FastTime:
+    def __init__(self, speed: int) -> None:
+        self._speed, self._began = speed, time.monotonic()
+
+    @property
+    def passed_s(self) -> float:
+        return min(SPAN_S, (time.monotonic() - self._began) * self._speed)
+
+    def drive(self, agents: list[Agent]) -> None:
+        while (ahead_s := int(self.passed_s)) < SPAN_S:
+            for agent in agents:
+                set_clock(agent, ahead_s)
+            time.sleep(TICK_S)
+
+    def repeat(self, act: Callable[[], object]) -> list[bool]:
+        """Until the end; whether it went well each time."""
+        outcomes = []
+        while self.passed_s < SPAN_S:
+            try:
+                act()
+                outcomes.append(True)
+            except (OSError, ApiFailure, http.client.HTTPException) as error:
+                print(f"  day {self.passed_s / DAY_S:.1f}: {error!r}", flush=True)
+                outcomes.append(False)
+            time.sleep(PAUSE_S)
+        return outcomes
+
+
+class HeldConnections:
+    """To one host's published port: one more every other day."""
+
+    def __init__(self, host: str, clock: FastTime) -> None:
+        self._host, self._clock = host, clock
+        self.open: list[socket.socket] = []
+
+    def use(self) -> None:
+        if len(self.open) <= self._clock.passed_s / (2 * DAY_S):
+            self.open.append(socket.create_connection((self._host, ECHO_PORT), PATIENCE_S))
+        for each in self.open:
+            try:
+                each.sendall(b"x")
+                if each.recv(1) != b"x":
+                    raise ConnectionError(f"{self._host} has closed a connection")
+            except OSError:
+                with closing(each):
+                    self.open.remove(each)
+                raise
+
+
+def calls_of(agent: Agent) -> Callable[[], None]:
+    """A worker's local root may not write; its read has to ask the leader all the same."""
+
+    def call() -> None:
+        if not is_worker:
+            agent.request("PUT", f"/v1/kv/{agent.name}", time.monotonic(), PATIENCE_S)
+        agent.request("GET", "/v1/stacks/bench?consistency=linearizable", timeout_s=PATIENCE_S)
+
+    is_worker = agent.name not in agent.get("/v1/status")["voters"]
+    return call
+
+
+def logged(made: Cluster, event: str) -> list[int]:
+    return [agent.log_file.read_text(errors="replace").count(event) for agent in made.agents]
+
+
+def measure(made: Cluster, speed: int, rate: int) -> list[Row]:
+    web = a_service("web", ports=[f"{WEB_PORT}:{WEB_PORT}"], volumes=[], deploy={"replicas": 2})
+    echo = a_service(*program("echo", ECHO_PORT), ports=[f"{ECHO_PORT}:{ECHO_PORT}"], deploy={"replicas": 1})
+    deploy(made, "bench", {"web": web, "echo": echo})
+    echoing(made, "bench.echo")
+    first, worker = made.agents[0], made.agents[-1]
+    (old_root,) = first.get("/v1/ca")["roots"]
+    liveness_changes = sum(logged(made, "node_liveness_changed"))
+
+    clock, seconds = FastTime(speed), SPAN_S / speed
+    held = [HeldConnections(host, clock) for host in made.addresses]
+    with made.under_load(rate, "--seconds", str(seconds + PATIENCE_S)) as load, ThreadPoolExecutor(16) as threads:
+        driving = threads.submit(clock.drive, made.agents)
+        calling = [threads.submit(clock.repeat, calls_of(agent)) for agent in made.agents]
+        holding = [threads.submit(clock.repeat, each.use) for each in held]
+        time.sleep(seconds / 2)
+        # The nodes get no more real time to change than the usual overlap of a day gives them at the bar's speed.
+        first.request("POST", "/v1/ca/rotate", {"overlap_s": min(RENEW_AFTER_S, DAY_S * speed / BARS_SPEED)})
+        driving.result()
+    calls, uses = ([one for each in done for one in each.result()] for done in (calling, holding))
+    print(*load["failures"], sep="\n")
+
+    is_retired = old_root["id"] not in {root["id"] for root in first.get("/v1/ca")["roots"]}
+    maps = [Path(f"/proc/{pid}/maps").read_text() for pid in traffic_processes(made.workspace.path)]
+    rows = [
+        never(f"failed calls of the API, of {len(calls)}", calls.count(False)),
+        never(f"failed requests, of {load['sent']}", load["failed"]),
+        never(f"dropped connections, of {sum(len(each.open) for each in held)}", uses.count(False)),
+        never("changes of a node's liveness", sum(logged(made, "node_liveness_changed")) - liveness_changes),
+        control("speed of the clocks", speed, BARS_SPEED, "×"),
+        control("renewals of each node", min(logged(made, "certificate_renewed")), SPAN_S / RENEW_AFTER_S - 2),
+        control("retired roots", is_retired, 1),
+        control("traffic processes with that clock", sum("/clock\n" in each for each in maps), len(made.agents)),
+    ]
+    worker.stop()  # what it has on its disk by now has to let it back in
+    worker.start(made.addresses[:3])
+    made.wait_formed()
+    return rows
+
+
+def main() -> int:
+    given = options("renewal", __doc__, has_modes=False, speed=60_000, rate=100)
+    with cluster(4, "podman", shared_key=False, workers=1) as made:
+        for agent in made.agents:
+            give_clock(agent)
+        made.start()
+        rows = measure(made, given.speed, given.rate)
+        if any(row.met is False for row in rows):
+            made.show_logs()
+        return finish("renewal", rows)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
