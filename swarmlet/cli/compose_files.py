@@ -116,11 +116,12 @@ def deploy_request(given: Given) -> DeployRequest:
 
 def sealed_request(client: "ApiClient", stack: str, given: Given) -> DeployRequest:
     """With the contents of its configs and secrets sealed, where the cluster takes them so."""
-    if not given.contents and not given.variables:
+    sealable = check_stack(stack, given).sealable if given.contents or given.variables else {}
+    if not sealable:
         return deploy_request(given)
     from swarmlet.cli.sealing import sealed_contents
 
-    rest, sealed = sealed_contents(client, stack, given)
+    rest, sealed = sealed_contents(client, stack, given, sealable)
     return SealedDeployRequest.of(deploy_request(rest), sealed=sealed) if sealed else deploy_request(given)
 
 

@@ -1,7 +1,7 @@
 """Seals values on the user's own machine, so that the peers which take and store them never see them."""
 
 from base64 import b64decode
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from http import HTTPStatus
 
@@ -28,10 +28,12 @@ def sealed(keys: Sequence[str], secret: str, value: bytes) -> SealedValue:
     return SealedValue(text=envelope.text, keys={each: envelope.key_for(each, secret) for each in keys})
 
 
-def sealed_contents(client: ApiClient, stack: str, given: Given) -> tuple[Given, dict[str, SealedValue]]:
+def sealed_contents(
+    client: ApiClient, stack: str, given: Given, sealable: Mapping[str, str]
+) -> tuple[Given, dict[str, SealedValue]]:
     """What a peer still needs in clear to read the stack, and the rest by the secrets' ids."""
-    values = {id_: b64decode(each) for id_, each in check_stack(stack, given).sealable.items()}
-    keys = sealing_keys(client) if values else []
+    values = {id_: b64decode(each) for id_, each in sealable.items()}
+    keys = sealing_keys(client)
     if not keys:
         return given, {}
     rest = replace(

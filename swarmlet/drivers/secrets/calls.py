@@ -20,14 +20,13 @@ from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import listening
 from swarmlet.errors import SwarmletError
-from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, TaskId, is_ip_address
 from swarmlet.model.objects import Desired
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
 from swarmlet.model.service.job import TaskOutcome
 from swarmlet.model.state import ClusterState
-from swarmlet.security.trust import TrustedNodes
 from swarmlet.security.vault import Vault
 from swarmlet.transport import PeerNetwork
 
@@ -91,9 +90,9 @@ class KeyCalls:
         return given
 
     async def _ask(self, method: str, about: object) -> bytes:
-        trusted, observed = TrustedNodes.of(self._state), self._membership.observed()
-        others = trusted.identities.keys() - {self._network.node_id}
-        voters = [node for node in others if trusted.role_of(node) is NodeRole.VOTER]
+        observed = self._membership.observed()
+        others = self._state.identities.keys() - {self._network.node_id}
+        voters = [node for node in others if self._state.role_of(node) is NodeRole.VOTER]
         random.SystemRandom().shuffle(voters)
         voters.sort(key=lambda node: observed.liveness(node) is not Liveness.ALIVE)
         body, failure = msgpack.encode((self._state.revision, about)), "none is known"
@@ -145,7 +144,7 @@ class KeyCalls:
         return msgpack.encode(found)
 
     def _identity(self, node: NodeId) -> NodeIdentity | None:
-        stored = self._state.tables[IDENTITIES].objects.get(node)
+        stored = self._state.identities.get(node)
         return stored.value if stored else None
 
     async def _reach(self, revision: int) -> None:

@@ -48,14 +48,17 @@ class SecretDelivery:
         """The folder of its files; empty where it has none. Raises `HostLacks`, `ContainerFailed`."""
         if not any(file.value for file in task.template.files):
             return ""
+        had = self._files.versions(task.id) or {}
         try:
-            if self._files.versions(task.id) is None:
-                written = self._write(task, await self._value_keys(task.id), {})
-                self._files.note(task.id, {each.id: each.version for each in written})
+            if not had or self._is_outdated(had):
+                written = self._write(task, await self._value_keys(task.id), had)
+                self._files.note(task.id, had | {each.id: each.version for each in written})
         except ContainerFailed:
             raise
         except (SwarmletError, OSError) as error:
-            raise HostLacks(f"its secrets and configs ({error})") from None
+            if not had:
+                raise HostLacks(f"its secrets and configs ({error})") from None
+            log.warning("task_starts_with_former_secrets", task=task.id, problem=str(error))
         return str(self._files.files_of(task.id))
 
     def observe(self, task: TaskId, status: TaskStatus | None) -> None:

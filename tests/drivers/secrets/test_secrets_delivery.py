@@ -151,3 +151,15 @@ async def test_nothing_is_written_to_a_disk(tmp_path: Path) -> None:
 
     with pytest.raises(HostLacks, match="is no tmpfs"):
         await World().agent(tmp_path / "node").provide(TASK)
+
+
+async def test_a_task_that_keeps_failing_starts_with_the_rotated_value_once_a_voter_gives_it(folder: Path) -> None:
+    world = World()
+    agent = world.agent(folder)
+    file = Path(await agent.provide(TASK), "run/secrets/db")
+    world.set(b"right", version=2, signal=1)
+
+    for has_voter, value in ((False, b"the first value"), (True, b"right")):
+        world.has_voter = has_voter
+        await agent.provide(TASK)
+        assert file.read_bytes() == value
