@@ -1,7 +1,7 @@
 """How quickly commands answer, and an agent after its start: `scripts/bench start`. One agent, alone.
 
 Whole processes are timed from outside, in turns. An agent is started with the state of a cluster of one, as after an
-upgrade or a reboot; its first start of all, which also makes a cluster, is a row without a bar.
+upgrade or a reboot; its first start of all is a row without a bar.
 """
 
 import argparse
@@ -29,6 +29,7 @@ def main() -> int:
     with cluster(1, "process") as made:
         (agent,) = made.agents
         agent.host.address = ADDRESS
+        agent.before_start()
         first = _start_s(made, agent)
         made.wait_formed()
         for _ in range(rounds):

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,11 +23,11 @@ from swarmlet.transport.errors import PeerUnavailable
 DAY_S = 86_400
 WITHIN_S = 60.0
 
+pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="clocks of their own need a C compiler")
+
 
 @pytest.fixture
 def four() -> Iterator[Cluster]:
-    if shutil.which("cc") is None:
-        pytest.skip("clocks of their own need a C compiler")
     with cluster(4, "process", workers=1) as made:
         for agent in made.agents:
             give_clock(agent)
@@ -81,6 +82,21 @@ def test_a_node_that_was_away_is_missed_and_catches_up_with_a_rotation(four: Clu
     eventually("it has caught up", lambda: certificates(away, "root") == [new] * 4, WITHIN_S)
     set_clock(away, (21 + 365) * DAY_S)
     told(away, "clock is 365 days ahead")
+
+
+def test_a_lone_node_gets_over_a_long_sleep_and_a_certificate_from_the_future() -> None:
+    """Swarm stops at both (moby/moby#24132, docker/for-linux#400)."""
+    with cluster(1, "process") as made:
+        (alone,) = made.agents
+        give_clock(alone)
+        go_to_day(made, 365)
+        made.start()
+        later = time.time() + 100 * DAY_S
+        eventually("it renews", lambda: certificates(alone, "ends_at")[0] > later, WITHIN_S)
+
+        go_to_day(made, 0)
+
+        eventually("it renews again", lambda: certificates(alone, "ends_at")[0] < later, WITHIN_S)
 
 
 def test_t1_14_ended_certificates_let_nobody_in_until_one_voter_is_recovered(four: Cluster) -> None:

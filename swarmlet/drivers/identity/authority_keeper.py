@@ -25,7 +25,7 @@ from swarmlet.model.releases.features import NeedsUpgrade
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, write
 from swarmlet.security.identity import joining
-from swarmlet.security.identity.authority import CROSS_SIGNED_MAX, read_node, verify_node
+from swarmlet.security.identity.authority import CROSS_SIGNED_MAX, LIFE_S, read_node, verify_node
 from swarmlet.security.identity.join_tokens import TokenTerms, find_token, new_token
 from swarmlet.security.identity.lifecycle import is_due, next_change, stage_of
 from swarmlet.security.identity.roots import AuthorityRefused, new_root, roots_of, signer_of, signing_root
@@ -147,6 +147,9 @@ class AuthorityKeeper:
             raise AuthorityRefused("that is the certificate of another node")
         in_use = CertificateInUse(node=sender, root=shown.root, ends_at=shown.ends_at)
         before = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
+        if before is not None and shown.ends_at < before.value.ends_at <= now + LIFE_S:
+            # The record never goes back, or a node could fill the log by showing two certificates in turn.
+            return signer_of(self._state, self._vault).sign_node(identity, now).encode()
         if before is None or before.value != in_use:
             await self._consensus.submit(write(in_use, before, f"node {identity.name} uses a new certificate"))
         return b""
