@@ -211,6 +211,8 @@ class NamespaceHost(Host):
         run(*self.enter(), "nft", "delete", "table", "inet", DROP_TABLE)
 
     def _make_namespace(self) -> None:
+        if Path("/run/netns", self.namespace).exists():  # once recorded, the clean-up would delete it
+            raise RuntimeError(f"the network namespace {self.namespace} belongs to another lab")
         self.workspace.record("netns", name=self.namespace)
         self.workspace.record("link", name=self.link)
         run("ip", "netns", "add", self.namespace)

@@ -344,7 +344,7 @@ def agent_refuses(tmp_path: Path, text: str) -> str:
         ('name = "a"\naddress = "127.0.0.9:8421"\njion = []', "jion"),
         ('name = "a"\naddress = "127.0.0.9:8421"\nbootstrap = "yes"', "bootstrap"),
         ('name = "a"\naddress = "203.0.113.9:8421"\nkey_file = "k"', "address"),
-        ('name = "a"\naddress = "10.1.2.3:8421"', "keygen"),
+        ('name = "a"\naddress = "0.0.0.0:18421"\nadvertise = "10.1.2.3"', "swarmlet init"),
         ('name = "a"\naddress = "127.0.0.9:8421"\nkey_file = "/no/such.key"', "key_file"),
     ],
     ids=["unknown key", "wrong type", "not this host's", "open without a key", "no such key file"],
