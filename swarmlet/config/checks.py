@@ -83,6 +83,9 @@ def load_secrets(config: Config) -> Secrets:
     made_here = config.data_dir / "cluster.key"
     if config.key_file is None and os.access(made_here, os.F_OK):
         _secret(config, "data_dir", load_ring, made_here)
+    for key, file in (("api.cert_file", config.api.cert_file), ("api.key_file", config.api.key_file)):
+        if file is not None and not os.access(file, os.R_OK):
+            raise config.error(key, "can't be read: name a file in PEM that the agent's user may read")
     return Secrets(
         _secret(config, "key_file", load_ring, None if _has_certificates(config) else config.key_file),
         _secret(config, "api.token_file", load_token, config.api.token_file),

@@ -238,3 +238,8 @@ def an_engine(path: Path, version: str) -> Iterator[None]:
         answering.start()
         yield
         answering.join(5)
+
+
+def test_a_missing_certificate_of_the_api_is_told_at_the_start() -> None:
+    with pytest.raises(ConfigError, match=r"api.cert_file .* can't be read"):
+        load_secrets(a_config('[api]\ncert_file = "none.crt"\nkey_file = "none.key"\n'))

@@ -183,6 +183,23 @@ async def test_t4_8_a_deployer_takes_nothing_of_other_stacks_unless_it_was_given
     assert (await api.deploy(token, "shop", f"command: [new], {service}", rest))[0] == 200
 
 
+@pytest.mark.parametrize(
+    ("service", "rest"),
+    [
+        (at("BANK.example", "/login"), ""),
+        (at("bank.example.", "/login"), ""),
+        ("expose: [80], labels: {traefik.http.routers.a.rule: 'Host(`BANK.example`) && PathPrefix(`/login`)'}", ""),
+        ("volumes: ['d:/d']", "volumes: {d: {name: shop_x/../bank_data}}"),
+        ("volumes_from: ['container:bank.web']", ""),
+        ("network_mode: 'container:bank.web'", ""),
+    ],
+)
+async def test_t4_8_another_spelling_does_not_help(api: GuardedApi, service: str, rest: str) -> None:
+    status, told = await api.deploy(await api.issue("deployer", "shop"), "shop", service, rest)
+
+    assert status in (403, 422), told
+
+
 async def test_t4_8_a_rollback_does_not_bring_back_what_was_taken_away(api: GuardedApi) -> None:
     await api.deploy(TOKEN, "shop", "volumes: ['d:/d']", "volumes: {d: {name: bank_data}}")
     old = api.peer.consensus.replica.state.services["shop.web"].value
