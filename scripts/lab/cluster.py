@@ -204,6 +204,8 @@ class Cluster:
         self.runtime = runtime
         shared_key = shared_key or release.configs != PRESENT.configs  # earlier releases know nothing else
         key = base64.b64encode(secrets.token_bytes(32)).decode() + "\n" if shared_key else ""
+        self.policy_level = "privileged" if runtime == "podman" and release is PRESENT else None
+        """Set once the cluster has formed: the lab's containers mount their hosts' programs. None keeps the default."""
         self.hosts = make_hosts(workspace, count, runtime, images)
         self.token = secrets.token_hex(16)
         """Of the API of all agents, for requests over TCP."""
@@ -259,6 +261,11 @@ class Cluster:
         except NotInTime:
             self.show_logs()
             raise
+        if self.policy_level is not None:
+            wanted, self.policy_level = {"level": self.policy_level}, None
+            eventually(
+                "the policy is set", lambda: self.alive()[0].request("PATCH", "/v1/policies/_cluster", wanted), 30
+            )
 
     def alive(self) -> list[Agent]:
         return [agent for agent in self.agents if agent.process is not None and agent.process.poll() is None]

@@ -148,6 +148,7 @@ def main() -> int:
     kept = False
     try:
         cluster = Cluster(workspace, 3, options.runtime)
+        cluster.policy_level = None
         show_the_main_job(cluster)
         if options.keep:
             kept = True

@@ -114,6 +114,8 @@ class NamespaceHost(Host):
         self.socket = self.directory / "podman.sock"
         self._service: subprocess.Popen[bytes] | None = None
         self._mounts: subprocess.Popen[bytes] | None = None
+        self.engine_environment: dict[str, str] = {}
+        """What Podman's service gets at its next start."""
         self._make_namespace()
         self.workspace.record("podman", remote=self.podman())
         self._boot()
@@ -248,7 +250,7 @@ class NamespaceHost(Host):
         self._service = self.start(
             ["nsenter", "--mount", f"--target={self._mounts.pid}", *podman.split()],
             "podman.log",
-            env={**os.environ, "CONTAINERS_CONF": str(conf)},
+            env={**os.environ, "CONTAINERS_CONF": str(conf), **self.engine_environment},
             engine=True,
         )
         self._wait_for(self.socket, self._service, "podman.log")

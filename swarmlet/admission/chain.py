@@ -2,9 +2,11 @@
 
 A rule is a small named function: from what it reviews to refusals, which say why in one line. It judges what the change
 brings, never what is so already: nobody is kept from scaling by an old fault. What was admitted holds as long as what
-was read stays as it was, so `admitted` gives the comparisons to write it with.
+was read stays as it was, so `admitted` gives the comparisons to write it with. Policies are stricter: they judge
+the whole of a service that changes or grows.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -12,6 +14,7 @@ from msgspec.structs import replace
 
 from swarmlet.admission import ingress, nodes, ports, secrets, services
 from swarmlet.admission.change import NOTHING_KNOWN, AdmissionContext, DesiredChange, Review, Who
+from swarmlet.admission.policies.enforcement import policies_allow_it, policy_keys
 from swarmlet.admission.refusals import AdmissionRefusal, Refused
 from swarmlet.model.objects import NODES, SERVICES, STACKS, PortsTaken
 from swarmlet.model.state import ClusterState
@@ -34,7 +37,7 @@ RULES: tuple[Rule, ...] = (
     nodes.only_the_gone_are_forgotten,
     services.runs_have_their_turn,
 )
-POLICIES: tuple[Rule, ...] = ()
+POLICIES: tuple[Rule, ...] = (policies_allow_it,)
 """What is possible and yet not allowed here. They are asked about changes that break no rule."""
 
 
@@ -47,15 +50,23 @@ class Admitted(NamedTuple):
 
 
 def admitted(
-    state: ClusterState, change: DesiredChange, who: Who = Who.PERSON, context: AdmissionContext = NOTHING_KNOWN
+    state: ClusterState,
+    change: DesiredChange,
+    who: Who = Who.PERSON,
+    context: AdmissionContext = NOTHING_KNOWN,
+    now: float = math.inf,
 ) -> Admitted:
-    """The change as it may be made, with what it leaves open filled in. Raises `Refused`."""
-    review = Review(state, change, who, context)
+    """The change as it may be made, with what it leaves open filled in. Raises `Refused`.
+
+    `now`: wall time. Without it no exception from a policy counts.
+    """
+    review = Review(state, change, who, context, now)
     review = replace(review, change=ports.with_numbers(review))
     for judges in (RULES, POLICIES):
         if refusals := [refusal for rule in judges for refusal in rule(review)]:
             raise Refused(*refusals)
     compares, operations = _of_others(review)
+    compares += tuple(Compare(key, state.revision_of(key)) for key in sorted(policy_keys(review)))
     return Admitted(review.change, (*_read(state, review.change), *compares), operations)
 
 

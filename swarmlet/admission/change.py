@@ -74,6 +74,8 @@ class AdmissionContext(Struct, frozen=True):
     """Where nodes answer for services that have an ingress."""
     behind: Sequence[str] = ()
     """The names of those that are to be upgraded before all that is new can be used."""
+    unverified: Mapping[str, str] = field(default_factory=dict)
+    """By image: why its signature could not be verified."""
 
     @classmethod
     def of(
@@ -104,3 +106,4 @@ class Review(Struct, frozen=True):
     change: DesiredChange
     who: Who
     context: AdmissionContext
+    now: float

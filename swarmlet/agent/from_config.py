@@ -83,7 +83,9 @@ def open_runtime(config: Config, state_dir: Path, node_id: NodeId) -> Runtime:
     if wanted.kind == "podman":
         from swarmlet.runtime.podman.runtime import PodmanRuntime
 
-        return PodmanRuntime(wanted.podman_socket, config.cluster, node_id, state_dir, wanted.workers)
+        return PodmanRuntime(
+            wanted.podman_socket, config.cluster, node_id, state_dir, wanted.workers, wanted.containers_dir
+        )
     from swarmlet.runtime.process.runtime import ProcessRuntime
 
     if os.geteuid() == 0:

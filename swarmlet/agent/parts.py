@@ -50,6 +50,7 @@ from swarmlet.drivers.identity.catch_up import TrustCatchUp
 from swarmlet.drivers.identity.trust_store import TrustStore
 from swarmlet.drivers.keyring import Keyring, KeyRotation
 from swarmlet.drivers.leadership import Leadership
+from swarmlet.drivers.policy_rules import keep_rules_compiled
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.log_positions import LogPositionCalls
 from swarmlet.drivers.raft.state_guard import StateGuard
@@ -247,6 +248,7 @@ class Agent:
             self.deaths.run(),
             self.hosts.run(),
             self.leadership.run(),
+            keep_rules_compiled(self.consensus),
             self.state_guard.run(),
             self.state_refresh.run(),
             *self.node.loops(self.traffic),

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 PEER = web.AppKey("peer", Peer)
 PLAN = ROOT + "stacks/{stack}/plan"
 """The dry run of a deploy."""
-COMMITTED = tuple(ROOT + each for each in ("stacks/", "services/", "nodes/", "jobs/", "runs/", "voters"))
+COMMITTED = tuple(ROOT + each for each in ("stacks/", "services/", "nodes/", "jobs/", "runs/", "voters", "policies/"))
 """What lies below these is written by `commit`."""
 CONFLICT_ATTEMPTS_MAX = 5
 """How often a write is made anew when somebody else wrote in between, before the user is told."""

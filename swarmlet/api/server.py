@@ -40,6 +40,7 @@ from swarmlet.api.resources import (
     networks,
     nodes,
     oidc,
+    policies,
     secrets,
     services,
     stacks,
@@ -60,6 +61,7 @@ RESOURCES = (
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
     access,
     secrets,
+    policies,
 )  # fmt: skip
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BODY_BYTES_MAX = 4 * 1024 * 1024

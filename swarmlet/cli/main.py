@@ -25,7 +25,7 @@ PANELS = {
     "What runs": (
         "stacks.deploy", "stacks.plan", "compose.compose_app", "stacks.remove", "services.scale", "services.restart",
         "services.retry", "services.rollout_app", "services.history", "services.rollback", "jobs.job_app",
-        "compose.export_app", "secrets.secret_app",
+        "compose.export_app", "secrets.secret_app", "policies.policy_app",
     ),
     "How it is": (
         "status.status", "services.services", "services.tasks", "logs.logs", "explain.inspect", "explain.explain",

@@ -79,8 +79,10 @@ class BadWord(SwarmletError):
 
 
 def duration_s(word: str) -> float:
-    """A number alone is seconds."""
+    """A number alone is seconds. Unlike in Compose files there are days, too."""
     try:
+        if re.fullmatch(r"[0-9]{1,4}d", word):
+            return parse_duration(f"{int(word[:-1]) * 24}h")
         return parse_duration(f"{word}s" if word[-1:].isdecimal() else word)
     except BadQuantity as error:
         raise BadWord(word, "a duration like 90s, 5m or 1h") from error

@@ -82,6 +82,9 @@ class ParsedStack:
         name, _, item = key.partition(".")
         ports = (each.node for each in found.ports if item == str(each.port.published or each.port.target))
         node = next(ports, None) if name == "ports" else None
+        if name == "volumes":
+            mounts = reversed((*found.keys.volumes, *found.keys.tmpfs))
+            node = next((each.node for each in mounts if each.mount.target == item), None)
         if name == "x-swarmlet" and item in found.keys.ours.keys:
             node = found.keys.ours.node_of(item)
         return (node or (found.keys.node_of(name) if name else None) or found.keys.node).place

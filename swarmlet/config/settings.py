@@ -77,6 +77,9 @@ class RuntimeSettings(ConfigSection):
     and as the agent's own user where a service names none."""
     podman_socket: values.PodmanSocket = "unix:///run/podman/podman.sock"
     """The socket of Podman's service. Without root it is usually unix:///run/user/UID/podman/podman.sock."""
+    containers_dir: values.FilePath | None = Field(default=None, examples=["/etc/containers"])
+    """Where Podman's service reads `policy.json`; the agent adds to it while a signed image is verified. Not given:
+    /etc/containers for root, else ~/.config/containers."""
     images_dir: values.FilePath = Field(default=DERIVED, examples=["/var/lib/swarmlet/images"])
     """For processes: each image is a directory in here, with its programs in `bin/`. Not given: `images` in the data
     directory."""

@@ -23,6 +23,7 @@ from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAcco
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, Trust
 from swarmlet.model.oidc import OIDC, OidcProvider
+from swarmlet.model.policy import POLICIES, POLICIES_SINCE, SecurityPolicy
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
 from swarmlet.model.releases.versions import LEVEL_OF_THE_SILENT
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, Rollout
@@ -136,6 +137,7 @@ KINDS: Mapping[str, Kind] = {
         Kind(ROLLOUTS, Rollout, owners=(OF_SERVICE,)),
         Kind(HISTORY, Revision, (Index("service", by="number"),), (OF_SERVICE,), OF_SPEC),
         Kind(AUTOSCALING, Autoscaling, owners=(OF_AUTOSCALED,)),
+        Kind(POLICIES, SecurityPolicy, since=POLICIES_SINCE),
         Kind(JOBS, Job, owners=(OF_JOB,)),
         Kind(JOB_RUNS, JobRun, owners=(OF_JOB,)),
         # A restored backup must not revive what was revoked since.

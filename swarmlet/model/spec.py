@@ -276,6 +276,8 @@ class TaskTemplate(Frozen):
     """All that a node needs to run one task."""
 
     image: str = Field(min_length=1)
+    signed_by: str = ""
+    """The public key whose signature of the image was verified at admission; each host verifies it again."""
     entrypoint: tuple[str, ...] | None = None
     """None keeps the image's own; an empty tuple clears it."""
     command: tuple[str, ...] | None = None

@@ -29,8 +29,8 @@ REMEMBERED_MAX = 1_000
 
 log = structlog.get_logger()
 
-_Wanted = tuple[str, PullPolicy, RevisionHash | None]
-"""And by which revision, where no other one's answer will do."""
+_Wanted = tuple[str, PullPolicy, RevisionHash | None, str]
+"""And by which revision, where no other one's answer will do; and the key that must have signed it, if any."""
 
 
 class SharedListing(Struct, frozen=True):
@@ -93,19 +93,22 @@ class Images:
         policy: PullPolicy = PullPolicy.MISSING,
         digest: str = "",
         revision: RevisionHash | None = None,
+        signed_by: str = "",
     ) -> Had:
         """Return when the image is here, as the policy wants it. Raises the runtime's errors and `TimeoutError`.
 
         `digest`: of the one that it has to be. Registries clean up: where that is gone, what the name says now will do.
         Where it only can't be had at the moment, another one won't: this node may have an old one by the same name.
+        A signed image has its digest in its name, and no other one ever takes its place.
         """
         exactly = pinned(image, digest)
         if exactly != image:
             try:
-                return Had(exactly, await self._ensure((exactly, policy, None)))
+                return Had(exactly, await self._ensure((exactly, policy, None, signed_by)))
             except ImageUnknown as gone:
                 log.warning("pinned_image_gone", image=exactly, reason=gone.message)
-        return Had(image, await self._ensure((image, policy, revision if policy is PullPolicy.ALWAYS else None)))
+        asker = revision if policy is PullPolicy.ALWAYS else None
+        return Had(image, await self._ensure((image, policy, asker, signed_by)))
 
     async def _ensure(self, wanted: _Wanted) -> str:
         had_at, digest = self._had_at.get(wanted, (-math.inf, ""))
@@ -129,9 +132,13 @@ class Images:
         await asyncio.gather(*fetches, return_exceptions=True)
 
     async def _fetch(self, wanted: _Wanted) -> str:
-        image, policy, _ = wanted
+        image, policy, _, signed_by = wanted
         async with asyncio.timeout(self._timeout_s):
-            digest = await self._runtime.ensure_image(image, policy)
+            if signed_by:
+                await self._runtime.ensure_signed_image(image, signed_by)
+                digest = image.partition("@")[2]
+            else:
+                digest = await self._runtime.ensure_image(image, policy)
         self._had_at.pop(wanted, None)
         self._had_at[wanted] = self._clock(), digest
         while len(self._had_at) > REMEMBERED_MAX:

@@ -247,6 +247,9 @@ class Runtime(Protocol):
         The answer is the digest by which its registry gives exactly this one; empty where none was asked.
         """
 
+    async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+        """Return when the image is here and this host has verified its signature. Raises `ImageUnavailable`."""
+
     async def image_check(self, image: str) -> HealthCheck | None:
         """The HEALTHCHECK of an image that is here, where it has one."""
 

@@ -36,6 +36,7 @@ from swarmlet.model.observed import (
     Phase,
     TaskStatus,
 )
+from swarmlet.model.policy import CLUSTER_SCOPE, SecurityLevel, SecurityPolicy
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.service.rollout import RolloutPolicy
@@ -139,6 +140,8 @@ class FakeCluster:
     settings: ControllerSettings = DEFAULT_SETTINGS
     level: int = LEVEL
     """The feature level that was agreed on before; one in the store comes after it."""
+    is_privileged: bool = True
+    """False: as a new cluster, under `baseline`."""
     refused: list[Transaction] = field(default_factory=list)
     logged_bytes: int = 0
     """Of all transactions, as they are in the log."""
@@ -161,9 +164,12 @@ class FakeCluster:
     def state(self) -> ClusterState:
         """A copy. Objects are the same from one to the next unless they were written, as on a real peer."""
         if self._known is None or self._known[0] is not self.store or self._known[1] != self.level:
-            agreed = (FEATURE_LEVEL, encode(FeatureLevel(level=self.level)), 0)
+            agreed = [(FEATURE_LEVEL, encode(FeatureLevel(level=self.level)), 0)]
+            if self.is_privileged:
+                policy = SecurityPolicy(scope=CLUSTER_SCOPE, level=SecurityLevel.PRIVILEGED)
+                agreed.append((policy.key, encode(policy), 0))
             objects = ((each.key, each.value, each.modified_revision) for each in self.store.scan(""))
-            self._known = self.store, self.level, ClusterState.of([agreed, *objects], self.store.revision)
+            self._known = self.store, self.level, ClusterState.of([*agreed, *objects], self.store.revision)
         known = self._known[2]
         for change in self.store.changes_since(known.revision) if known.revision < self.store.revision else ():
             if change.value is None:

@@ -78,7 +78,7 @@ def get_declared(moment: Moment, request: web.Request) -> schema.DeclaredService
 async def scale_service(request: web.Request) -> web.Response:
     service = ServiceId(request.match_info["service"])
     wanted = await body(request, schema.ScaleRequest)
-    return await write(request, lambda state: stacks.scale(state, service, wanted.replicas))
+    return await write(request, lambda state: stacks.scale(state, service, wanted.replicas, time.time()))
 
 
 @routes.post("/v1/services/{service}/restart")

@@ -10,10 +10,12 @@ import structlog
 from aiohttp import web
 
 from swarmlet.admission import AdmissionRefusal, Refused
+from swarmlet.admission.policies import notices
 from swarmlet.admission.ports import who_answers_http
 from swarmlet.admission.refusals import known_stack
 from swarmlet.admission.tenancy import check_certificates, within_own_stacks
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
+from swarmlet.api.deploying import DeployAdmission
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.requests import PEER, PLAN, ApiRoutes, answer, body, commit, read, write
 from swarmlet.api.resources.secrets import received
@@ -62,13 +64,14 @@ async def deploy_stack(request: web.Request) -> web.Response:
     revisions: dict[ServiceId, RevisionHash] = {}
     certificates = await asyncio.to_thread(_checked_certificates, parsed)
     principal, certified = principal_of(request), [name for each in certificates for name in each.chain.names]
+    admission = DeployAdmission()
 
-    def make(state: ClusterState) -> Transaction:
+    async def make(state: ClusterState) -> Transaction:
         nonlocal revisions
         writes = SecretWrites(state, peer.vault, time.time())
         spec = sealed_stack(state, writes, parsed.spec, sent)
         try:
-            made = stacks.deploy(state, spec, time.time(), peer.admission_context(), salt)
+            made = await admission.deploy(state, spec, peer.admission_context(), salt)
             within_own_stacks(state, principal, made)
             check_certificates(state, principal, parsed.spec, certified)
         except Refused as refused:
@@ -90,6 +93,7 @@ async def deploy_stack(request: web.Request) -> web.Response:
         for problem in (*closed_ports(moment.observed, each.value, moment.http_ports), kept_by_data(moment, each.value))
         if problem
     ]
+    warnings += [*notices.legacy(moment.state, name), *notices.ending_exceptions(moment.state, name, moment.now)]
     reply = DeployReply.of(
         parsed, revision=revision, changed=changed, warnings=warnings, revisions=revisions, imported=imported
     )

@@ -3,6 +3,7 @@
 from aiohttp import web
 
 import swarmlet
+from swarmlet.admission.policies.notices import ending_exceptions
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
@@ -40,6 +41,8 @@ def status(moment: Moment, request: web.Request) -> StatusView:
         if view.problem and (view.state is not ServiceState.CONVERGED or view.mode.endswith("-job"))
     ]
     of_services = [f"{view.id}: {view.problem}" for view in with_problems]
+    for stack in filter(principal.sees, sorted(moment.state.stacks)):
+        of_services += ending_exceptions(moment.state, stack, moment.now)
     return StatusView.of(
         peer,
         node=peer.name,

@@ -6,6 +6,7 @@ written meanwhile; only who is forgotten no longer counts. It never sinks: what 
 
 from collections.abc import Collection
 
+from swarmlet.admission.policies.commands import at_upgrade
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.releases.features import FeatureLevel
@@ -21,7 +22,8 @@ def raised(state: ClusterState, observed: ObservedState, members: Collection[Nod
     if min(level, LEVEL) <= state.level:
         return None
     raised = FeatureLevel(level=min(level, LEVEL))
-    return write(raised, state.feature_level, f"all nodes understand feature level {level}")
+    written = write(raised, state.feature_level, f"all nodes understand feature level {level}")
+    return written.plus(at_upgrade(state, raised.level))
 
 
 def level_of(observed: ObservedState, node: NodeId) -> int:

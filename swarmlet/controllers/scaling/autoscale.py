@@ -182,7 +182,7 @@ def _transaction(
     change = DesiredChange({id_: spec.model_copy(update={"replicas": found.wanted})}, scales=id_)
     what = f"autoscaling of {id_} from {found.current} to {found.wanted}"
     try:
-        services = admitted(state, change, Who.CLUSTER).change.services
+        services = admitted(state, change, Who.CLUSTER, now=now).change.services
     except Refused as refused:
         told = ScaleChange(at=now, before=found.current, after=found.current, why=f"{REFUSED}{refused}"[:WHY_CHARS_MAX])
         if not found.record.changes or found.record.changes[-1].why != told.why:

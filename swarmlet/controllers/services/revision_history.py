@@ -141,7 +141,7 @@ def going_back(
     may_stop = spec.max_unavailable.of(spec.replicas) > 0
     if spec.keeps_writes and may_stop and before.spec.rollout.update.order is Order.STOP_FIRST:
         spec = spec.model_copy(update={"rollout": spec.rollout.stop_first()})  # written when that was no rule yet
-    found = admitted(state, DesiredChange({before.id: spec}), who)
+    found = admitted(state, DesiredChange({before.id: spec}), who, now=now)
     spec = found.change.services[before.id]
     after = before.model_copy(update={"spec": spec, "revision": target.value.revision})
     reason = f"back to revision {to}: {why}"[:REASON_CHARS_MAX]

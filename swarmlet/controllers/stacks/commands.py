@@ -6,6 +6,7 @@ deploys at once one is refused and can be tried again. Of other stacks only one 
 took a port meanwhile, where this one takes any.
 """
 
+import math
 from collections.abc import Mapping
 
 from msgspec.structs import replace
@@ -32,7 +33,7 @@ def deploy(
 ) -> Transaction:
     """Make the stack what the file says. `salt`: random, for the revisions that are new. Raises `Refused`."""
     name = StackName(spec.name)
-    found = admitted(state, DesiredChange.of_stack(spec), Who.PERSON, context)
+    found = admitted(state, DesiredChange.of_stack(spec), Who.PERSON, context, now)
     lowered = {id_: at_level(each, state.level) for id_, each in found.change.services.items()}
     salted = {each.name: _salted(state, id_, each, salt) for id_, each in lowered.items()}
     spec = as_stored(at_level(spec.model_copy(update={"services": salted}), state.level))
@@ -104,13 +105,13 @@ def remove(state: ClusterState, stack: StackName) -> Transaction:
     return Transaction(compares, tuple(operations), reason=f"remove {stack}")
 
 
-def scale(state: ClusterState, service: ServiceId, replicas: int) -> Transaction:
+def scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
     """Change how many tasks a replicated service has, and all that share a pod with it. Raises `Refused`."""
     stored = known_service(state, service).value
     before = stored.spec.replicas
     together = pods.members(state).get((stored.stack, stored.spec.template.pod), [stored])
     wanted = {each.id: each.spec.model_copy(update={"replicas": replicas}) for each in together}
-    found = admitted(state, DesiredChange(wanted, scales=service))
+    found = admitted(state, DesiredChange(wanted, scales=service), now=now)
     woken = tuple(Delete(ASLEEP + each.id) for each in together if each.id in state.asleep)
     if replicas == before:
         return Transaction(found.compares, woken, reason=f"scale {service}: it has {replicas} replicas already")

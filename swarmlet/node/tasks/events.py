@@ -109,6 +109,7 @@ class EnsureImage(Struct, frozen=True):
     policy: PullPolicy = PullPolicy.MISSING
     digest: str = ""
     """Of the one that it has to be, if that can still be had."""
+    signed_by: str = ""
 
 
 class CreateContainer(Struct, frozen=True):

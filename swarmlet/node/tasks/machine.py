@@ -102,7 +102,8 @@ class TaskMachine:
             return
         known.restarts.begun()
         if known.state is None and not known.image_here:
-            self._begin(events.EnsureImage(task.template.image, task.template.pull_policy, task.image_digest))
+            template = task.template
+            self._begin(events.EnsureImage(template.image, template.pull_policy, task.image_digest, template.signed_by))
         elif known.state is None:
             self._begin(events.CreateContainer(task))
         else:

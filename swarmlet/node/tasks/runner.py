@@ -235,9 +235,9 @@ class TaskRunner:
     async def _call(self, operation: events.OperationEffect) -> events.Event:
         runtime = self._around.runtime
         match operation:
-            case events.EnsureImage(image, policy, digest):
+            case events.EnsureImage(image, policy, digest, signed_by):
                 revision = self.task.revision if self.task is not None else None
-                had = await self._around.images.ensure(image, policy, digest, revision)
+                had = await self._around.images.ensure(image, policy, digest, revision, signed_by)
                 self._image = had.name
                 return events.ImageReady(had.digest)
             case events.CreateContainer():

@@ -64,6 +64,8 @@ from swarmlet.runtime.podman.network_rules import NetworkRules
 from swarmlet.runtime.podman.networks import StackNetworks
 from swarmlet.runtime.podman.observer import Observer
 from swarmlet.runtime.podman.pods import Pods
+from swarmlet.runtime.podman.signed_images import SignedImages
+from swarmlet.runtime.podman.trust_files import TrustFiles, usual_folder
 from swarmlet.runtime.processes import is_process_of
 
 log = structlog.get_logger()
@@ -77,11 +79,20 @@ KILL_WITHIN_S = 30.0
 class PodmanRuntime:
     name = RUNTIME_NAME
 
-    def __init__(self, socket_url: str, cluster: str, node_id: NodeId, state_dir: Path, workers: int = 4) -> None:
+    def __init__(
+        self,
+        socket_url: str,
+        cluster: str,
+        node_id: NodeId,
+        state_dir: Path,
+        workers: int = 4,
+        containers_dir: Path | None = None,
+    ) -> None:
         """`state_dir` is for configs and secrets, leases and guards, and what tasks mount; it is this node's alone."""
         self._cluster = cluster
         self._node_id = node_id
         self._engine = Engine(socket_url, workers)
+        self._signed = SignedImages(self._engine, TrustFiles(containers_dir or usual_folder()), state_dir / "signed")
         self._execs = Execs(self._engine)
         self._files = TaskFiles(state_dir / "files")
         self._paths = HostPaths(state_dir / "paths")
@@ -105,6 +116,9 @@ class PodmanRuntime:
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         return await images.ensure(self._engine, image, policy)
+
+    async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+        await self._signed.ensure(image, key_pem)
 
     async def image_check(self, image: str) -> HealthCheck | None:
         try:

@@ -33,6 +33,7 @@ from swarmlet.runtime.interface import (
     EventKind,
     ExecResult,
     ImageCache,
+    ImageUnavailable,
     LogLine,
     NoSuchContainer,
     Used,
@@ -92,6 +93,9 @@ class ProcessRuntime:
         """Nothing is ever fetched, whatever the policy."""
         image_folder(self._images, image)
         return ""
+
+    async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+        raise ImageUnavailable(image, "the process runtime can't verify a signature: use a node with Podman")
 
     async def image_check(self, image: str) -> HealthCheck | None:
         """A folder says nothing of the kind."""

@@ -283,3 +283,11 @@ async def test_a_name_is_taken_until_its_credential_expires(api: GuardedApi) -> 
 )
 async def test_t4_11_a_web_page_is_refused(api: GuardedApi, header: str) -> None:
     assert await api.raw(TOKEN, "PUT /v1/kv/a", header, "X-Forwarded-Host: localhost.evil.example") == 403
+
+
+@pytest.mark.parametrize("holder", [("deployer",), ("operator",), ("admin", "bank")])
+async def test_t7_10_only_an_admin_of_the_cluster_changes_a_policy(api: GuardedApi, holder: tuple[str, ...]) -> None:
+    token = await api.issue(*holder)
+    changes = [line.replace("/x", "/bank", 1) for line, _ in guarded_routes(api) if "/policies/" in line]
+
+    assert {(await api.ask(token, line))[0] for line in changes} == {403}

@@ -102,6 +102,7 @@ async def test_a_job_is_told_with_its_completions(api: TestClient[Any, Any], tmp
 
 
 async def test_a_service_with_files_of_this_host_is_best_here(api: TestClient[Any, Any], tmp_path: Path) -> None:
+    await api.patch("/v1/policies/_cluster", json={"level": "privileged"})
     compose = "services: {web: {image: 'web:1', volumes: ['./data:/data']}}"
 
     async def liked(folder: Path) -> list[str]:
@@ -221,6 +222,7 @@ async def test_the_exit_status_tells_changes_where_asked(api: TestClient[Any, An
 
 @pytest.mark.parametrize("path", REAL, ids=lambda path: path.stem)
 async def test_a_real_stack_is_shown_right(api: TestClient[Any, Any], tmp_path: Path, path: Path) -> None:
+    await api.patch("/v1/policies/_cluster", json={"level": "privileged"})
     declared = declared_in(path, tmp_path)
     placed = {name: each for name, each in declared.items() if not each.placement.platform.startswith("wasi")}
     words = ("plan", "real", str(tmp_path / "compose.yaml"), "--unbuilt", "expect")

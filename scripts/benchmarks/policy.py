@@ -1,0 +1,120 @@
+"""What rules in CEL cost: `scripts/bench policy`.
+
+A stack of 50 services is admitted under 100 rules as an agent does it, while a timer on the same loop notes how late it
+is. The leader judges on its loop itself, a service at a time: that is measured with the same rules, and with the
+dearest ones that the budget lets through.
+"""
+
+import argparse
+import asyncio
+import json
+import sys
+import time
+from collections.abc import Callable, Sequence
+from itertools import count, takewhile
+
+import uvloop
+
+from benchmarks.report import finish, row
+from swarmlet.admission import NOTHING_KNOWN, DesiredChange, Refused, Who, admitted
+from swarmlet.admission.policies.cel_rules import compile_ahead
+from swarmlet.api.deploying import DeployAdmission
+from swarmlet.compose import ComposeSource, Given, parse_stack
+from swarmlet.model.frozen import encode
+from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, SecurityPolicy
+from swarmlet.model.releases.features import FeatureLevel
+from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.spec import StackSpec
+from swarmlet.model.state import ClusterState
+
+SERVICES, RULES = 50, 100
+ADMITTED_MS_MAX, LOOP_MS_MAX = 100, 50
+USUAL = (
+    "service.replicas <= 10#",
+    "service.image.startsWith('example.org/') || stack == 's#'",
+    "'team' in service.labels && service.labels.team != 't#'",
+    "service.ports.all(p, p.published > 1024 && p.target != 100#)",
+    "service.volumes.all(v, v.type != 'bind' || v.source.startsWith('/srv/#/'))",
+    "!service.environment.exists(n, n.endsWith('_PASSWORD#'))",
+    "service.name.matches('^[a-z][a-z0-9-]*(#)?$')",
+    "service.limits.memory > #",
+    "!service.privileged && size(service.cap_add) <= #",
+    "service.user != 'user#'",
+)
+DEAR: dict[str, Callable[[int], list[str]]] = {
+    "loops": lambda size: [f"{[*range(size)]}.all(a, service.environment.all(b, service.ports.all(c, c.target > 0)))"],
+    "errors": lambda size: [f"{[*range(size)]}.all(a, service.environment.all(b, service.labels.none == b || true))"],
+    "patterns": lambda size: ["!service.image.matches('(?i).{0,600}z$')"] * size,
+    "texts": lambda size: ["size([service.image]" + ".map(x, x + x)" * size + "[0]) > 0"],
+}
+
+
+def a_stack() -> StackSpec:
+    services = {
+        f"service-{number}": {
+            "image": f"example.org/shop/part-{number}:1.2",
+            "environment": {f"SETTING_{each}": "on" for each in range(3 + number % 12)},
+            "labels": {"team": "shop"},
+            "ports": [f"{9000 + number}:80"],
+            "volumes": ["/data"],
+            "mem_limit": "256m",
+        }
+        for number in range(SERVICES)
+    }
+    return parse_stack("shop", Given(sources=(ComposeSource("compose.yaml", json.dumps({"services": services})),))).spec
+
+
+def under(expressions: Sequence[str]) -> ClusterState:
+    rules = tuple(CelRule(name=f"rule{number}", expression=each) for number, each in enumerate(expressions))
+    stored = (FeatureLevel(level=LEVEL), SecurityPolicy(scope=CLUSTER_SCOPE, rules=rules))
+    return ClusterState.of([(each.key, encode(each), 1) for each in stored], 1)
+
+
+async def deploy_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]:
+    """How long it takes, and the longest that the loop stands still."""
+    began, longest_s = time.perf_counter(), 0.0
+    deploying = asyncio.create_task(DeployAdmission().deploy(state, spec, NOTHING_KNOWN, "salt"))
+    while not deploying.done():
+        before = time.perf_counter()
+        await asyncio.wait([deploying], timeout=0.001)
+        longest_s = max(longest_s, time.perf_counter() - before)
+    deploying.result()
+    return (time.perf_counter() - began) * 1000, longest_s * 1000
+
+
+def leader_ms(state: ClusterState, spec: StackSpec) -> float | None:
+    """None where it is refused."""
+    began = time.perf_counter()
+    try:
+        admitted(state, DesiredChange({"shop.service-5": spec.services["service-5"]}), Who.CLUSTER)
+    except Refused:
+        return None
+    return (time.perf_counter() - began) * 1000
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="scripts/bench policy", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=20)
+    rounds, spec = range(parser.parse_args().rounds), a_stack()
+    usual = [USUAL[number % len(USUAL)].replace("#", str(number)) for number in range(RULES)]
+    state = under(usual)
+    compile_ahead(usual)  # as each voter does
+    without = [uvloop.run(deploy_ms(under([]), spec))[0] for _ in rounds]
+    first = leader_ms(state, spec)
+    took, stood = zip(*(uvloop.run(deploy_ms(state, spec)) for _ in rounds), strict=True)
+    rows = [
+        row(f"admit {SERVICES} services under {RULES} rules", [*took], "ms", at_most=ADMITTED_MS_MAX),
+        row("  without rules", without, "ms"),
+        row("  the loop's longest pause", [max(stood)], "ms", at_most=LOOP_MS_MAX),
+        row("the leader judges a service", [leader_ms(state, spec) for _ in rounds], "ms", at_most=LOOP_MS_MAX),
+        row("  the first time", [first], "ms", at_most=LOOP_MS_MAX),
+    ]
+    for name, rules_of in DEAR.items():
+        *_, dearest = takewhile(lambda each: leader_ms(each, spec), (under(rules_of(size)) for size in count(1)))
+        samples = [leader_ms(dearest, spec) for _ in rounds]
+        rows.append(row(f"  the whole budget spent on {name}", samples, "ms", at_most=LOOP_MS_MAX))
+    return finish("policy", rows)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""Security policies: the levels (`standards`), further `requirements`, rules in CEL, and their `enforcement`."""

@@ -1,0 +1,85 @@
+"""What a CEL rule sees of a service: `service.NAME`, each with a type, so that a misspelt rule is refused when written.
+
+Admins' rules outlive releases: a field may be added here, never changed or removed. Of the environment a rule sees
+the names, never the values.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from swarmlet.model.spec import ServiceSpec, autoscaled
+
+_TEXTS, _PAIRS, _RECORDS = "list<string>", "map<string,string>", "list<map<string,dyn>>"
+
+
+class CelField(NamedTuple):
+    type: str
+    key: str
+    """Where a Compose file says it."""
+    read: Callable[[ServiceSpec], object]
+
+
+def _ports(spec: ServiceSpec) -> object:
+    return [
+        {
+            "target": each.target,
+            "published": each.published or 0,
+            "protocol": each.protocol,
+            "host_ip": each.host_address,
+        }
+        for each in spec.template.ports
+    ]
+
+
+def _volumes(spec: ServiceSpec) -> object:
+    return [
+        {"type": each.kind.value, "source": each.source, "target": each.target, "read_only": each.read_only}
+        for each in spec.template.mounts
+    ]
+
+
+def _replicas_max(spec: ServiceSpec) -> int:
+    scaling = autoscaled(spec)
+    return scaling.replicas_max if scaling else spec.replicas
+
+
+_FIELDS = {
+    "name": CelField("string", "", lambda spec: spec.name),
+    "image": CelField("string", "image", lambda spec: spec.template.image),
+    "entrypoint": CelField(_TEXTS, "entrypoint", lambda spec: [*(spec.template.entrypoint or ())]),
+    "command": CelField(_TEXTS, "command", lambda spec: [*(spec.template.command or ())]),
+    "environment": CelField(_TEXTS, "environment", lambda spec: [*spec.template.environment]),
+    "labels": CelField(_PAIRS, "labels", lambda spec: spec.template.labels),
+    "annotations": CelField(_PAIRS, "annotations", lambda spec: spec.template.options.annotations),
+    "mode": CelField("string", "deploy", lambda spec: spec.mode.value),
+    "is_job": CelField("bool", "deploy", lambda spec: spec.job is not None),
+    "replicas": CelField("int", "deploy", lambda spec: spec.replicas),
+    "max_replicas": CelField("int", "x-swarmlet.autoscale", _replicas_max),
+    "priority": CelField("int", "x-swarmlet.priority", lambda spec: spec.priority),
+    "limits.cpus": CelField("double", "deploy", lambda spec: float(spec.template.limits.cpus)),
+    "limits.memory": CelField("int", "deploy", lambda spec: spec.template.limits.memory_bytes),
+    "limits.pids": CelField("int", "deploy", lambda spec: spec.template.limits.pids),
+    "reservations.cpus": CelField("double", "deploy", lambda spec: float(spec.template.reservations.cpus)),
+    "reservations.memory": CelField("int", "deploy", lambda spec: spec.template.reservations.memory_bytes),
+    "reservations.devices": CelField("map<string,int>", "deploy", lambda spec: spec.template.reservations.devices),
+    "has_healthcheck": CelField("bool", "healthcheck", lambda spec: spec.template.health_check is not None),
+    "restart": CelField("string", "restart", lambda spec: spec.template.restart.condition.value),
+    "pull_policy": CelField("string", "pull_policy", lambda spec: spec.template.pull_policy.value),
+    "ports": CelField(_RECORDS, "ports", _ports),
+    "network_mode": CelField("string", "network_mode", lambda spec: spec.template.options.network.value),
+    "networks": CelField(_TEXTS, "networks", lambda spec: [*spec.networks]),
+    "ingress_hosts": CelField(_TEXTS, "x-swarmlet.ingress", lambda spec: [each.host for each in spec.ingress]),
+    "allow_to_nodes": CelField("list<int>", "x-swarmlet.allow_to_nodes", lambda spec: [*spec.allow_to_nodes]),
+    "volumes": CelField(_RECORDS, "volumes", _volumes),
+    "devices": CelField(_TEXTS, "devices", lambda spec: [each.source for each in spec.template.options.devices]),
+    "user": CelField("string", "user", lambda spec: spec.template.user),
+    "group_add": CelField(_TEXTS, "group_add", lambda spec: [*spec.template.options.group_add]),
+    "read_only": CelField("bool", "read_only", lambda spec: spec.template.read_only),
+    "privileged": CelField("bool", "privileged", lambda spec: spec.template.options.privileged),
+    "cap_add": CelField(_TEXTS, "cap_add", lambda spec: [*spec.template.cap_add]),
+    "cap_drop": CelField(_TEXTS, "cap_drop", lambda spec: [*spec.template.cap_drop]),
+    "sysctls": CelField(_PAIRS, "sysctls", lambda spec: spec.template.options.sysctls),
+    "seccomp": CelField("string", "security_opt", lambda spec: spec.template.options.security.seccomp),
+    "apparmor": CelField("string", "security_opt", lambda spec: spec.template.options.security.apparmor),
+}
+FIELDS: Mapping[str, CelField] = {f"service.{name}": each for name, each in _FIELDS.items()}

@@ -1,0 +1,103 @@
+"""The syntax tree of a checked CEL expression, with its macros expanded, as the evaluator will run it.
+
+The library hands it out only as a protocol buffer. Seven small messages are read here, which spares each agent the
+protobuf package. What is unknown is refused, since nobody could say what it costs.
+
+Source: the field numbers of `cel/expr/checked.proto` and `syntax.proto` in the CEL specification.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from enum import IntEnum
+from itertools import islice
+
+from msgspec import Struct
+
+from swarmlet.errors import SwarmletError
+
+DEPTH_MAX = 48
+_VARINT, _DOUBLE = 0, 1
+"""Wire types. All other fields of these messages begin with their length."""
+
+
+class InvalidExpression(SwarmletError):
+    """It can't be a rule."""
+
+
+class CelKind(IntEnum):
+    """By the fields of `Expr`."""
+
+    CONSTANT = 3
+    IDENTIFIER = 4
+    SELECT = 5
+    CALL = 6
+    LIST = 7
+    MAP = 8
+    COMPREHENSION = 9
+
+
+class CelNode(Struct, frozen=True):
+    kind: CelKind
+    text: str = ""
+    """A constant's bytes, or the name of an identifier, of a function, or of a comprehension's variable."""
+    children: tuple["CelNode", ...] = ()
+    """Of a call: target and arguments. Of a comprehension: range, condition and step."""
+
+    def walk(self) -> Iterator["CelNode"]:
+        yield self
+        for child in self.children:
+            yield from child.walk()
+
+
+def tree_of(serialized: bytes, *, is_checked: bool) -> CelNode:
+    """From a `CheckedExpr` or a `ParsedExpr` in an `Any`. Raises `InvalidExpression`."""
+    whole = _fields(_fields(serialized)[2][0])
+    return _node(whole[4 if is_checked else 2][0], 0)
+
+
+def _node(expression: bytes, depth: int) -> CelNode:
+    if depth > DEPTH_MAX:
+        raise InvalidExpression(f"it is nested more than {DEPTH_MAX} deep, write several rules")
+    ((kind, (content,)),) = _fields(expression).items()
+    own = _fields(content)
+    children: list[bytes]
+    match kind:
+        case CelKind.CONSTANT:
+            text, children = own[6] + own[7], []
+        case CelKind.IDENTIFIER:
+            text, children = own[1], []
+        case CelKind.SELECT | CelKind.LIST:
+            text, children = [], own[1]
+        case CelKind.CALL:
+            text, children = own[2], own[1] + own[3]
+        case CelKind.MAP if not own[1]:
+            text, children = [], [part for entry in map(_fields, own[2]) for part in entry[3] + entry[4]]
+        case CelKind.COMPREHENSION:
+            text, children = own[1], own[2] + own[5] + own[6]
+        case _:
+            raise InvalidExpression("rules can't make messages, write lists and maps")
+    return CelNode(CelKind(kind), b"".join(text).decode("latin-1"), tuple(_node(each, depth + 1) for each in children))
+
+
+def _fields(message: bytes) -> defaultdict[int, list[bytes]]:
+    """Its texts and messages, by field. Numbers are left out."""
+    found, rest = defaultdict[int, list[bytes]](list), iter(message)
+    while tag := _varint(rest):
+        number, wire_type = divmod(tag, 8)
+        if wire_type == _VARINT:
+            _varint(rest)
+        elif wire_type == _DOUBLE:
+            bytes(islice(rest, 8))
+        else:
+            found[number].append(bytes(islice(rest, _varint(rest))))
+    return found
+
+
+def _varint(rest: Iterator[int]) -> int:
+    """0 at the end."""
+    value = 0
+    for place, byte in enumerate(rest):
+        value |= (byte & 0x7F) << 7 * place
+        if byte < 0x80:
+            break
+    return value

@@ -1,0 +1,248 @@
+"""The levels `baseline` and `restricted`: Kubernetes' Pod Security Standards, for all that Compose can ask for.
+
+A check is a function from a service to its violations. Compose reaches a host in more ways than a pod does (volume
+drivers, annotations for the OCI runtime, image transports), so `baseline` has more rules than the standard.
+
+Source: https://kubernetes.io/docs/concepts/security/pod-security-standards/
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from posixpath import normpath
+from typing import NamedTuple
+
+from swarmlet.errors import shown
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.policy import SecurityLevel
+from swarmlet.model.service.container import Namespace, NetworkMode
+from swarmlet.model.spec import Mount, MountKind, ServiceSpec
+
+
+class RuleViolation(NamedTuple):
+    key: str
+    """Of the service in its Compose file."""
+    message: str
+    """What the service does, and what to write instead."""
+
+
+PolicyCheck = Callable[[ServiceSpec], Iterator[RuleViolation]]
+
+# fmt: off
+SAFE_CAPABILITIES = frozenset({
+    "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "SETFCAP",
+    "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
+})
+SAFE_SYSCTLS = frozenset({
+    "kernel.shm_rmid_forced", "net.ipv4.ip_local_port_range", "net.ipv4.ip_local_reserved_ports",
+    "net.ipv4.ip_unprivileged_port_start", "net.ipv4.ping_group_range", "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_intvl", "net.ipv4.tcp_keepalive_probes", "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_rmem", "net.ipv4.tcp_syncookies", "net.ipv4.tcp_wmem",
+})
+ENGINE_PREFIXES = (
+    "run.oci.", "io.podman.", "io.containers.", "io.container.", "io.kubernetes.cri", "io.katacontainers.",
+    "org.systemd.", "org.criu.", "org.opencontainers.runc.", "cdi.k8s.io/", "module.wasm.", "PODMAN_",
+)
+"""Annotations and labels that an engine or an OCI runtime takes as orders."""
+# fmt: on
+SECCOMP_FOLDERS = ("/etc/swarmlet/seccomp/", "/usr/share/containers/")
+"""Only a host's owner writes there. Any other path might be a file that a task left in a volume."""
+SAFE_FILE_SYSTEMS = frozenset({"tmpfs", "nfs", "nfs4", "cifs", "smb3", "ceph"})
+ID_MAX = 2**31 - 1
+"""Larger ids wrap around to root in some runtimes (CVE-2024-40635)."""
+_SAFE_SELINUX = r"type:container(_init|_kvm|_engine)?_t|level:.+"
+_REACHES_HOST = r"""(?i)["'\\]|(^|,)\s*(r?bind|move|remount|loop|cred|secretfile|conf|u?helper|x-)"""
+"""Options with which mount(8) ignores the type, or reads a file of the host."""
+_ENGINE_SOCKET = r".*/(docker|podman|containerd|crio)\.sock|/|/var|(/var)?/run(/user(/[0-9]+)?)?(/podman|/containerd)?"
+"""And the folders above it."""
+
+
+def host_path_of(mount: Mount) -> str:
+    """What of its host a mount hands over; empty: nothing."""
+    if mount.kind is MountKind.BIND:
+        return mount.source
+    options = mount.driver_options
+    device = options.get("device", "")
+    is_safe = options.get("type") in SAFE_FILE_SYSTEMS and not re.search(_REACHES_HOST, options.get("o", ""))
+    return "" if is_safe and not device.startswith("-") else device
+
+
+def _privileged(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if spec.template.options.privileged:
+        yield RuleViolation("privileged", "it is privileged; remove 'privileged'")
+
+
+def _host_network(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if spec.template.options.network is NetworkMode.HOST:
+        yield RuleViolation(
+            "network_mode", "it uses its host's network and ports; remove 'network_mode' and write 'ports'"
+        )
+
+
+def _host_namespaces(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    for shared in spec.template.options.host_namespaces:
+        key = "userns_mode" if shared is Namespace.USER else shared.value
+        yield RuleViolation(key, f"it shares its host's {shared} namespace; remove '{key}'")
+
+
+def _host_ports(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if spec.allow_to_nodes:
+        yield RuleViolation(
+            "x-swarmlet.allow_to_nodes", "it calls ports of the hosts themselves; remove 'allow_to_nodes'"
+        )
+
+
+def _capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if added := sorted(set(spec.template.cap_add) - SAFE_CAPABILITIES):
+        yield RuleViolation("cap_add", f"it adds {', '.join(added)}; remove that from 'cap_add'")
+
+
+def _host_paths(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    for mount in spec.template.mounts:
+        if path := host_path_of(mount):
+            instead = "a named volume or 'configs'" if mount.kind is MountKind.BIND else "no 'driver_opts'"
+            yield RuleViolation(f"volumes.{mount.target}", f"it mounts {shown(path)} of its host; write {instead}")
+
+
+def _engine_socket(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    for mount in spec.template.mounts:
+        if (path := host_path_of(mount)) and re.fullmatch(_ENGINE_SOCKET, normpath("/" + path.lstrip("/"))):
+            yield RuleViolation(
+                f"volumes.{mount.target}", f"{shown(path)} hands it the container engine; remove the mount"
+            )
+
+
+def _devices(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    for device in spec.template.options.devices:
+        instead = "write 'deploy.resources.reservations.devices' for one that a node offers"
+        yield RuleViolation("devices", f"it takes the device {shown(device.source)}; {instead}")
+    for mount in spec.template.mounts:
+        if "dev" in (*mount.options, *mount.driver_options.get("o", "").split(",")):
+            yield RuleViolation(
+                f"volumes.{mount.target}", "it mounts with device files enabled; remove the option 'dev'"
+            )
+
+
+def _seccomp(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    profile = spec.template.options.security.seccomp
+    if profile and (normpath(profile) != profile or not profile.startswith(SECCOMP_FOLDERS)):
+        instead = f"remove it, or write a profile below {SECCOMP_FOLDERS[0]}"
+        yield RuleViolation("security_opt", f"its seccomp profile is {shown(profile)}; {instead}")
+
+
+def _apparmor(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    profile = spec.template.options.security.apparmor
+    if profile and (profile == "unconfined" or not re.fullmatch(r"[\w.-]+", profile)):
+        yield RuleViolation(
+            "security_opt", f"its AppArmor profile is {shown(profile)}; remove it, or write a loaded one"
+        )
+
+
+def _selinux(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    for option in spec.template.options.security.selinux:
+        if not re.fullmatch(_SAFE_SELINUX, option):
+            yield RuleViolation(
+                "security_opt", f"its SELinux label has {shown(option)}; write 'label=type:container_t'"
+            )
+
+
+def _proc_mount(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if spec.template.options.security.unmask:
+        yield RuleViolation("security_opt", "it unmasks paths of the kernel; remove 'unmask' and 'systempaths'")
+
+
+def _sysctls(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    for name in sorted(spec.template.options.sysctls.keys() - SAFE_SYSCTLS):
+        yield RuleViolation("sysctls", f"it sets {shown(name)}; remove that from 'sysctls'")
+
+
+def _engine_options(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    options = spec.template.options
+    for key, names in (("annotations", options.annotations), ("labels", spec.template.labels)):
+        for name in names:
+            if name.startswith(ENGINE_PREFIXES):
+                yield RuleViolation(key, f"{shown(name)} gives orders to the engine; remove that from '{key}'")
+    if "keep-groups" in options.group_add:
+        yield RuleViolation("group_add", "it keeps the groups of the engine; remove 'keep-groups'")
+
+
+def _host_priority(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    options = spec.template.options
+    if options.oom_score_adj < 0:
+        yield RuleViolation("oom_score_adj", "the kernel would end the host's own programs before it; write 0 or more")
+    for limit in options.ulimits:
+        if limit.name in ("rtprio", "nice") and limit.hard:
+            yield RuleViolation("ulimits", f"it could run ahead of the host's own programs; remove '{limit.name}'")
+
+
+def _image_source(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if ImageReference.parse(spec.template.image) is None:
+        yield RuleViolation("image", f"{shown(spec.template.image)} is no image of a registry; write REGISTRY/NAME:TAG")
+
+
+def _volume_types(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    for mount in spec.template.mounts:
+        if mount.driver_options and not host_path_of(mount):
+            yield RuleViolation(f"volumes.{mount.target}", "it has its host mount a file system; remove 'driver_opts'")
+
+
+def _privilege_escalation(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if not spec.template.options.security.no_new_privileges:
+        yield RuleViolation("security_opt", "it may gain privileges; write 'security_opt: [no-new-privileges]'")
+
+
+def _is_unprivileged(id_: str) -> bool:
+    """A name proves nothing: the image says which number it stands for."""
+    return re.fullmatch(r"[0-9]{1,10}", id_) is not None and 0 < int(id_) <= ID_MAX
+
+
+def _non_root_user(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if not _is_unprivileged(spec.template.user.partition(":")[0]):
+        yield RuleViolation("user", "it may run as root; write numbers above 0, like 'user: \"1000:1000\"'")
+
+
+def _non_root_groups(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if not _is_unprivileged(spec.template.user.partition(":")[2]):
+        yield RuleViolation("user", "its group may be root's; write numbers above 0, like 'user: \"1000:1000\"'")
+    if not all(map(_is_unprivileged, spec.template.options.group_add)):
+        yield RuleViolation("group_add", "it may join root's group; write numbers above 0 in 'group_add'")
+
+
+def _drop_capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if "ALL" not in spec.template.cap_drop:
+        yield RuleViolation("cap_drop", "it keeps the default capabilities; write 'cap_drop: [ALL]'")
+    if added := sorted(SAFE_CAPABILITIES.intersection(spec.template.cap_add) - {"NET_BIND_SERVICE"}):
+        yield RuleViolation("cap_add", f"it adds {', '.join(added)}; write at most 'cap_add: [NET_BIND_SERVICE]'")
+
+
+HOST_PATHS = "host-paths"
+BASELINE: Mapping[str, PolicyCheck] = {
+    "privileged": _privileged,
+    "host-network": _host_network,
+    "host-namespaces": _host_namespaces,
+    "host-ports": _host_ports,
+    "capabilities": _capabilities,
+    HOST_PATHS: _host_paths,
+    "engine-socket": _engine_socket,
+    "devices": _devices,
+    "seccomp": _seccomp,
+    "apparmor": _apparmor,
+    "selinux": _selinux,
+    "proc-mount": _proc_mount,
+    "sysctls": _sysctls,
+    "engine-options": _engine_options,
+    "host-priority": _host_priority,
+    "image-source": _image_source,
+}
+RESTRICTED: Mapping[str, PolicyCheck] = {
+    **BASELINE,
+    "volume-types": _volume_types,
+    "privilege-escalation": _privilege_escalation,
+    "non-root-user": _non_root_user,
+    "non-root-groups": _non_root_groups,
+    "drop-capabilities": _drop_capabilities,
+}
+LEVELS: Mapping[SecurityLevel, Mapping[str, PolicyCheck]] = {
+    SecurityLevel.PRIVILEGED: {},
+    SecurityLevel.BASELINE: BASELINE,
+    SecurityLevel.RESTRICTED: RESTRICTED,
+}

@@ -1,0 +1,153 @@
+"""Security policies. Only an admin of the whole cluster changes one, also the one of a single stack.
+
+Each change answers with what runs and would be refused under it. Its dry run gives the same answer and writes nothing.
+"""
+
+import asyncio
+import re
+import time
+from collections.abc import Callable, Iterator
+
+from aiohttp import web
+
+from swarmlet.admission.policies import commands, notices
+from swarmlet.admission.policies.enforcement import PolicyChecker, effective_policy, stored_policy
+from swarmlet.api.access.rights import Right, Scope, needs, principal_of
+from swarmlet.api.peer import Moment
+from swarmlet.api.requests import ApiRoutes, answer, aside, body, commit, read
+from swarmlet.api.schema import DRY_RUNS
+from swarmlet.api.schema.policies import (
+    CelRuleRequest,
+    ExceptionRequest,
+    PolicyFindingView,
+    PolicyReport,
+    PolicySettings,
+    PolicyView,
+    SignerRequest,
+)
+from swarmlet.errors import shown
+from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES, CelRule, ImageSigner, PolicyException
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.security.images.signatures import ImageUnverified, canonical_key
+
+routes = ApiRoutes()
+
+
+@routes.shows("/v1/policies")
+@needs(Right.READ, Scope.FILTERED)
+def list_policies(moment: Moment, request: web.Request) -> list[PolicyView]:
+    """The cluster's, then those of the stacks that differ from it."""
+    state = moment.state
+    stacks = {*state.tables[POLICIES].objects, *stored_policy(state, CLUSTER_SCOPE).legacy_stacks} - {CLUSTER_SCOPE}
+    scopes = (CLUSTER_SCOPE, *filter(principal_of(request).sees, sorted(stacks)))
+    return [PolicyView.of(effective_policy(state, each), notes=[*_notes(moment, each)]) for each in scopes]
+
+
+def _notes(moment: Moment, scope: str) -> Iterator[str]:
+    if scope == CLUSTER_SCOPE:
+        return notices.gaps(moment.state, moment.observed)
+    return notices.legacy(moment.state, scope)
+
+
+@routes.shows("/v1/policy-findings", takes_long=True)
+@needs(Right.INSPECT, Scope.FILTERED)
+def check_policies(moment: Moment, request: web.Request) -> PolicyReport:
+    """What runs and would be refused if it were deployed now."""
+    return _report(moment, lambda stack: principal_of(request).may(Right.INSPECT, stack))
+
+
+@routes.patch("/v1/policies/{scope}")
+@needs(Right.ADMINISTER)
+async def configure_policy(request: web.Request) -> web.Response:
+    """The scope is a stack, or `_cluster`."""
+    wanted = await body(request, PolicySettings)
+    settings = wanted.model_dump(exclude={"reset"}, exclude_none=not wanted.reset)
+    return await _change(request, lambda state, scope: commands.configure(state, scope, **settings))
+
+
+@routes.put("/v1/policies/{scope}/rules/{name}")
+@needs(Right.ADMINISTER)
+async def add_policy_rule(request: web.Request) -> web.Response:
+    wanted = await body(request, CelRuleRequest)
+    rule = CelRule(name=_name(request, "name"), expression=wanted.expression, message=wanted.message)
+    return await _change(request, lambda state, scope: commands.add_rule(state, scope, rule))
+
+
+@routes.delete("/v1/policies/{scope}/rules/{name}")
+@needs(Right.ADMINISTER)
+async def remove_policy_rule(request: web.Request) -> web.Response:
+    name = _name(request, "name")
+    return await _change(request, lambda state, scope: commands.remove_rule(state, scope, name))
+
+
+@routes.put("/v1/policies/{scope}/signers/{name}")
+@needs(Right.ADMINISTER)
+async def add_image_signer(request: web.Request) -> web.Response:
+    wanted = await body(request, SignerRequest)
+    try:
+        key = canonical_key(wanted.public_key)
+    except ImageUnverified as error:
+        raise web.HTTPBadRequest(text=f"public_key: {error}") from error
+    signer = ImageSigner(name=_name(request, "name"), public_key=key, images=wanted.images)
+    return await _change(request, lambda state, scope: commands.add_signer(state, scope, signer))
+
+
+@routes.delete("/v1/policies/{scope}/signers/{name}")
+@needs(Right.ADMINISTER)
+async def remove_image_signer(request: web.Request) -> web.Response:
+    name = _name(request, "name")
+    return await _change(request, lambda state, scope: commands.remove_signer(state, scope, name))
+
+
+@routes.put("/v1/policies/{scope}/exceptions/{rule}")
+@needs(Right.ADMINISTER)
+async def grant_policy_exception(request: web.Request) -> web.Response:
+    wanted = await body(request, ExceptionRequest)
+    told = wanted.model_dump(exclude={"duration_s"})
+    exception = PolicyException(rule=_name(request, "rule"), ends_at=time.time() + wanted.duration_s, **told)
+    return await _change(request, lambda state, scope: commands.allow(state, scope, exception))
+
+
+@routes.delete("/v1/policies/{scope}/exceptions/{rule}")
+@needs(Right.ADMINISTER)
+async def revoke_policy_exception(request: web.Request) -> web.Response:
+    service, rule = request.query.get("service", ""), _name(request, "rule")
+    return await _change(request, lambda state, scope: commands.revoke(state, scope, service, rule))
+
+
+def _name(request: web.Request, part: str) -> str:
+    name = request.match_info[part]
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise web.HTTPBadRequest(text=f"{shown(name)} is no name; write up to 63 lower-case letters, digits, - and _")
+    return name
+
+
+async def _change(request: web.Request, command: Callable[[ClusterState, str], Transaction]) -> web.Response:
+    scope = CLUSTER_SCOPE if request.match_info["scope"] == CLUSTER_SCOPE else _name(request, "scope")
+
+    async def make(state: ClusterState) -> Transaction:
+        return await asyncio.to_thread(command, state.copy(), scope)  # it may compile rules
+
+    if request.path.startswith(DRY_RUNS):
+        revision, made = 0, await make((await read(request)).state)
+    else:
+        revision, made = await commit(request, make)
+
+    def after(moment: Moment) -> PolicyReport:
+        for key, value in made.written().items():
+            if value is None:
+                moment.state.delete(key, revision)
+            else:
+                moment.state.put(key, value, revision)
+        return _report(moment, lambda stack: scope in (CLUSTER_SCOPE, stack))
+
+    _, report = await aside(request, after)
+    return answer(report, revision or report.revision)
+
+
+def _report(moment: Moment, is_wanted: Callable[[str], bool]) -> PolicyReport:
+    found = PolicyChecker(moment.state).of_running(is_wanted)
+    views = [PolicyFindingView.of(each, allowed=each.is_allowed(moment.now)) for each in found]
+    return PolicyReport(revision=moment.state.revision, findings=views)

@@ -1,0 +1,1 @@
+"""Signed images: a client of registries, and the verification of signatures."""
