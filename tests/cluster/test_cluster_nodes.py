@@ -241,7 +241,7 @@ def test_a_no_execute_taint_sends_tasks_away_and_they_may_come_back(hello: Clust
     asked.cli("scale", WEB, "6")
 
 
-def test_a_lost_node_is_forgotten_and_may_come_back(hello: Cluster) -> None:
+def test_a_lost_node_is_forgotten_and_may_join_anew(hello: Cluster) -> None:
     asked, lost = hello.agents[0], hello.agents[2]
     refused = asked.cli("node", "forget", lost.name, check=False)
     assert refused.returncode == 1 and "is up" in refused.stderr
@@ -255,6 +255,11 @@ def test_a_lost_node_is_forgotten_and_may_come_back(hello: Cluster) -> None:
 
     assert lost.name not in {node["name"] for node in asked.get("/v1/nodes")["items"]}
     lost.host.power_on()
+    lost.start(hello.addresses)
+    eventually("it says why it is alone", lambda: "was removed" in str(lost.get("/v1/status")["problems"]), 30)
+    lost.stop()
+    lost.data_directory.rename(lost.data_directory.with_name("data.forgotten"))
+    lost.join_token = asked.request("POST", "/v1/join-tokens", {"role": "voter"})["token"]
     lost.start(hello.addresses)
     hello.wait_formed(30)
 

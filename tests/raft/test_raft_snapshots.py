@@ -1,7 +1,10 @@
 """Snapshots in chunks, when something comes between two of them; and what compaction leaves for the slow."""
 
+from hypothesis import given
+from hypothesis import strategies as st
 from raft_builders import A, B, C, D, Driven, a_follower, a_leader, a_membership, of_kind, sent, the
 
+from swarmlet.raft.codec import INDEX_MAX
 from swarmlet.raft.events import ApplySnapshot, Compact, Persist, Propose, Tick
 from swarmlet.raft.messages import (
     AppendAccepted,
@@ -127,3 +130,22 @@ def test_a_follower_within_the_tail_that_compaction_leaves_needs_no_snapshot():
     assert persist.compact_to == 5
     assert not sent(effects, InstallSnapshot)
     assert [entry.index for entry in sent(effects, AppendEntries, C)[0].entries] == [6, 7]
+
+
+NUMBERS = st.integers(0, 11) | st.just(INDEX_MAX)
+ANSWERS = st.one_of(
+    st.builds(kind, st.just(2), *[NUMBERS] * fields)
+    for kind, fields in ((AppendAccepted, 1), (AppendRejected, 3), (HeartbeatAnswer, 1), (ChunkAccepted, 2))
+)
+
+
+@given(st.lists(ANSWERS, max_size=30), st.booleans())
+def test_t2_2_no_answers_of_a_learner_break_its_leader_or_commit_anything(answers, has_snapshot):
+    leader = a_sending_leader() if has_snapshot else a_leader(1, learners="d")
+    leader.step(Propose(1, b"x"))
+    committed = leader.raft.commit_index
+
+    for answer in answers:
+        leader.receive(D, answer)
+
+    assert (leader.raft.leader_id, leader.raft.commit_index) == (A, committed)

@@ -94,7 +94,7 @@ def restore(
     head = restore(loaded, file, other_cluster, identity, without_secrets)
     print(
         f"{loaded.data_dir}: node '{loaded.name}' holds cluster '{head.cluster}' as of store revision {head.revision}; "
-        "start its agent, then the others' with empty data directories and `join`"
+        "start its agent, then join the others with empty data directories (and new tokens: `swarmlet token create`)"
     )
 
 
