@@ -42,6 +42,7 @@ from swarmlet.api.resources import (
     oidc,
     policies,
     secrets,
+    openapi,
     services,
     stacks,
     status,
@@ -57,7 +58,7 @@ from swarmlet.transport.sockets import open_listener
 
 RESOURCES = (
     identity,
-    audit, oidc,
+    audit, oidc, openapi,
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
     access,
     secrets,

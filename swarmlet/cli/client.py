@@ -12,21 +12,25 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
 from http import HTTPStatus
 from pathlib import Path
-from typing import Annotated, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 import typer
 from pydantic import BaseModel, ValidationError
 
 from swarmlet.api.schema import DRY_RUNS, ROOT, Problem, WriteReply
+from swarmlet.cli.contexts import LOCAL, chosen_context
 from swarmlet.cli.output import Failed
 from swarmlet.cli.tls import ClientTls, TlsFiles, explained
 from swarmlet.errors import SwarmletError
+
+if TYPE_CHECKING:
+    from swarmlet.cli.contexts.file import SavedContext
 
 ADDRESS_VARIABLE = "SWARMLET_ADDR"
 API_PORT = 8420
@@ -211,17 +215,32 @@ class ApiClient:
             remedy = "set it to the one word that 'swarmlet access token' has printed"
             raise Failed("BadToken", f"{TOKEN_VARIABLE} holds what can be no token: {remedy}")
         self._addresses = addresses
-        self._token = token
+        self._token: Callable[[], str | None] = lambda: token
         self._tls = ClientTls(TlsFiles.from_environment() if tls is None else tls, token)
         self._ruled_out = ruled_out
 
     @classmethod
     def from_environment(cls) -> "ApiClient":
-        """To the peers that the environment names, or to the agent on this host."""
+        """To the peers that a context or the environment names, or to the agent on this host."""
+        if (name := chosen_context()) == LOCAL:
+            return cls(addresses_here(), None, tls=TlsFiles())
+        if name is not None:
+            from swarmlet.cli.contexts.file import read_contexts
+
+            return cls.of_context(name, read_contexts().named(name))
         given = tuple(part.strip() for part in os.environ.get(ADDRESS_VARIABLE, "").split(",") if part.strip())
         addresses = given or addresses_here()
         lacks_socket = not given and not addresses[0].startswith("unix:")
         return cls(addresses, os.environ.get(TOKEN_VARIABLE), (_no_socket(),) if lacks_socket else ())
+
+    @classmethod
+    def of_context(cls, name: str, context: "SavedContext") -> "ApiClient":
+        from swarmlet.cli.contexts.file import present_token
+
+        files = TlsFiles(context.ca_file, context.cert_file, context.key_file)
+        client = cls(context.addresses, context.token, tls=files)
+        client._token = lambda: present_token(name, context)  # a command may last longer than an ID token
+        return client
 
     def get(self, path: str, kind: type[ModelT], **query: str | int | None) -> ModelT:
         return self.request("GET", path, kind, query=query)
@@ -296,6 +315,7 @@ class ApiClient:
         """The answer, and whose it is. Raises `ApiError`, `NoPeer`, `OutcomeUnknown`."""
         failures = list(self._ruled_out)
         unavailable: ApiError | None = None
+        token = self._token()
         for address in self._addresses:
             is_connected = False
             with ExitStack() as opened:
@@ -306,7 +326,7 @@ class ApiClient:
                     connection.sock.settimeout(timeout_s)
                     if timeout_s is None:
                         _notice_lost_host(connection.sock)
-                    response = self._send(connection, request)
+                    response = self._send(connection, request, token)
                 except (OSError, http.client.HTTPException) as error:
                     if is_connected and request.shown_by is not None:
                         raise OutcomeUnknown(address, _why(error), request.shown_by) from error
@@ -331,10 +351,12 @@ class ApiClient:
             return plain
         return self._tls.connection(plain.host, plain.port, TIMEOUT_S)
 
-    def _send(self, connection: http.client.HTTPConnection, request: _Request) -> http.client.HTTPResponse:
+    def _send(
+        self, connection: http.client.HTTPConnection, request: _Request, token: str | None
+    ) -> http.client.HTTPResponse:
         sent = {"Accept": "application/json", **(request.headers or {})}
-        if self._token:
-            sent["Authorization"] = f"Bearer {self._token}"
+        if token:
+            sent["Authorization"] = f"Bearer {token}"
         connection.request(request.method, request.target, body=request.content, headers=sent)
         return connection.getresponse()
 

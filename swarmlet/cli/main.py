@@ -17,6 +17,7 @@ import typer
 from typer.core import TyperGroup
 
 import swarmlet
+from swarmlet.cli.contexts import NAMED
 from swarmlet.cli.entry import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.output import Failed, Output, choose, is_for_programs
 from swarmlet.errors import SwarmletError
@@ -30,10 +31,13 @@ PANELS = {
     "How it is": (
         "status.status", "services.services", "services.tasks", "logs.logs", "explain.inspect", "explain.explain",
         "explain.trace", "services.top", "services.networks", "ingress.ingress_app", "nodes.proxy", "status.events",
-        "stacks.stacks", "audit.audit",
+        "stacks.stacks",
     ),
     "Where it runs": ("nodes.nodes", "nodes.node_app", "nodes.rebalance", "nodes.voters"),
-    "Who may use it": ("access.access_app", "access.whoami"),
+    "Who may use it": (
+        "login.login", "login.logout", "access.whoami", "audit.audit", "contexts.context_app", "access.access_app",
+        "login.oidc_app",
+    ),
     "The cluster": (
         "identity.token_app", "identity.ca_app",
         "certificates.cert_app", "kv.kv_app", "keyring.keyring_app",
@@ -45,6 +49,9 @@ PANELS = {
 them. A function is a command of its name, and `NAME_app` the commands below `swarmlet NAME`."""
 PLAIN = {"agent", "authority", "example", "get", "inspect", "recover", "restore", "reveal"}
 """Commands that print the same for everybody. All others have `--output`."""
+ON_THIS_HOST = {"compose", "context", "recover", "restore"}
+"""Commands that ask no cluster, like those of the panel "This host". All others have `--context`."""
+CONTEXT_HELP = "The cluster to ask: see 'swarmlet context'."
 OUTPUTS = {(): Output.TABLE, ("-o", "json"): Output.JSON, ("--output", "json"): Output.JSON}
 INTERRUPTED_STATUS = 128 + signal.SIGINT
 PLACES = {
@@ -91,25 +98,34 @@ def _loaded(name: str) -> Any:
     is_called = not below or made.invoke_without_command
     for command in (*below.values(), *([made] if is_called else [])):
         if command.name not in PLAIN:
-            command.params.append(_output_option())
+            command.params.append(_shared_options()["_output"])
+        if panel != "This host" and not ON_THIS_HOST & {name, command.name}:
+            command.params.append(_shared_options()["_context"])
     return made
 
 
 @cache
-def _output_option() -> Any:
-    """As typer makes it of a function's parameter, which the commands themselves need not have."""
+def _shared_options() -> dict[str | None, Any]:
+    """As typer makes them of a function's parameters, which the commands themselves need not have."""
     alone = typer.Typer(add_completion=False)
 
     @alone.command()
-    def _printing(
+    def _any(
         _output: Annotated[
             Output, typer.Option("--output", "-o", callback=choose, help="How to print: for people or for programs.")
         ] = Output.TABLE,
+        _context: Annotated[str | None, typer.Option("--context", callback=_name_context, help=CONTEXT_HELP)] = None,
     ) -> None: ...
 
-    (option,) = typer.main.get_command(alone).params
-    option.expose_value = False
-    return option
+    options = typer.main.get_command(alone).params
+    for option in options:
+        option.expose_value = False
+    return {option.name: option for option in options}
+
+
+def _name_context(name: str | None) -> None:
+    if name is not None:
+        NAMED.set(name)
 
 
 def _found(name: str) -> Any:
@@ -156,8 +172,10 @@ def _options(
     _version: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
+    context: Annotated[str | None, typer.Option("--context", help=CONTEXT_HELP)] = None,
 ) -> None:
     """What may stand before the command."""
+    NAMED.set(context)
 
 
 app = typer.Typer(

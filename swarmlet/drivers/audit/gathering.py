@@ -46,7 +46,7 @@ class AuditCalls:
             try:
                 async with asyncio.timeout(GATHER_WITHIN_S), turns:
                     page = await self._find(node, own)
-            except (SwarmletError, msgspec.DecodeError, UnicodeError, OSError) as error:
+            except (SwarmletError, msgspec.DecodeError, UnicodeError, RecursionError, OSError) as error:
                 gathered.missing[node] = str(error)[:TEXT_LENGTH_MAX] or "it did not answer in time"
                 return
             gathered.cursors[node] = page.cursor

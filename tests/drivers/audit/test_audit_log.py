@@ -1,16 +1,22 @@
 """One node's audit log: what it keeps, for how long, and on which disks."""
 
 import asyncio
+import errno
+import json
 import stat
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
+from lab.openid import an_https_server
 from swarmlet.drivers.audit import log as audit_log
 from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.audit.records import TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
+from swarmlet.drivers.audit.sink import AuditSink
+from swarmlet.drivers.waiting import listening
 
 SMALL_BYTES = 200_000
 
@@ -108,3 +114,56 @@ async def test_t5_2_a_callers_text_forges_no_line_and_steers_no_terminal(tmp_pat
 
     (target,) = await targets(AuditLog(tmp_path, "node1"))
     assert target.isprintable() and len(target) == TEXT_LENGTH_MAX
+
+
+async def test_t5_5_on_a_full_disk_records_wait_and_losses_are_told(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_space(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(audit_log, "WAITING_MAX", 2)
+    async with a_log(tmp_path) as audit:
+        with monkeypatch.context() as full:
+            full.setattr("os.fdatasync", no_space)
+            for target in "abc":
+                audit.record("ann", "PUT", target, "done")
+            await audit.flush()
+
+            assert "2 records wait in memory, 1 are lost" in audit.problems()[0]
+            assert await targets(audit) == ["a", "b"]
+        with listening(audit.written) as written:
+            while audit.problems():
+                written.clear()
+                await asyncio.wait_for(written.wait(), 30)
+
+    found = (await AuditLog(tmp_path, "node1").find(AuditQuery())).records
+    assert [(each.action, each.target) for each in found] == [("PUT", "a"), ("PUT", "b"), ("audit.lost", "changes")]
+
+
+async def test_a_sink_gets_all_records_across_its_outage_and_a_restart(tmp_path: Path) -> None:
+    statuses, taken = [503], asyncio.Queue[str]()
+    (token_file := tmp_path / "token").write_text("of-the-sink\n")
+
+    async def take(request: web.Request) -> web.Response:
+        lines = (await request.read()).splitlines()
+        assert request.headers["Authorization"] == "Bearer of-the-sink"
+        if statuses:
+            return web.Response(status=statuses.pop())
+        for line in lines:
+            taken.put_nowait(json.loads(line)["target"])
+        return web.Response(status=204)
+
+    seen: list[str] = []
+    async with an_https_server(tmp_path, take) as (url, ca_file):
+        for life in ("ab", "cd"):
+            async with a_log(tmp_path) as audit, asyncio.timeout(60):
+                shipping = asyncio.create_task(AuditSink(audit, url, token_file, ca_file).run())
+                for target in life:
+                    audit.record("ann", "PUT", target, "done")
+                    while target not in seen:
+                        seen.append(await taken.get())
+                shipping.cancel()
+                await asyncio.wait([shipping])
+
+    assert "".join(seen) in ("abcd", "abbcd"), "only what was not acknowledged comes again"

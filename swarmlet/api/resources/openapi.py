@@ -1,0 +1,25 @@
+"""The API's description of itself. It is made once, when somebody first asks: most agents never load its code."""
+
+from functools import lru_cache
+
+from aiohttp import web
+
+from swarmlet.api.access.rights import Right, Scope, needs
+from swarmlet.api.requests import ApiRoutes, aside
+
+routes = ApiRoutes()
+
+
+@routes.get("/v1/openapi.json")
+@needs(Right.READ, Scope.FILTERED)
+async def describe_api(request: web.Request) -> web.Response:
+    """This document."""
+    _, document = await aside(request, lambda _: _document(tuple(request.app.router.routes())))
+    return web.Response(body=document, content_type="application/json")
+
+
+@lru_cache(1)
+def _document(served: tuple[web.AbstractRoute, ...]) -> bytes:
+    from swarmlet.api.openapi.document import openapi_document
+
+    return openapi_document(served)

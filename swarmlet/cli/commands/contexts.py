@@ -1,0 +1,97 @@
+"""`swarmlet context`: the clusters that this user works with. Credentials are never printed."""
+
+import re
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema import Schema
+from swarmlet.cli.client import ApiClient
+from swarmlet.cli.contexts import LOCAL
+from swarmlet.cli.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
+from swarmlet.cli.output import Failed, report, show_table
+
+context_app = typer.Typer(no_args_is_help=True, help="Work with several clusters: their addresses and credentials.")
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="What you call the cluster.")]
+
+
+class ContextView(Schema):
+    name: str
+    current: bool
+    addresses: tuple[str, ...] = ()
+    credential: str | None = None
+    """Its kind."""
+
+
+@context_app.command()
+def add(
+    name: NameArgument,
+    addresses: Annotated[list[str], typer.Argument(help="Of its peers. Without a scheme: https://.")],
+    ca_file: Annotated[
+        Path | None, typer.Option(exists=True, help="What 'swarmlet access roots' prints; a token needs none.")
+    ] = None,
+    cert_file: Annotated[Path | None, typer.Option(exists=True, help="A client certificate.")] = None,
+    key_file: Annotated[Path | None, typer.Option(exists=True, help="The certificate's key.")] = None,
+    token_stdin: Annotated[bool, typer.Option("--token-stdin", help="Read a token from standard input.")] = False,
+) -> None:
+    """Remember a cluster."""
+    if not re.fullmatch(r"[\w.@-]{1,63}", name, re.ASCII):
+        raise Failed("BadContext", f"{name!r} is no name for a context: write letters, digits, '.', '_' and '-'")
+    context = SavedContext(
+        addresses=tuple(each if "://" in each or each.startswith("unix:") else f"https://{each}" for each in addresses),
+        ca_file=ca_file and ca_file.absolute(),
+        cert_file=cert_file and cert_file.absolute(),
+        key_file=key_file and key_file.absolute(),
+        token=sys.stdin.read().strip() if token_stdin else None,
+    )
+    if context.token is not None and not re.fullmatch(r"[!-~]+", context.token):
+        raise Failed("BadToken", "standard input holds no token: give the one word that 'swarmlet access token' prints")
+    ApiClient.of_context(name, context)  # refuses what is no address
+    with changing_contexts() as saved:
+        if name == LOCAL or name in saved.contexts:
+            raise Failed("ContextExists", f"there is a context {name!r} already: choose another name, or remove it")
+        saved.contexts[name] = context
+    report(context_view(saved, name), f"context {name} is added\nnext: swarmlet context use {name}")
+
+
+@context_app.command()
+def use(name: NameArgument) -> None:
+    """Send commands to this cluster from now on; `local` is the agent on this host."""
+    with changing_contexts() as saved:
+        saved.current = name
+        view = context_view(saved, name)
+    report(view, f"context {name} is in use")
+
+
+@context_app.command("list")
+def list_contexts() -> None:
+    """All contexts."""
+    saved = read_contexts()
+    show_table(
+        [context_view(saved, name) for name in (LOCAL, *sorted(saved.contexts))],
+        "current name addresses credential",
+        current=lambda each: "*" if each.current else "",
+        addresses=lambda each: ", ".join(each.addresses) or "(the agent on this host)",
+    )
+
+
+@context_app.command()
+def remove(name: NameArgument) -> None:
+    """Forget a cluster and the credential for it. If it is in use, commands fail until you choose another."""
+    with changing_contexts() as saved:
+        if saved.named(name).login is not None:
+            raise Failed("LoggedIn", f"you are logged in there: run 'swarmlet logout --context {name}' first")
+        view = context_view(saved, name)
+        del saved.contexts[name]
+    report(view, f"context {name} is removed" + (f"\nnext: swarmlet context use {LOCAL}" if view.current else ""))
+
+
+def context_view(saved: SavedContexts, name: str) -> ContextView:
+    if name == LOCAL:
+        return ContextView(name=name, current=name == saved.current)
+    context = saved.named(name)
+    kind = "login" if context.login else "token" if context.token else "certificate" if context.cert_file else None
+    return ContextView(name=name, current=name == saved.current, addresses=context.addresses, credential=kind)

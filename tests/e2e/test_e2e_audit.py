@@ -1,0 +1,59 @@
+"""A voter and a worker: a person logs in at the worker, over TLS, and the audit log of both tells what she did."""
+
+import asyncio
+import json
+import os
+import subprocess
+from pathlib import Path
+
+from lab.cluster import SWARMLET, Cluster, cluster, eventually
+from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider
+
+
+async def test_the_audit_log_tells_what_a_person_did_at_any_node(tmp_path: Path) -> None:
+    async with an_openid_provider(tmp_path) as provider:
+        with cluster(2, "process", shared_key=False, workers=1) as made:
+            made.start()
+            await asyncio.to_thread(work_as_ada, made, provider, tmp_path)
+            voter, worker = made.agents
+
+            worker.kill()
+            partial = voter.cli("audit", check=False)
+
+    assert (partial.returncode, f"records of {worker.name} are missing" in partial.stderr) == (1, True)
+    assert "node.join" in partial.stdout and "oidc:ada@example.org" in partial.stdout
+
+
+def work_as_ada(made: Cluster, provider: OpenIdProvider, home: Path) -> None:
+    environment = {**os.environ, "XDG_CONFIG_HOME": str(home), "SWARMLET_CONTEXT": "lab"}
+
+    def run(words: str, status: int = 0) -> str:
+        argv = [SWARMLET, *words.split()]
+        done = subprocess.run(argv, env=environment, capture_output=True, text=True, timeout=120, check=False)
+        assert done.returncode == status, done.stderr
+        return done.stdout
+
+    voter, worker = made.agents
+    voter.cli("oidc", "set", provider.issuer, "--client-id", CLIENT_ID, "--ca-file", str(provider.ca_file))
+    voter.cli("oidc", "map", "ops", "groups=shop", "--role", "operator")
+    (home / "roots.pem").write_text(voter.cli("access", "roots").stdout)
+    eventually("the worker knows the mapping", lambda: worker.get("/v1/status?consistency=linearizable"))
+
+    run(f"context add lab {worker.host.address} --ca-file {home}/roots.pem")
+    run("login")
+    run(f"node cordon {worker.name}")
+    run("oidc unset", status=1)
+
+    records = json.loads(run("audit --who oidc:* --since 1h -o json"))["items"]
+    assert [(each["node"], each["action"], each["outcome"]) for each in records] == [
+        (voter.name, "PATCH", "done"),
+        (worker.name, "PATCH", "done"),
+        (worker.name, "DELETE", "denied"),
+    ]
+    assert records[0]["source"].endswith(f"via {worker.name}") and records[0]["revision"] > 0
+    argv = [SWARMLET, "audit", "--follow", "--who", "oidc:*", "--since", "1h"]
+    with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE) as following:
+        try:
+            assert [json.loads(following.stdout.readline()) for _ in records] == records
+        finally:
+            following.kill()
