@@ -161,7 +161,9 @@ class Agent:
             config, self.node, self._credentials, self.keyring, self.key, self.storage, descriptors, self._budget
         )
         self.traffic = self.proxy.traffic
-        self.rights = PeerRights(self.trust, self.network, self.consensus, self.membership, self.traffic.tell_gate)
+        self.rights = PeerRights(
+            self.trust, self.network, self.consensus, self.membership, self.traffic.tell_gate, self.audit
+        )
         self.identity = IdentityParts(self, self._credentials, vault, clocks)
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now

@@ -12,6 +12,7 @@ from swarmlet.agent import peer_calls
 from swarmlet.api.access.forwarding import API_REQUEST
 from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
 from swarmlet.drivers.audit import gathering
+from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.gossip import death_quorum, formation, memberlist, stream_probes, twins
 from swarmlet.drivers.identity import authority_keeper, catch_up
 from swarmlet.drivers.identity.api_certificates import API_CERTIFICATE
@@ -82,9 +83,10 @@ class PeerRights:
         log: consensus.Consensus,
         gossip: memberlist.Memberlist,
         tell_traffic: Callable[[PeerGate], None],
+        audit: AuditLog,
     ) -> None:
         self._trust, self._network, self._log, self._gossip = trust, network, log, gossip
-        self._tell_traffic = tell_traffic
+        self._tell_traffic, self._audit = tell_traffic, audit
         network.permit(self.may_ask)
         log.may_lead = self.may_lead
         self._follow()
@@ -97,6 +99,13 @@ class PeerRights:
                 await changed.wait()
 
     def may_ask(self, peer: NodeId, method: str) -> bool:
+        if self._has_right(peer, method):
+            return True
+        known = self._trusted.identities.get(peer)
+        self._audit.record(f"node:{known.name if known else peer}", "peer.call", method, "denied", source=peer)
+        return False
+
+    def _has_right(self, peer: NodeId, method: str) -> bool:
         needed = RIGHTS.get(method)
         if needed is None:
             return False

@@ -49,8 +49,8 @@ PANELS = {
 them. A function is a command of its name, and `NAME_app` the commands below `swarmlet NAME`."""
 PLAIN = {"agent", "authority", "example", "get", "inspect", "recover", "restore", "reveal"}
 """Commands that print the same for everybody. All others have `--output`."""
-ON_THIS_HOST = {"compose", "context", "recover", "restore"}
-"""Commands that ask no cluster, like those of the panel "This host". All others have `--context`."""
+ON_THIS_HOST = {"agent", "compose", "context", "init", "join", "keygen", "recover", "restore", "version"}
+"""Commands that ask no cluster. All others have `--context`."""
 CONTEXT_HELP = "The cluster to ask: see 'swarmlet context'."
 OUTPUTS = {(): Output.TABLE, ("-o", "json"): Output.JSON, ("--output", "json"): Output.JSON}
 INTERRUPTED_STATUS = 128 + signal.SIGINT
@@ -99,7 +99,7 @@ def _loaded(name: str) -> Any:
     for command in (*below.values(), *([made] if is_called else [])):
         if command.name not in PLAIN:
             command.params.append(_shared_options()["_output"])
-        if panel != "This host" and not ON_THIS_HOST & {name, command.name}:
+        if not ON_THIS_HOST & {name, command.name}:
             command.params.append(_shared_options()["_context"])
     return made
 

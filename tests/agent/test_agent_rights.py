@@ -9,6 +9,7 @@ from swarmlet.agent.parts import Agent
 from swarmlet.agent.peer_rights import RIGHTS
 from swarmlet.config import Config
 from swarmlet.config.reading import ConfigFile
+from swarmlet.drivers.audit.records import AuditQuery
 from swarmlet.drivers.gossip.twins import IDENTITY
 from swarmlet.drivers.raft.consensus import SUBMIT
 from swarmlet.model.ids import Address, NodeId
@@ -38,5 +39,7 @@ async def test_whoever_has_the_key_but_is_unknown_may_ask_what_a_new_node_has_to
                 await network.call(agent.node_id, SUBMIT, b"", 5.0)
 
         assert refused.value.code == NOT_PERMITTED
+        (record,) = (await agent.audit.find(AuditQuery(outcome="denied"))).records
+        assert (record.who, record.action, record.target) == (f"node:{stranger}", "peer.call", SUBMIT)
         handlers = agent.network._handlers
         assert {*handlers.notify, *handlers.call, *handlers.stream} == RIGHTS.keys()

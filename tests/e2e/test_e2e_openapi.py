@@ -76,7 +76,8 @@ class Target:
         task = eventually("it runs", lambda: next(t for t in self.made.tasks(f"{stack}.web") if t["ready"]), 60)
         runs = eventually("the job has begun", lambda: self.agent.get(f"/v1/jobs/{stack}.once/runs")["items"], 60)
         for kind in ("secrets", "configs"):
-            self.agent.cli(kind[:-1], "create", stack, "--file", __file__, "--stack", stack)
+            if f"/v1/{kind}" in self.document["paths"]:
+                self.agent.request("POST", f"/v1/{kind}/{stack}", {"value": "AAAA", "stacks": [stack]})
         own = {"stack": stack, "service": f"{stack}.idle", "job": f"{stack}.once", "name": stack, "scope": stack}
         return own | {"task": task["id"], "run": runs[0]["id"], "node": self.agent.name, "kind": "tasks"}
 
@@ -182,6 +183,6 @@ def test_t5_17_no_request_fails_the_agent_or_succeeds_without_its_right(target: 
     ):
         target.try_operation(operation)
 
-    print(target.sent, "requests; never a success:", sorted({each.label for each in operations} - target.succeeded))
+    print(target.sent, "requests; never a success:", sorted({each.label for each in operations} - target.succeeded))  # noqa: T201
     assert not target.faults, "\n".join(f"{where}: {told}" for where, told in target.faults.items())
     assert len(target.succeeded) > len(operations) * 0.6, "the requests get past the checks of names and bodies"
