@@ -11,7 +11,7 @@ from swarmlet.admission import RefusalKind, Refused
 from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem, RefusalView
 from swarmlet.drivers.raft.leader_calls import NoLeader, NotTaken, TooManyWrites
 from swarmlet.errors import SwarmletError
-from swarmlet.node.loop import NoContainerYet, UnknownTask
+from swarmlet.node.loop import NoContainerYet, NothingToRetry, UnknownTask
 from swarmlet.security.envelope import BadEnvelope
 from swarmlet.security.host_certificates import CertificateRefused
 from swarmlet.security.keyring import UnknownKey
@@ -68,13 +68,15 @@ STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (NoContainerYet, 404, "No log yet"),
     (CertificateRefused, 422, "Refused"),
     (BadEnvelope, 400, "Bad value"),
+    (NothingToRetry, 409, "Refused"),
     (SwarmletError, 409, "Refused"),
 )
 """First match wins: a more special error comes first."""
-TOLD_BY_THE_LEADER: Mapping[str, type[SwarmletError]] = {
+TOLD_BY_A_PEER: Mapping[str, type[SwarmletError]] = {
     StoreFull.__name__: StoreFull,
     TooManyWrites.__name__: TooManyWrites,
     BUSY: TooManyWrites,
+    NothingToRetry.__name__: NothingToRetry,
 }
 """By the code that a peer gives instead of an answer."""
 
@@ -150,9 +152,9 @@ def _nothing_done(error: SwarmletError) -> bool:
 
 
 def _is_a(error: SwarmletError, kind: type[SwarmletError]) -> bool:
-    """Also where it is the leader's error, told by a peer that passed the request on."""
-    if isinstance(error, RemoteError) and error.code in TOLD_BY_THE_LEADER:
-        return kind is TOLD_BY_THE_LEADER[error.code]
+    """Also where it is the error of the leader, or of a task's node, to which the request was passed."""
+    if isinstance(error, RemoteError) and error.code in TOLD_BY_A_PEER:
+        return kind is TOLD_BY_A_PEER[error.code]
     return isinstance(error, kind)
 
 

@@ -1,4 +1,4 @@
-"""A voter and a worker: a person logs in at the worker, over TLS, and the audit log of both tells what she did."""
+"""A voter and a worker: a person logs in at each, and the audit log of both tells what she did."""
 
 import asyncio
 import json
@@ -39,7 +39,9 @@ def work_as_ada(made: Cluster, provider: OpenIdProvider, home: Path) -> None:
     (home / "roots.pem").write_text(voter.cli("access", "roots").stdout)
     eventually("the worker knows the mapping", lambda: worker.get("/v1/status?consistency=linearizable"))
 
-    run(f"context add lab {worker.host.address} --ca-file {home}/roots.pem")
+    run(f"context add voter {voter.host.address} --ca-file {home}/roots.pem")
+    run("login --context voter")
+    run(f"context add lab http://{worker.host.address}")  # on loopback a worker has no address of its own to certify
     run("login")
     run(f"node cordon {worker.name}")
     run("oidc unset", status=1)

@@ -46,6 +46,14 @@ services:
 """
 """`idle` is the one that gets scaled: it starts no process."""
 OWN, FOREIGN = "shop", "bank"
+KNOWN_GOOD: dict[str, dict[str, Any]] = {
+    "PUT stacks/{stack}": {"body": {"compose": COMPOSE}},
+    "POST stacks/{stack}/plan": {"body": {"compose": COMPOSE}},
+    "GET ingress/trace": {"query": {"url": "http://example.org/"}},
+    "GET tasks/{task}/trace": {"query": {"to": "web:80"}},
+    "GET tasks/{task}/logs": {"query": {"follow": 1, "since": 2**33}},
+}
+"""What a generator does not hit upon."""
 
 
 class Asker(NamedTuple):
@@ -62,6 +70,7 @@ class Target:
         self.askers = [Asker("nobody", False, ""), Asker("nobody", False, "a.b.c")]
         self.askers += [self._asker(role, stacks) for role in ROLES[1:] for stacks in (["sh*p"], [])]
         self.names = {stack: self._deployed(stack) for stack in (FOREIGN, OWN)}
+        self.agent.request("PUT", "/v1/kv/a", "a value")
         self.faults: dict[tuple[str, str], str] = {}
         self.succeeded: set[str] = set()
         self.sent = 0
@@ -76,17 +85,15 @@ class Target:
         task = eventually("it runs", lambda: next(t for t in self.made.tasks(f"{stack}.web") if t["ready"]), 60)
         runs = eventually("the job has begun", lambda: self.agent.get(f"/v1/jobs/{stack}.once/runs")["items"], 60)
         for kind in ("secrets", "configs"):
-            if f"/v1/{kind}" in self.document["paths"]:
-                self.agent.request("POST", f"/v1/{kind}/{stack}", {"value": "AAAA", "stacks": [stack]})
+            self.agent.request("POST", f"/v1/{kind}/{stack}", {"value": "AAAA", "stacks": [stack]})
         own = {"stack": stack, "service": f"{stack}.idle", "job": f"{stack}.once", "name": stack, "scope": stack}
         return own | {"task": task["id"], "run": runs[0]["id"], "node": self.agent.name, "kind": "tasks"}
 
     def try_operation(self, operation: Any) -> None:
         cases = [case for mode in schemathesis.GenerationMode for case in examples(operation, mode)]
         parts = re.findall(r"{(\w+)}", operation.path)
-        if operation.path.endswith(("{stack}", "/plan")) and operation.method in ("put", "post"):
-            body = {"compose": COMPOSE}
-            cases.append(operation.Case(path_parameters={"stack": OWN}, body=body, media_type="application/json"))
+        if (known := KNOWN_GOOD.get(short_label(operation))) is not None:
+            cases.insert(0, operation.Case(**known))
         for number, case in enumerate(cases):
             # The first, simplest example meets both stacks; the others keep their made-up names, or get real ones.
             for stack in (FOREIGN, OWN) if parts and number == 0 else (None, OWN) if parts else (None,):
@@ -110,9 +117,13 @@ class Target:
                     case.operation.validate_response(answer)
 
 
+def short_label(operation: Any) -> str:
+    return re.sub("/v1/(dry-run/)?", "", operation.label)
+
+
 def judged(case: Any, asker: Asker, stack: str | None, status: int, text: str) -> str:
     """What is wrong with an answer."""
-    label = re.sub("/v1/(dry-run/)?", "", case.operation.label)
+    label = short_label(case.operation)
     least, for_stacks = next((role, scope) for pattern, role, scope in ALLOWED if re.fullmatch(pattern, label))
     is_own = stack == OWN or any(re.match(r"sh.*p(\.|$)", str(each)) for each in case.path_parameters.values())
     reaches = not asker.is_for_stacks or for_stacks == "any" or (for_stacks == "own" and is_own)

@@ -65,9 +65,11 @@ def _heading(handler: Callable[..., Any]) -> Json:
         "description": inspect.getdoc(handler) or "",
         "tags": [handler.__module__.rpartition(".")[2]],
     }
-    if (needed := requirement_of(handler)) is not None:
-        heading |= {"x-right": needed.right, "x-scope": needed.scope} if needed.right else {"security": []}
-    return heading
+    if (needed := requirement_of(handler)) is None:
+        return heading
+    if needed.right is None:
+        return heading | {"security": []}
+    return heading | {"x-right": needed.right, "x-scope": needed.scope}
 
 
 def _operation(path: str, method: str, shape: HandlerShape, of: Callable[[type[BaseModel]], Json]) -> Json:

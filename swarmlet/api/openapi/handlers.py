@@ -84,7 +84,7 @@ class _Source:
                 return self._globals.get(name)
             case ast.Attribute(owner, name):
                 return getattr(self._value(owner), name, None)
-            case ast.Subscript(ast.Name("list"), item):
+            case ast.Subscript(ast.Name("list" | "Listing"), item):
                 return GenericAlias(list, self._value(item))
         return None
 
@@ -94,7 +94,11 @@ class _Source:
                 return self._type(value)
             case ast.ListComp(item):
                 return GenericAlias(list, self._type(item))
-            case ast.Call(ast.Attribute(called, "of")) | ast.Call(called):
+            case (
+                ast.Call(ast.Attribute(_, "to_thread"), [called, *_])
+                | ast.Call(ast.Attribute(called, "of"))
+                | ast.Call(called)
+            ):
                 found = self._value(called)
                 return found.__annotations__.get("return") if inspect.isfunction(found) else found
             case ast.Name(name):

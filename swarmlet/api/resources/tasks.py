@@ -150,17 +150,14 @@ async def stream_logs(request: web.Request) -> web.StreamResponse:
     text = request.query.get("tail")
     tail = None if text is None else whole_number(text, "tail")
     since = seconds(request.query.get("since", "0"), "since")
-    async with (
-        aclosing(peer.logs(task, tail, flag(request.query, "follow"))) as all_lines,
-        aclosing(line async for line in all_lines if line.at > since) as lines,
-    ):
+    async with aclosing(peer.logs(task, tail, flag(request.query, "follow"))) as lines:
         # The first line is awaited before the answer begins, so that a refusal is a problem document, not half a body.
-        first = await anext(lines, None)
+        line = await anext(lines, None)
         async with streamed(request, {"Content-Type": LOG_LINES_TYPE}) as response:
-            if first is not None:
-                await response.write(_encode(task.id, node, first))
-                async for line in lines:
+            while line is not None:
+                if line.at > since:
                     await response.write(_encode(task.id, node, line))
+                line = await anext(lines, None)
     return response
 
 
