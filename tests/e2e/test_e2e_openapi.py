@@ -32,7 +32,6 @@ ALLOWED = (
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),
     (r"\w+ (stacks|services|tasks|jobs|runs)/.*", "deployer", "own"),
     (r"GET (secrets|configs)/.*/value", "admin", "own"),
-    (r"POST (secrets|configs)/.*/rotate", "deployer", "own"),
     (r"GET (/metrics|nodes|nodes/{node}|voters|traffic|ingress/trace|certificates|ca|kv)", "viewer", "no"),
     (r"\w+ kv/.*", "deployer", "no"),
     (r"\w+ (nodes/{node}(/drain)?|rebalance|audit|(certificates|objects|secrets|configs)/.*)", "operator", "no"),
@@ -50,6 +49,7 @@ KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT stacks/{stack}": {"body": {"compose": COMPOSE}},
     "POST stacks/{stack}/plan": {"body": {"compose": COMPOSE}},
     "GET ingress/trace": {"query": {"url": "http://example.org/"}},
+    "GET secrets/{name}/value": {"query": {"for": "CQ" + "A" * 41 + "="}},
     "GET tasks/{task}/trace": {"query": {"to": "web:80"}},
     "GET tasks/{task}/logs": {"query": {"follow": 1, "since": 2**33}},
 }
@@ -132,6 +132,8 @@ def judged(case: Any, asker: Asker, stack: str | None, status: int, text: str) -
         return "it fails"
     if not may and status < 400:
         return "it succeeds without the right"
+    if not may and status not in (401, 403) and (stack or not case.path_parameters):
+        return "it gets past the check of rights"
     if may and status in (401, 403) and not asker.is_for_stacks and asker.role != "nobody":
         return "it is denied in spite of the right"
     if (
