@@ -16,6 +16,7 @@ from swarmlet.api.openapi.handlers import HandlerShape, shape_of
 from swarmlet.api.requests import PLAN
 from swarmlet.api.resources import kv
 from swarmlet.api.schema import DRY_RUNS, PROBLEM_TYPE, Problem, WriteReply
+from swarmlet.api.schema.policies import PolicyReport
 from swarmlet.api.schema.stacks import PlanView
 
 Json = dict[str, Any]
@@ -52,7 +53,7 @@ def openapi_document(routes: Iterable[web.AbstractRoute]) -> bytes:
 
 def _shape(path: str, method: str, handler: Callable[..., Any]) -> HandlerShape:
     shape = shape_of(kv.OBJECT_HANDLERS[method] if path == VALUES else handler)
-    if path.startswith((DRY_RUNS, PLAN)):
+    if path.startswith((DRY_RUNS, PLAN)) and shape.answer is not PolicyReport:
         shape.answer = PlanView
     elif path == VALUES and method != "GET":
         shape.answer = WriteReply

@@ -143,7 +143,7 @@ async def _change(request: web.Request, command: Callable[[ClusterState, str], T
                 moment.state.put(key, value, revision)
         return _report(moment, lambda stack: scope in (CLUSTER_SCOPE, stack))
 
-    _, report = await aside(request, after)
+    report: PolicyReport = (await aside(request, after))[1]
     return answer(report, revision or report.revision)
 
 
