@@ -14,6 +14,7 @@ from lab.first_steps import init, join, options
 from lab.stolen import id_of
 from soaking.machines import give_clock, set_clock
 from swarmlet.model.ids import Address
+from swarmlet.security.identity.authority import read_node
 from swarmlet.security.identity.trust_file import load_trust
 from swarmlet.security.keyring import load_ring
 from swarmlet.security.peer_certificates import PeerCredentials
@@ -113,6 +114,26 @@ def test_t1_14_ended_certificates_let_nobody_in_until_one_voter_is_recovered(fou
     one.start(four.addresses)
 
     four.wait_formed(WITHIN_S)
+
+
+def test_a_cluster_whose_clocks_were_all_ahead_comes_back_by_itself() -> None:
+    with cluster(3, "process") as made:
+        for agent in made.agents:
+            give_clock(agent)
+        made.start()
+        later, directories = time.time() + 40 * DAY_S, [agent.data_directory for agent in made.agents]
+        go_to_day(made, 25)
+        eventually(
+            "all renew",
+            lambda: all(read_node(load_trust(each).certificate).ends_at > later for each in directories),
+            WITHIN_S,
+        )
+        for agent in made.agents:
+            agent.kill()
+
+        go_to_day(made, 0)
+
+        made.start()
 
 
 def test_t1_14_a_node_whose_certificate_has_ended_needs_a_token(four: Cluster) -> None:

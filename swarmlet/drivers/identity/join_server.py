@@ -86,7 +86,8 @@ class JoinServer:
             return JoinAnswer(problem=str(error), is_final=True)
         except (SwarmletError, TimeoutError) as error:
             return JoinAnswer(problem=str(error))
-        bundle = self._trust.bundle.model_copy(update={"certificate": certificate, "recovery": None})
+        its_own = {"certificate": certificate, "former_certificate": "", "recovery": None}
+        bundle = self._trust.bundle.model_copy(update=its_own)
         if request.secret:
             who = f"node:{request.name}"
             self._audit.record(who, "node.join", request.name, "done", source=source, revision=bundle.revision)

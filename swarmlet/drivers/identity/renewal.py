@@ -83,9 +83,10 @@ class NodeRenewal:
 
     async def _renew(self) -> bool:
         """Whether this node is in touch with a leader."""
-        if (leader := self._consensus.leader_id) is None:
-            return False
         try:
+            if (leader := self._consensus.leader_id) is None:
+                self._fall_back()
+                return False
             if not self._is_certain:
                 before = self._trust.bundle
                 await self._consensus.barrier()
@@ -99,6 +100,12 @@ class NodeRenewal:
             return False
         self._failure = ""
         return True
+
+    def _fall_back(self) -> None:
+        """If most clocks were far ahead for a while, all certificates are from the future, and nobody can connect."""
+        former, now = self._trust.bundle.former_certificate, time.time()
+        if former and self.shown and not self.shown.is_valid_at(now) and read_node(former).is_valid_at(now):
+            self._use(former)
 
     def _has_to_ask(self) -> bool:
         state, shown = self._consensus.replica.state, self.shown
@@ -135,5 +142,6 @@ class NodeRenewal:
         new = verify_node(certificate, self._trust.roots)
         if (new.node, new.signing_key) != (self._consensus.node_id, self._key.public.signing):
             raise JoinRefused("it was given the certificate of another node")
-        self._trust.take(self._trust.bundle.model_copy(update={"certificate": certificate}))
+        both = {"certificate": certificate, "former_certificate": self._trust.certificate}
+        self._trust.take(self._trust.bundle.model_copy(update=both))
         log.info("certificate_renewed", root=new.root, ends_at=new.ends_at)

@@ -50,7 +50,7 @@ class TrustStore:
     def learn(self, told: TrustBundle) -> None:
         """A voter's bundle counts where it is newer than this node's."""
         if told.revision > self.bundle.revision and STAGES.index(told.stage) >= STAGES.index(self.bundle.stage):
-            own = {"certificate": self.certificate, "recovery": self.bundle.recovery}
+            own = {field: getattr(self.bundle, field) for field in ("certificate", "former_certificate", "recovery")}
             self.take(told.model_copy(update=own))
 
     def follow(self, state: ClusterState, *, is_certain: bool = False) -> None:

@@ -41,6 +41,7 @@ class TrustBundle(Frozen):
     """As PEM; the one that signs comes first."""
     certificate: str = ""
     """This node's chain, as PEM."""
+    former_certificate: str = ""
     recovery: CaRecovery | None = None
 
     def following(self, state: ClusterState) -> Self:
