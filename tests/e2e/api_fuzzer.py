@@ -1,0 +1,210 @@
+"""Schemathesis makes requests from a real agent's OpenAPI document, and each is sent with every role and with none.
+
+No answer may be a 5xx, a success that the role does not allow, or of another shape than the document says.
+`ALLOWED` is written by hand, from docs/security/access.md: it does not read the rights that routes declare.
+The examples are the same in each run; SWARMLET_FUZZ_EXAMPLES=100 tries so many new ones for each operation.
+"""
+
+import json
+import os
+import re
+from typing import Any, NamedTuple
+
+import requests
+import schemathesis
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis.errors import Unsatisfiable
+from hypothesis.internal.conjecture import providers
+from schemathesis.core.control import SkipTest
+
+from lab.cluster import Cluster, cluster, eventually
+
+EXAMPLES = int(os.environ.get("SWARMLET_FUZZ_EXAMPLES", "0"))
+ROLES = ("nobody", "viewer", "deployer", "operator", "admin")
+ALLOWED = (
+    # The least role; whether a role for stacks is enough: for `any` stack, for the object's `own`, or `no`.
+    (r"GET (/healthz|login|access/roots)", "nobody", "any"),
+    (r"GET (status|whoami|openapi.json|events|stacks|services|tasks|jobs|networks|ingress)", "viewer", "any"),
+    (r"GET (certificate-authority|secrets|configs|sealing-keys|policies)", "viewer", "any"),
+    (r"GET policy-findings", "deployer", "any"),
+    (r"GET stacks/.*/export/.*", "deployer", "own"),
+    (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),
+    (r"\w+ (stacks|services|tasks|jobs|runs)/.*", "deployer", "own"),
+    (r"GET (secrets|configs)/.*/value", "admin", "own"),
+    (r"GET (/metrics|nodes|nodes/{node}|voters|traffic|ingress/trace|certificates|ca|kv)", "viewer", "no"),
+    (r"\w+ kv/.*", "deployer", "no"),
+    (r"\w+ (nodes/{node}(/drain)?|rebalance|audit|(certificates|objects|secrets|configs)/.*)", "operator", "no"),
+    (r".*", "admin", "no"),
+)
+COMPOSE = """
+services:
+  web: {image: swarmlet-demo:latest, command: [counter]}
+  idle: {image: swarmlet-demo:latest, deploy: {placement: {constraints: [node.labels.nowhere == true]}}}
+  once: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: replicated-job}}
+"""
+"""`idle` is the one that gets scaled: it starts no process."""
+OWN, FOREIGN = "shop", "bank"
+KNOWN_GOOD: dict[str, dict[str, Any]] = {
+    "PUT stacks/{stack}": {"body": {"compose": COMPOSE}},
+    "POST stacks/{stack}/plan": {"body": {"compose": COMPOSE}},
+    "GET ingress/trace": {"query": {"url": "http://example.org/"}},
+    "GET secrets/{name}/value": {"query": {"for": "CQ" + "A" * 41 + "="}},
+    "GET tasks/{task}/trace": {"query": {"to": "web:80"}},
+    "GET tasks/{task}/logs": {"query": {"follow": 1, "since": 2**33}},
+}
+"""What a generator does not hit upon."""
+
+
+class Asker(NamedTuple):
+    role: str
+    is_for_stacks: bool
+    token: str
+
+
+class Target:
+    def __init__(self, made: Cluster) -> None:
+        self.made, self.agent, self.session = made, made.agents[0], requests.Session()
+        self.session.trust_env = False
+        self.document = self.agent.request("GET", "/v1/openapi.json", timeout_s=60)
+        self.askers = [Asker("nobody", False, ""), Asker("nobody", False, "a.b.c")]
+        self.askers += [self._asker(role, stacks) for role in ROLES[1:] for stacks in (["sh*p"], [])]
+        self.names = {stack: self._deployed(stack) for stack in (FOREIGN, OWN)}
+        self.agent.request("PUT", "/v1/kv/a", "a value")
+        self.faults: dict[tuple[str, str], str] = {}
+        self.succeeded: set[str] = set()
+        self.sent = 0
+
+    def _asker(self, role: str, stacks: list[str]) -> Asker:
+        wanted = {"name": f"fuzz-{role}-{len(stacks)}", "role": role, "stacks": stacks}
+        return Asker(role, bool(stacks), self.agent.request("POST", "/v1/access/tokens", wanted)["credential"])
+
+    def _deployed(self, stack: str) -> dict[str, str]:
+        """Real values for the parts of paths: made-up ones get no further than 404."""
+        self.made.deploy(stack, COMPOSE)
+        task = eventually("it runs", lambda: next(t for t in self.made.tasks(f"{stack}.web") if t["ready"]), 60)
+        runs = eventually("the job has begun", lambda: self.agent.get(f"/v1/jobs/{stack}.once/runs")["items"], 60)
+        for kind in ("secrets", "configs"):
+            self.agent.request("POST", f"/v1/{kind}/{stack}", {"value": "AAAA", "stacks": [stack]})
+        own = {"stack": stack, "service": f"{stack}.idle", "job": f"{stack}.once", "name": stack, "scope": stack}
+        return own | {"task": task["id"], "run": runs[0]["id"], "node": self.agent.name, "kind": "tasks"}
+
+    def try_operation(self, operation: Any) -> None:
+        cases = [case for mode in schemathesis.GenerationMode for case in examples(operation, mode)]
+        parts = re.findall(r"{(\w+)}", operation.path)
+        if (known := KNOWN_GOOD.get(short_label(operation))) is not None:
+            cases.insert(0, operation.Case(**known))
+        for number, case in enumerate(cases):
+            # The first, simplest example meets both stacks; the others keep their made-up names, or get real ones.
+            for stack in (FOREIGN, OWN) if parts and number == 0 else (None, OWN) if parts else (None,):
+                if stack is not None:
+                    case.path_parameters = {part: self.names[stack].get(part, "a") for part in parts}
+                self._send(case, stack)
+
+    def _send(self, case: Any, stack: str | None) -> None:
+        request = case.as_transport_kwargs(base_url=f"http://{self.agent.host.address}:8420")
+        for asker in self.askers:
+            request["headers"]["Authorization"] = f"Bearer {asker.token}" if asker.token else None
+            with self.session.request(**request, stream=True, timeout=60, allow_redirects=False) as answer:
+                self.sent += 1
+                text = answer.text if "Content-Length" in answer.headers else ""
+                if fault := judged(case, asker, stack, answer.status_code, text):
+                    told = f"{asker[:2]} {answer.url} {answer.request.body!r:.300} -> {answer.status_code} {text:.300}"
+                    self.faults.setdefault((case.operation.label, fault), told)
+                if answer.ok:
+                    self.succeeded.add(case.operation.label)
+                if text and "json" in answer.headers["Content-Type"] and asker.role == "admin":
+                    case.operation.validate_response(answer)
+
+
+def short_label(operation: Any) -> str:
+    return re.sub("/v1/(dry-run/)?", "", operation.label)
+
+
+def judged(case: Any, asker: Asker, stack: str | None, status: int, text: str) -> str:
+    """What is wrong with an answer."""
+    label = short_label(case.operation)
+    least, for_stacks = next((role, scope) for pattern, role, scope in ALLOWED if re.fullmatch(pattern, label))
+    is_own = stack == OWN or any(re.match(r"sh.*p(\.|$)", str(each)) for each in case.path_parameters.values())
+    reaches = not asker.is_for_stacks or for_stacks == "any" or (for_stacks == "own" and is_own)
+    may = ROLES.index(asker.role) >= ROLES.index(least) and reaches
+    if status >= 500 or status == 429:
+        return "it fails"
+    if not may and status < 400:
+        return "it succeeds without the right"
+    if not may and status not in (401, 403) and (stack or not case.path_parameters):
+        return "it gets past the check of rights"
+    if may and status in (401, 403) and not asker.is_for_stacks and asker.role != "nobody":
+        return "it is denied in spite of the right"
+    if (
+        asker.is_for_stacks
+        and FOREIGN in text
+        and FOREIGN not in repr((stack, case.path_parameters, case.query, case.body))
+    ):
+        return "it tells of another stack"
+    return ""
+
+
+def examples(operation: Any, mode: schemathesis.GenerationMode) -> list[Any]:
+    found = []
+
+    @given(operation.as_strategy(generation_mode=mode))
+    @settings(
+        max_examples=EXAMPLES or (3 if mode.is_positive else 1),
+        derandomize=not EXAMPLES,
+        database=None,
+        deadline=None,
+        phases=[Phase.generate],
+        suppress_health_check=list(HealthCheck),
+    )
+    def collect(case: Any) -> None:
+        found.append(case)
+
+    try:
+        collect()
+    except (Unsatisfiable, SkipTest):
+        assert mode.is_negative, "only an operation that takes anything has no wrong request"
+    return found
+
+
+def main() -> None:
+    if not EXAMPLES:
+        # Hypothesis mixes in literals of all loaded modules, so any change of the code would change the examples.
+        providers._get_local_constants = providers.Constants
+    with cluster(1, "process") as made:
+        made.agents[0].environment["https_proxy"] = "http://127.0.0.1:1"  # made-up URLs must reach nobody
+        made.start("--set", "api.requests_per_s=0")
+        with (found := Target(made)).session:
+            check_document(found)
+            check_operations(found)
+
+
+def check_document(target: Target) -> None:
+    schemathesis.openapi.from_dict(target.document).validate()
+
+    untyped = {path for path, methods in target.document["paths"].items() if '"*/*"' in json.dumps(methods)}
+    assert untyped <= {"/healthz", "/metrics", "/v1/openapi.json"}, (
+        f"{untyped}: see the forms in api/openapi/handlers.py"
+    )
+
+
+def check_operations(target: Target) -> None:
+    operations = [each.ok() for each in schemathesis.openapi.from_dict(target.document).get_all_operations()]
+
+    # What takes away the objects that others need comes last.
+    for operation in sorted(
+        operations,
+        key=lambda each: (
+            each.method != "get" and "dry-run" not in each.path,
+            each.method == "delete",
+            each.path.startswith(("/v1/nodes", "/v1/policies", "/v1/ca/")),
+        ),
+    ):
+        target.try_operation(operation)
+
+    print(target.sent, "requests; never a success:", sorted({each.label for each in operations} - target.succeeded))  # noqa: T201
+    assert not target.faults, "\n".join(f"{where}: {told}" for where, told in target.faults.items())
+    assert len(target.succeeded) > len(operations) * 0.6, "the requests get past the checks of names and bodies"
+
+
+if __name__ == "__main__":
+    main()
