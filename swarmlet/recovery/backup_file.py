@@ -27,6 +27,7 @@ MEDIA_TYPE = "application/vnd.swarmlet.backup"
 FRAME = struct.Struct(">BII")
 HEAD, PIECE, END = 1, 2, 3
 PIECE_BYTES_MAX = 16 * 1024 * 1024
+JSON_BYTES_MAX = 64 * 1024
 DIGEST_BYTES = 32
 
 
@@ -59,7 +60,7 @@ def backup_parts(head: BackupHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
         part = _frame(PIECE, piece)
         digest.update(part)
         yield part
-    end = _frame(END, json.dumps({"size_bytes": size_bytes}).encode())
+    end = _frame(END, _end(size_bytes))
     digest.update(end)
     yield end + digest.digest()
 
@@ -97,7 +98,7 @@ def _checked(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHead:
         size_bytes += len(frame[1])
         take(frame[1])
     kind, content = frame
-    if kind != END or json.loads(content)["size_bytes"] != size_bytes:
+    if kind != END or content != _end(size_bytes):
         raise BadBackup("it is damaged: pieces are missing, or there are two heads")
     if _exactly(file, DIGEST_BYTES) != digest.digest():
         raise BadBackup("it is damaged: its checksum is another")
@@ -109,7 +110,7 @@ def _checked(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHead:
 def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
     header = _exactly(file, FRAME.size)
     kind, length, stored = FRAME.unpack(header)
-    if kind not in (HEAD, PIECE, END) or length > PIECE_BYTES_MAX:
+    if kind not in (HEAD, PIECE, END) or length > (PIECE_BYTES_MAX if kind == PIECE else JSON_BYTES_MAX):
         raise BadBackup("it is damaged: what should be a frame is none")
     content = _exactly(file, length)
     if _checksum(kind, content) != stored:
@@ -135,8 +136,12 @@ def _head(content: bytes) -> BackupHead:
                 f"it is of format {found}, this version reads {BACKUP_FORMAT}: use the version that wrote it"
             )
         return BackupHead(**fields)
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise BadBackup(f"its head can't be read ({error})") from error
+
+
+def _end(size_bytes: int) -> bytes:
+    return json.dumps({"size_bytes": size_bytes}).encode()
 
 
 def _frame(kind: int, content: bytes) -> bytes:

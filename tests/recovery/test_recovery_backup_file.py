@@ -109,3 +109,22 @@ def test_a_backup_that_breaks_off_leaves_what_was_there(tmp_path: Path) -> None:
 
     assert file.read_bytes() == before
     assert list(tmp_path.iterdir()) == [file]
+
+
+def a_frame(kind: int, content: bytes) -> bytes:
+    return FRAME.pack(kind, len(content), zlib.crc32(bytes((kind,)) + content)) + content
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        pytest.param(MAGIC + a_frame(1, b"[" * 60_000), id="deep head"),
+        pytest.param(MAGIC + FRAME.pack(1, 1 << 20, 0), id="large head"),
+        pytest.param(parts()[0] + FRAME.pack(2, 2**32 - 1, 0), id="large piece"),
+        pytest.param(parts()[0] + a_frame(3, b"[" * 60_000), id="deep end"),
+        pytest.param(parts()[0] + a_frame(3, b"[]"), id="odd end"),
+    ],
+)
+def test_t9_12_a_bomb_with_right_checksums_is_refused(read: Callable[[bytes], Read], content: bytes) -> None:
+    with pytest.raises(BadBackup, match=r"is damaged|head can't be read"):
+        read(content)
