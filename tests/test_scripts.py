@@ -1,8 +1,11 @@
 """What is run by hand, as benchmarks are, goes on finding what it uses."""
 
+import json
 import os
 import signal
 import socket
+import subprocess
+import sys
 from importlib import import_module
 from pathlib import Path
 
@@ -11,7 +14,7 @@ import pytest
 from benchmarks import report
 from benchmarks.failover import was_in_flight
 from benchmarks.restarts import Life, gone_for_s
-from lab.cluster import EXAMPLE, ask, cluster, eventually
+from lab.cluster import EXAMPLE, ROOT, ask, cluster, eventually
 from lab.programs.steady import Request
 from lab.workspace import traffic_processes
 from soaking import checks
@@ -117,3 +120,15 @@ def test_the_soak_counts_connections_of_peers_apart_from_an_agents_other_descrip
 def test_the_soak_takes_no_store_for_correct_that_answers_nobody() -> None:
     with cluster(1, "process") as never_started, pytest.raises(Violation, match="only 0 of the clients'"):
         Clients(never_started, round_number=1, seed=1).finish()
+
+
+def test_the_sbom_has_each_locked_package_with_its_hashes_and_who_needs_it() -> None:
+    lock = (ROOT / "requirements.lock").read_text()
+
+    text = subprocess.run([sys.executable, ROOT / "scripts/sbom"], capture_output=True, text=True, check=True).stdout
+
+    components, dependencies = (json.loads(text)[each] for each in ("components", "dependencies"))
+    pins = [line.split()[0] for line in lock.splitlines() if not line.startswith(" ")]
+    assert [f"{each['name']}=={each['version']}" for each in components] == pins
+    assert text.count('"SHA-256"') == lock.count("--hash=")
+    assert {name for each in dependencies for name in each["dependsOn"]} == {each["name"] for each in components}

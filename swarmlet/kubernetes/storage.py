@@ -15,7 +15,7 @@ CLAIM = "PersistentVolumeClaim"
 CLAIM_SIZE = "1Gi"
 """Here a volume has no size; there a claim must have one."""
 OBJECT_BYTES_MAX = 1024 * 1024
-SHARED_MEMORY = "/dev/shm"
+SHARED_MEMORY = "/dev/shm"  # nosec B108 # a path in a manifest
 FILE_MODE_MAX = 0o777
 BOTH_WAYS, TO_CONTAINER = "Bidirectional", "HostToContainer"
 PROPAGATION = {

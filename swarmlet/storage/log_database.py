@@ -160,10 +160,11 @@ class LogDatabase:
 
     def is_empty(self) -> bool:
         tables = ("hard_state", "snapshot", "log")
-        return not any(self._connection.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone() for table in tables)
+        queries = (f"SELECT 1 FROM {table} LIMIT 1" for table in tables)  # nosec B608 # our own names
+        return not any(self._connection.execute(query).fetchone() for query in queries)
 
     def _only(self, table: str, what: str, decode: Decode[T]) -> T | None:
-        row = self._connection.execute(f"SELECT record, checksum FROM {table}").fetchone()
+        row = self._connection.execute(f"SELECT record, checksum FROM {table}").fetchone()  # nosec B608 # our own name
         if row is None:
             return None
         record, stored = row
@@ -365,7 +366,8 @@ class LogDatabase:
         for entry in entries:
             record = encode(entry)
             values += (entry.index, record, records.checksum(record))
-        self._connection.execute("INSERT INTO log VALUES " + ",".join(("(?,?,?)",) * len(entries)), values)
+        query = "INSERT INTO log VALUES " + ",".join(("(?,?,?)",) * len(entries))  # nosec B608 # placeholders only
+        self._connection.execute(query, values)
 
     def _replace(self, table: str, record: bytes) -> None:
         self._connection.execute(f"REPLACE INTO {table} VALUES (1, ?, ?)", (record, records.checksum(record)))

@@ -19,7 +19,7 @@ Factory = Callable[[], asyncio.Protocol]
 class ToNodes:
     def __init__(self, own: NodeId, living: Callable[[], Collection[NodeId]]) -> None:
         """`living`: nodes whose tasks serve."""
-        self.ports, self._detours, self._living = RelayPorts(), Detours(own, Random()), living
+        self.ports, self._detours, self._living = RelayPorts(), Detours(own, Random()), living  # nosec B311 # no secret
         self.open_straight: OpenRelay
         """`PeerNetwork.open_relay`, of the network that asks `address`."""
         self.unencrypted: set[NodeId] = set()

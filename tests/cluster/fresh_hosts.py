@@ -19,7 +19,7 @@ from lab.workspace import Workspace, run
 
 CHECKOUT = "/root/swarmlet"
 BLOCK = re.compile(r"^```sh ([a-z]+) host\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-WHEELS = "/root/wheels"
+LOCKS = ("requirements.lock", "requirements-build.lock")
 COMMAND_TIMEOUT_S = 120.0
 LOG_SHOWN_CHARS = 3_000
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -118,9 +118,9 @@ def blocks(page: Path) -> list[tuple[str, str]]:
 @contextmanager
 def fresh_hosts(release: str, count: int, install: str) -> Iterator[list[FreshHost]]:
     """With what the page's first commands have installed; those were run as printed when the root was made."""
-    lock = (ROOT / "requirements.lock").read_text()
+    lock = "".join((ROOT / each).read_text() for each in LOCKS)
     installed = distribution.prepared(
-        release, "installed", install + lock + SYSTEMCTL + WHEELS, lambda root: _install(root, install)
+        release, "installed", install + lock + SYSTEMCTL, lambda root: _install(root, install)
     )
     workspace = Workspace.create()
     hosts: list[FreshHost] = []
@@ -139,12 +139,10 @@ def _install(root: Path, commands: str) -> None:
     stand_in.write_text(SYSTEMCTL)
     stand_in.chmod(0o755)
     _put_checkout(root)
-    for typed in (commands, f"/opt/swarmlet/bin/pip download --quiet --dest {WHEELS} hatchling"):
-        subprocess.run(
-            [*distribution.enter(root, CHECKOUT), "bash", "-exc", typed], stdin=subprocess.DEVNULL, check=True
-        )
-    # Without a way to the package index this is all that it takes to install a newer version.
-    (root / "etc/pip.conf").write_text(f"[global]\nno-index = true\nfind-links = {WHEELS}\n")
+    subprocess.run(
+        [*distribution.enter(root, CHECKOUT), "bash", "-exc", commands], stdin=subprocess.DEVNULL, check=True
+    )
+    (root / "etc/pip.conf").write_text("[global]\nno-index = true\n")  # the hosts have no way there
     conf = root / "etc/containers/containers.conf"
     conf.parent.mkdir(parents=True, exist_ok=True)
     conf.write_text(CONTAINERS_CONF)
@@ -156,7 +154,7 @@ def _put_checkout(root: Path) -> None:
     target = root / CHECKOUT.lstrip("/")
     for folder in ("swarmlet", "configs", "docs"):
         shutil.copytree(ROOT / folder, target / folder, dirs_exist_ok=True, ignore=distribution.NOT_COPIED)
-    for file in ("pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md"):
+    for file in ("pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md", *LOCKS):
         shutil.copy(ROOT / file, target / file)
     for packages in root.glob("opt/swarmlet/lib/python3.*/site-packages"):
         shutil.copytree(ROOT / "swarmlet", packages / "swarmlet", dirs_exist_ok=True, ignore=distribution.NOT_COPIED)

@@ -25,7 +25,7 @@ class AccessLog:
 
     def wants(self) -> bool:
         """Whether the next request is told."""
-        if random.random() >= self._part:
+        if random.random() >= self._part:  # nosec B311 # a sample
             return False
         if (now := int(time.monotonic())) != self._second:
             if self._left_out:

@@ -28,7 +28,8 @@ from swarmlet.traffic.ingress.envoy import xds
 from swarmlet.traffic.life import DRAIN_MAX_S
 from swarmlet.traffic.messages import Setup
 
-IN_MEMORY, PREFIX, BOOTSTRAP = Path("/dev/shm"), "swarmlet-envoy-", "bootstrap.json"
+IN_MEMORY = Path("/dev/shm")  # nosec B108 # for mkdtemp
+PREFIX, BOOTSTRAP = "swarmlet-envoy-", "bootstrap.json"
 ANSWER_WITHIN_S, ASK_EVERY_S = 30.0, 0.01
 LINE_BYTES_MAX, TOLD_CHARACTERS_MAX = 64 << 20, 300
 """Envoy's complaint may quote a whole file. Only its beginning is told, where no key stands."""
