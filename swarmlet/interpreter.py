@@ -25,6 +25,7 @@ COLLECT_AFTER = 10_000
 either dies by its reference count or stays (log, store, history), and looking at it often finds nothing."""
 TRIM_EVERY_S = 10.0
 STANDARD_ERROR = 2
+PR_SET_DUMPABLE = 4
 
 
 UNNEEDED = ("rich", "bcrypt", "frozenlist._frozenlist")
@@ -74,6 +75,19 @@ def tune() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(COLLECT_AFTER, *gc.get_threshold()[1:])
     gc.freeze()
+
+
+def forbid_core_dumps() -> None:
+    """Keys are in this memory. The limit holds for children, too; but a kernel that pipes dumps to a program ignores it
+    (core(5)). The flag holds there as well, and keeps debuggers of the same user out."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+    prctl(PR_SET_DUMPABLE, 0)
+
+
+def prctl(option: int, first: int, second: int = 0) -> None:
+    """prctl(2). Raises `OSError`."""
+    if ctypes.CDLL(None, use_errno=True).prctl(option, *map(ctypes.c_ulong, (first, second, 0, 0))):
+        raise OSError(ctypes.get_errno(), f"prctl {option}: {os.strerror(ctypes.get_errno())}")
 
 
 def raise_descriptor_limit() -> int:

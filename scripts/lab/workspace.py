@@ -48,6 +48,7 @@ class Workspace:
     def create(cls) -> "Workspace":
         sweep()
         unfinished = Path(tempfile.mkdtemp(prefix=f"new-{PREFIX}"))
+        unfinished.chmod(0o711)  # traffic processes load programs from here, and not as root
         cls(unfinished).own(os.getpid())
         # Found by others from now on, and then it has an owner.
         return cls(unfinished.rename(unfinished.with_name(unfinished.name.removeprefix("new-"))))

@@ -130,7 +130,7 @@ def traffic_crashes(cluster: Cluster) -> list[str]:
     """Another process has the ports within a second, so nothing else shows them. One that is killed says nothing."""
     found = []
     for agent in cluster.agents:
-        for output in agent.data_directory.glob(f"{OUTPUT_NAME}*"):
+        for output in (each for at in ("", "traffic/") for each in agent.data_directory.glob(f"{at}{OUTPUT_NAME}*")):
             with suppress(FileNotFoundError):  # the next process has just put it aside
                 if said := output.read_text(errors="replace"):
                     found.append(f"{agent.name}: {said}")

@@ -1,6 +1,7 @@
 """`python -m swarmlet.traffic DIRECTORY`: started by an agent, which gives it all that it needs to know."""
 
 import asyncio
+import resource
 import sys
 from pathlib import Path
 
@@ -13,12 +14,18 @@ def main() -> None:
     interpreter.do_without("rich")  # structlog paints tracebacks with it, for terminals
     from swarmlet.traffic.helpers import help_out
     from swarmlet.traffic.messages import Start
+    from swarmlet.traffic.privileges import drop_privileges
     from swarmlet.traffic.process import TrafficProcess
 
     start = Start.unpack(sys.stdin.buffer.read())
+    directory = drop_privileges(Path(sys.argv[1]), start)
+    interpreter.forbid_core_dumps()
+    if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE could not pass its own limit on
+        limit = min(start.setup.descriptors, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     interpreter.tune()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run((help_out if start.helps else TrafficProcess.run)(Path(sys.argv[1]), start))
+        runner.run((help_out if start.helps else TrafficProcess.run)(directory, start))
 
 
 if __name__ == "__main__":

@@ -10,7 +10,6 @@ Rules:
 
 import asyncio
 import os
-import resource
 import signal
 import socket
 import struct
@@ -38,7 +37,7 @@ from swarmlet.traffic.egress.declared import EgressBuilder
 from swarmlet.traffic.egress.policy import EGRESS_SINCE
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
-from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environment, launch
+from swarmlet.traffic.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environment, launch, prepare_handover
 from swarmlet.traffic.links.choice import LinkReport, LinkRoster
 from swarmlet.traffic.loopback.plan import LoopbackVip
 from swarmlet.traffic.messages import (
@@ -414,9 +413,8 @@ class Traffic:
         if self._outdated is None:
             return
         log.info("traffic_process_to_be_succeeded", version=self._setup.version)
-        with suppress(OSError):  # only root may give more than the process was started with
-            resource.prlimit(self._process_id, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
-        write(self._outdated, ControlKind.SUCCEED, self._setup, command(self._directory), environment())
+        if prepare_handover(self._process_id):
+            write(self._outdated, ControlKind.SUCCEED, self._setup, command(self._directory), environment())
 
     def _on_message(self, process: asyncio.StreamWriter, kind: str, what: tuple[Any, ...]) -> None:
         self._heard = True

@@ -13,6 +13,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -156,7 +157,8 @@ class Helpers:
         helps = control.fileno(), clients.fileno()
         start = self._plane.start_of(self._setup, listening, helps=helps)
         inherited = (*helps, *(each.fileno() for each in listening.values()))
-        return launch(command(self._directory), environment(), start, self._directory / OUTPUT_NAME, inherited)
+        words = command(Path(sys.argv[-1]))  # the data directory, by which people tell whose process it is
+        return launch(words, environment(), start, self._directory / OUTPUT_NAME, inherited)
 
     def _on_message(self, helper: _Helper, kind: str, what: tuple[object, ...]) -> None:
         match kind:

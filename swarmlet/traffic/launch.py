@@ -5,6 +5,8 @@ client is refused in between, and none that waits in the kernel is lost.
 """
 
 import os
+import resource
+import signal
 import subprocess
 import sys
 from collections.abc import Collection, Mapping, Sequence
@@ -14,7 +16,11 @@ from typing import BinaryIO
 
 import swarmlet
 from swarmlet.traffic.messages import Start
+from swarmlet.traffic.privileges import HERE, can_start_this_release
 
+MODULE = "swarmlet.traffic"
+PASSED_ON = ("PATH", "PYTHON", "LANG", "LC_", "LD_", "TZ", "MALLOC_", "OPENSSL_", "SSL_CERT_")
+"""What the names of the variables begin with that a process inherits."""
 OUTPUT_NAME = "traffic.log"
 """What a process says that can't tell its agent: why it didn't start, or what the interpreter says last."""
 KEPT_SUFFIX = ".before"
@@ -23,12 +29,21 @@ KEPT_SUFFIX = ".before"
 
 def command(directory: Path) -> list[str]:
     # -P: what lies in the folder that the agent was started from is none of its modules.
-    return [sys.executable, "-P", "-m", "swarmlet.traffic", str(directory)]
+    return [sys.executable, "-P", "-m", MODULE, str(directory)]
+
+
+def within(directory: Path, words: Sequence[str]) -> list[str]:
+    """The command for the successor of a process whose files are in `directory`. One of an earlier release would look
+    in the data directory, which it can't enter. That stays the last word: by it people tell whose process it is."""
+    return [*words[:-1], str(HERE), words[-1]] if directory == HERE and MODULE in words else list(words)
 
 
 def environment() -> dict[str, str]:
-    """This process's own, with the place of this very release."""
-    return {**os.environ, "PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
+    """With the place of this very release. The agent's other variables may hold credentials; they are passed on
+    only beside a preloaded library, which may need any."""
+    prefixes = "" if "LD_PRELOAD" in os.environ else PASSED_ON
+    passed_on = {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
+    return {**passed_on, "PYTHONPATH": str(Path(swarmlet.__file__).parents[1])}
 
 
 def launch(
@@ -46,6 +61,16 @@ def launch(
             )
     finally:
         os.close(told)
+
+
+def prepare_handover(pid: int) -> bool:
+    """By the agent. False where that process can't start its successor: it lets go, and the agent starts another."""
+    with suppress(OSError):  # it has ended; or the agent lacks CAP_SYS_RESOURCE, and the limit stays
+        if not can_start_this_release(pid):
+            os.kill(pid, signal.SIGTERM)
+            return False
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
+    return True
 
 
 def _opened(output: Path) -> BinaryIO:

@@ -22,7 +22,7 @@ import structlog
 from swarmlet.traffic.gate_file import follow_gate, save_gate
 from swarmlet.traffic.helpers import Helpers
 from swarmlet.traffic.ingress.measures import Measured
-from swarmlet.traffic.launch import OUTPUT_NAME, launch
+from swarmlet.traffic.launch import OUTPUT_NAME, launch, within
 from swarmlet.traffic.life import Life, Stage
 from swarmlet.traffic.messages import (
     ALIVE_EVERY_S,
@@ -37,6 +37,7 @@ from swarmlet.traffic.messages import (
 )
 from swarmlet.traffic.names.host_networks import ROUTES, has_links
 from swarmlet.traffic.plane import DataPlane, Report
+from swarmlet.traffic.privileges import excess_rights
 
 if TYPE_CHECKING:
     from swarmlet.traffic.links.keeper import LinkKeeper
@@ -51,6 +52,7 @@ log = structlog.get_logger()
 class TrafficProcess:
     def __init__(self, directory: Path, start: Start) -> None:
         self._directory, self._setup = directory, start.setup
+        self._started_in = directory.absolute()
         self._plane = DataPlane(start)
         self._plane.tell_use = partial(self._tell_agent, ControlKind.USED)
         self._plane.tell_counted = partial(self._tell_agent, ControlKind.COUNTED)
@@ -80,6 +82,8 @@ class TrafficProcess:
             os.close(start.ready)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, process._let_go)
         log.info("traffic_process_started", pid=os.getpid(), version=start.setup.version)
+        if problem := excess_rights():
+            log.warning("traffic_process_privileged", problem=problem)
         while process._tick() is not Stage.OVER:
             await asyncio.sleep(TICK_S)
             await process._plane.tick(process._agent is not None)
@@ -119,7 +123,8 @@ class TrafficProcess:
 
     def _can_be_found(self) -> bool:
         try:
-            return (self._directory / SOCKET_NAME).stat().st_ino == self._socket_inode
+            is_moved = self._directory.absolute() != self._started_in
+            return not is_moved and (self._directory / SOCKET_NAME).stat().st_ino == self._socket_inode
         except OSError:
             return False
 
@@ -188,6 +193,7 @@ class TrafficProcess:
         if self._successor is not None and self._successor.poll() is None:
             return
         ready, told = os.pipe()
+        words = within(self._directory, words)
         listening = {**self._plane.proxy.listening(), **self._plane.relay_listener(), **self._plane.names_listener()}
         start = self._plane.start_of(setup, listening, ready=told, shared=self._plane.share())
         inherited = (told, *(each.fileno() for each in listening.values()))
@@ -208,7 +214,7 @@ class TrafficProcess:
         if is_ready:
             self._let_go()
         else:
-            log.error("traffic_successor_failed", hint=f"see {self._directory / OUTPUT_NAME}")
+            log.error("traffic_successor_failed", hint=f"see {self._started_in / OUTPUT_NAME}")
 
     # What it tells
 

@@ -125,7 +125,7 @@ def test_a_disk_is_full_on_a_follower_then_on_the_leader_and_freed(hosts: Cluste
 def test_a_clone_of_a_running_node_ends_and_says_why(hosts: Cluster, running: set[str], tmp_path: Path) -> None:
     original, other = hosts.agents[:2]
     copy = tmp_path / "data"
-    shutil.copytree(original.data_directory, copy, ignore=shutil.ignore_patterns("*.sock"))
+    shutil.copytree(original.data_directory, copy, ignore=shutil.ignore_patterns("*.sock", "tun"))
     other.stop()
 
     other.start(hosts.addresses, "--set", f"data_dir={copy}", "--set", f"name={original.name}")

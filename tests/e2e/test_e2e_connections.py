@@ -1,7 +1,7 @@
 """Real agents under more connections than they can have, under strangers who say nothing, and as they stop."""
 
 import http.client
-import resource
+import os
 import socket
 import struct
 import subprocess
@@ -52,6 +52,8 @@ def made() -> Iterator[Cluster]:
 def descriptors(agent: Agent) -> int:
     """Of the agent and of its traffic process."""
     assert agent.process is not None
+    if os.geteuid() != 0:
+        pytest.skip("needs root to look into processes that forbid core dumps")
     processes = (agent.process.pid, *traffic_processes(agent.data_directory))
     return sum(len(list(Path(f"/proc/{pid}/fd").iterdir())) for pid in processes)
 
@@ -162,9 +164,13 @@ def test_clients_without_manners_leave_nothing_behind(made: Cluster) -> None:
     assert "Traceback" not in made.agents[0].log_file.read_text()
 
 
+def open_files_of(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/limits").read_text().partition("Max open files")[2].split()[0])
+
+
 def has_other_traffic(agent: Agent, before: list[int], limit: int) -> bool:
     found = traffic_processes(agent.data_directory)
-    return len(found) == 1 and found != before and resource.prlimit(found[0], resource.RLIMIT_NOFILE)[0] == limit
+    return len(found) == 1 and found != before and open_files_of(found[0]) == limit
 
 
 @pytest.mark.parametrize("limit", [256, 64])

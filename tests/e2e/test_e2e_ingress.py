@@ -3,7 +3,6 @@
 import json
 from collections.abc import Iterator
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 
@@ -57,12 +56,12 @@ def test_every_host_answers_also_one_without_a_task(made: Cluster) -> None:
         assert status(address, "other.example.org") == 404
 
 
-def test_no_request_fails_while_an_agent_is_upgraded(made: Cluster, tmp_path: Path) -> None:
+def test_no_request_fails_while_an_agent_is_upgraded(made: Cluster) -> None:
     agent = made.agents[0]
     before = traffic_processes(agent.data_directory)
 
     with made.under_load(RATE, "--name", NAME, port=PORT) as load:
-        agent.release = under_another_version("0.1.1", tmp_path)
+        agent.release = under_another_version("0.1.1", agent.host.directory / "next")
         agent.stop()
         agent.start(made.addresses, *SETTINGS)
         made.wait_formed(60)

@@ -4,7 +4,6 @@ import ipaddress
 import json
 import urllib.request
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -150,12 +149,12 @@ def test_a_call_wakes_a_service(made: Cluster) -> None:
     assert client("get/lazy:15432").startswith("node")
 
 
-def test_names_outlive_the_agent_and_follow_its_successor(made: Cluster, tmp_path: Path) -> None:
+def test_names_outlive_the_agent_and_follow_its_successor(made: Cluster) -> None:
     agent = made.agents[0]
     agent.kill()
     assert client("get/db:15432").startswith("node")
 
-    agent.release = under_another_version("0.1.1", tmp_path)
+    agent.release = under_another_version("0.1.1", agent.host.directory / "next")
     agent.start(made.addresses, *WAIT_FOR_AGENTS)
     made.wait_formed(60)
     deploy(made, later=a_service("web", expose=[15432]))

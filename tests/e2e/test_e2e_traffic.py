@@ -5,7 +5,6 @@ import signal
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -67,12 +66,12 @@ def test_a_restart_of_an_agent_is_nothing_to_clients(made: Cluster, how: str) ->
         assert traffic_processes(agent.data_directory) == serving
 
 
-def test_an_upgrade_of_an_agent_is_nothing_to_clients(made: Cluster, tmp_path: Path) -> None:
+def test_an_upgrade_of_an_agent_is_nothing_to_clients(made: Cluster) -> None:
     agent = made.agents[0]
     (old,) = traffic_processes(agent.data_directory)
 
     with clients(made, agent):
-        agent.release = under_another_version("0.1.1", tmp_path)
+        agent.release = under_another_version("0.1.1", agent.host.directory / "next")
         restart(made, agent, "stop")
         eventually("another process has taken over", lambda: len(traffic_processes(agent.data_directory)) == 2)
         assert ask(agent.host.address)

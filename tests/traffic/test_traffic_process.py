@@ -148,7 +148,7 @@ async def test_a_process_whose_directory_is_gone_ends(host: Host) -> None:
     process = host.start()
     async with host.agent() as (_, said):
         await heard(said, ControlKind.SETUP)
-        (host.directory / SOCKET_NAME).unlink()
+        (host.directory / SOCKET_NAME).resolve().unlink()
 
     await until(lambda: process.poll() is not None)
 

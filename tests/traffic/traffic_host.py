@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -17,6 +18,11 @@ from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
 from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path
 
 RING = KeyRing((ClusterKey(b"k" * 32),))
+AS_ROOT = """
+from swarmlet.traffic import __main__, privileges
+privileges.drop_privileges = lambda directory, _: directory
+__main__.main()
+"""
 Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
 
 
@@ -29,9 +35,11 @@ class Host:
         self.started: list[subprocess.Popen[bytes]] = []
         self._credentials = PeerCredentials(RING, ALICE)
 
-    def start(self) -> subprocess.Popen[bytes]:
+    def start(self, *, stays_root: bool = False) -> subprocess.Popen[bytes]:
+        """`stays_root`: as in releases before feature level 8."""
+        words = [sys.executable, "-c", AS_ROOT, str(self.directory)] if stays_root else command(self.directory)
         start = Start(self.setup, self._credentials.pem)
-        process = launch(command(self.directory), environment(), start, self.directory / OUTPUT_NAME)
+        process = launch(words, environment(), start, self.directory / OUTPUT_NAME)
         self.started.append(process)
         return process
 

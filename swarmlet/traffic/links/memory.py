@@ -13,8 +13,7 @@ import structlog
 from swarmlet.model.ids import NodeId
 from swarmlet.traffic.links.choice import LinkKind, LinkRoster
 from swarmlet.traffic.links.probing import LinkPath
-
-FILE_NAME = "traffic.links"
+from swarmlet.traffic.privileges import LINKS_NAME
 
 log = structlog.get_logger()
 
@@ -26,7 +25,7 @@ class LinkMemory(NamedTuple):
     @classmethod
     def load(cls, directory: Path) -> "LinkMemory":
         try:
-            roster, paths = msgpack.unpackb((directory / FILE_NAME).read_bytes(), use_list=False)
+            roster, paths = msgpack.unpackb((directory / LINKS_NAME).read_bytes(), use_list=False)
             return cls(
                 LinkRoster.of(roster), {id_: LinkPath(LinkKind(kind), mtu) for id_, (kind, mtu) in paths.items()}
             )
@@ -37,11 +36,11 @@ class LinkMemory(NamedTuple):
 
     def save(self, directory: Path) -> None:
         """Raises `OSError`, and leaves no outdated file then."""
-        fresh = directory / f"{FILE_NAME}.new"
+        fresh = directory / f"{LINKS_NAME}.new"
         try:
             with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
                 file.write(msgpack.packb(self))
-            fresh.replace(directory / FILE_NAME)
+            fresh.replace(directory / LINKS_NAME)
         except OSError:
-            (directory / FILE_NAME).unlink(missing_ok=True)
+            (directory / LINKS_NAME).unlink(missing_ok=True)
             raise

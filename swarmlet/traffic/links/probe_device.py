@@ -12,6 +12,8 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 
+from swarmlet.traffic.privileges import OWN_TUN, TUN
+
 TUNSETIFF, TUNGETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x800454D2, 0x1, 0x1000
 IFREQ = struct.Struct("16sH22x")
 READ_AT_ONCE, READ_BYTES = 64, 128
@@ -30,7 +32,7 @@ class ProbeDevice:
                 await asyncio.to_thread(fcntl.ioctl, self._descriptor, TUNGETIFF, bytes(IFREQ.size))
                 return True
             await self.release()
-        descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+        descriptor = os.open(OWN_TUN if OWN_TUN.is_char_device() else TUN, os.O_RDWR | os.O_NONBLOCK)
         try:
             request = IFREQ.pack(self._name.encode(), IFF_TUN | IFF_NO_PI)
             await asyncio.to_thread(fcntl.ioctl, descriptor, TUNSETIFF, request)

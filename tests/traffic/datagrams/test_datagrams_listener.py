@@ -343,8 +343,11 @@ async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, m
         assert (await connect(port).ask(b"?"))[2] == b"?"
 
 
-async def test_a_port_answers_all_along_while_one_process_succeeds_another(host: Host, connect: Connect) -> None:
-    port, first = a_free_port(), host.start()
+@pytest.mark.parametrize("stays_root", [False, True])
+async def test_a_port_answers_all_along_while_one_process_succeeds_another(
+    host: Host, connect: Connect, stays_root: bool
+) -> None:
+    port, first = a_free_port(), host.start(stays_root=stays_root)
     async with an_echo("a") as a, host.agent() as (agent, said):
         table = Update(Stamp(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", a.address)))
         write(agent, ControlKind.UPDATE, table.pack())
