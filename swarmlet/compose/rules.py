@@ -22,7 +22,15 @@ from swarmlet.model.service.bonds import circle
 from swarmlet.model.service.container import ContainerOptions, Namespace, NetworkMode
 from swarmlet.model.service.pods import pod_faults
 from swarmlet.model.service.rollout import Order
-from swarmlet.model.spec import DependencyCondition, Mode, RestartCondition, ServiceSpec, TaskTemplate, own_network
+from swarmlet.model.spec import (
+    DependencyCondition,
+    Mode,
+    MountKind,
+    RestartCondition,
+    ServiceSpec,
+    TaskTemplate,
+    own_network,
+)
 
 Services = Mapping[str, WrittenService]
 ARGUMENT_BYTES_MAX = 128 * 1024 - 1
@@ -36,6 +44,7 @@ def check_together(service: WrittenService) -> None:
     keys, spec = service.keys, service.spec
     _check_options(keys, spec.template.options)
     _check_lengths(keys, spec.template)
+    _check_own_users(keys, spec.template)
     if spec.mode is Mode.GLOBAL:
         message = "a global service has one task on every node, remove this or write 'mode: replicated'"
         keys.deploy.refuse("replicas", message)
@@ -69,6 +78,22 @@ def _check_options(keys: ServiceFields, options: ContainerOptions) -> None:
             keys.refuse(key, f"cannot be had together with this service's {other!r}, remove one of the two")
     if options.network is NetworkMode.HOST and any(name.startswith("net.") for name in options.sysctls):
         keys.refuse("sysctls", "net.* would be the node's own with 'network_mode: host', remove one of the two")
+
+
+def _check_own_users(keys: ServiceFields, template: TaskTemplate) -> None:
+    """Each task gets other ids of its node."""
+    options = template.options
+    reasons = {
+        "'privileged'": options.privileged,
+        "a namespace of the node": options.host_namespaces or options.network is NetworkMode.HOST,
+        "'pod'": template.pod,
+        "a named volume that it writes to, whose files the next task would not own": any(
+            mount.kind is MountKind.VOLUME and mount.source and not mount.read_only for mount in template.mounts
+        ),
+        "a config or secret whose 'mode' keeps others out": any(not file.mode & 0o004 for file in template.files),
+    }
+    if options.security.own_users and (other := next((reason for reason, is_so in reasons.items() if is_so), "")):
+        keys.refuse("userns_mode", f"can't be had together with {other}: remove one of the two")
 
 
 def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:

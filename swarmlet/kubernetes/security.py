@@ -88,5 +88,6 @@ def host_namespaces(options: ContainerOptions, notes: Notes) -> Document:
     return said(
         hostNetwork=options.network is NetworkMode.HOST or None,
         hostPID=Namespace.PID in shared or None,
+        hostUsers=False if options.security.own_users else None,
         hostIPC=Namespace.IPC in shared or None,
     )

@@ -63,7 +63,8 @@ class LeaseFiles(TaskFolders):
 
     def prepare(self, task: TaskId) -> None:
         """Its folder, which a container is given before the first lease is there."""
-        self.folder_of(task).mkdir(mode=0o755, parents=True, exist_ok=True)
+        self.folder_of(task).mkdir(parents=True, exist_ok=True)
+        self.folder_of(task).chmod(0o755)  # the guard runs as the container's user
 
     def write(self, task: TaskId, until_s: float) -> None:
         self.prepare(task)

@@ -10,11 +10,12 @@ without that: to show them it walks through the room of all connections, which t
 import socket
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from swarmlet.model.loopback import is_loopback_vip
+from swarmlet.runtime.interface import LOOPBACK
 from swarmlet.runtime.processes import processes
 
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
@@ -97,6 +98,15 @@ def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
                 if socket in sockets:
                     return True
     return not (seen and sockets)
+
+
+def free_ports(targets: Iterable[int]) -> dict[int, int]:
+    """A different free port on the loopback address for each target port.
+
+    Another process may take it before the task does: that one fails then, and is started again.
+    """
+    with ExitStack() as held:
+        return {target: held.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for target in targets}
 
 
 def _open_files(pid: int) -> Iterator[str]:

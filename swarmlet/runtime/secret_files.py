@@ -25,7 +25,7 @@ from swarmlet.runtime.lease_files import TaskFolders, replace_file
 from swarmlet.runtime.process.command import account_of
 
 MOUNTS = Path("/proc/self/mounts")
-SHARED_MEMORY = Path("/dev/shm")  # nosec B108: `_make` takes no folder that somebody else has made
+SHARED_MEMORY = Path("/dev/shm")  # nosec B108 # `_make` takes no folder that somebody else has made
 
 
 def folder_in_memory(node: NodeId, for_processes: bool) -> Path:

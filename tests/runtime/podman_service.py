@@ -31,6 +31,7 @@ from podman.errors import PodmanError
 
 from lab.hosts import MOUNT_EMPTY
 from lab.workspace import kill_monitored
+from swarmlet.runtime.podman.runtime import SUBORDINATE_IDS
 
 TEST_IMAGE = "localhost/swarmlet-test:1"
 BUSYBOX = Path("/bin/busybox")
@@ -174,8 +175,11 @@ class PodmanService:
         if self.holder is not None:
             return
         enter = ["nsenter", f"--net={self.net_namespace}"] if self.net_namespace else []
+        ids = self.folder / "subids"
+        ids.write_text(f"{SUBORDINATE_IDS}\n")
+        mounts = f"{MOUNT_EMPTY} && mount --bind {ids} /etc/subuid && mount --bind {ids} /etc/subgid"
         self.holder = subprocess.Popen(
-            [*enter, "unshare", "-m", "sh", "-c", f"{MOUNT_EMPTY} && echo ready && exec sleep infinity"],
+            [*enter, "unshare", "-m", "sh", "-c", f"{mounts} && echo ready && exec sleep infinity"],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             start_new_session=True,

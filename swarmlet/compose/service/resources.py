@@ -122,12 +122,13 @@ def _kind_of(node: Node) -> str:
 
 
 def _pids(node: Node) -> int:
-    """-1 and 0 are no limit."""
-    return max(integer(-1, PIDS_MAX)(node), 0)
+    """0 is the node's default, -1 as many as the kernel allows."""
+    limit = integer(UNLIMITED, PIDS_MAX)(node)
+    return PIDS_MAX if limit == UNLIMITED else limit
 
 
 def _memory_limit(node: Node) -> int:
-    """0 is no limit."""
+    """0 is the node's default."""
     limit = size(node)
     if 0 < limit < MEMORY_LIMIT_BYTES_MIN:
         message = f"{limit} bytes are too few for any container, write at least 6m (a size without unit is in bytes)"

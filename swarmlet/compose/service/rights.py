@@ -133,7 +133,7 @@ def _security_option(node: Node, known: Security) -> dict[str, object]:
     if name == "no-new-privileges":
         if value not in ("", "true", "false"):
             raise refused(node, f"cannot be {shown(value)}, write no-new-privileges or no-new-privileges:false")
-        return {"no_new_privileges": value != "false"}
+        return {"no_new_privileges": value != "false", "may_gain_privileges": value == "false"}
     if not value:
         raise refused(node, f"{shown(written)} has no value, write {name}=…")
     if name == "seccomp" and value != "unconfined" and not value.startswith("/"):
@@ -162,13 +162,17 @@ class Rights(Fields):
     pid = key(_shared(Namespace.PID, "process table", "private"), None)
     ipc = key(_shared(Namespace.IPC, "memory", "private", "shareable"), None)
     uts = key(_shared(Namespace.UTS, "host name", "private"), None)
-    userns_mode = key(_shared(Namespace.USER, "users"), None)
+    userns_mode = key(_shared(Namespace.USER, "users", "auto"), None)
     cgroup = key(_shared(Namespace.CGROUP, "cgroup", "private"), None)
     devices = items(LongDevice.read, short=_device, unique=_in_container)
     sysctls = key(_sysctls, EMPTY, form=as_pairs)
     device_cgroup_rules = unsupported("write `devices`")
     credential_spec = unsupported("remove it, it is for Windows", ".config .file .registry")
     use_api_socket = unsupported("remove it, a task gets no access to its node's engine")
+
+    def whole_security(self) -> Security:
+        users = self.node_of("userns_mode")
+        return self.security.model_copy(update={"own_users": users is not None and text_of(users) == "auto"})
 
     def host_namespaces(self) -> tuple[Namespace, ...]:
         shared = (self.pid, self.ipc, self.uts, self.userns_mode, self.cgroup)

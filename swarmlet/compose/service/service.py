@@ -175,7 +175,9 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
             restart=restart,
             limits=limits,
             reservations=reservations,
-            options=self.built(ContainerOptions, host_namespaces=self.host_namespaces()),
+            options=self.built(
+                ContainerOptions, host_namespaces=self.host_namespaces(), security=self.whole_security()
+            ),
             files=self.files({target: written.node.place.line for target, written in mounts.items()}),
             proxy_protocol=tuple(sorted(set(ours.proxy_protocol))),
             scraped_ports=tuple(sorted({metric.port for metric in ours.autoscale.metrics})) if ours.autoscale else (),

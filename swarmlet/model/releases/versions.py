@@ -87,6 +87,8 @@ ADDED: Mapping[str, Added] = {
     "Mount.create_source": Added(6, "create_host_path: false", instead=Instead.DEFAULT),
     "HttpRoute.policy": Added(6, "an ingress"),
     "PublishedPort.protocol": Added(4, "a published UDP port", is_new=lambda protocol: protocol == "udp"),
+    "Security.may_gain_privileges": Added(8, "no-new-privileges:false", instead=Instead.DEFAULT),
+    "Security.own_users": Added(8, "userns_mode: auto"),
     "ServiceSpec.allow_from": Added(5, "a service that names its callers"),
     "ServiceSpec.allow_to_nodes": Added(7, "a service that calls ports of nodes"),
     "ServiceSpec.balancing": Added(5, "a service that says which of its tasks clients get"),

@@ -111,6 +111,11 @@ class Logging(Frozen):
 
 class Security(Frozen):
     no_new_privileges: bool = False
+    """The service says so. A node does it unasked, except for privileged containers."""
+    may_gain_privileges: bool = False
+    """The service says the opposite: set-user-ID programs such as sudo work."""
+    own_users: bool = False
+    """A user namespace with ids that no other container has, nor the node (`userns_mode: auto`)."""
     seccomp: str = ""
     """Path of a profile on the node, or `unconfined`; empty: the engine's own."""
     apparmor: str = ""

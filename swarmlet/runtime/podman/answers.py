@@ -216,3 +216,10 @@ class Event(EngineAnswer):
     container: str = Field("", validation_alias=AliasPath("Actor", "ID"))
     attributes: Mapping[str, str] = Field({}, validation_alias=AliasPath("Actor", "Attributes"))
     at_ns: int = Field(0, alias="timeNano")
+
+
+class EngineInfo(EngineAnswer):
+    cgroups: str = Field(default="", validation_alias=AliasPath("host", "cgroupVersion"))
+    manager: str = Field(default="", validation_alias=AliasPath("host", "cgroupManager"))
+    controllers: tuple[str, ...] = Field(default=(), validation_alias=AliasPath("host", "cgroupControllers"))
+    is_rootless: bool = Field(default=True, validation_alias=AliasPath("host", "security", "rootless"))

@@ -25,9 +25,12 @@ from swarmlet.runtime.interface import (
     identity_labels,
     target_ports,
 )
+from swarmlet.runtime.podman.rootless import FORWARDS_LABEL
 
 PORTS_LABEL = "io.swarmlet.ports"
 CPU_PERIOD_US = 100_000
+_OWN_USERS = {"userns": {"nsmode": "auto"}, "idmappings": {"AutoUserNs": True, "AutoUserNsOpts": {"Size": 65_536}}}
+"""By itself the engine maps only the users that it finds in the image."""
 _UNLIMITED_WORD = 2**64 - 1
 """RLIM_INFINITY, as the engine passes it on."""
 
@@ -42,6 +45,7 @@ def container_payload(
     template = spec.template
     own_labels = {
         PORTS_LABEL: ",".join(str(port) for port in target_ports(template)),
+        FORWARDS_LABEL: "",  # or a service or its image could name any port of the node as its own
         NAME_SERVER_LABEL: spec.network.name_server if template.options.network is NetworkMode.BRIDGE else "",
     }
     payload: dict[str, Any] = {
@@ -95,6 +99,7 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
         "stdin": options.stdin_open,
         "annotations": options.annotations,
         "no_new_privileges": security.no_new_privileges,
+        **(_OWN_USERS if security.own_users else {}),
         "seccomp_profile_path": security.seccomp,
         "apparmor_profile": security.apparmor,
         "selinux_opts": list(security.selinux),

@@ -73,7 +73,8 @@ class Guard:
             raise ContainerFailed(
                 "an exclusive service needs a static busybox on its node to guard it: apt-get install busybox-static"
             )
-        self._folder.mkdir(mode=0o755, parents=True, exist_ok=True)
+        self._folder.mkdir(parents=True, exist_ok=True)
+        self._folder.chmod(0o755)
         replace_file(self._folder / "busybox", Path(found).read_bytes(), 0o755)
         replace_file(self._folder / "guard", SCRIPT.encode(), 0o755)
         never = self._folder / "never"

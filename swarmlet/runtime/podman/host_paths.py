@@ -6,6 +6,7 @@ Rules:
   What is on a network's file system is everywhere.
 """
 
+import errno
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -29,11 +30,17 @@ def missed(mounts: Iterable[Mount], refusal: str) -> Mount | None:
 
 def make(mount: Mount) -> None:
     """Raises `ContainerFailed` and `HostLacks`."""
+    source = Path(mount.source)
     try:
-        Path(mount.source).mkdir(parents=True, exist_ok=True)
+        missing = [each for each in (source, *source.parents) if not each.exists()]
+        source.mkdir(parents=True, exist_ok=True)
+        for each in missing:
+            each.chmod(0o755, follow_symlinks=False)  # the agent's umask is for its own files
     except OSError as error:
         message = f"{mount.source}, to be mounted on {mount.target}, can't be made on this node: {error.strerror}"
         check_lacks(message)
+        if error.errno == errno.EROFS:
+            message += "; make it there by hand, the agent's unit keeps it from writing to /etc, /usr and homes"
         raise ContainerFailed(message) from None
     log.info("podman.mounted_path_made", path=mount.source)
 

@@ -16,6 +16,7 @@ from typing import Any
 from urllib.parse import quote
 
 import structlog
+from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.image_cache import KEYS_MAX
@@ -47,10 +48,11 @@ from swarmlet.runtime.interface import (
 )
 from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.runtime.listeners import is_listening
-from swarmlet.runtime.podman import host_paths, images
+from swarmlet.runtime.podman import host_paths, images, rootless
 from swarmlet.runtime.podman.anonymous_volumes import handed_on
 from swarmlet.runtime.podman.answers import Image, Inspection, ListedVolume, Made, Row
 from swarmlet.runtime.podman.container_spec import container_payload, endpoints_at, in_pod, name_resolution, on_bridge
+from swarmlet.runtime.podman.defaults import EngineHost, with_defaults
 from swarmlet.runtime.podman.docker_names import DockerNames
 from swarmlet.runtime.podman.endings import Endings, why_not_run
 from swarmlet.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused, Params, Reply, log_lines
@@ -72,6 +74,7 @@ log = structlog.get_logger()
 
 IMAGE_ID_DIGITS = 12
 POD_LOST = "the network that it shares with its pod ended"
+LACKS_USERS, SUBORDINATE_IDS = ("enough available IDs", "enough unused IDs"), "containers:2000000000:100000000"
 KILL_WITHIN_S = 30.0
 """A killed container that has not ended by then hangs in the kernel: the caller is told."""
 
@@ -101,6 +104,9 @@ class PodmanRuntime:
         self._files_swept = False
         self._creating: set[TaskId] = set()
         self._pods = Pods(self._engine, cluster, node_id)
+        self._host: EngineHost | None = None
+        self._forwards: dict[int, tuple[ContainerId, int]] = {}
+        """Where ports of this node were last seen to lead (`rootless`)."""
         self._cgroups = Cgroups()
         self._endings = Endings(self._engine, self._cgroups)
         self._docker_names = DockerNames()
@@ -151,8 +157,11 @@ class PodmanRuntime:
         if spec.template.exclusive:
             mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.payload()
         try:
+            host = self._host = self._host or await EngineHost.of(self._engine)
+            spec = replace(spec, template=with_defaults(spec.template, host.limits))
             network = await self._networks.name_of(spec.network.subnet)
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
+            payload = rootless.with_forwards(payload, spec) if host.is_rootless else payload
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {**self._networks.sysctls(network), **payload.get("sysctl", {})}
             if spec.template.options.extra_hosts:
@@ -189,6 +198,8 @@ class PodmanRuntime:
         if latest is None or latest.running:
             return volumes
         handed = await handed_on(self._engine, latest.id, spec.template)
+        if spec.template.options.security.own_users:  # U: the engine gives the files to the new container's user
+            handed = {at: {**each, "Options": [*each["Options"], "U"]} for at, each in handed.items()}
         return [*(each for each in volumes if each["Dest"] not in handed), *handed.values()]
 
     async def _make_mounted_volumes(self, mounts: Iterable[Mount]) -> None:
@@ -321,6 +332,9 @@ class PodmanRuntime:
         return await self._execs.run(container_id, argv, timeout_s)
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
+        owner, target = self._forwards.get(port, (None, 0))
+        if owner == container_id and (seen := self._observer.ledger.last(container_id)):
+            return await asyncio.to_thread(rootless.listens_inside, seen.pid, target)
         return await asyncio.to_thread(is_listening, port, lambda pid: is_process_of(container_id, pid))
 
     async def usage(self) -> dict[TaskId, Used]:
@@ -384,15 +398,17 @@ class PodmanRuntime:
                 if state is ContainerState.CREATED and row.started_at > 0:  # its host was started anew
                     state = ContainerState.EXITED
                 seen = seen or Observation(container_id, task, state, started_at=float(row.started_at))
+        forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
+        self._forwards |= {each.port: (container_id, each.target_port) for each in forwarded or ()}
         return Container(
             id=container_id,
             task=task,
             state=seen.state,
             exit_code=seen.exit_code,
             started_at=seen.started_at,
-            endpoints=endpoints_at(seen.address, row.labels) if seen.running else (),
+            endpoints=(forwarded or endpoints_at(seen.address, row.labels)) if seen.running else (),
             image=row.image,
-            address=seen.address if seen.running and seen.address != LOOPBACK else "",
+            address=seen.address if seen.running and seen.address != LOOPBACK and forwarded is None else "",
             devices=devices_in(row.labels),
             image_check=image_check_in(row.labels),
             image_id=row.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],
@@ -420,6 +436,8 @@ class _MadeBefore(ContainerFailed):
 
 
 def _create_failure(spec: ContainerSpec, message: str) -> str:
+    if spec.template.options.security.own_users and any(each in message for each in LACKS_USERS):
+        return f"{message}: for userns_mode: auto, add {SUBORDINATE_IDS} to this node's /etc/subuid and /etc/subgid"
     missed = host_paths.missed(spec.template.mounts, message)
     if missed is None:
         return message

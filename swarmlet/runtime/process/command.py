@@ -16,7 +16,7 @@ import pwd
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 
-from swarmlet.model.service.container import ContainerOptions, NetworkMode
+from swarmlet.model.service.container import ContainerOptions, NetworkMode, Security
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.runtime.interface import ContainerFailed, ContainerSpec, ImageUnavailable
 
@@ -37,7 +37,7 @@ def refuse_unsupported(template: TaskTemplate) -> None:
         "configs and secrets before all nodes are upgraded": [file for file in template.files if not file.value],
     }
     named = [key for key, value in refused.items() if value]
-    unset = ContainerOptions()
+    unset = ContainerOptions(security=Security(may_gain_privileges=template.options.security.may_gain_privileges))
     asked = ((name, getattr(template.options, name) != getattr(unset, name)) for name in ContainerOptions.model_fields)
     named += [name for name, differs in asked if differs and name not in _OPTIONS_PASSED_OVER]
     if template.options.network is NetworkMode.NONE:

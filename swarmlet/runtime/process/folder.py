@@ -50,7 +50,9 @@ class ContainerFolder(Struct, frozen=True):
         return ContainerId(self.path.name)
 
     def create(self, spec: ContainerSpec, cluster: str, node: NodeId) -> None:
-        self.path.mkdir(parents=True, mode=0o711)
+        self.path.mkdir(parents=True)
+        for each in (self.path, self.path.parent):
+            each.chmod(0o711)  # a task of another user passes through to its working directory
         written = {
             "cluster": cluster,
             "node": node,

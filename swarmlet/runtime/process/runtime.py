@@ -9,10 +9,9 @@ import os
 import secrets
 import signal
 import subprocess
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Set
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Set
+from contextlib import suppress
 from pathlib import Path
-from socket import create_server
 
 from msgspec import Struct, field
 
@@ -41,6 +40,7 @@ from swarmlet.runtime.interface import (
     target_ports,
 )
 from swarmlet.runtime.lease_files import LEASES_DIR, UNTIL, LeaseFiles
+from swarmlet.runtime.listeners import free_ports
 from swarmlet.runtime.process.command import account_of, command_of, environment_of, image_folder, refuse_unsupported
 from swarmlet.runtime.process.exec import run_beside
 from swarmlet.runtime.process.folder import ContainerFolder, Run, folders_in, format_ports
@@ -281,15 +281,6 @@ class ProcessRuntime:
             _signal_group(held, signal.SIGKILL)
         held.ended.set()
         self._fanout.tell(ContainerEvent(held.folder.id, held.spec.task, EventKind.EXITED, held.exit_code))
-
-
-def free_ports(targets: Iterable[int]) -> dict[int, int]:
-    """A different free port on the loopback address for each target port.
-
-    Another process may take it before the task does: that one fails then, and is started again with other ports.
-    """
-    with ExitStack() as held:
-        return {target: held.enter_context(create_server((LOOPBACK, 0))).getsockname()[1] for target in targets}
 
 
 def used_by_sessions(leaders: Set[int]) -> dict[int, Used]:

@@ -134,6 +134,7 @@ def programs_of(command: list[str]) -> list[str]:
 
 
 def become_user(uid: str, gid: str) -> None:
+    os.umask(0o022)  # as in a container; the agent's is for its own files
     if gid != STAY:
         os.setgroups([int(gid)])
         os.setgid(int(gid))
