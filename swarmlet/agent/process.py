@@ -1,6 +1,7 @@
 """An agent's process: from its configuration to the last signal. It runs another agent when the log was superseded."""
 
 import asyncio
+import os
 import signal
 import sys
 
@@ -23,6 +24,8 @@ def run_agent(config: Config) -> int:
     """Run until SIGTERM or SIGINT; the process's exit status. Raises `ConfigError` before anything is written."""
     check_host(config)
     configure_logging(config.log.level, config.log.format)
+    os.umask(0o077)
+    interpreter.forbid_core_dumps()
     interpreter.tune()
     status = 0
     try:

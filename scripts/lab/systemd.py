@@ -1,0 +1,146 @@
+"""A host whose first process is a real systemd, which knows Podman's units and no others.
+
+It has this machine's files under an overlay in memory, and namespaces, devices and a control group of its own. While
+systemd boots, /proc/sys is read-only, as https://systemd.io/CONTAINER_INTERFACE asks.
+"""
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from lab import image
+from lab.cluster import ROOT, SWARMLET, eventually
+from lab.hosts import LinkedHost, Network
+from lab.workspace import Workspace, run
+
+SYSTEMD = Path("/lib/systemd/systemd")
+USER, USER_ID = "tenant", 4242
+PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+BOOT = f"""
+echo $$ >"$GROUP/cgroup.procs"
+exec unshare --mount --pid --uts --ipc --cgroup --fork --kill-child sh -ec '
+cd "$LAB"; mkdir memory root lib home
+mount -t tmpfs tmpfs memory; mkdir memory/upper memory/work
+mount -t overlay -o lowerdir=/,upperdir=memory/upper,workdir=memory/work overlay root
+cd root
+mount --bind ../lib var/lib; mount --bind ../home home
+for each in run tmp dev etc/systemd/system; do mount -t tmpfs -o mode=755 tmpfs $each; done
+mkdir dev/net dev/shm run/old; chmod 1777 tmp
+for each in null zero full random urandom tty net/tun; do cp -a /dev/$each dev/$each; chmod 666 dev/$each; done
+for each in "$@"; do
+  mkdir -p ".$each"
+  folder=$each; while [ "$folder" != / ]; do chmod o+x ".$folder"; folder=$(dirname "$folder"); done
+  mount --bind -o ro "$each" ".$each"
+done
+rm -rf etc/swarmlet; cp -r ../files/. .
+mount -t proc proc proc; mount --bind -o ro proc/sys proc/sys
+mount -t sysfs sysfs sys; mount -t cgroup2 cgroup2 sys/fs/cgroup
+pivot_root . run/old; umount -l run/old; mount --make-rshared /
+exec env -i container=lab SYSTEMD_UNIT_PATH=/etc/systemd/system:/units SYSTEMD_GENERATOR_PATH=/none \
+  {SYSTEMD} --unit=basic.target
+' boot "$@"
+"""
+USER_MANAGER = f"""\
+[Service]
+Type=notify
+User={USER}
+Delegate=yes
+RuntimeDirectory=user/{USER_ID}
+Environment=XDG_RUNTIME_DIR=/run/user/{USER_ID} SYSTEMD_GENERATOR_PATH=/none
+Environment=SYSTEMD_UNIT_PATH=/home/{USER}/.config/systemd/user:/user-units
+ExecStart={SYSTEMD} --user --unit=basic.target
+"""
+CONTAINERS_CONF = """\
+[containers]
+pids_limit = 0
+[engine]
+runtime = "runc"
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+"""
+
+
+def why_no_systemd() -> str | None:
+    if not (SYSTEMD.exists() and shutil.which("newuidmap") and shutil.which("slirp4netns")):
+        return "needs more packages: apt-get install systemd uidmap slirp4netns passt"
+    return None if _unified_hierarchy() else "needs control groups of version 2"
+
+
+class SystemdHost:
+    def __init__(self, address: str, outside: int) -> None:
+        self.address = address
+        self._children = Path(f"/proc/{outside}/task/{outside}/children")
+
+    def path(self, inside: str) -> Path:
+        return Path(f"/proc/{self._children.read_text().strip()}/root{inside}")
+
+    def type(self, commands: str, user: str = "root") -> str:
+        """What they print. Raises `ChildProcessError`."""
+        words = ["nsenter", "--all", f"--target={self._children.read_text().strip()}", "env", "-i", PATH, "HOME=/root"]
+        if user == USER:
+            words += [f"HOME=/home/{USER}", f"XDG_RUNTIME_DIR=/run/user/{USER_ID}"]
+            words += ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"]
+        done = subprocess.run(
+            [*words, "sh", "-e"], input=commands, capture_output=True, text=True, timeout=120, check=False
+        )
+        if done.returncode:
+            raise ChildProcessError(f"{commands}\n{done.stdout}{done.stderr}")
+        return done.stdout.strip()
+
+
+@contextmanager
+def systemd_host() -> Iterator[SystemdHost]:
+    """With the demo's image in /image.tar. Each unit's output is in /tmp/USER-UNIT.log."""
+    workspace = Workspace.create()
+    group = Path(_unified_hierarchy(), workspace.path.name)
+    try:
+        group.mkdir()
+        link = LinkedHost(workspace, 1, Network(workspace))
+        _write_files(link.directory / "files")
+        programs = sorted({str(ROOT), sys.prefix, sys.base_prefix} - {"/usr", "/usr/local"}, reverse=True)
+        words = ["env", f"GROUP={group}", f"LAB={link.directory}", "sh", "-ec", BOOT, "boot", *programs]
+        outside = link.start(words, "boot.log")
+        host = SystemdHost(link.address, outside.pid)
+        try:
+            # Not by a command: until the root is changed, that would run among this machine's own files.
+            eventually("it has its own root", lambda: host.path("/user-units").exists(), 60)
+            eventually("systemd has booted", lambda: host.type("systemctl is-active basic.target"), 60, 0.1)
+            host.type(f"umount /proc/sys; ln -sf {SWARMLET} /usr/local/bin; useradd -m -u {USER_ID} {USER}")
+            yield host
+        finally:
+            for log in (
+                link.directory / "boot.log",
+                *(host.path("/tmp").glob("*.log") if outside.poll() is None else ()),
+            ):
+                print(f"--- {log.name}", log.read_text()[-4_000:], sep="\n")
+            outside.kill()
+    finally:
+        workspace.close()
+        eventually("its processes have ended", lambda: _removed(group), 60)
+
+
+def _write_files(root: Path) -> None:
+    files = {"units/user.service": USER_MANAGER, "etc/containers/containers.conf": CONTAINERS_CONF}
+    for units, kind in (("units", "system"), ("user-units", "user")):
+        files |= {f"{units}/{each}.target": "[Unit]\nAllowIsolate=yes\n" for each in ("basic", "sysinit")}
+        files[f"{units}/service.d/log.conf"] = "[Service]\nStandardOutput=append:/tmp/%u-%N.log\n"
+        for each in ("podman.socket", "podman.service"):
+            files[f"{units}/{each}"] = Path("/usr/lib/systemd", kind, each).read_text()
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    image.build_archive(root / "image.tar")
+
+
+def _unified_hierarchy() -> str:
+    return run("findmnt", "--noheadings", "--first-only", "--types=cgroup2", "--output=TARGET", check=False).strip()
+
+
+def _removed(group: Path) -> bool:
+    """Raises `OSError` while a process is in it."""
+    for each in sorted(group.glob("**/cgroup.procs"), key=lambda file: -len(file.parts)):
+        each.parent.rmdir()
+    return True

@@ -1,0 +1,141 @@
+"""The shipped units under a real systemd: the agent works, with root and without, and what it may not do is tried."""
+
+import re
+import stat
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from lab.cluster import ROOT, ask, eventually
+from lab.systemd import USER, USER_ID, SystemdHost, systemd_host, why_no_systemd
+
+pytestmark = pytest.mark.cluster
+
+STACK = """
+services:
+  web:
+    image: swarmlet-demo:latest
+    pull_policy: never
+    command: [sh, -c, 'cat /greeting /run/secrets/word >/dev/shm/index.html; exec httpd -f -p 8080 -h /dev/shm']
+    user: nobody
+    ports: ["PORT:8080"]
+    configs: [greeting]
+    secrets: [word]
+    x-swarmlet: {readiness: {tcp: {port: 8080}, interval: 1s}}
+configs:
+  greeting: {content: "hello "}
+secrets:
+  word: {environment: WORD}
+"""
+ATTEMPTS = {
+    "write a program": "open('/usr/bin/planted', 'w')",
+    "add an account": "open('/etc/passwd', 'a')",
+    "add a unit": "open('/run/systemd/system/planted.service', 'w')",
+    "change root's profile": "open('/root/.profile', 'a')",
+    "read root's SSH key": "open('/root/.ssh/planted')",
+    "name a program for core dumps": "os.open('/proc/sys/kernel/core_pattern', os.O_WRONLY)",
+    "leave its control group": "os.open('/sys/fs/cgroup/cgroup.procs', os.O_WRONLY)",
+    "mount": "call('mount', '-t', 'tmpfs', 'tmpfs', '/srv')",
+    "make a user namespace": "call('unshare', '--user', 'true')",
+    "enter the host's mounts": "call('nsenter', '--mount', '--target=1', 'true')",
+    "make a disk": "os.mknod(f'/tmp/disk{os.getpid()}', 0o60600, os.makedev(8, 0))",
+    "make a set-user-ID file": "os.chmod('/image.tar', 0o4755)",
+    "change its root": "call('chroot', '/', 'true')",
+}
+INTRUDER = f"""
+import os, subprocess
+def call(*words):
+    subprocess.run(words, check=True, capture_output=True)
+for name, attempt in {ATTEMPTS!r}.items():
+    try:
+        exec(attempt)
+    except (OSError, subprocess.CalledProcessError):
+        print(name)
+"""
+READ_BY_TASKS = re.compile(r"files/[^/]+/.+")
+
+
+@pytest.fixture(scope="module")
+def host() -> Iterator[SystemdHost]:
+    if reason := why_no_systemd():
+        pytest.skip(reason)
+    with systemd_host() as made:
+        yield made
+
+
+def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = "") -> None:
+    """The port answers all along, from one container. The agent is stopped in the end."""
+    systemctl = "systemctl" if user == "root" else "systemctl --user"
+    host.path("/stack.yaml").write_text(STACK.replace("PORT", str(port)))
+    host.type(f"{systemctl} start podman.socket; podman --remote import /image.tar swarmlet-demo:latest", user)
+    host.type(f"swarmlet init --set name=node1 {settings}", user)
+
+    host.type("WORD=world swarmlet deploy shop /stack.yaml --timeout 60", user)
+
+    assert eventually("the port answers", lambda: ask(host.address, port), 30) == "hello world"
+    containers = host.type("podman --remote ps -q", user)
+    host.type(f"{systemctl} restart swarmlet", user)
+    eventually("it has its task again", lambda: " healthy" in host.type("swarmlet tasks", user), 60, 0.5)
+    host.type(f"{systemctl} stop swarmlet", user)
+    assert ask(host.address, port, timeout_s=20) == "hello world"
+    assert host.type("podman --remote ps -q", user) == containers
+
+
+@pytest.fixture(scope="module")
+def used(host: SystemdHost) -> SystemdHost:
+    deploy_and_restart(host, "root", 80)
+    return host
+
+
+def test_the_agent_works_in_its_sandbox_and_tasks_and_traffic_outlive_it(used: SystemdHost) -> None:
+    inside = "podman --remote exec $(podman --remote ps -q)"
+
+    assert used.type(f"{inside} wget -qO- http://web:8080/") == "hello world"
+    assert "Name:" in used.type(f"{inside} busybox nslookup -type=a web. 127.0.0.11")
+    assert not re.findall(r".*(?:not permitted|denied|Read-only|Traceback).*", used.type("cat /tmp/root-swarmlet.log"))
+
+
+def test_t9_8_an_agent_that_crashes_dumps_no_core_even_where_its_limit_allows_one(used: SystemdHost) -> None:
+    crash = """
+        mkdir /cores; cd /cores; ulimit -c unlimited
+        swarmlet agent --config /etc/swarmlet/node.toml >/dev/null 2>&1 &
+        until swarmlet tasks >/dev/null 2>&1; do sleep 0.2; done
+        prlimit --core=unlimited --pid $!; kill -ABRT $!; wait $! 2>&1 || echo $?; ls
+    """
+
+    said = used.type(crash)
+
+    assert "134" in said and "core" not in said
+
+
+def test_t9_9_the_sandbox_refuses_what_root_may_do_outside(host: SystemdHost) -> None:
+    host.path("/intruder.py").write_text(INTRUDER)
+    program = f"{sys.executable} /intruder.py"
+    instead = f"[Service]\nType=oneshot\nRestart=no\nExecStart=\nExecStart={program}\n"
+    host.path("/units/intruder.service").write_text((ROOT / "configs/swarmlet.service").read_text() + instead)
+    host.type("mkdir -p /root/.ssh /run/systemd/system; touch /root/.ssh/planted; systemctl daemon-reload")
+
+    refused = host.type("systemctl start intruder; cat /tmp/root-intruder.log")
+
+    assert refused.splitlines() == list(ATTEMPTS)
+    assert host.type(program) == ""
+
+
+def test_t9_10_no_other_user_may_open_a_file_of_the_agent(used: SystemdHost) -> None:
+    data = used.path("/var/lib/swarmlet")
+    modes = {str(each.relative_to(data)): each.lstat().st_mode for each in (data, *data.rglob("*"))}
+
+    open_to_others = [name for name, mode in modes.items() if mode & 0o077 and not stat.S_ISLNK(mode)]
+
+    assert len(modes) > 5 and not [name for name in open_to_others if not READ_BY_TASKS.fullmatch(name)]
+
+
+def test_the_whole_agent_runs_without_root_beside_rootless_podman(host: SystemdHost) -> None:
+    host.type("systemctl start user")
+    engine = f"--set runtime.podman_socket=unix:///run/user/{USER_ID}/podman/podman.sock"
+
+    deploy_and_restart(host, USER, 8080, f"{engine} --address {host.address}:9421 --set api.listen=127.0.0.1:9420")
+
+    users = host.type("podman --remote exec $(podman --remote ps -q) cat /proc/self/uid_map", USER)
+    assert users.split()[:2] == ["0", str(USER_ID)]
