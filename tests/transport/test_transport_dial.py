@@ -42,7 +42,9 @@ async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_t
         bob = await cluster.start(BOB)
         for turns in range(TURNS_MAX):
             protocol = Recording()
-            attempt = asyncio.create_task(dial(BOB, bob.address, context, protocol, is_encrypted=is_encrypted))
+            attempt = asyncio.create_task(
+                dial(BOB, bob.address, context, protocol, credentials.bars, is_encrypted=is_encrypted)
+            )
             for _ in range(turns):
                 await asyncio.sleep(0)
             if attempt.done():
@@ -69,7 +71,7 @@ async def test_a_dial_that_fails_after_its_handshake_keeps_no_descriptor() -> No
 
         for _ in range(20):
             with pytest.raises(PeerUnavailable, match="belongs to node"):
-                await dial(ALICE, bob.address, context, Recording())
+                await dial(ALICE, bob.address, context, Recording(), lambda _: None)
 
         await until(lambda: sockets() <= before)
 
@@ -83,7 +85,7 @@ async def test_an_agent_that_is_slow_to_answer_has_longer_than_its_host(monkeypa
         stack.push_async_callback(bob.close)
         asyncio.get_running_loop().call_later(1.0, bob.inbound.open)
 
-        await dial(BOB, bob.address, credentials.client_context, protocol)
+        await dial(BOB, bob.address, credentials.client_context, protocol, credentials.bars)
 
         assert protocol.heard == ["made"]
     await until(lambda: protocol.heard == ["made", "lost"])
