@@ -17,6 +17,7 @@ OWN = json.dumps({"default": [ANYTHING]})
 @pytest.mark.parametrize("scope", ["", "*.example.org", IMAGE.registry, f"{IMAGE.registry}/shop", IMAGE.repository])
 def test_what_the_host_requires_of_the_image_still_holds(scope: str) -> None:
     own = {"default": [ANYTHING], "transports": {"dir": {"": [REJECT]}, "docker": {"": [ANYTHING], scope: [REJECT]}}}
+    own["transports"]["docker"][f"{IMAGE.repository}:{IMAGE.tag}"] = [ANYTHING]
 
     merged = with_requirement(own, IMAGE, OURS)
 

@@ -35,10 +35,8 @@ def with_requirement(policy: Mapping[str, Any], image: ImageReference, added: Ma
 
 
 def _scopes(image: ImageReference) -> Iterator[str]:
-    """The most specific first."""
+    """The most specific first. Not its tag: a deployer can write any tag before a digest."""
     yield f"{image.repository}@{image.digest}"
-    if image.tag:
-        yield f"{image.repository}:{image.tag}"
     parts, labels = image.repository.split("/"), image.registry.partition(":")[0].split(".")
     yield from ("/".join(parts[:end]) for end in range(len(parts), 0, -1))
     yield from (".".join(("*", *labels[start:])) for start in range(1, len(labels)))

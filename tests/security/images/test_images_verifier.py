@@ -21,8 +21,10 @@ from swarmlet.admission import NOTHING_KNOWN
 from swarmlet.admission.policies import commands
 from swarmlet.api.deploying import DeployAdmission
 from swarmlet.controllers.stacks import commands as stacks
+from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.policy import CLUSTER_SCOPE, ImageSigner, SecurityPolicy
 from swarmlet.model.spec import TaskTemplate
+from swarmlet.security.images.signatures import is_signed_by, mismatch
 from swarmlet.security.images.verifier import verify_images
 
 SIGNER = ImageSigner(name="ci", public_key=public_pem())
@@ -75,6 +77,14 @@ async def test_a_signed_tag_is_stored_as_its_digest_with_the_key(repository: Rep
 
     assert (template.image, template.signed_by) == (repository.pinned, SIGNER.public_key)
     assert await deploy(cluster, repository.pinned) == template
+
+
+def test_a_signature_that_cosign_3_made_is_accepted() -> None:
+    recorded = json.loads(Path(__file__).with_name("signed_by_cosign.json").read_text())
+    image, payload = ImageReference.parse(recorded["image"]), recorded["payload"].encode()
+
+    assert is_signed_by(recorded["key"], payload, recorded["signature"])
+    assert mismatch(payload, image, image.digest) == ""
 
 
 @pytest.mark.parametrize("name", FORGERIES)
