@@ -11,6 +11,7 @@ _SELINUX = ("user", "role", "type", "level")
 def container_security(template: TaskTemplate, notes: Notes) -> Document:
     options, security = template.options, template.options.security
     lacks_effect = security.no_new_privileges and options.privileged
+    notes.add_if(template.signed_by, "image", "keeps its digest, but Kubernetes itself verifies no signature")
     notes.add_if(lacks_effect, "security_opt", "no-new-privileges is left out: it is refused beside `privileged`")
     return said(
         **_user(template.user, notes),
