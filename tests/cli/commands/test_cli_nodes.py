@@ -142,7 +142,7 @@ def test_a_drain_is_left_to_itself(peer: OneNode) -> None:
     assert shown.stdout == "node1: drains\n"
 
 
-@pytest.mark.parametrize("deadline", ["soon", "5d", "-1s", "9" * 400, "²s"])
+@pytest.mark.parametrize("deadline", ["soon", "5w", "-1s", "9" * 400, "²s"])
 def test_a_deadline_that_is_no_duration_says_what_to_write(peer: OneNode, deadline: str) -> None:
     shown = CliRunner().invoke(app, ["node", "drain", "node1", f"--deadline={deadline}"])
 
