@@ -44,7 +44,7 @@ USUAL = (
 DEAR: dict[str, Callable[[int], list[str]]] = {
     "loops": lambda size: [f"{[*range(size)]}.all(a, service.environment.all(b, service.ports.all(c, c.target > 0)))"],
     "errors": lambda size: [f"{[*range(size)]}.all(a, service.environment.all(b, service.labels.none == b || true))"],
-    "patterns": lambda size: ["!service.image.matches('(?i).{0,600}z$')"] * size,
+    "patterns": lambda size: ["!service.image.matches('(?i).{0,300}z$')"] * size,
     "texts": lambda size: ["size([service.image]" + ".map(x, x + x)" * size + "[0]) > 0"],
 }
 
@@ -82,11 +82,11 @@ async def deploy_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]
     return (time.perf_counter() - began) * 1000, longest_s * 1000
 
 
-def leader_ms(state: ClusterState, spec: StackSpec) -> float | None:
+def leader_ms(state: ClusterState, spec: StackSpec, name: str = "service-5") -> float | None:
     """None where it is refused."""
     began = time.perf_counter()
     try:
-        admitted(state, DesiredChange({"shop.service-5": spec.services["service-5"]}), Who.CLUSTER)
+        admitted(state, DesiredChange({f"shop.{name}": spec.services[name]}), Who.CLUSTER)
     except Refused:
         return None
     return (time.perf_counter() - began) * 1000
@@ -102,12 +102,14 @@ def main() -> int:
     without = [uvloop.run(deploy_ms(under([]), spec))[0] for _ in rounds]
     first = leader_ms(state, spec)
     took, stood = zip(*(uvloop.run(deploy_ms(state, spec)) for _ in rounds), strict=True)
+    at_once = [sum(leader_ms(state, spec, name) for name in spec.services) for _ in rounds]
     rows = [
         row(f"admit {SERVICES} services under {RULES} rules", [*took], "ms", at_most=ADMITTED_MS_MAX),
         row("  without rules", without, "ms"),
         row("  the loop's longest pause", [max(stood)], "ms", at_most=LOOP_MS_MAX),
         row("the leader judges a service", [leader_ms(state, spec) for _ in rounds], "ms", at_most=LOOP_MS_MAX),
         row("  the first time", [first], "ms", at_most=LOOP_MS_MAX),
+        row(f"  all {SERVICES} in one pass", at_once, "ms", at_most=LOOP_MS_MAX),
     ]
     for name, rules_of in DEAR.items():
         *_, dearest = takewhile(lambda each: leader_ms(each, spec), (under(rules_of(size)) for size in count(1)))

@@ -132,7 +132,7 @@ def _pattern_size(pattern: CelNode) -> int:
     size, copies = 16 + len(text), 1
     for group, least, most in re.findall(r"(\)?)\{([0-9]+),?([0-9]*)\}", text):
         count = max(1, int(least), int(most or 0))
-        size, copies = (size, copies * count) if group else (size + count * (4 + len(text) // 16), copies)
+        size, copies = (size, copies * count) if group else (size + count * (12 + len(text) // 16), copies)
     if size * copies > PATTERN_SIZE_MAX:
         raise InvalidExpression("the pattern of matches() repeats too much, write + or * instead of {…}")
     return size * copies

@@ -186,8 +186,8 @@ def _volume_types(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 
 def _privilege_escalation(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    if not spec.template.options.security.no_new_privileges:
-        yield RuleViolation("security_opt", "it may gain privileges; write 'security_opt: [no-new-privileges]'")
+    if spec.template.options.security.may_gain_privileges:
+        yield RuleViolation("security_opt", "it may gain privileges; remove 'no-new-privileges:false'")
 
 
 def _is_unprivileged(id_: str) -> bool:

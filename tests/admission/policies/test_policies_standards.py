@@ -50,7 +50,7 @@ BEYOND_BASELINE = {
     "image: docker-archive:backup.tar": "image-source",
     "image: dir:etc": "image-source",
 }
-CONFINED = ("user: '1000:1000'", "cap_drop: [ALL]", "security_opt: [no-new-privileges]")
+CONFINED = ("user: '1000:1000'", "cap_drop: [ALL]")
 BEYOND_RESTRICTED = {
     "volumes: ['data:/data']": "volume-types",
     "security_opt: ['no-new-privileges:false']": "privilege-escalation",
