@@ -173,3 +173,17 @@ def test_a_node_that_turns_it_off_is_reached_by_tls_again(linked: Cluster) -> No
         30,
     )
     assert not is_overheard(one, SECRET, lambda: eventually("it answers", lambda: answers(linked, "db"), 30))
+
+
+def test_t2_8_a_removed_node_loses_its_link(linked: Cluster) -> None:
+    one, two, _ = linked.agents
+    two.stop()
+    two.start(linked.addresses, *DIRECT, *TRUSTING)
+    linked.wait_formed(60)
+    wait_for_way(one, two, "route")
+    routes = *one.host.enter(), "ip", "route", "show", "proto", "83", "via", two.host.address
+    assert run(*routes)
+
+    one.cli("node", "remove", two.name)
+
+    eventually("the route is gone", lambda: not run(*routes), 30)
