@@ -18,6 +18,7 @@ from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.raft import messages
 from swarmlet.raft.codec import Wire
 from swarmlet.raft.durable import Entry, EntryKind, Membership
+from swarmlet.security.identity.trust_file import load_trust
 from swarmlet.store.codec import encode_transaction
 from swarmlet.transport import NOT_PERMITTED, CallFailed, PeerUnavailable, RemoteError
 
@@ -122,7 +123,7 @@ def test_a_worker_that_was_away_follows_a_leader_that_was_promoted_meanwhile(mad
     first, _, _, promoted, away = made.agents
     assert first.cli("nodes").stdout.count(" worker ") == 2
     away.stop()
-    config = "--config", str(ROOT / "configs/node2.toml"), *away.settings([]), "--set", f"name={away.name}"
+    config = "--config", str(ROOT / "configs/node2.toml"), *away.settings(made.addresses), "--set", f"name={away.name}"
     assert "not have the role voter" in away.cli("recover", "--survivor", "--yes", *config, check=False).stderr
     first.cli("node", "promote", promoted.name)
     first.request("PUT", "/v1/voters", {"voters": [promoted.name]})
@@ -135,12 +136,17 @@ def test_a_worker_that_was_away_follows_a_leader_that_was_promoted_meanwhile(mad
 
 async def test_t2_10_a_demoted_leader_gives_way_and_cannot_write(made: Cluster) -> None:
     *voters, demoted, _ = made.agents
+    (known_root,) = load_trust(demoted.data_directory).roots
     async with posing_as(demoted, made) as thief:
         assert "was a voter" in voters[0].cli("node", "demote", demoted.name).stdout
 
         with pytest.raises(CallFailed, match=r"its role does not allow it|unavailable"):  # the latter: its root is gone
             await thief.call(id_of(voters[0]), SUBMIT, b"", WITHIN_S)
     wait_for_voters(voters[0], *voters)
+    for agent in made.agents:
+        eventually(
+            "the root is replaced", lambda a=agent: known_root not in load_trust(a.data_directory).roots, WITHIN_S, 0.1
+        )
     assert await refusal(made, demoted, SUBMIT) == NOT_PERMITTED
 
 
