@@ -10,14 +10,18 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from msgspec import msgpack
 from planted_secrets import Planted, in_memory, on_disk, on_tmpfs, processes_of
 
 from lab import image
 from lab.cluster import SWARMLET, Agent, Cluster, cluster, eventually, unix_connection
 from lab.hosts import NamespaceHost
+from lab.stolen import id_of, posing_as
 from lab.tasks import Container, containers
 from lab.workspace import run
+from swarmlet.drivers.secrets.calls import VALUE_KEYS
 from swarmlet.runtime.secret_files import is_in_memory
+from swarmlet.transport import RemoteError
 
 pytestmark = pytest.mark.cluster
 
@@ -171,6 +175,18 @@ def test_t6_6_only_a_worker_that_the_voter_names_gets_certificates_for_https(sho
         shakes_hands(unnamed)
 
 
+async def test_t6_5_a_thief_with_the_keys_of_another_worker_is_refused_and_audited(shop: Shop) -> None:
+    voter, stolen, _ = shop.hosts.agents
+    tries = {msgpack.encode((0, shop.container().task)): "not assigned to this node", b"\xc1": "can't be read"}
+
+    async with posing_as(stolen, shop.hosts) as thief:
+        for body, told in tries.items():
+            with pytest.raises(RemoteError, match=told):
+                await thief.call(id_of(voter), VALUE_KEYS, body, WITHIN_S)
+
+    assert "not assigned to this node" in str(voter.get("/v1/audit"))
+
+
 def test_secrets_outlast_the_voters_and_the_agent_and_come_again_after_a_reboot(shop: Shop) -> None:
     voter, _, runner = shop.hosts.agents
     assert isinstance(runner.host, NamespaceHost)
@@ -193,6 +209,6 @@ def test_secrets_outlast_the_voters_and_the_agent_and_come_again_after_a_reboot(
         agent.start(shop.hosts.addresses)
     eventually("it has them after the reboot", lambda: values_in(shop.container()) == expected, WITHIN_S)
 
-    shop.cli("remove", "shop")
+    voter.cli("remove", "shop")
     eventually("they go with the task", lambda: not on_tmpfs(runner), WITHIN_S)
     eventually("and with the stack", lambda: len(voter.get("/v1/objects/secret_values")["items"]) == 2, WITHIN_S)
