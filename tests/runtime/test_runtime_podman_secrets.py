@@ -9,15 +9,18 @@ from msgspec.structs import replace
 from runtime_builders import World, a_spec, all_lines, eventually, started, texts
 
 from swarmlet.model.service.container import ContainerOptions, FileMount, Security
+from swarmlet.runtime.podman.files import TaskFiles
 from swarmlet.runtime.secret_files import SHARED_MEMORY, SecretFiles
 
-SCRIPT = "trap /say HUP; (echo >>/say) 2>/dev/null || /say; while :; do sleep 600 & wait; done"
+SCRIPT = "trap '{0}' HUP; (echo >>/say) 2>/dev/null || {0}; while :; do sleep 600 & wait; done"
 
 
 @pytest.mark.parametrize("own_users", [False, True])
 async def test_a_container_runs_its_file_cannot_write_it_and_sees_it_renewed(podman: World, own_users: bool) -> None:
     file = FileMount(target="/say", content_base64="", mode=0o777, source="say", value="v")
-    spec = a_spec(podman, SCRIPT, files=(file,), options=ContainerOptions(security=Security(own_users=own_users)))
+    script = SCRIPT.format("sh /say" if own_users else "/say")
+    spec = a_spec(podman, script, files=(file,), options=ContainerOptions(security=Security(own_users=own_users)))
+    assert not own_users or "exec" not in TaskFiles(Path()).mounts(spec)[0]["options"], "refused where /run is noexec"
 
     async def has_said(*words: str) -> bool:
         return texts(await all_lines(podman.runtime, container)) == list(words)

@@ -25,11 +25,13 @@ from swarmlet.runtime.secret_files import path_of
 class TaskFiles(TaskFolders):
     def mounts(self, spec: ContainerSpec) -> list[dict[str, Any]]:
         mounts = []
+        # /run is often mounted `noexec`, which the kernel lets nobody lift from within a user namespace.
+        may_lift_noexec = os.geteuid() == 0 and not spec.template.options.security.own_users
         for at, file in enumerate(spec.template.files):
             source = path_of(Path(spec.files_dir), file) if file.value else self.folder_of(spec.task) / str(at)
             mounts.append(bound(source, file.target))
-            if file.value and file.mode & 0o111:
-                mounts[-1]["options"].append("exec")  # /run is often mounted without
+            if file.value and file.mode & 0o111 and may_lift_noexec:
+                mounts[-1]["options"].append("exec")
         return mounts
 
     def write(self, task: TaskId, files: Sequence[FileMount]) -> None:
