@@ -23,7 +23,7 @@ BOOT = f"""
 echo $$ >"$GROUP/cgroup.procs"
 exec unshare --mount --pid --uts --ipc --cgroup --fork --kill-child sh -ec '
 cd "$LAB"; mkdir memory root lib home
-mount -t tmpfs tmpfs memory; mkdir memory/upper memory/work
+mount -t tmpfs tmpfs memory; mkdir memory/upper memory/work memory/open
 mount -t overlay -o lowerdir=/,upperdir=memory/upper,workdir=memory/work overlay root
 cd root
 mount --bind ../lib var/lib; mount --bind ../home home
@@ -33,7 +33,7 @@ for each in null zero full random urandom tty net/tun; do cp -a /dev/$each dev/$
 for each in "$@"; do
   mkdir -p ".$each"
   folder=$each; while [ "$folder" != / ]; do chmod o+x ".$folder"; folder=$(dirname "$folder"); done
-  mount --bind -o ro "$each" ".$each"
+  mount -t overlay -o "lowerdir=../memory/open:$each" overlay ".$each"  # read-only, and any user may enter
 done
 rm -rf etc/swarmlet; cp -r ../files/. .
 mount -t proc proc proc; mount --bind -o ro proc/sys proc/sys
