@@ -52,7 +52,7 @@ API_VERSION: Final = "v1"
 
 LEVEL_OF_THE_SILENT: Final = 1
 """Of members that have said nothing of levels yet."""
-LEVEL: Final = 8
+LEVEL: Final = 9
 """What this release understands."""
 
 
