@@ -9,6 +9,14 @@ class SwarmletError(Exception):
     """Something that may happen in operation and that a caller is expected to handle or to show."""
 
 
+class Failed(SwarmletError):
+    """What was asked for is not so. `kind` is a word for programs; `told` is "cause: next step"."""
+
+    def __init__(self, kind: str, told: str) -> None:
+        super().__init__(told)
+        self.kind = kind
+
+
 SHOWN_MAX = 60
 
 

@@ -6,6 +6,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
+from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.output import Output, choose
 
 # Hypothesis would fail an example for its time, or for that of its making: both are the machine's business.
@@ -21,3 +22,5 @@ structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.__stderr__))
 def for_people() -> None:
     """As each command begins; the one before may have been told otherwise."""
     choose(Output.TABLE)
+    DRY_RUN.set(False)
+    CONTEXT.set(None)

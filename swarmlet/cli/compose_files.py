@@ -28,7 +28,7 @@ from swarmlet.compose import (
 from swarmlet.errors import SwarmletError
 
 if TYPE_CHECKING:
-    from swarmlet.cli.client import ApiClient
+    from swarmlet.client import ApiClient
 
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 STANDARD_INPUT = Path("-")
@@ -119,7 +119,7 @@ def sealed_request(client: "ApiClient", stack: str, given: Given) -> DeployReque
     sealable = check_stack(stack, given).sealable if given.contents or given.variables else {}
     if not sealable:
         return deploy_request(given)
-    from swarmlet.cli.sealing import sealed_contents
+    from swarmlet.client.sealing import sealed_contents
 
     rest, sealed = sealed_contents(client, stack, given, sealable)
     return SealedDeployRequest.of(deploy_request(rest), sealed=sealed) if sealed else deploy_request(given)

@@ -3,7 +3,6 @@
 Each reads from any peer, prints a table or JSON, and exits with 0 only when what was asked is so.
 """
 
-import json
 import os
 import signal
 import sys
@@ -17,9 +16,12 @@ import typer
 from typer.core import TyperGroup
 
 import swarmlet
-from swarmlet.cli.contexts import NAMED
+from swarmlet.cli.completion import context_names
 from swarmlet.cli.entry import FAILURE_STATUS, USAGE_STATUS
-from swarmlet.cli.output import Failed, Output, choose, is_for_programs
+from swarmlet.cli.failures import say_failure, usage_errors_in_one_line
+from swarmlet.cli.options import CONTEXT, DRY_RUN
+from swarmlet.cli.output import Output, choose
+from swarmlet.cli.shared_options import CONTEXT_HELP, add_shared_options, tidy_help
 from swarmlet.errors import SwarmletError
 
 PANELS = {
@@ -47,11 +49,10 @@ PANELS = {
 }  # fmt: skip
 """Where the commands are below `commands`, in groups for `swarmlet --help`, in the order in which people come to need
 them. A function is a command of its name, and `NAME_app` the commands below `swarmlet NAME`."""
-PLAIN = {"agent", "authority", "example", "get", "inspect", "recover", "restore", "reveal"}
+PLAIN = {"agent", "authority", "example", "get", "recover", "restore", "reveal"}
 """Commands that print the same for everybody. All others have `--output`."""
 ON_THIS_HOST = {"agent", "compose", "context", "init", "join", "keygen", "recover", "restore", "version"}
 """Commands that ask no cluster. All others have `--context`."""
-CONTEXT_HELP = "The cluster to ask: see 'swarmlet context'."
 OUTPUTS = {(): Output.TABLE, ("-o", "json"): Output.JSON, ("--output", "json"): Output.JSON}
 INTERRUPTED_STATUS = 128 + signal.SIGINT
 PLACES = {
@@ -97,35 +98,11 @@ def _loaded(name: str) -> Any:
     below = getattr(made, "commands", {})
     is_called = not below or made.invoke_without_command
     for command in (*below.values(), *([made] if is_called else [])):
-        if command.name not in PLAIN:
-            command.params.append(_shared_options()["_output"])
-        if not ON_THIS_HOST & {name, command.name}:
-            command.params.append(_shared_options()["_context"])
+        has_context = not ON_THIS_HOST & {name, command.name}
+        add_shared_options(command, has_output=command.name not in PLAIN, has_context=has_context)
+    for command in (made, *below.values()):
+        tidy_help(command, typer.Context(command))
     return made
-
-
-@cache
-def _shared_options() -> dict[str | None, Any]:
-    """As typer makes them of a function's parameters, which the commands themselves need not have."""
-    alone = typer.Typer(add_completion=False)
-
-    @alone.command()
-    def _any(
-        _output: Annotated[
-            Output, typer.Option("--output", "-o", callback=choose, help="How to print: for people or for programs.")
-        ] = Output.TABLE,
-        _context: Annotated[str | None, typer.Option("--context", callback=_name_context, help=CONTEXT_HELP)] = None,
-    ) -> None: ...
-
-    options = typer.main.get_command(alone).params
-    for option in options:
-        option.expose_value = False
-    return {option.name: option for option in options}
-
-
-def _name_context(name: str | None) -> None:
-    if name is not None:
-        NAMED.set(name)
 
 
 def _found(name: str) -> Any:
@@ -151,6 +128,15 @@ class Tree(TyperGroup):
         super().__init__(**settings)
         self.commands = dict.fromkeys([*PLACES, *HINTS])  # type: ignore[assignment]
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        tidy_help(self, ctx)
+        with usage_errors_in_one_line():
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        with usage_errors_in_one_line():
+            return super().invoke(ctx)
+
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         name = ALIASES.get(cmd_name, cmd_name)
         return _loaded(name) if name in self.commands else None
@@ -172,10 +158,13 @@ def _options(
     _version: Annotated[
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version.")
     ] = False,
-    context: Annotated[str | None, typer.Option("--context", help=CONTEXT_HELP)] = None,
+    context: Annotated[
+        str | None, typer.Option(metavar="NAME", autocompletion=context_names, help=CONTEXT_HELP)
+    ] = None,
 ) -> None:
     """What may stand before the command."""
-    NAMED.set(context)
+    CONTEXT.set(context)
+    DRY_RUN.set(False)
 
 
 app = typer.Typer(
@@ -191,7 +180,7 @@ def main() -> None:
         finally:
             print(end="", flush=True)
     except SwarmletError as error:
-        _say_failure(error)
+        say_failure(error)
         config = sys.modules.get("swarmlet.config")  # loaded, if that is where the mistake is
         sys.exit(USAGE_STATUS if config and isinstance(error, config.ConfigError) else FAILURE_STATUS)
     except KeyboardInterrupt:
@@ -202,17 +191,3 @@ def main() -> None:
             print(f"swarmlet: {error}", file=sys.stderr)
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         sys.exit(FAILURE_STATUS)
-
-
-def _say_failure(error: SwarmletError) -> None:
-    """As JSON for programs that asked for it, on standard error in either case."""
-    from swarmlet.cli.client import ApiError
-
-    refusals = (error.problem.refusals or []) if isinstance(error, ApiError) else []
-    if is_for_programs():
-        data = [each.model_dump(exclude_none=True) for each in refusals]
-        kind = error.kind if isinstance(error, Failed) else type(error).__name__
-        told = json.dumps({"error": str(error), "kind": kind, "refusals": data})
-    else:
-        told = "\n".join(f"swarmlet: {each}" for each in ([each.detail for each in refusals] or [str(error)]))
-    print(told, file=sys.stderr)

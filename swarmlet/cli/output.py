@@ -1,14 +1,11 @@
-"""Tables for people, JSON for programs: the same values either way."""
+"""Tables for people, JSON or YAML for programs: the same values either way."""
 
-import sys
+import json
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from enum import StrEnum
-from operator import attrgetter
-from typing import TYPE_CHECKING, TypeVar
-
-from swarmlet.errors import SwarmletError
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -16,12 +13,13 @@ if TYPE_CHECKING:
     from swarmlet.api.schema.services import ServiceView
     from swarmlet.api.schema.stacks import ServicePlanView
 
-ModelT = TypeVar("ModelT", bound="BaseModel")
-
 
 class Output(StrEnum):
     TABLE = "table"
+    WIDE = "wide"
+    NAME = "name"
     JSON = "json"
+    YAML = "yaml"
 
 
 CHOSEN: ContextVar[Output] = ContextVar("output", default=Output.TABLE)
@@ -33,78 +31,44 @@ def choose(wanted: Output) -> Output:
     return wanted
 
 
-class Failed(SwarmletError):
-    """What was asked for is not so. `kind` is a word for programs."""
-
-    def __init__(self, kind: str, told: str) -> None:
-        super().__init__(told)
-        self.kind = kind
-
-
-STYLES = {
-    "alive": "green", "up": "green", "converged": "green", "healthy": "green", "ready": "green", "running": "green",
-    "suspect": "yellow", "progressing": "yellow", "backoff": "yellow", "pulling": "yellow", "starting": "yellow",
-    "dead": "red", "down": "red", "stuck": "red", "unhealthy": "red", "left": "dim", "stopped": "dim", "exited": "dim",
-}  # fmt: skip
-
-
 def is_for_programs() -> bool:
-    return CHOSEN.get() is Output.JSON
+    return CHOSEN.get() not in (Output.TABLE, Output.WIDE)
 
 
-def told_programs(value: "BaseModel | Sequence[BaseModel]") -> bool:
-    """Print it as JSON, if that is how the command is to print; else it is to be said to people."""
+def told_programs(value: object) -> bool:
+    """Print it as JSON or YAML if the command is to print so. Otherwise the caller says it to people."""
     if is_for_programs():
-        from pydantic_core import to_json
-
-        print(to_json(value, indent=2).decode())
+        print_document(value)
     return is_for_programs()
+
+
+def print_document(value: object) -> None:
+    """Models and plain data: as YAML if that was chosen, else as indented JSON."""
+    from pydantic_core import to_json
+
+    print(_yaml(value) if CHOSEN.get() is Output.YAML else to_json(value, indent=2).decode())
+
+
+def print_record(value: "BaseModel | Mapping[str, object]") -> None:
+    """One item of a stream: a YAML document if that was chosen, else a line of JSON."""
+    if CHOSEN.get() is Output.YAML:
+        print(_yaml(value), flush=True)
+    else:
+        print(json.dumps(value) if isinstance(value, Mapping) else value.model_dump_json(), flush=True)
+
+
+def _yaml(value: object) -> str:
+    import yaml
+    from pydantic_core import to_jsonable_python
+
+    plain = to_jsonable_python(value)
+    return yaml.safe_dump(plain, sort_keys=False, allow_unicode=True, explicit_start=True).removesuffix("\n")
 
 
 def report(value: "BaseModel | Sequence[BaseModel]", told: str | Iterable[str]) -> None:
     """`told`: what people read of it, a line or several."""
     if not told_programs(value):
         print(told if isinstance(told, str) else "\n".join(told))
-
-
-def show_table(items: Sequence[ModelT], columns: str, **made: Callable[[ModelT], object]) -> None:
-    """`columns`: their titles, a word each, in small letters; `TITLE=FIELD` where the field has another name. `made`:
-    what is no field, by title."""
-    if told_programs(items):
-        return
-    named = [column.partition("=") for column in columns.split()]
-    of = [made.get(title) or attrgetter(field or title) for title, _, field in named]
-    rows = [["-" if (found := value(item)) is None else str(found) for value in of] for item in items]
-    titles = [title.replace("_", " ").strip().upper() for title, _, _ in named]
-    if sys.stdout.isatty():
-        _show_fitted(titles, rows)
-    else:
-        print("\n".join(_lines([titles, *rows])))
-
-
-def _show_fitted(titles: list[str], rows: list[list[str]]) -> None:
-    """As wide as the terminal; longer cells are folded."""
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for title in titles:
-        table.add_column(title, overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(cell, style=STYLES.get(cell, "")) for cell in row))
-    Console().print(table)
-
-
-def _lines(rows: list[list[str]]) -> Iterator[str]:
-    """A line for each row, however long: programs and logs read them."""
-    from rich.cells import cell_len
-
-    plain = [[" ".join(cell.splitlines()) for cell in row] for row in rows]
-    widths = [max(map(cell_len, column)) for column in zip(*plain, strict=True)]
-    for row in plain:
-        padded = (cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=True))
-        yield "  ".join(padded).rstrip()
 
 
 class ProgressLines:

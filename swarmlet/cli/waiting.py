@@ -20,10 +20,10 @@ import typer
 
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
-from swarmlet.cli.client import ApiClient, ApiError, may_pass
-from swarmlet.cli.output import Failed, ProgressLines, counted, is_scheduled, tasks_counted
+from swarmlet.cli.output import ProgressLines, counted, is_scheduled, tasks_counted
 from swarmlet.cli.words import tasks_of
-from swarmlet.errors import SwarmletError
+from swarmlet.client import ApiClient, ApiError, may_pass
+from swarmlet.errors import Failed, SwarmletError
 
 POLL_S = 0.2
 AWAY_S = 60.0

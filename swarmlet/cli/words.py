@@ -1,19 +1,12 @@
-"""What people mean by a word on the command line: a stack, service, replica or task; a duration, a moment.
-
-And the words that the shell offers at the tab key: names that the cluster has.
-"""
+"""What people mean by a word on the command line: a stack, service, replica or task; a duration, a moment."""
 
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
-from typing import Any
 
-from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import TaskView
-from swarmlet.cli.client import ApiClient, ApiError, path_to
-from swarmlet.cli.output import Failed
-from swarmlet.errors import SwarmletError
+from swarmlet.client import ApiClient, ApiError
+from swarmlet.errors import Failed, SwarmletError
 from swarmlet.model.quantities import BadQuantity
 from swarmlet.model.quantities import duration_s as parse_duration
 
@@ -48,15 +41,14 @@ def tasks_of(
 ) -> list[TaskView]:
     """Those that are to run; `everything`: also those that were told to stop. Written as `swarmlet tasks` shows them:
     STACK, STACK.SERVICE, STACK.SERVICE.NUMBER or a task's id; None means all. `latest`: see `ApiClient.latest`."""
-    get = client.latest if latest else client.get
+    tasks = (client.latest if latest else client).tasks
 
     def listed(stack: str | None, service: str | None) -> list[TaskView]:
-        wanted = {"stack": stack, "service": service, "node": node, "all": 1 if everything else None}
-        return get("/v1/tasks", Listing[TaskView], **wanted).items
+        return list(tasks.list(stack=stack, service=service, node=node, stopped=everything))
 
     if target is not None and TASK_ID.fullmatch(target):
         try:
-            return [get(path_to("tasks", target), TaskView)]
+            return [tasks.get(target)]
         except ApiError as unknown:
             with suppress(ApiError):  # a stack may have such a name, too
                 return listed(target, None)
@@ -96,27 +88,3 @@ def moment(word: str, now: float) -> float:
         return now - duration_s(word)
     except BadWord as error:
         raise BadWord(word, "how long ago, like 90s, 5m or 1h, or a time like 2026-01-31T12:00") from error
-
-
-def _completing(**names: str) -> Callable[[str], list[str]]:
-    """`names`: of what is listed under /v1, the field that names one."""
-
-    def complete(incomplete: str) -> list[str]:
-        """Nothing where no peer answers."""
-        found: list[str] = []
-        try:
-            client = ApiClient.from_environment()
-            for kind, field in names.items():
-                found += [each[field] for each in client.get(path_to(kind), Listing[dict[str, Any]]).items]
-        except SwarmletError:
-            return []
-        return sorted(name for name in found if name.startswith(incomplete))
-
-    return complete
-
-
-node_names = _completing(nodes="name")
-stack_names = _completing(stacks="name")
-service_names = _completing(services="id")
-stack_and_service_names = _completing(stacks="name", services="id")
-all_names = _completing(nodes="name", stacks="name", services="id")

@@ -9,13 +9,14 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+import typer
 from aiohttp.test_utils import TestClient
 from api_builders import a_peer, an_api, cli_environment
 from click.testing import Result
 from typer.testing import CliRunner
 
 from swarmlet.cli import main
-from swarmlet.cli.words import all_names
+from swarmlet.cli.completion import names_of
 
 COMPOSE = "services:\n  web: {image: web:1, environment: {DB_PASSWORD: hush-hush, MODE: fast}}\n"
 
@@ -100,6 +101,8 @@ async def test_the_shell_is_offered_names_and_nothing_without_a_peer(api: Api, m
     await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)
     for name, value in cli_environment(api).items():
         monkeypatch.setenv(name, value)
+
+    all_names = partial(names_of("nodes", "stacks", "services"), typer.Context(typer.main.get_command(main.app)))
 
     assert await asyncio.to_thread(all_names, "sh") == ["shop", "shop.web"]
     monkeypatch.setenv("SWARMLET_ADDR", "127.0.0.1:1")

@@ -9,8 +9,8 @@ from aiohttp.test_utils import TestClient
 from api_builders import NODE, a_peer, an_api, cli_environment
 from typer.testing import CliRunner
 
-from swarmlet.cli.client import ApiError
 from swarmlet.cli.main import app
+from swarmlet.client import ApiError
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Desired, Node, NodeStatus, Task
 from swarmlet.model.spec import TaskTemplate

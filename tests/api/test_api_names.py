@@ -7,8 +7,8 @@ import pytest
 from api_builders import a_peer, an_api, cli_environment
 from typer.testing import CliRunner
 
-from swarmlet.cli.client import ApiError
 from swarmlet.cli.main import app
+from swarmlet.client import ApiError
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.transaction import Transaction, put

@@ -10,12 +10,12 @@ from cli_builders import RawPeer, a_task, an_answer
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import EventView, StatusView
 from swarmlet.api.schema.services import LogLineView
-from swarmlet.cli.client import TIMEOUT_S, ApiClient, ApiError, BrokenOff, NoPeer, NotAPeer
 from swarmlet.cli.commands import status
 from swarmlet.cli.commands.logs import LogOptions, read_back
 from swarmlet.cli.commands.status import follow_events
-from swarmlet.cli.output import Failed
-from swarmlet.errors import SwarmletError
+from swarmlet.client import ApiClient, ApiError, BrokenOff, NoPeer, NotAPeer
+from swarmlet.client.calls import JSON_LINES, TIMEOUT_S, ApiRequest, CallStream, get
+from swarmlet.errors import Failed, SwarmletError
 
 RawPeers = Callable[..., RawPeer]
 
@@ -31,7 +31,8 @@ def chunk(content: bytes) -> bytes:
 
 
 def log_of(peer: RawPeer) -> list[str]:
-    return list(ApiClient((peer.address,), None).lines("/v1/tasks/t1/logs", "application/x-ndjson", 5.0))
+    lines = CallStream(ApiRequest("GET", "/v1/tasks/t1/logs"), lambda line, _: line.decode(), JSON_LINES)
+    return list(ApiClient(peer.address).stream(lines))
 
 
 @pytest.mark.parametrize(
@@ -125,7 +126,7 @@ def test_a_stream_without_a_time_out_connects_within_one_and_notices_that_its_pe
 
     monkeypatch.setattr(HTTPConnection, "getresponse", answered)
     with pytest.raises(NoPeer):
-        next(ApiClient((raw_peer(b"").address,), None).lines("/v1/tasks/t1/logs", "text/plain", None))
+        next(ApiClient((raw_peer(b"").address,), None).tasks.logs("t1", follow=True))
 
     assert seen == [(TIMEOUT_S, None, True)]
 
@@ -134,14 +135,14 @@ def test_an_answer_that_is_cut_off_is_an_error(raw_peer: RawPeers) -> None:
     peer = raw_peer(an_answer(200, '{"revision": 3}')[:-4])
 
     with pytest.raises(BrokenOff, match=f"the answer of {peer.address} broke off .4 bytes are missing.: try again"):
-        ApiClient((peer.address,), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((peer.address,), None).send(get("/v1/status", WriteReply))
 
 
 def test_a_connection_that_is_reset_is_told_with_its_address(raw_peer: RawPeers) -> None:
     peer = raw_peer(b"", reset=True)
 
     with pytest.raises(NoPeer, match=f"{peer.address}: .*reset by peer"):
-        ApiClient((peer.address,), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((peer.address,), None).send(get("/v1/status", WriteReply))
 
 
 @pytest.mark.parametrize(
@@ -156,7 +157,7 @@ def test_what_answers_and_is_no_peer_is_named(raw_peer: RawPeers, answer: bytes)
     peer = raw_peer(answer)
 
     with pytest.raises(NotAPeer, match=f"what answers at {peer.address} is no peer .*: set SWARMLET_ADDR"):
-        ApiClient((peer.address,), None).get("/v1/status", StatusView)
+        ApiClient((peer.address,), None).send(get("/v1/status", StatusView))
 
 
 def test_a_web_page_instead_of_a_problem_document_is_shortened_to_a_line(raw_peer: RawPeers) -> None:
@@ -165,7 +166,7 @@ def test_a_web_page_instead_of_a_problem_document_is_shortened_to_a_line(raw_pee
     with pytest.raises(
         ApiError, match=f"<h1>Not Found</h1>x+ .status 404 from {peer.address}, .* set SWARMLET_ADDR"
     ) as raised:
-        ApiClient((peer.address,), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((peer.address,), None).send(get("/v1/status", WriteReply))
 
     assert len(str(raised.value)) < 350
 

@@ -12,9 +12,11 @@ from lab.ports import a_free_port
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import VotersRequest
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.cli.client import ApiClient, ApiError, NoPeer, addresses_here
-from swarmlet.cli.output import Failed
+from swarmlet.client import ApiClient, ApiError, NoPeer
+from swarmlet.client.calls import change, get
+from swarmlet.client.peers import addresses_here
 from swarmlet.config.settings import default_data_dir
+from swarmlet.errors import Failed
 
 Answering = Callable[[int, str], str]
 
@@ -63,7 +65,7 @@ def nobody() -> Iterator[str]:
 def test_an_absent_peer_is_passed_over(peer: Callable[..., str], nobody: str) -> None:
     client = ApiClient((nobody, peer(200, '{"revision": 3}')), None)
 
-    answer = client.request("GET", "/v1/status", WriteReply)
+    answer = client.send(get("/v1/status", WriteReply))
 
     assert answer.revision == 3
 
@@ -71,7 +73,7 @@ def test_an_absent_peer_is_passed_over(peer: Callable[..., str], nobody: str) ->
 def test_a_peer_without_a_leader_is_passed_over(peer: Callable[..., str]) -> None:
     lost = peer(503, '{"title": "No leader", "status": 503, "detail": "none"}')
 
-    answer = ApiClient((lost, peer(200, '{"revision": 3}')), None).request("GET", "/v1/status", WriteReply)
+    answer = ApiClient((lost, peer(200, '{"revision": 3}')), None).send(get("/v1/status", WriteReply))
 
     assert answer.revision == 3
 
@@ -80,32 +82,32 @@ def test_a_refusal_is_final_and_in_the_peers_words(peer: Callable[..., str]) -> 
     refusing = peer(404, '{"title": "Not found", "status": 404, "detail": "there is no stack \'x\'"}')
 
     with pytest.raises(ApiError, match="there is no stack 'x'"):
-        ApiClient((refusing, peer(200, '{"revision": 3}')), None).request("GET", "/v1/stacks/x", WriteReply)
+        ApiClient((refusing, peer(200, '{"revision": 3}')), None).send(get("/v1/stacks/x", WriteReply))
 
 
 def test_what_is_no_problem_document_is_shown_as_it_is(peer: Callable[..., str]) -> None:
     with pytest.raises(ApiError, match="a proxy in between"):
-        ApiClient((peer(502, "a proxy in between"),), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((peer(502, "a proxy in between"),), None).send(get("/v1/status", WriteReply))
 
 
 def test_no_answer_from_anybody_names_every_address_tried(nobody: str, tmp_path: Path) -> None:
     with pytest.raises(NoPeer) as raised:
-        ApiClient((nobody, f"unix://{tmp_path}/none.sock"), None).request("GET", "/v1/status", WriteReply)
+        ApiClient((nobody, f"unix://{tmp_path}/none.sock"), None).send(get("/v1/status", WriteReply))
 
     assert nobody in str(raised.value) and "none.sock" in str(raised.value) and "SWARMLET_ADDR" in str(raised.value)
 
 
 def test_an_address_that_is_none_says_what_to_write() -> None:
     with pytest.raises(NoPeer, match="write HOST:PORT"):
-        ApiClient(("localhost:http",), None).request("GET", "/v1/status", WriteReply)
+        ApiClient(("localhost:http",), None).send(get("/v1/status", WriteReply))
 
 
 def test_body_token_and_query_are_sent(peer: Callable[..., str]) -> None:
     seen: list[tuple[str, str, bytes]] = []
     client = ApiClient((peer(200, '{"revision": 3}', seen),), "secret")
 
-    client.request(
-        "PUT", "/v1/stacks/x", WriteReply, DeployRequest(compose="services: {}"), {"a": "b c", "left_out": None}
+    client.send(
+        change("PUT", "/v1/stacks/x", WriteReply, DeployRequest(compose="services: {}"), a="b c", left_out=None)
     )
 
     ((path, authorization, body),) = seen
@@ -117,8 +119,8 @@ def test_a_name_that_is_no_text_is_not_sent(peer: Callable[..., str]) -> None:
     seen: list[tuple[str, str, bytes]] = []
 
     with pytest.raises(Failed, match="in UTF-8"):
-        ApiClient((peer(200, '{"revision": 3}', seen),), None).request(
-            "PUT", "/v1/voters", WriteReply, VotersRequest(voters=["\udcff"])
+        ApiClient((peer(200, '{"revision": 3}', seen),), None).send(
+            change("PUT", "/v1/voters", WriteReply, VotersRequest(voters=["\udcff"]))
         )
 
     assert seen == []
@@ -127,7 +129,7 @@ def test_a_name_that_is_no_text_is_not_sent(peer: Callable[..., str]) -> None:
 def test_the_agent_on_this_host_is_found_by_its_socket(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """And asked alone. One that can't be looked for is left out, as for users who may not enter the agent's folder."""
     system = tmp_path / "api.sock"
-    monkeypatch.setattr("swarmlet.cli.client.SYSTEM_SOCKET", f"/{300 * 'x'}/api.sock")
+    monkeypatch.setattr("swarmlet.client.peers.SYSTEM_SOCKET", f"/{300 * 'x'}/api.sock")
     monkeypatch.setenv("HOME", str(tmp_path))
     assert addresses_here() == ("127.0.0.1:8420",)
 
@@ -142,7 +144,7 @@ def test_the_agent_on_this_host_is_found_by_its_socket(monkeypatch: pytest.Monke
     with pytest.raises(Failed, match=f"SWARMLET_ADDR=unix://{own[0]}"):
         addresses_here()
 
-    monkeypatch.setattr("swarmlet.cli.client.SYSTEM_SOCKET", str(system))
+    monkeypatch.setattr("swarmlet.client.peers.SYSTEM_SOCKET", str(system))
     assert addresses_here() == (f"unix://{system}",)
 
 
@@ -150,17 +152,17 @@ def test_where_no_agent_has_made_its_socket_yet_the_error_names_socket_and_port(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     port = a_free_port()
-    monkeypatch.setattr("swarmlet.cli.client.SYSTEM_SOCKET", str(tmp_path / "api.sock"))
-    monkeypatch.setattr("swarmlet.cli.client.API_PORT", port)
+    monkeypatch.setattr("swarmlet.client.peers.SYSTEM_SOCKET", str(tmp_path / "api.sock"))
+    monkeypatch.setattr("swarmlet.client.peers.API_PORT", port)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("SWARMLET_ADDR", raising=False)
 
     with pytest.raises(NoPeer, match=rf"unix://{tmp_path}/api\.sock.*there is no .*; 127\.0\.0\.1:{port}: "):
-        ApiClient.from_environment().get("/v1/status", WriteReply)
+        ApiClient.from_environment().send(get("/v1/status", WriteReply))
 
 
 def test_addresses_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, peer: Callable[..., str]) -> None:
     address = peer(200, '{"revision": 3}')
     monkeypatch.setenv("SWARMLET_ADDR", f" http://{address}/ ,")
 
-    assert ApiClient.from_environment().get("/v1/status", WriteReply).revision == 3
+    assert ApiClient.from_environment().send(get("/v1/status", WriteReply)).revision == 3

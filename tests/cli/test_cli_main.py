@@ -20,7 +20,7 @@ from swarmlet.cli import entry
 try:
     entry.main()
 finally:
-    watched = {"importlib.metadata", "pydantic", "rich", "swarmlet.compose", "swarmlet.cli.client"}
+    watched = {"importlib.metadata", "pydantic", "rich", "swarmlet.compose", "swarmlet.client"}
     print(sorted(watched & sys.modules.keys()))
 """
 

@@ -3,7 +3,7 @@
 import pytest
 from pydantic import BaseModel
 
-from swarmlet.cli.output import show_table
+from swarmlet.cli.listing import show_table
 
 
 class Row(BaseModel):

@@ -9,8 +9,9 @@ from typer.testing import CliRunner
 
 from swarmlet.api.schema import Problem, WriteReply
 from swarmlet.api.schema.services import ScaleRequest
-from swarmlet.cli.client import ApiClient, ApiError, OutcomeUnknown
 from swarmlet.cli.main import app
+from swarmlet.client import ApiClient, ApiError, OutcomeUnknown
+from swarmlet.client.calls import change
 
 RawPeers = Callable[..., RawPeer]
 
@@ -34,7 +35,7 @@ def test_what_must_not_be_done_twice_is_sent_once_and_its_outcome_called_unknown
     client = ApiClient((first.address, second.address), None)
 
     with pytest.raises(OutcomeUnknown, match=r"may have been done or not: see 'swarmlet history shop\.web'"):
-        client.request("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet history shop.web")
+        client.send(change("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet history shop.web"))
 
     assert (len(first.asked), second.asked) == (1, [])
 
@@ -45,8 +46,8 @@ def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -
         nobody = f"127.0.0.1:{held.getsockname()[1]}"
         client = ApiClient((nobody, raw_peer(NO_LEADER).address, raw_peer(DONE).address), None)
 
-        answer = client.request(
-            "POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet history shop.web"
+        answer = client.send(
+            change("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet history shop.web")
         )
 
     assert answer.revision == 3
@@ -54,14 +55,16 @@ def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -
 
 def test_without_any_leader_its_own_words_are_told(raw_peer: RawPeers) -> None:
     with pytest.raises(ApiError, match="none is elected"):
-        ApiClient((raw_peer(NO_LEADER).address,), None).request("DELETE", "/v1/stacks/shop", WriteReply, shown_by="")
+        ApiClient((raw_peer(NO_LEADER).address,), None).send(
+            change("DELETE", "/v1/stacks/shop", WriteReply, shown_by="")
+        )
 
 
 @pytest.mark.parametrize("answer", [NOTHING, NOT_CAUGHT_UP, FOREIGN])
 def test_what_may_be_done_twice_is_sent_to_the_next_peer(raw_peer: RawPeers, answer: bytes) -> None:
     client = ApiClient((raw_peer(answer).address, raw_peer(DONE).address), None)
 
-    reply = client.request("PATCH", "/v1/services/shop.web", WriteReply, ScaleRequest(replicas=3))
+    reply = client.send(change("PATCH", "/v1/services/shop.web", WriteReply, ScaleRequest(replicas=3)))
 
     assert reply.revision == 3
 

@@ -6,9 +6,9 @@ import pytest
 
 from swarmlet.api.schema import Problem
 from swarmlet.cli import waiting
-from swarmlet.cli.client import ApiError, BrokenOff, NoPeer
 from swarmlet.cli.output import ProgressLines
 from swarmlet.cli.waiting import polls
+from swarmlet.client import ApiError, BrokenOff, NoPeer
 from swarmlet.errors import SwarmletError
 
 AWAY = NoPeer(["127.0.0.1:8420: refused"])

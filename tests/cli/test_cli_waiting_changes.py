@@ -9,9 +9,9 @@ from cli_builders import JsonAnswers, asked_by_the_command
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView
 from swarmlet.api.schema.stacks import DeployReply, StackView
 from swarmlet.cli import waiting
-from swarmlet.cli.client import ApiClient
 from swarmlet.cli.output import ProgressLines
 from swarmlet.cli.waiting import NotConverged, wait_converged
+from swarmlet.client import ApiClient
 
 NEW, OLD = "new000000000", "old000000000"
 REPLY = DeployReply(revision=3, changed=["shop.web"], revisions={"shop.web": NEW})
@@ -56,9 +56,7 @@ def a_service(state: ServiceState, revision: str = NEW, /, **rollout: object) ->
 
 def wait(wanted: Mapping[str, str] = REPLY.revisions, timeout_s: float = 5.0) -> list[ServiceView]:
     client = ApiClient.from_environment()
-    return wait_converged(
-        lambda: client.latest("/v1/stacks/shop", StackView), timeout_s, ProgressLines(), wanted
-    ).services
+    return wait_converged(lambda: client.latest.stacks.get("shop"), timeout_s, ProgressLines(), wanted).services
 
 
 @pytest.mark.parametrize("wanted", [REPLY.revisions, {}])

@@ -10,10 +10,11 @@ from typer.testing import CliRunner
 from swarmlet.api.schema import Listing, WriteReply
 from swarmlet.api.schema.services import ServiceState, ServiceView, TaskView
 from swarmlet.cli import waiting
-from swarmlet.cli.client import ApiClient
 from swarmlet.cli.main import app
-from swarmlet.cli.output import Failed, ProgressLines
+from swarmlet.cli.output import ProgressLines
 from swarmlet.cli.waiting import wait_removed, wait_scaled_down
+from swarmlet.client import ApiClient
+from swarmlet.errors import Failed
 
 SCALED = ServiceView(
     id="shop.web", stack="shop", name="web", image="web:1", mode="replicated", wanted=0, ready=0, outdated=0,

@@ -7,30 +7,36 @@ from typing import Annotated, Any
 import typer
 from pydantic import ValidationError
 
-from swarmlet.api.schema import Listing
 from swarmlet.api.schema import access as schema
-from swarmlet.cli.client import ApiClient, path_to
-from swarmlet.cli.output import Failed, report, show_table
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import report
 from swarmlet.cli.words import duration_s
+from swarmlet.client.calls import ModelT
+from swarmlet.errors import Failed
 from swarmlet.model.access import AccessGrant, AccessRole
 
 access_app = typer.Typer(no_args_is_help=True, help="Who may use the API: issue, list and revoke credentials.")
 
-SHOWN_BY = "swarmlet access list"
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Whose it is, as the audit log shows it.")]
 RoleOption = Annotated[AccessRole, typer.Option("--role", help="What it may do.")]
 StacksOption = Annotated[
-    list[str] | None, typer.Option("--stack", metavar="PATTERN", help="Only in these stacks, like 'shop-*'.")
+    list[str] | None,
+    typer.Option(
+        "--stack", metavar="PATTERN", help="Only in these stacks, like 'shop-*'.", autocompletion=names_of("stacks")
+    ),
 ]
 RightsOption = Annotated[
     list[str] | None, typer.Option("--allow", metavar="RIGHT", help="Besides the role: exec, read-secrets.")
 ]
-TtlOption = Annotated[str, typer.Option("--ttl", help="How long it is valid; 8760h at most.")]
+TtlOption = Annotated[str, typer.Option("--ttl", metavar="DURATION", help="How long it is valid; 8760h at most.")]
 
 
 def whoami() -> None:
     """Who you are to the cluster, and your roles."""
-    view = ApiClient.from_environment().get("/v1/whoami", schema.WhoAmIView)
+    view = connect().access.whoami()
     roles = "; ".join(str(AccessGrant(**each.model_dump())) for each in view.grants)
     report(view, f"{view.name}: {roles}" + (f", until {_minute(view.expires_at)}" if view.expires_at else ""))
 
@@ -44,9 +50,11 @@ def token(
     ttl: TtlOption = "720h",
 ) -> None:
     """Make a token for SWARMLET_TOKEN. It is printed only this once."""
-    _issue(
-        "tokens", schema.CredentialRequest, name=name, role=role, stacks=stacks, rights=rights, ttl_s=duration_s(ttl)
+    wanted = _wanted(
+        schema.CredentialRequest, name=name, role=role, stacks=stacks, rights=rights, ttl_s=duration_s(ttl)
     )
+    issued = connect().access.issue_token(wanted)
+    report(issued, issued.credential)
 
 
 @access_app.command()
@@ -59,16 +67,21 @@ def certificate(
     ttl: TtlOption = "720h",
 ) -> None:
     """Sign a client certificate for SWARMLET_CERT_FILE, and print it."""
-    wanted = {"name": name, "role": role, "stacks": stacks, "rights": rights, "ttl_s": duration_s(ttl)}
-    _issue("certificates", schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **wanted)
+    terms = {"name": name, "role": role, "stacks": stacks, "rights": rights, "ttl_s": duration_s(ttl)}
+    wanted = _wanted(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
+    issued = connect().access.issue_certificate(wanted)
+    report(issued, issued.credential.splitlines())
 
 
 @access_app.command("list")
+@listing
 def list_credentials() -> None:
     """All tokens and client certificates."""
     show_table(
-        ApiClient.from_environment().get("/v1/access/credentials", Listing[schema.CredentialView]).items,
-        "name kind role stacks valid_until created_by",
+        connect().access.list(),
+        "name kind role stacks valid_until=expires_at created_by | created=created_at",
+        empty="no credential is issued: 'swarmlet access token NAME --role ROLE' makes one",
+        created=lambda each: _minute(each.created_at),
         role=lambda each: " + ".join((each.role, *each.rights)),
         stacks=lambda each: ", ".join(each.stacks) or "(the cluster)",
         valid_until=lambda each: _minute(each.expires_at),
@@ -76,30 +89,33 @@ def list_credentials() -> None:
 
 
 @access_app.command()
-def revoke(name: NameArgument) -> None:
+def revoke(
+    name: Annotated[
+        str, typer.Argument(help="As `swarmlet access list` shows it.", autocompletion=names_of("credentials"))
+    ],
+    yes: YesOption = False,
+) -> None:
     """Make a token or a client certificate worthless. Its open streams end."""
-    reply = ApiClient.from_environment().write("DELETE", path_to("access", "credentials", name), shown_by=SHOWN_BY)
+    confirm(f"Revoke the credential {name} for good?", yes)
+    reply = connect().access.revoke(name)
     report(reply, f"{name} is revoked")
 
 
 @access_app.command()
 def roots() -> None:
     """Print the certificates that verify the API, for SWARMLET_CA_FILE, curl or Prometheus."""
-    view = ApiClient.from_environment().get(schema.ROOTS_PATH, schema.ApiRootsView)
+    view = connect().access.roots()
     if not view.certificates:
         raise Failed("NoAuthority", "this cluster has no certificate authority: run 'swarmlet ca adopt'")
     report(view, "".join(view.certificates).splitlines())
 
 
-def _issue(what: str, kind: type[schema.CredentialRequest], **fields: Any) -> None:
+def _wanted(kind: type[ModelT], **fields: Any) -> ModelT:
     try:
-        wanted = kind(**{name: value for name, value in fields.items() if value is not None})
+        return kind(**{name: value for name, value in fields.items() if value is not None})
     except ValidationError as error:
         fault = error.errors()[0]
         raise Failed("BadCredential", f"{fault['loc'][0]}: {fault['msg']}") from error
-    client = ApiClient.from_environment()
-    issued = client.request("POST", path_to("access", what), schema.IssuedCredential, wanted, shown_by=SHOWN_BY)
-    report(issued, issued.credential.splitlines())
 
 
 def _minute(at: float) -> str:

@@ -1,6 +1,5 @@
 """`swarmlet backup`: take one from any peer, check one without a cluster, and say who can open them."""
 
-import json
 import sys
 from pathlib import Path
 from typing import Annotated, Any
@@ -9,13 +8,13 @@ import typer
 from msgspec.structs import asdict
 from typer.core import TyperGroup
 
-from swarmlet.api.schema.secrets import RecipientsRequest, RecipientsView
-from swarmlet.cli.client import ApiClient, ApiError
 from swarmlet.cli.commands.host import IdentityOption
-from swarmlet.cli.output import Failed, counted, is_for_programs, report
+from swarmlet.cli.connection import connect
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import counted, is_for_programs, print_record, report
+from swarmlet.client import ApiClient, ApiError
+from swarmlet.errors import Failed
 from swarmlet.recovery import backup_file
-
-RECIPIENTS = "/v1/recipients"
 
 
 class _SavesByDefault(TyperGroup):
@@ -40,13 +39,13 @@ def save(
     """Take a backup from any peer. Secrets, configs and private keys in it are sealed; the rest is not."""
     if not force and file.exists():
         raise Failed("NotSaved", f"{file} was not written: it is there already; --force replaces it")
-    client = ApiClient.from_environment()
+    client = connect()
     try:
-        head = backup_file.save(file, client.parts("/v1/backup", consistency="local" if local else "linearizable"))
+        head = backup_file.save(file, client.backups.take(local=local))
     except OSError as error:
         raise Failed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
     if is_for_programs():
-        print(json.dumps({"file": str(file), **asdict(head)}))
+        print_record({"file": str(file), **asdict(head)})
         return
     size_bytes = file.stat().st_size
     print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
@@ -57,7 +56,7 @@ def save(
 
 def _lacks_recipients(client: ApiClient) -> bool:
     try:
-        view = client.get(RECIPIENTS, RecipientsView)
+        view = client.backups.recipients()
     except ApiError:
         return False  # an older release, which has a cluster key
     return view.are_needed and not view.recipients
@@ -72,7 +71,7 @@ def verify(
 
     found = verified(file, identity)
     if is_for_programs():
-        print(json.dumps({**found._asdict(), "head": asdict(found.head), "opened": identity is not None}))
+        print_record({**found._asdict(), "head": asdict(found.head), "opened": identity is not None})
         return
     stacks = counted(found.stacks, "stack")
     print(f"{file}: whole: cluster {found.head.cluster}, store revision {found.head.revision}, {stacks}")
@@ -85,14 +84,16 @@ def verify(
 def recipients(
     keys: Annotated[list[str] | None, typer.Argument(metavar="[age1…]...", help="Public keys of age.")] = None,
     none: Annotated[bool, typer.Option("--none", help="Take all of them back.")] = False,
+    yes: YesOption = False,
 ) -> None:
     """Show whose age keys open the secrets in backups; or name them, in the place of those before."""
     if keys and none:
         raise typer.BadParameter("give recipients or --none, not both")
     if any(not each.startswith("age1") for each in keys or ()):
         raise typer.BadParameter("write the public key that age-keygen prints, age1…")
-    client = ApiClient.from_environment()
+    client = connect()
     if keys or none:
-        client.write("PUT", RECIPIENTS, RecipientsRequest.model_construct(recipients=keys or []))
-    view = client.latest(RECIPIENTS, RecipientsView)
+        confirm("Replace the keys that open the secrets in future backups?", yes)
+        client.backups.set_recipients(keys or [])
+    view = client.latest.backups.recipients()
     report(view, view.recipients or "none")

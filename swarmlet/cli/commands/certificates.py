@@ -6,10 +6,11 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema import Listing, WriteReply
-from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
-from swarmlet.cli.client import ApiClient, path_to
-from swarmlet.cli.output import report, show_table
+from swarmlet.api.schema.certificates import CertificateImport, CertificateView
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import report
 
 cert_app = typer.Typer(no_args_is_help=True, help="Certificates for HTTPS: list, import and renew them.")
 
@@ -17,13 +18,15 @@ HostArgument = Annotated[str, typer.Argument(metavar="HOST", help="Like shop.exa
 
 
 @cert_app.command("list")
+@listing
 def list_certificates() -> None:
     """Each host's certificate: whose it is, how long it is valid, when the next one is asked for, what is wrong."""
-    found = ApiClient.from_environment().get("/v1/certificates", Listing[CertificateView]).items
+    found = connect().certificates.list()
     show_table(
         found,
-        "host from valid_until renewal problem",
-        **{"from": _issuer},
+        "host from valid_until renewal=renewal_at problem | source",
+        empty="no host has a certificate, since no service has an ingress: see docs/ingress.md",
+        from_=_issuer,
         valid_until=lambda each: _day(each.valid_until),
         renewal=lambda each: _day(each.renewal_at),
     )
@@ -50,25 +53,26 @@ def import_certificate(
 ) -> None:
     """Serve this certificate for a host, on all nodes. Again for the next one."""
     wanted = CertificateImport(certificate=cert.read_text(errors="replace"), key=key.read_text(errors="replace"))
-    reply = ApiClient.from_environment().request("PUT", path_to("certificates", host), WriteReply, wanted)
+    reply = connect().certificates.put(host, wanted)
     report(reply, f"{host} has this certificate now")
 
 
 @cert_app.command()
-def remove(host: HostArgument) -> None:
+def remove(host: HostArgument, yes: YesOption = False) -> None:
     """Forget an imported certificate. The host has the next best one then."""
-    reply = ApiClient.from_environment().request("DELETE", path_to("certificates", host), WriteReply)
+    confirm(f"Delete the imported certificate of {host} and its key?", yes)
+    reply = connect().certificates.remove(host)
     report(reply, f"the imported certificate of {host} is removed")
 
 
 @cert_app.command()
 def renew(host: HostArgument) -> None:
     """Ask for the next certificate now, also where one was refused and the next attempt is yet to come."""
-    reply = ApiClient.from_environment().request("POST", path_to("certificates", host, "renew"), WriteReply)
+    reply = connect().certificates.renew(host)
     report(reply, "a certificate is asked for: see `swarmlet cert list`")
 
 
 @cert_app.command()
 def authority() -> None:
     """Print the certificate of the cluster's own authority, for browsers and programs that are to trust it."""
-    print(ApiClient.from_environment().get("/v1/certificate-authority", AuthorityView).certificate, end="")
+    print(connect().certificates.authority().certificate, end="")

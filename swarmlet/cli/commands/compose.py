@@ -15,8 +15,9 @@ import typer
 
 from swarmlet.api.schema import Schema
 from swarmlet.api.schema.stacks import ExportView
-from swarmlet.cli.client import ApiClient, path_to
+from swarmlet.cli.completion import names_of
 from swarmlet.cli.compose_files import FilesOption, ProfilesOption, UnreadableFile, read_compose_files, stack_name
+from swarmlet.cli.connection import connect
 from swarmlet.cli.entry import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.output import counted, is_for_programs, told_programs
 from swarmlet.compose import ComposeError, ComposeSource, ComposeWarning, Unbuilt, check_stack, parse_stack
@@ -115,7 +116,12 @@ def _finding(severity: Severity, found: ComposeError | ComposeWarning) -> Findin
 @export_app.command("kubernetes")
 def export_kubernetes(
     stack: Annotated[
-        str | None, typer.Argument(metavar="[STACK]", help="A deployed stack; with -f, what to call the stack.")
+        str | None,
+        typer.Argument(
+            metavar="STACK",
+            help="A deployed stack; with -f, what to call the stack.",
+            autocompletion=names_of("stacks"),
+        ),
     ] = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
@@ -127,7 +133,7 @@ def export_kubernetes(
     if files:
         view = _of_files(stack, files, profile or [], unbuilt)
     elif stack is not None:
-        view = ApiClient.from_environment().get(path_to("stacks", stack, "export", "kubernetes"), ExportView)
+        view = connect().stacks.export_kubernetes(stack)
     else:
         raise typer.BadParameter("give a deployed stack's name, or a Compose file with -f")
     if told_programs(view):

@@ -8,14 +8,20 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema import Schema
-from swarmlet.cli.client import ApiClient
-from swarmlet.cli.contexts import LOCAL
-from swarmlet.cli.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
-from swarmlet.cli.output import Failed, report, show_table
+from swarmlet.cli.completion import context_names
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import report
+from swarmlet.client import ApiClient
+from swarmlet.client.contexts import LOCAL
+from swarmlet.client.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
+from swarmlet.errors import Failed
 
 context_app = typer.Typer(no_args_is_help=True, help="Work with several clusters: their addresses and credentials.")
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="What you call the cluster.")]
+NameArgument = Annotated[
+    str, typer.Argument(metavar="NAME", help="What you call the cluster.", autocompletion=context_names)
+]
 
 
 class ContextView(Schema):
@@ -67,20 +73,22 @@ def use(name: NameArgument) -> None:
 
 
 @context_app.command("list")
+@listing
 def list_contexts() -> None:
     """All contexts."""
     saved = read_contexts()
     show_table(
         [context_view(saved, name) for name in (LOCAL, *sorted(saved.contexts))],
-        "current name addresses credential",
+        "current *name addresses credential",
         current=lambda each: "*" if each.current else "",
         addresses=lambda each: ", ".join(each.addresses) or "(the agent on this host)",
     )
 
 
 @context_app.command()
-def remove(name: NameArgument) -> None:
+def remove(name: NameArgument, yes: YesOption = False) -> None:
     """Forget a cluster and the credential for it. If it is in use, commands fail until you choose another."""
+    confirm(f"Forget the context {name} and its credential?", yes, in_cluster=False)
     with changing_contexts() as saved:
         if saved.named(name).login is not None:
             raise Failed("LoggedIn", f"you are logged in there: run 'swarmlet logout --context {name}' first")

@@ -4,7 +4,7 @@
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from http import HTTPStatus
 from typing import Annotated, TypeVar
 
@@ -14,25 +14,35 @@ from pydantic import BaseModel
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.cluster import NodeView
 from swarmlet.api.schema.stacks import StackView
-from swarmlet.cli.client import ApiClient, ApiError, path_to
-from swarmlet.cli.output import Failed, age, counted, megabytes, report
-from swarmlet.cli.words import TASK_ID, all_names, some_tasks
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.output import age, counted, megabytes, print_document, report
+from swarmlet.cli.words import TASK_ID, some_tasks
+from swarmlet.client import ApiClient, ApiError
+from swarmlet.errors import Failed
 
 CHANGES_SHOWN_MAX = 5
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
 def explain(
-    target: Annotated[str, typer.Argument(metavar="TASK|STACK.SERVICE", help="A task's id, or a service.")],
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="TASK|STACK.SERVICE",
+            help="A task's id, or a service.",
+            autocompletion=names_of("services", "tasks"),
+        ),
+    ],
 ) -> None:
     """Why a task is where it is, rule by rule; why a service was scaled or not, and where its next task would go."""
-    client = ApiClient.from_environment()
+    client = connect()
     if TASK_ID.fullmatch(target):
-        placement = client.get(path_to("explain", "tasks", target), schema.PlacementExplanation)
+        placement = client.tasks.explain(target)
         report(placement, placement_lines(placement))
         return
-    scaling = client.get(path_to("services", target, "scaling"), schema.ScalingView)
-    placement = client.get(path_to("explain", "services", target), schema.PlacementExplanation)
+    scaling = client.services.scaling(target)
+    placement = client.services.explain(target)
     report(ServiceExplanation.of(scaling, placement=placement), _service_lines(client, scaling, placement))
 
 
@@ -47,7 +57,7 @@ def _service_lines(
     if view.autoscaled:
         yield from scaling_lines(view)
     else:
-        declared = client.get(path_to("services", view.service), schema.ServiceView)
+        declared = client.services.get(view.service)
         yield f"{view.service}: {declared.wanted} tasks as declared ({declared.mode}); it is not autoscaled"
     yield from placement_lines(placement)
 
@@ -112,18 +122,23 @@ def _verdict(rule: schema.RuleVerdictView) -> str:
 
 def trace(
     target: Annotated[
-        str, typer.Argument(metavar="TASK|STACK.SERVICE", help="Who connects: a task's id, or a service.")
+        str,
+        typer.Argument(
+            metavar="TASK|STACK.SERVICE",
+            help="Who connects: a task's id, or a service.",
+            autocompletion=names_of("services", "tasks"),
+        ),
     ],
     to: Annotated[str, typer.Argument(metavar="NAME[:PORT]", help="Where to, as the task would write it.")],
 ) -> None:
     """Say step by step what becomes of a task's connection: what the name means, who lets it in, where it ends."""
-    client = ApiClient.from_environment()
+    client = connect()
     task = some_tasks(client, target)[0]
-    found = client.get(path_to("tasks", task.id, "trace"), schema.TraceView, to=to)
+    found = client.tasks.trace(task.id, to)
     width = max(len(step.what) for step in found.steps)
     report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
     if not found.arrives:
-        raise Failed("NoWay", f"a connection to {to} does not arrive")
+        raise Failed("NoWay", f"a connection to {to} does not arrive: mend the last step above")
 
 
 class NamedObjects(BaseModel):
@@ -139,30 +154,35 @@ class NamedObjects(BaseModel):
 
 def inspect(
     target: Annotated[
-        str, typer.Argument(metavar="NODE|STACK|STACK.SERVICE|TASK", help="A name, or an id.", autocompletion=all_names)
+        str,
+        typer.Argument(
+            metavar="NODE|STACK|STACK.SERVICE|TASK",
+            help="A name, or an id.",
+            autocompletion=names_of("stacks", "services", "tasks", "nodes"),
+        ),
     ],
 ) -> None:
     """Print all that is known of a node, stack, service or task as JSON: labels, and what was deployed, too."""
-    client = ApiClient.from_environment()
+    client = connect()
     if TASK_ID.fullmatch(target):
-        found = NamedObjects(task=client.get(path_to("tasks", target), schema.TaskView))
+        found = NamedObjects(task=client.tasks.get(target))
     elif "." in target:
-        service = client.get(path_to("services", target), schema.ServiceView)
+        service = client.services.get(target)
         found = NamedObjects(service=service, declared=_declared(client, [service]))
     else:
-        stack = _if_there(client, path_to("stacks", target), StackView)
-        node = _if_there(client, path_to("nodes", target), NodeView, is_optional=stack is not None)
+        stack = _if_there(client.stacks.get, target)
+        node = _if_there(client.nodes.get, target, is_optional=stack is not None)
         if stack is None and node is None:
             told = f"no node, stack or task is called '{target}'; see 'swarmlet nodes', 'stacks' and 'tasks'"
             raise Failed("NothingCalledSo", told)
         found = NamedObjects(node=node, stack=stack, declared=_declared(client, stack.services if stack else []))
-    print(found.model_dump_json(indent=2, exclude_none=True))
+    print_document(found.model_dump(exclude_none=True))
 
 
-def _if_there(client: ApiClient, path: str, kind: type[ModelT], is_optional: bool = False) -> ModelT | None:
+def _if_there(get: Callable[[str], ModelT], name: str, is_optional: bool = False) -> ModelT | None:
     """`is_optional`: None also where the caller may not read it."""
     try:
-        return client.get(path, kind)
+        return get(name)
     except ApiError as error:
         if error.problem.status == HTTPStatus.NOT_FOUND or (
             is_optional and error.problem.status == HTTPStatus.FORBIDDEN
@@ -172,5 +192,5 @@ def _if_there(client: ApiClient, path: str, kind: type[ModelT], is_optional: boo
 
 
 def _declared(client: ApiClient, services: list[schema.ServiceView]) -> dict[str, dict[str, str]]:
-    found = (client.get(path_to("services", each.id, "declared"), schema.DeclaredService) for each in services)
+    found = (client.services.declared(each.id) for each in services)
     return {each.id: each.fields for each in found}

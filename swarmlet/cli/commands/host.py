@@ -3,7 +3,6 @@
 `restore` and `recover` work on a data directory whose agent does not run.
 """
 
-import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,7 +12,8 @@ import typer
 
 import swarmlet
 from swarmlet.cli.entry import run
-from swarmlet.cli.output import Failed, is_for_programs
+from swarmlet.cli.output import is_for_programs, print_record
+from swarmlet.errors import Failed
 
 config_app = typer.Typer(
     no_args_is_help=True, help="A node's configuration file (check, example), and configs that services mount."
@@ -47,7 +47,7 @@ def config_check(
     engine = check_engine(loaded)
     if is_for_programs():
         node = {"name": loaded.name, "cluster": loaded.cluster}
-        print(json.dumps({"file": str(file), **node, "running": running, "runtime": engine}))
+        print_record({"file": str(file), **node, "running": running, "runtime": engine})
         return
     rest = "; its agent is running, so its addresses were not tried" if running else ""
     print(f"{file}: good: node '{loaded.name}' of cluster '{loaded.cluster}', with {engine}{rest}")
@@ -66,12 +66,12 @@ def keygen() -> None:
     from swarmlet.security.keyring import generate_key
 
     key = generate_key()
-    print(json.dumps({"key": key}) if is_for_programs() else key)
+    print_record({"key": key}) if is_for_programs() else print(key)
 
 
 def version() -> None:
     """Print the version."""
-    print(json.dumps({"version": swarmlet.__version__}) if is_for_programs() else swarmlet.__version__)
+    print_record({"version": swarmlet.__version__}) if is_for_programs() else print(swarmlet.__version__)
 
 
 def restore(

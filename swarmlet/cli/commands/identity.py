@@ -6,12 +6,14 @@ from typing import Annotated
 import typer
 from pydantic import ValidationError
 
-from swarmlet.api.schema import Listing
-from swarmlet.api.schema.identity import CaView, JoinTokenRequest, JoinTokenView, NewJoinToken, RotationRequest
-from swarmlet.cli.client import ApiClient, path_to
+from swarmlet.api.schema.identity import CaView, JoinTokenRequest, RotationRequest
 from swarmlet.cli.commands.host import ConfigOption, SettingsOption
-from swarmlet.cli.output import Failed, report, show_table, told_programs
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import is_for_programs, report
 from swarmlet.cli.words import duration_s
+from swarmlet.errors import Failed
 from swarmlet.model.identity import NodeRole, TrustStage
 
 token_app = typer.Typer(no_args_is_help=True, help="Tokens with which hosts join the cluster.")
@@ -22,7 +24,7 @@ ADOPTED_WITHIN_S, POLL_S = 60.0, 0.2
 
 @token_app.command()
 def create(
-    ttl: Annotated[str, typer.Option(help="How long it is valid.")] = "1h",
+    ttl: Annotated[str, typer.Option(metavar="DURATION", help="How long it is valid.")] = "1h",
     uses: Annotated[int, typer.Option(help="How many hosts can join with it.")] = 1,
     role: Annotated[
         NodeRole, typer.Option(help="A node runs tasks. A voter also decides, and can read all secrets.")
@@ -37,17 +39,18 @@ def create(
         wanted = JoinTokenRequest(role=role, ttl_s=duration_s(ttl), uses=uses, labels=labels)
     except ValidationError as error:
         raise _bad_option(error) from error
-    client = ApiClient.from_environment()
-    made = client.request("POST", "/v1/join-tokens", NewJoinToken, wanted, shown_by="swarmlet token list")
+    made = connect().join_tokens.create(wanted)
     report(made, f"swarmlet join {made.token} {' '.join(made.addresses)}")
 
 
 @token_app.command("list")
+@listing
 def list_tokens() -> None:
     """The tokens by their ids, and who has joined with each."""
     show_table(
-        ApiClient.from_environment().get("/v1/join-tokens", Listing[JoinTokenView]).items,
-        "id role state ends used by labels",
+        connect().join_tokens.list(),
+        "id role state ends=ends_at used by labels",
+        empty="there is no join token: 'swarmlet token create' makes one",
         ends=lambda each: _moment(each.ends_at),
         used=lambda each: f"{len(each.used_by)} of {each.uses}",
         by=lambda each: ",".join(each.used_by) or None,
@@ -56,53 +59,61 @@ def list_tokens() -> None:
 
 
 @token_app.command()
-def revoke(id_: Annotated[str, typer.Argument(metavar="ID", help="As `swarmlet token list` shows it.")]) -> None:
+def revoke(
+    id_: Annotated[str, typer.Argument(metavar="ID", help="As `swarmlet token list` shows it.")], yes: YesOption = False
+) -> None:
     """Nobody can join with this token any more. Nodes that have joined stay."""
     if "-" in id_:  # the path goes into the audit log
         raise Failed("BadOption", "give the token's id, which `swarmlet token list` shows, and not the token itself")
-    report(ApiClient.from_environment().write("DELETE", path_to("join-tokens", id_)), f"token {id_} is revoked")
+    confirm(f"Revoke the join token {id_}?", yes)
+    report(connect().join_tokens.revoke(id_), f"token {id_} is revoked")
 
 
 @ca_app.command()
+@listing
 def status() -> None:
     """The roots, and the certificate that each node uses."""
-    view = ApiClient.from_environment().get("/v1/ca", CaView)
-    if told_programs(view):
-        return
-    if view.stage is TrustStage.CLUSTER_KEY:
-        print("this cluster has a shared key: `swarmlet ca adopt` gives each node a certificate instead")
-        return
-    if view.stage is TrustStage.CHANGING:
-        print(_still_counts(view))
-    for root in view.roots:
-        part = f"retires after {_moment(root.retires_at)}" if root.retires_at else "signs"
-        print(f"root {root.id}, made {_moment(root.made_at)}, {part}")
-    show_table(view.nodes, "node=name role root ends", ends=lambda each: _moment(each.ends_at))
+    view = connect().ca.get()
+    if not is_for_programs():
+        if view.stage is TrustStage.CLUSTER_KEY:
+            print("this cluster has a shared key: `swarmlet ca adopt` gives each node a certificate instead")
+            return
+        if view.stage is TrustStage.CHANGING:
+            print(_still_counts(view))
+        for root in view.roots:
+            part = f"retires after {_moment(root.retires_at)}" if root.retires_at else "signs"
+            print(f"root {root.id}, made {_moment(root.made_at)}, {part}")
+    show_table(view.nodes, "node=name role root ends=ends_at", whole=view, ends=lambda each: _moment(each.ends_at))
 
 
 @ca_app.command()
 def rotate(
-    overlap: Annotated[str, typer.Option(help="How long the old root still counts; 0s if its key has leaked.")] = "24h",
+    overlap: Annotated[
+        str, typer.Option(metavar="DURATION", help="How long the old root still counts; 0s if its key has leaked.")
+    ] = "24h",
+    yes: YesOption = False,
 ) -> None:
     """Replace the root. Nodes renew at once; join tokens and client certificates end with the old root."""
     try:
         wanted = RotationRequest(overlap_s=duration_s(overlap))
     except ValidationError as error:
         raise _bad_option(error) from error
-    view = ApiClient.from_environment().request("POST", "/v1/ca/rotate", CaView, wanted, shown_by="swarmlet ca status")
+    confirm(f"Replace the root, and end all join tokens and client certificates after {overlap}?", yes)
+    view = connect().ca.rotate(wanted)
     report(view, f"root {view.roots[0].id} signs from now on: `swarmlet ca status` shows the nodes follow")
 
 
 @ca_app.command()
-def adopt() -> None:
+def adopt(yes: YesOption = False) -> None:
     """Give each node of a running cluster a certificate in place of the shared key. There is no way back."""
-    client, deadline = ApiClient.from_environment(), time.monotonic() + ADOPTED_WITHIN_S
-    view = client.request("POST", "/v1/ca/adopt", CaView)
+    confirm("Replace the shared key by certificates, for good?", yes)
+    client, deadline = connect(), time.monotonic() + ADOPTED_WITHIN_S
+    view = client.ca.adopt()
     while view.stage is not TrustStage.CERTIFICATES or view.is_open_to_cluster_key:
         if time.monotonic() > deadline:
             raise Failed("NotAdopted", f"{_still_counts(view)}. The change goes on by itself: `swarmlet ca status`")
         time.sleep(POLL_S)
-        view = client.get("/v1/ca", CaView)
+        view = client.ca.get()
     report(view, "every node has its certificate: remove key_file from the configurations, and delete the key's files")
 
 

@@ -1,41 +1,45 @@
 """The ingress: which hosts and paths lead to which services, and what becomes of one request."""
 
 from collections.abc import Iterator
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from swarmlet.api.schema import ingress as schema
-from swarmlet.cli.client import ApiClient
-from swarmlet.cli.output import Failed, report, show_table, told_programs
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.output import is_for_programs, report
+from swarmlet.errors import Failed
+
+
+class _ListsByDefault(TyperGroup):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        is_named = (args[0] == "--help" or not args[0].startswith("-")) if args else ctx.resilient_parsing
+        return super().parse_args(ctx, args if is_named else ["list", *args])
+
 
 ingress_app = typer.Typer(
-    invoke_without_command=True, help="Which hosts and paths lead to which services; and why, for one of them."
+    cls=_ListsByDefault, help="Which hosts and paths lead to which services; and why, for one of them."
 )
 
 
-@ingress_app.callback()
-def show(context: typer.Context) -> None:
-    """Which hosts and paths lead to which services, and which nodes answer: a host's name should point to these."""
-    if context.invoked_subcommand is None:
-        list_ingress()
-
-
 @ingress_app.command("list")
+@listing
 def list_ingress() -> None:
     """Hosts and paths with their services, the addresses for DNS records, and who holds each floating address."""
-    found = ApiClient.from_environment().get("/v1/ingress", schema.IngressView)
-    if told_programs(found):
-        return
+    found = connect().ingress.get()
     show_table(
         found.places,
         "host path service tasks http certificate",
+        whole=found,
         path=lambda place: f"{place.path} (exact)" if place.exact else place.path,
         service=_who_answers,
         certificate=lambda place: place.certificate or "the cluster's own",
         tasks=lambda place: "" if place.redirect else f"{place.ready}/{place.wanted}",
     )
-    print("\n".join(["", *_nodes(found), *_vips(found)]))
+    if not is_for_programs():
+        print("\n".join(["", *_nodes(found), *_vips(found)]))
 
 
 def _who_answers(place: schema.AnsweredPlace) -> str:
@@ -69,8 +73,8 @@ def _vips(found: schema.IngressView) -> Iterator[str]:
 @ingress_app.command()
 def trace(url: Annotated[str, typer.Argument(metavar="URL", help="As a browser has it.")]) -> None:
     """Say step by step what becomes of a request: which certificate and rule are for it, and which tasks answer."""
-    found = ApiClient.from_environment().get("/v1/ingress/trace", schema.RequestTrace, url=url)
+    found = connect().ingress.trace(url)
     width = max(len(step.what) for step in found.steps)
     report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
     if not found.arrives:
-        raise Failed("NoWay", f"nobody answers at {url}")
+        raise Failed("NoWay", f"nobody answers at {url}: mend the last step above")

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from swarmlet.cli.output import Failed, is_for_programs
-from swarmlet.errors import SwarmletError
+from swarmlet.cli.output import is_for_programs, print_record
+from swarmlet.errors import Failed, SwarmletError
 
 if TYPE_CHECKING:
     from swarmlet.config import Config
@@ -111,20 +111,19 @@ def _finish(config: "Config", start: bool, done: str, **fields: str) -> None:
         if pid is not None:
             runs = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
     if is_for_programs():
-        print(json.dumps({"name": config.name, "config": str(config.file), "pid": pid, **fields}))
+        print_record({"name": config.name, "config": str(config.file), "pid": pid, **fields})
     else:
         print(f"{done}. Its configuration is {config.file}.\n{runs}")
 
 
 def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
     """Until the agent knows the leader. Without a socket it can't be asked."""
-    from swarmlet.api.schema.cluster import StatusView
-    from swarmlet.cli.client import ApiClient
+    from swarmlet.client import ApiClient
 
     deadline = time.monotonic() + READY_WITHIN_S
     while config.api.unix is not None:
         try:
-            if ApiClient((f"unix://{config.api.unix}",), None).get("/v1/status", StatusView).leader:
+            if ApiClient(f"unix://{config.api.unix}").cluster.status().leader:
                 return
             problem = f"has found no leader: open port {config.address.port}, TCP and UDP, between the hosts"
         except SwarmletError:

@@ -1,22 +1,39 @@
 """`swarmlet job …`: declared jobs and their runs: begin one, follow it, read its logs, cancel it."""
 
-import secrets
 import time
 from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema import Listing
-from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, RunReply, RunRequest, RunView
-from swarmlet.cli.client import ApiClient, DryRunOption, path_to
+from swarmlet.api.schema.services import JobView, RunDetailView, RunReply, RunView
 from swarmlet.cli.commands.logs import LogOptions, follow_tasks, printer, read_back
-from swarmlet.cli.output import Failed, ProgressLines, age, counted, report, show_table, told_programs
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import (
+    ProgressLines,
+    age,
+    counted,
+    is_for_programs,
+    report,
+    told_programs,
+)
 from swarmlet.cli.waiting import polls
+from swarmlet.client import ApiClient
+from swarmlet.errors import Failed
 
 job_app = typer.Typer(no_args_is_help=True, help="Jobs: run one now, see what became of its runs, read their logs.")
 
-JobArgument = Annotated[str, typer.Argument(metavar="STACK.JOB")]
-RunArgument = Annotated[str, typer.Argument(metavar="RUN|STACK.JOB", help="A run's id, or a job: its latest run.")]
+JobArgument = Annotated[
+    str, typer.Argument(metavar="STACK.JOB", help="As `swarmlet job list` shows it.", autocompletion=names_of("jobs"))
+]
+RunArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="RUN|STACK.JOB", help="A run's id, or a job: its latest run.", autocompletion=names_of("jobs")
+    ),
+]
 
 
 @job_app.command("run")
@@ -29,9 +46,8 @@ def run_job(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Run a declared job now, once, beside its schedule if it has one."""
-    client = ApiClient.from_environment()
-    request = RunRequest(token=secrets.token_hex(16))
-    reply = client.request("POST", path_to("jobs", job, "runs"), RunReply, request)
+    client = connect()
+    reply = client.jobs.run(job)
     if not wait:
         report(reply, f"{job}: run {reply.run} begins")
         return
@@ -44,12 +60,15 @@ def run_job(
 
 
 @job_app.command("list")
-def list_jobs(stack: Annotated[str | None, typer.Argument(help="Only this stack's.")] = None) -> None:
+@listing
+def list_jobs(
+    stack: Annotated[str | None, typer.Argument(help="Only this stack's.", autocompletion=names_of("stacks"))] = None,
+) -> None:
     """The declared jobs, when each is due, and what became of its latest run."""
-    listing = ApiClient.from_environment().get("/v1/jobs", Listing[JobView], stack=stack)
     show_table(
-        listing.items,
-        "job=id mode schedule next last state done missed skipped problem",
+        connect().jobs.list(stack),
+        "job=id mode schedule next=next_at last state done missed skipped problem | active image",
+        empty="no job is declared: see docs/jobs.md",
         schedule=lambda job: f"{job.schedule} {job.time_zone}" if job.schedule else "-",
         next=lambda job: _at(job.next_at),
         last=lambda job: job.last.id if job.last else "-",
@@ -62,17 +81,37 @@ def list_jobs(stack: Annotated[str | None, typer.Argument(help="Only this stack'
 
 
 @job_app.command()
+@listing
 def show(
-    target: Annotated[str, typer.Argument(metavar="STACK.JOB|RUN", help="A job with its runs, or a run by its id.")],
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="STACK.JOB|RUN", help="A job with its runs, or a run by its id.", autocompletion=names_of("jobs")
+        ),
+    ],
 ) -> None:
     """A job with its runs, or a run with its tasks."""
-    client = ApiClient.from_environment()
+    client = connect()
     if "." not in target:
-        _show_run(client.get(path_to("runs", target), RunDetailView))
+        _show_run(client.jobs.get_run(target))
         return
-    job = client.get(path_to("jobs", target), JobDetailView)
-    if told_programs(job):
-        return
+    job = client.jobs.get(target)
+    if not is_for_programs():
+        _describe(job)
+    show_table(
+        job.runs,
+        "run=id number state done failed lost cause begun=created_at lasted reason | revision",
+        empty=f"it has not run yet: 'swarmlet job run {job.id}' does it now",
+        whole=job,
+        done=_done,
+        failed=lambda run: run.failed or "",
+        lost=lambda run: run.lost or "",
+        begun=lambda run: _at(run.created_at),
+        lasted=_lasted,
+    )
+
+
+def _describe(job: JobView) -> None:
     print(f"job       {job.id}, {job.mode}, image {job.image}")
     print(f"run       {_rules(job)}")
     if job.schedule:
@@ -83,15 +122,6 @@ def show(
         print(f"skipped   {job.skipped} times an earlier run was in the way, the last time {_at(job.skipped_last)}")
     if job.problem:
         print(f"problem   {job.problem}")
-    show_table(
-        job.runs,
-        "run=id number state done failed lost cause begun lasted reason",
-        done=_done,
-        failed=lambda run: run.failed or "",
-        lost=lambda run: run.lost or "",
-        begun=lambda run: _at(run.created_at),
-        lasted=_lasted,
-    )
 
 
 @job_app.command()
@@ -101,8 +131,8 @@ def logs(
     tail: Annotated[int | None, typer.Option("--tail", "-n", min=0, help="Only the last lines of each task.")] = None,
 ) -> None:
     """Print the logs of a run's tasks, also long after its end: as long as the run is kept."""
-    client = ApiClient.from_environment()
-    run = client.get(path_to("runs", _run_id(client, target)), RunDetailView)
+    client = connect()
+    run = client.jobs.get_run(_run_id(client, target))
     if not run.tasks:
         why = "no task of it was started" if not run.started_at else "its tasks are forgotten by now"
         raise Failed("NothingKept", f"{_name(run)} has no logs: {why}")
@@ -112,18 +142,19 @@ def logs(
 
 
 @job_app.command()
-def cancel(target: RunArgument) -> None:
+def cancel(target: RunArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """End a run now: its tasks are stopped, within their grace period."""
-    client = ApiClient.from_environment()
+    client = connect()
     run = _run_id(client, target)
-    reply = client.write("POST", path_to("runs", run, "cancel"), shown_by=f"swarmlet job show {run}")
+    confirm(f"Cancel the run {run} and stop its tasks?", yes)
+    reply = client.jobs.cancel(run)
     report(reply, f"run {run}: cancelled")
 
 
 def _run_id(client: ApiClient, target: str) -> str:
     if "." not in target:
         return target
-    job = client.get(path_to("jobs", target), JobView)
+    job = client.jobs.get(target)
     if job.last is None:
         raise Failed("NoRunYet", f"{target} has not run yet: 'swarmlet job run {target}' does it now")
     return job.last.id
@@ -131,7 +162,7 @@ def _run_id(client: ApiClient, target: str) -> str:
 
 def _wait_over(client: ApiClient, reply: RunReply, timeout_s: float | None, progress: ProgressLines) -> RunDetailView:
     """Until it is over, as the peer that answers knows it; each change is printed."""
-    for run in polls(lambda: client.latest(path_to("runs", reply.run), RunDetailView), timeout_s, progress):
+    for run in polls(lambda: client.latest.jobs.get_run(reply.run), timeout_s, progress):
         progress.say(_line(run))
         if run.ended_at is not None:
             return run
@@ -143,15 +174,14 @@ def _name(run: RunView) -> str:
 
 
 def _show_run(run: RunDetailView) -> None:
-    if told_programs(run):
-        return
-    print(
-        f"run       {run.id}, number {run.number} of {run.job}, because of a {run.cause}, begun {_at(run.created_at)}"
-    )
-    print(f"state     {_line(run)}")
+    if not is_for_programs():
+        begun = f"because of a {run.cause}, begun {_at(run.created_at)}"
+        print(f"run       {run.id}, number {run.number} of {run.job}, {begun}")
+        print(f"state     {_line(run)}")
     show_table(
         run.tasks,
-        "task=id completion=slot node phase exit begun message",
+        "task=id completion=slot node phase exit=exit_code begun=created_at message | image",
+        whole=run,
         exit=lambda task: "" if task.exit_code is None else task.exit_code,
         begun=lambda task: age(task.created_at),
     )

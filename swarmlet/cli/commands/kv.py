@@ -1,14 +1,15 @@
 """`swarmlet kv`: small values in the cluster's store. A value is printed and taken as it is, byte by byte."""
 
-import secrets
 import sys
 from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema import KeyListing, KeyView, WriteReply
-from swarmlet.cli.client import ApiClient, path_to
-from swarmlet.cli.output import report, show_table
+from swarmlet.api.schema import KeyView, WriteReply
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import report
 
 kv_app = typer.Typer(no_args_is_help=True, help="Keep small values in the cluster's store, with revisions.")
 
@@ -25,8 +26,7 @@ def get(
     linearizable: Annotated[bool, typer.Option(help="With every write that was acknowledged before.")] = True,
 ) -> None:
     """Print a value."""
-    consistency = "linearizable" if linearizable else "local"
-    value = b"".join(ApiClient.from_environment().parts(path_to("kv", key), consistency=consistency))
+    value = connect().kv.get(key, linearizable=linearizable)
     sys.stdout.buffer.write(value + (b"\n" if sys.stdout.isatty() else b""))
     sys.stdout.buffer.flush()
 
@@ -39,31 +39,33 @@ def put(
 ) -> None:
     """Write a value."""
     content = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
-    _write("PUT", key, content, revision)
+    _report(key, connect().kv.put(key, content, revision=revision))
 
 
 @kv_app.command("delete")
-def delete(key: KeyArgument, revision: RevisionOption = None) -> None:
+def delete(key: KeyArgument, revision: RevisionOption = None, yes: YesOption = False) -> None:
     """Delete a value; one that is not there is no error."""
-    _write("DELETE", key, None, revision)
+    confirm(f"Delete the value of {key}?", yes)
+    _report(key, connect().kv.delete(key, revision=revision))
 
 
 @kv_app.command("list")
+@listing
 def list_keys(prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only keys that begin so.")] = "") -> None:
     """The keys, with the size and the store revision of their values."""
-    client = ApiClient.from_environment()
+    client = connect()
     found: list[KeyView] = []
     more = True
     while more:
-        page = client.get("/v1/kv", KeyListing, prefix=prefix, after=found[-1].key if found else None)
+        page = client.kv.list(prefix, after=found[-1].key if found else None)
         found += page.items
         more = page.more
-    show_table(found, "key bytes=size_bytes revision")
+    show_table(
+        found,
+        "key bytes=size_bytes revision | created_revision",
+        empty="there is no such key: 'swarmlet kv put KEY VALUE' writes one",
+    )
 
 
-def _write(method: str, key: str, content: bytes | None, revision: int | None) -> None:
-    # The request id makes it safe to try the next address when one does not answer.
-    headers = {"Swarmlet-Request": f"cli-{secrets.token_hex(8)}:1"}
-    client, query = ApiClient.from_environment(), {"revision": revision}
-    reply = client.request(method, path_to("kv", key), WriteReply, query=query, content=content, headers=headers)
+def _report(key: str, reply: WriteReply) -> None:
     report(reply, f"{key}: store revision {reply.revision}")

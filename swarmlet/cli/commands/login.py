@@ -9,17 +9,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from pydantic import ValidationError
 
-from swarmlet.api.schema.access import WhoAmIView
-from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest, ProviderView
-from swarmlet.cli.client import ApiClient, ModelT, path_to
+from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest
 from swarmlet.cli.commands.access import RightsOption, RoleOption, StacksOption
 from swarmlet.cli.commands.contexts import context_view
-from swarmlet.cli.contexts import LOCAL, chosen_context
-from swarmlet.cli.contexts.file import SavedLogin, changing_contexts, read_contexts
-from swarmlet.cli.output import Failed, report, show_table, told_programs
-from swarmlet.errors import SwarmletError, one_line
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import CONTEXT, YesOption, confirm
+from swarmlet.cli.output import is_for_programs, report
+from swarmlet.client import ApiClient
+from swarmlet.client.calls import ModelT
+from swarmlet.client.contexts import LOCAL, chosen_context
+from swarmlet.client.contexts.file import SavedLogin, changing_contexts, read_contexts
+from swarmlet.errors import Failed, SwarmletError, one_line
 from swarmlet.model.access import AccessGrant
-from swarmlet.model.oidc import OidcClient
 
 if TYPE_CHECKING:
     from swarmlet.security.oidc.device_flow import DeviceCode
@@ -27,7 +29,6 @@ if TYPE_CHECKING:
 oidc_app = typer.Typer(no_args_is_help=True, help="The OpenID provider by which people log in, and their roles.")
 
 PROTECTED = re.compile(r"(https://|unix:).*|http://(localhost|127(\.[0-9]+){3}|\[::1\])(:[0-9]+)?/?")
-SHOWN_BY = "swarmlet oidc show"
 MappingArgument = Annotated[str, typer.Argument(metavar="NAME", help="The mapping's name.")]
 
 
@@ -41,11 +42,11 @@ def login() -> None:
         raise Failed("NotEncrypted", f"{plain[0]} would get your token unencrypted: add a context with https://")
     if context.token is not None:
         raise Failed("HasToken", f"the context {name!r} has a token: add another one, without it, to log in")
-    client = ApiClient.of_context(name, context).get("/v1/login", OidcClient)
+    client = ApiClient.of_context(name, context).oidc.login_client()
     print(f"logging in at {client.issuer} for the client {client.client_id}", file=sys.stderr)
     issued = asyncio.run(log_in(client, _show_code))
     trial = context.model_copy(update={"token": issued.id_token})
-    me = ApiClient.of_context(name, trial).get("/v1/whoami", WhoAmIView)
+    me = ApiClient.of_context(name, trial).access.whoami()
     context.login = SavedLogin.received(client, issued.id_token, issued.refresh_token)
     with changing_contexts() as saved:
         saved.contexts[name] = context
@@ -88,22 +89,26 @@ def set_provider(
     if scopes:
         client["scopes"] = list(dict.fromkeys(["openid", *scopes]))
     wanted = _checked(ProviderRequest, client=client, username_claim=username_claim)
-    report(ApiClient.from_environment().write("PUT", "/v1/oidc", wanted), f"people log in at {issuer}")
+    report(connect().oidc.set(wanted), f"people log in at {issuer}")
 
 
 @oidc_app.command()
-def unset() -> None:
+def unset(yes: YesOption = False) -> None:
     """Forget the provider and all mappings. All logins end."""
-    report(ApiClient.from_environment().write("DELETE", "/v1/oidc", shown_by=SHOWN_BY), "people no longer log in")
+    confirm("Forget the provider and all mappings, and end all logins?", yes)
+    report(connect().oidc.unset(), "people no longer log in")
 
 
 @oidc_app.command()
+@listing
 def show() -> None:
     """The provider and the mappings."""
-    view = ApiClient.from_environment().get("/v1/oidc", ProviderView)
-    if not told_programs(view):
+    view = connect().oidc.get()
+    if not is_for_programs():
         print(f"{view.client.issuer}, client {view.client.client_id}; people are named by {view.username_claim}")
-        show_table(view.mappings, "name claim value role=grant")
+    show_table(
+        view.mappings, "name claim value role=grant", whole=view, empty="nobody has a role: see 'swarmlet oidc map'"
+    )
 
 
 @oidc_app.command("map")
@@ -120,19 +125,20 @@ def set_mapping(
         raise Failed("BadOption", f"{claim!r} has no value: write CLAIM=VALUE, like groups={key}")
     grant = {"role": role, "stacks": stacks or (), "rights": rights or ()}
     wanted = _checked(MappingRequest, claim=key, value=value, grant=grant)
-    reply = ApiClient.from_environment().write("PUT", path_to("oidc", "mappings", name), wanted)
+    reply = connect().oidc.map(name, wanted)
     report(reply, f"people with {claim} are {wanted.grant}")
 
 
 @oidc_app.command()
-def unmap(name: MappingArgument) -> None:
+def unmap(name: MappingArgument, yes: YesOption = False) -> None:
     """Take a mapping's role away, also from those who are logged in."""
-    reply = ApiClient.from_environment().write("DELETE", path_to("oidc", "mappings", name), shown_by=SHOWN_BY)
+    confirm(f"Remove the mapping {name}?", yes)
+    reply = connect().oidc.unmap(name)
     report(reply, f"mapping {name} is removed")
 
 
 def _context_name() -> str:
-    if (name := chosen_context()) is None or name == LOCAL:
+    if (name := chosen_context(CONTEXT.get())) is None or name == LOCAL:
         told = "a login belongs to a context: run 'swarmlet context add NAME ADDRESS --ca-file FILE', and use it"
         raise Failed("NoContext", told)
     return name

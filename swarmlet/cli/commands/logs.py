@@ -21,12 +21,14 @@ import typer
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView
-from swarmlet.cli.client import ApiClient, ApiError, BrokenOff, NoPeer, may_pass, parsed, path_to
-from swarmlet.cli.output import Failed, is_for_programs
+from swarmlet.api.schema.services import LogLineView, TaskView
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.output import is_for_programs, print_record
 from swarmlet.cli.waiting import ENDED
-from swarmlet.cli.words import TASK_ID, moment, no_such_tasks, stack_and_service_names, tasks_of
-from swarmlet.errors import SwarmletError
+from swarmlet.cli.words import TASK_ID, moment, no_such_tasks, tasks_of
+from swarmlet.client import ApiClient, ApiError, BrokenOff, NoPeer, may_pass
+from swarmlet.errors import Failed, SwarmletError
 
 RECONNECT_S = 1.0
 REFUSALS_MAX = 30
@@ -37,8 +39,6 @@ LINES_WAITING_MAX = 10_000
 """Log lines read ahead of the terminal, over all tasks; the readers wait beyond that."""
 TASKS_MAX = 200
 """Logs read at the same time: each is a connection here, and a stream of its node."""
-STREAM_TIMEOUT_S = 60.0
-"""Of one that is not followed: silence beyond it is a dead connection."""
 
 
 class LogOptions(Struct, frozen=True):
@@ -62,7 +62,7 @@ def logs(
         typer.Argument(
             metavar="TASK|STACK|STACK.SERVICE",
             help="A task's id, a service, or a stack.",
-            autocompletion=stack_and_service_names,
+            autocompletion=names_of("stacks", "services", "tasks"),
         ),
     ],
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with what comes, also of new tasks.")] = False,
@@ -76,7 +76,7 @@ def logs(
     ] = False,
 ) -> None:
     """Print logs of a task, also of one that ended a while ago, or of all tasks of a service or stack."""
-    client = ApiClient.from_environment()
+    client = connect()
     wanted = LogOptions(follow, tail, None if since is None else moment(since, time.time()))
     chosen = choose(tasks_of(client, target, everything=True), all_tasks)
     if not chosen:
@@ -114,7 +114,7 @@ def printer(timestamps: bool, names: Mapping[str, str]) -> Say:
 
     def say(line: LogLineView) -> None:
         if is_for_programs():
-            print(line.model_dump_json(), flush=True)
+            print_record(line)
             return
         at = f"{_iso(line.at)}  " if timestamps else ""
         whose = f"{names[line.task]}@{line.node}  " if line.task in names else ""
@@ -233,18 +233,14 @@ def _followed(client: ApiClient, task: str, wanted: LogOptions) -> Iterator[LogL
 def _is_started_again(client: ApiClient, task: str) -> bool:
     """A log ends with each run of its task."""
     try:
-        found = client.get(path_to("tasks", task), TaskView)
+        found = client.tasks.get(task)
     except ApiError:
         return False  # it is forgotten
     return found.desired == "run" and found.phase not in ENDED
 
 
 def _lines(client: ApiClient, task: str, wanted: LogOptions) -> Iterator[LogLineView]:
-    timeout_s = None if wanted.follow else STREAM_TIMEOUT_S
-    since = None if wanted.since is None else repr(wanted.since)
-    path, follow = path_to("tasks", task, "logs"), 1 if wanted.follow else None
-    for line in client.lines(path, LOG_LINES_TYPE, timeout_s, tail=wanted.tail, follow=follow, since=since):
-        yield parsed(LogLineView, line)
+    return client.tasks.logs(task, follow=wanted.follow, tail=wanted.tail, since=wanted.since)
 
 
 def _failures(task: TaskView, error: SwarmletError) -> list[str]:

@@ -2,17 +2,26 @@
 
 import math
 import sys
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
-from swarmlet.api.schema import Listing
 from swarmlet.api.schema import cluster as schema
-from swarmlet.api.schema.services import TaskView
-from swarmlet.cli.client import ApiClient, DryRunOption, path_to
-from swarmlet.cli.output import Failed, ProgressLines, report, show_table, tasks_counted, told_programs
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import WATCHING, listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import (
+    ProgressLines,
+    is_for_programs,
+    report,
+    tasks_counted,
+    told_programs,
+)
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, polls
-from swarmlet.cli.words import BadWord, duration_s, node_names
+from swarmlet.cli.words import BadWord, duration_s
+from swarmlet.client import ApiClient
+from swarmlet.errors import Failed
 
 DEADLINE_PATIENCE_S = 60.0
 """After a drain's deadline and the longest grace period: for the engine, and the word of it to get here."""
@@ -26,16 +35,18 @@ node_app = typer.Typer(
 NodeArgument = Annotated[
     str,
     typer.Argument(
-        metavar="NODE", help="A node's name or id, as `swarmlet nodes` shows it.", autocompletion=node_names
+        metavar="NODE", help="A node's name or id, as `swarmlet nodes` shows it.", autocompletion=names_of("nodes")
     ),
 ]
 
 
+@listing
 def nodes() -> None:
     """The cluster's nodes."""
     show_table(
-        ApiClient.from_environment().get("/v1/nodes", Listing[schema.NodeView]).items,
-        "name address liveness role tasks cpus memory devices runtime scheduling taints id problems",
+        connect().nodes.list(),
+        "name address liveness role tasks cpus memory=memory_bytes devices runtime scheduling taints id problems "
+        "| version architecture labels",
         role=lambda node: "worker" if node.node_role == "node" else node.role,
         cpus=lambda node: f"{node.cpus:g}",
         memory=lambda node: f"{node.memory_bytes / 1024**3:.1f} GiB",
@@ -46,15 +57,18 @@ def nodes() -> None:
     )
 
 
+@listing
 def proxy(
     node: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="Else the node that is asked.", autocompletion=node_names)
+        str | None,
+        typer.Argument(metavar="NODE", help="Else the node that is asked.", autocompletion=names_of("nodes")),
     ] = None,
 ) -> None:
     """What a node's proxy carries: published ports and services' own addresses, and the tasks that they lead to."""
     show_table(
-        ApiClient.from_environment().get("/v1/traffic", Listing[schema.CarriedView], node=node).items,
-        "port service clients task node open=active connected failed connect state",
+        connect().nodes.traffic(node),
+        "port service clients task node open=active connected failed connect=connect_ms state",
+        empty="the proxy carries nothing: no port is published, and no task there has connected to a service",
         connect=lambda carried: f"{carried.connect_ms:g} ms" if carried.connected else "-",
     )
 
@@ -97,11 +111,14 @@ def drain(
         float | None, typer.Option("--timeout", help="Seconds to wait; the drain itself goes on.")
     ] = None,
     _dry_run: DryRunOption = False,
+    yes: YesOption = False,
 ) -> None:
     """Cordon a node and let everything leave it, under the services' `max_unavailable`. Ends by `node uncordon`."""
-    client = ApiClient.from_environment()
+    client = connect()
     deadline_s = None if deadline is None else duration_s(deadline)
-    reply = client.write("PUT", path_to("nodes", node, "drain"), schema.DrainRequest(deadline_s=deadline_s))
+    if deadline is not None:
+        confirm(f"Stop all that is left on {node} after {deadline}, also without a replacement?", yes)
+    reply = client.nodes.drain(node, deadline_s)
     if not wait:
         report(reply, f"{node}: drains")
         return
@@ -160,39 +177,40 @@ def _effect(word: str, effect: str) -> str:
 
 
 @node_app.command()
-def forget(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+def forget(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Strike a node off whose host never returns. It must be down, and nothing assigned to it."""
-    reply = ApiClient.from_environment().write("DELETE", path_to("nodes", node), shown_by="swarmlet nodes")
+    confirm(f"Forget the node {node}, with its labels and taints?", yes)
+    reply = connect().nodes.forget(node)
     report(reply, f"{node}: forgotten")
 
 
 @node_app.command()
-def remove(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+def remove(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Cut a node off at once and for good, also a stolen one. Drain a healthy node first."""
-    path = path_to("nodes", node, "remove")
-    reply = ApiClient.from_environment().request("POST", path, schema.RightsReply, shown_by="swarmlet nodes")
+    confirm(f"Cut the node {node} off for good?", yes)
+    reply = connect().nodes.remove(node)
     report(reply, [f"{node}: removed; its certificate and its join token are useless now", *reply.warnings])
 
 
 @node_app.command()
 def promote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
     """Give a node the role voter: it may then vote, lead, change the cluster and open all secrets."""
-    _set_role(node, schema.RoleChange(role="voter"))
+    _set_role(node, "voter")
 
 
 @node_app.command()
 def demote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
     """Make a node a worker: it only runs tasks and carries traffic."""
-    _set_role(node, schema.RoleChange(role="node"))
+    _set_role(node, "node")
 
 
-def _set_role(node: str, change: schema.RoleChange) -> None:
-    reply = ApiClient.from_environment().request("PUT", path_to("nodes", node, "role"), schema.RightsReply, change)
-    report(reply, [f"{node}: has the role {change.role}", *reply.warnings])
+def _set_role(node: str, role: Literal["node", "voter"]) -> None:
+    reply = connect().nodes.set_role(node, role)
+    report(reply, [f"{node}: has the role {role}", *reply.warnings])
 
 
 def _change(node: str, change: schema.NodeChange, what: str) -> None:
-    report(ApiClient.from_environment().write("PATCH", path_to("nodes", node), change), f"{node}: {what}")
+    report(connect().nodes.update(node, change), f"{node}: {what}")
 
 
 def _wait_drained(
@@ -201,7 +219,7 @@ def _wait_drained(
     """Until nothing is left there, as the peer that answers hears of it. Without a time-out as long as the deadline and
     the tasks' grace periods allow, or for ever."""
     grace_s, left = 0.0, ""
-    for view in polls(lambda: client.latest(path_to("nodes", node), schema.NodeView), timeout_s, progress):
+    for view in polls(lambda: client.latest.nodes.get(node), timeout_s, progress):
         if view.drain is None:
             raise Failed("DrainEnded", f"{node}: the drain was ended, somebody has uncordoned the node")
         if not view.drain.left:
@@ -230,10 +248,8 @@ def rebalance(
     timeout: TimeoutOption = TIMEOUT_S,
 ) -> None:
     """Make a lopsided cluster even again, in few moves: each task stops when its successor serves elsewhere."""
-    client = ApiClient.from_environment()
-    request = schema.RebalanceRequest(dry_run=dry_run, moves_max=moves)
-    shown_by = None if dry_run else "swarmlet rebalance --dry-run"
-    reply = client.request("POST", "/v1/rebalance", schema.RebalanceReply, request, shown_by=shown_by)
+    client = connect()
+    reply = client.cluster.rebalance(moves, dry_run=dry_run)
     if not reply.moves:
         report(reply, "the cluster is even: nothing to move")
     elif not told_programs(reply):
@@ -244,8 +260,8 @@ def rebalance(
 
 
 def _wait_moved(client: ApiClient, tasks: list[str], timeout_s: float, progress: ProgressLines) -> None:
-    for listing in polls(lambda: client.latest("/v1/tasks", Listing[TaskView]), timeout_s, progress):
-        running = {task.id for task in listing.items}
+    for listed in polls(client.latest.tasks.list, timeout_s, progress):
+        running = {task.id for task in listed}
         left = [task for task in tasks if task in running]
         if not left:
             return
@@ -256,6 +272,7 @@ def _wait_moved(client: ApiClient, tasks: list[str], timeout_s: float, progress:
     )
 
 
+@listing
 def voters(
     chosen: Annotated[
         str | None,
@@ -263,30 +280,37 @@ def voters(
     ] = None,
     auto: Annotated[bool, typer.Option("--auto", help="Leave the choice to the cluster again.")] = False,
     timeout: Annotated[float, typer.Option("--timeout", help="Seconds to wait until a list is followed.")] = 60.0,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Who votes and who only follows, with zone, health and how far each log is; or who is to vote."""
     if chosen is not None and auto:
         raise Failed("BothWays", "--set and --auto exclude each other: give one of them")
-    client = ApiClient.from_environment()
+    client = connect()
     if chosen is not None or auto:
+        if WATCHING.get():
+            raise typer.BadParameter("--watch only looks: leave out --set and --auto")
         names = None if chosen is None else [name.strip() for name in chosen.split(",") if name.strip()]
-        reply = client.request("PUT", "/v1/voters", schema.VotersReply, schema.VotersRequest(voters=names))
+        reply = client.voters.set(names)
         for warning in reply.warnings:
             print(f"warning: {warning}", file=sys.stderr)
         if names is not None:
             _wait_followed(client, timeout, ProgressLines())
-    view = client.get("/v1/voters", schema.VotersView)
-    if told_programs(view):
-        return
-    print(f"chosen by  {'the cluster' if view.automatic else 'a list: ' + ', '.join(view.listed)}")
-    if view.problem:
-        print(f"problem    {view.problem}")
-    show_table(view.items, "node=name role zone health lag index=match_index id", zone=lambda voter: voter.zone or "-")
+    view = client.voters.get()
+    if not is_for_programs():
+        print(f"chosen by  {'the cluster' if view.automatic else 'a list: ' + ', '.join(view.listed)}")
+        if view.problem:
+            print(f"problem    {view.problem}")
+    show_table(
+        view.items,
+        "node=name role zone health lag index=match_index id | votes listed",
+        whole=view,
+        zone=lambda voter: voter.zone or "-",
+    )
 
 
 def _wait_followed(client: ApiClient, timeout_s: float, progress: ProgressLines) -> None:
     """Until those who vote are those on the list, as the peer that answers knows it."""
-    for view in polls(lambda: client.latest("/v1/voters", schema.VotersView), timeout_s, progress):
+    for view in polls(client.latest.voters.get, timeout_s, progress):
         if not view.changing and all(one.votes == one.listed for one in view.items):
             return
     why = view.problem or "see swarmlet voters"

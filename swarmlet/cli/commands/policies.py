@@ -7,9 +7,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from pydantic import BaseModel
 
-from swarmlet.api.schema import DRY_RUNS, ROOT, Listing
 from swarmlet.api.schema.policies import (
     CelRuleRequest,
     ExceptionRequest,
@@ -18,17 +16,30 @@ from swarmlet.api.schema.policies import (
     PolicyView,
     SignerRequest,
 )
-from swarmlet.cli.client import ApiClient, path_to
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
 from swarmlet.cli.entry import FAILURE_STATUS
-from swarmlet.cli.output import Failed, report
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import report
 from swarmlet.cli.words import BadWord, duration_s
+from swarmlet.errors import Failed
 from swarmlet.model.policy import CLUSTER_SCOPE, PolicyException, PolicyRequirement, SecurityLevel
 
 policy_app = typer.Typer(no_args_is_help=True, help="Security policies: levels, exceptions, own rules, signed images.")
 
-ScopeOption = Annotated[str, typer.Option("--stack", show_default=False, help="For this stack, not for the cluster.")]
+ScopeOption = Annotated[
+    str,
+    typer.Option(
+        "--stack", show_default=False, help="For this stack, not for the cluster.", autocompletion=names_of("stacks")
+    ),
+]
 OnlyTell = Annotated[bool, typer.Option("--dry-run", help="Change nothing: say what runs and would be refused.")]
-TargetArgument = Annotated[str, typer.Argument(metavar="STACK[.SERVICE]", help="It need not be deployed yet.")]
+TargetArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="STACK[.SERVICE]", help="It need not be deployed yet.", autocompletion=names_of("stacks", "services")
+    ),
+]
 RuleArgument = Annotated[str, typer.Argument(metavar="RULE", help="As a refusal names it, like host-paths.")]
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="What refusals call it.")]
 REQUIREMENTS = ", ".join(PolicyRequirement)
@@ -37,14 +48,14 @@ REQUIREMENTS = ", ".join(PolicyRequirement)
 @policy_app.command()
 def show() -> None:
     """The policy of the cluster, and of each stack that differs from it."""
-    found = ApiClient.from_environment().get("/v1/policies", Listing[PolicyView]).items
+    found = connect().policies.list()
     report(found, (line for each in found for line in _described(each)))
 
 
 @policy_app.command()
 def check() -> None:
     """What runs and would be refused now. Exits with 1 if there is any."""
-    found = ApiClient.from_environment().get("/v1/policy-findings", PolicyReport)
+    found = connect().policies.findings()
     report(found, _findings(found))
     if not all(each.allowed for each in found.findings):
         raise typer.Exit(FAILURE_STATUS)
@@ -76,7 +87,7 @@ def configure(
         required=None if not require else () if require == ["none"] else tuple(map(_requirement, require)),
         reset=reset,
     )
-    _change("PATCH", (stack,), wanted, dry_run)
+    _report(connect().policies.set(stack, wanted, dry_run=dry_run), dry_run)
 
 
 @policy_app.command()
@@ -84,21 +95,22 @@ def allow(
     target: TargetArgument,
     rule: RuleArgument,
     owner: Annotated[str, typer.Option(help="Who answers for it.")],
-    lasts: Annotated[str, typer.Option("--for", help="Like 12h or 30d; at most a year.")],
+    lasts: Annotated[str, typer.Option("--for", metavar="DURATION", help="Like 12h or 30d; at most a year.")],
     reason: Annotated[str, typer.Option(help="Why it is needed.")] = "",
     dry_run: OnlyTell = False,
 ) -> None:
     """Make an exception from one rule, for a time. Again to renew it."""
     stack, _, service = target.partition(".")
     wanted = ExceptionRequest.model_construct(service=service, owner=owner, reason=reason, duration_s=duration_s(lasts))
-    _change("PUT", (stack, "exceptions", rule), wanted, dry_run)
+    _report(connect().policies.allow(stack, rule, wanted, dry_run=dry_run), dry_run)
 
 
 @policy_app.command()
-def revoke(target: TargetArgument, rule: RuleArgument, dry_run: OnlyTell = False) -> None:
+def revoke(target: TargetArgument, rule: RuleArgument, dry_run: OnlyTell = False, yes: YesOption = False) -> None:
     """End an exception. What runs under it runs on."""
+    confirm(f"End the exception of {target} from {rule}?", yes or dry_run)
     stack, _, service = target.partition(".")
-    _change("DELETE", (stack, "exceptions", rule), None, dry_run, service=service)
+    _report(connect().policies.revoke(stack, rule, service, dry_run=dry_run), dry_run)
 
 
 @policy_app.command()
@@ -111,13 +123,16 @@ def add_rule(
 ) -> None:
     """Add or replace a rule that must be true of every service."""
     wanted = CelRuleRequest.model_construct(expression=expression, message=message)
-    _change("PUT", (stack, "rules", name), wanted, dry_run)
+    _report(connect().policies.add_rule(stack, name, wanted, dry_run=dry_run), dry_run)
 
 
 @policy_app.command()
-def remove_rule(name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: OnlyTell = False) -> None:
+def remove_rule(
+    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: OnlyTell = False, yes: YesOption = False
+) -> None:
     """Remove a rule in CEL."""
-    _change("DELETE", (stack, "rules", name), None, dry_run)
+    confirm(f"Remove the rule {name}?", yes or dry_run)
+    _report(connect().policies.remove_rule(stack, name, dry_run=dry_run), dry_run)
 
 
 @policy_app.command()
@@ -132,13 +147,17 @@ def add_signer(
     pem = key.read_text(errors="replace")
     if "PRIVATE KEY" in pem:
         raise Failed("PrivateKey", f"{key} is a private key and was not sent: give the public one, like cosign.pub")
-    _change("PUT", (stack, "signers", name), SignerRequest.model_construct(public_key=pem, images=images), dry_run)
+    wanted = SignerRequest.model_construct(public_key=pem, images=images)
+    _report(connect().policies.add_signer(stack, name, wanted, dry_run=dry_run), dry_run)
 
 
 @policy_app.command()
-def remove_signer(name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: OnlyTell = False) -> None:
+def remove_signer(
+    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: OnlyTell = False, yes: YesOption = False
+) -> None:
     """Stop trusting a key. Images that no signer is left for need no signature."""
-    _change("DELETE", (stack, "signers", name), None, dry_run)
+    confirm(f"Remove the signer {name}?", yes or dry_run)
+    _report(connect().policies.remove_signer(stack, name, dry_run=dry_run), dry_run)
 
 
 def _requirement(word: str) -> PolicyRequirement:
@@ -148,10 +167,7 @@ def _requirement(word: str) -> PolicyRequirement:
         raise BadWord(word, f"one of {REQUIREMENTS}") from error
 
 
-def _change(method: str, parts: tuple[str, ...], wanted: BaseModel | None, dry_run: bool, **query: str) -> None:
-    """The agent validates what is wanted, and phrases the errors."""
-    path = (DRY_RUNS if dry_run else ROOT) + path_to("policies", *parts).removeprefix(ROOT)
-    found = ApiClient.from_environment().request(method, path, PolicyReport, wanted, query)
+def _report(found: PolicyReport, dry_run: bool) -> None:
     report(found, ["dry run: nothing was changed" if dry_run else "the policy is set", *_findings(found)])
 
 

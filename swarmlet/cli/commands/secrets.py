@@ -13,20 +13,20 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema import Listing
 from swarmlet.api.schema.secrets import (
-    RotationReply,
     SealedValue,
-    SecretCreation,
-    SecretGrant,
-    SecretRotation,
     SecretView,
 )
-from swarmlet.api.schema.services import ServiceView
-from swarmlet.cli.client import ApiClient, path_to
 from swarmlet.cli.commands.host import config_app as config_app
-from swarmlet.cli.output import Failed, ProgressLines, age, report, show_table
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import ProgressLines, age, report
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged
+from swarmlet.client import ApiClient
+from swarmlet.client.resources.secrets import SecretsApi
+from swarmlet.errors import Failed
 from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, secret_id
 from swarmlet.model.signals import signal_name, signal_number
 
@@ -35,13 +35,26 @@ COMMAND_TIMEOUT_S = 300.0
 
 secret_app = typer.Typer(no_args_is_help=True, help="Secrets that services mount: create, rotate and remove them.")
 
-NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="STACK:NAME for one from a Compose file.")]
+
+def _names(context: typer.Context, incomplete: str) -> list[str]:
+    return names_of(f"{_kind(context)}s")(context, incomplete)
+
+
+NameArgument = Annotated[
+    str, typer.Argument(metavar="NAME", help="STACK:NAME for one from a Compose file.", autocompletion=_names)
+]
 FileOption = Annotated[Path | None, typer.Option("--file", help="With the value. Else standard input is read.")]
 CommandOption = Annotated[
     str | None, typer.Option("--command", help="Prints the value, like 'pass show db'. It runs here, without a shell.")
 ]
 StacksOption = Annotated[
-    list[str], typer.Option("--stack", metavar="STACK", help="A stack that may mount it; * stands for any text.")
+    list[str],
+    typer.Option(
+        "--stack",
+        metavar="STACK",
+        help="A stack that may mount it; * stands for any text.",
+        autocompletion=names_of("stacks"),
+    ),
 ]
 
 
@@ -55,9 +68,8 @@ def create(
     command: CommandOption = None,
 ) -> None:
     """Store a value that Compose files can mount with `external: true`."""
-    client, kind = ApiClient.from_environment(), _kind(context)
-    wanted = SecretCreation.model_construct(value=_sealed(client, kind, name, _value(file, command)), stacks=stacks)
-    reply = client.write("POST", path_to(f"{kind}s", name), wanted, shown_by=f"swarmlet {kind} list")
+    client, kind = connect(), _kind(context)
+    reply = _of(client, context).create(name, _sealed(client, kind, name, _value(file, command)), stacks)
     report(reply, f"{name}: created for {', '.join(stacks)}")
 
 
@@ -78,11 +90,10 @@ def rotate(
     number = 0 if signal is None else signal_number(signal)
     if number is None:
         raise typer.BadParameter(f"{signal} is no signal, write one like HUP or USR1", param_hint="--signal")
-    client, kind, progress = ApiClient.from_environment(), _kind(context), ProgressLines()
-    wanted = SecretRotation(value=_sealed(client, kind, name, _value(file, command)), signal=number)
-    reply = client.request("POST", path_to(f"{kind}s", name, "rotate"), RotationReply, wanted)
+    client, kind, progress = connect(), _kind(context), ProgressLines()
+    reply = _of(client, context).rotate(name, _sealed(client, kind, name, _value(file, command)), number)
     for service in () if detach else reply.revisions:
-        poll = partial(client.latest, path_to("services", service), ServiceView)
+        poll = partial(client.latest.services.get, service)
         wait_converged(poll, timeout, progress, {service: reply.revisions[service]})
     told = [f"{name}: {'rotated' if reply.changed else 'it has that value already'}"]
     if number and reply.changed:
@@ -94,11 +105,13 @@ def rotate(
 
 @config_app.command("list")
 @secret_app.command("list")
+@listing
 def list_secrets(context: typer.Context) -> None:
     """Names, versions, and who mounts them. No values."""
     show_table(
-        ApiClient.from_environment().get(f"/v1/{_kind(context)}s", Listing[SecretView]).items,
+        _of(connect(), context).list(),
         "name version changed stacks mounted_by note",
+        empty=f"there is none: 'swarmlet {_kind(context)} create NAME --stack STACK' stores one",
         version=lambda each: next(one.version for one in each.versions if one.is_current),
         changed=lambda each: age(each.versions[0].created_at),
         stacks=lambda each: ", ".join(each.stacks),
@@ -119,16 +132,15 @@ def _users(secret: SecretView) -> str:
 @secret_app.command()
 def allow(context: typer.Context, name: NameArgument, stacks: StacksOption) -> None:
     """Let these stacks mount it, and no others."""
-    path, wanted = path_to(f"{_kind(context)}s", name, "stacks"), SecretGrant.model_construct(stacks=stacks)
-    report(ApiClient.from_environment().write("PUT", path, wanted), f"{name}: allowed for {', '.join(stacks)}")
+    report(_of(connect(), context).allow(name, stacks), f"{name}: allowed for {', '.join(stacks)}")
 
 
 @config_app.command()
 @secret_app.command()
-def remove(context: typer.Context, name: NameArgument) -> None:
+def remove(context: typer.Context, name: NameArgument, yes: YesOption = False) -> None:
     """Delete one that no service mounts, with all its versions."""
-    kind = _kind(context)
-    reply = ApiClient.from_environment().write("DELETE", path_to(f"{kind}s", name), shown_by=f"swarmlet {kind} list")
+    confirm(f"Delete the {_kind(context)} {name} with all its versions?", yes)
+    reply = _of(connect(), context).remove(name)
     report(reply, f"{name}: removed")
 
 
@@ -136,10 +148,13 @@ def remove(context: typer.Context, name: NameArgument) -> None:
 @secret_app.command()
 def reveal(context: typer.Context, name: NameArgument) -> None:
     """Print the current value. It takes the right read-secrets, and is audited."""
-    from swarmlet.cli.sealing import revealed
+    from swarmlet.client.sealing import revealed
 
-    client, kind = ApiClient.from_environment(), _kind(context)
-    sys.stdout.buffer.write(revealed(client, path_to(f"{kind}s", name, "value"), secret_id(kind, name)))
+    sys.stdout.buffer.write(revealed(_of(connect().latest, context), name))
+
+
+def _of(client: ApiClient, context: typer.Context) -> SecretsApi[ApiClient]:
+    return client.secrets if _kind(context) is SecretKind.SECRET else client.configs
 
 
 def _kind(context: typer.Context) -> SecretKind:
@@ -148,7 +163,7 @@ def _kind(context: typer.Context) -> SecretKind:
 
 
 def _sealed(client: ApiClient, kind: SecretKind, name: str, value: bytes) -> SealedValue:
-    from swarmlet.cli.sealing import sealed, sealing_keys
+    from swarmlet.client.sealing import sealed, sealing_keys
 
     if not (keys := sealing_keys(client)):
         raise Failed("NeedsUpgrade", f"a {kind} can't be stored before all nodes are upgraded: see `swarmlet status`")

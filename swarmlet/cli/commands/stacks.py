@@ -13,20 +13,30 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema import Listing
-from swarmlet.api.schema.stacks import DeployReply, PlanView, ServicePlanView, StackView, TaskPlanView
-from swarmlet.cli.client import ApiClient, DryRunOption, path_to
+from swarmlet.api.schema.stacks import PlanView, ServicePlanView, TaskPlanView
+from swarmlet.cli.completion import names_of
 from swarmlet.cli.compose_files import FilesOption, ProfilesOption, chosen_files, read_compose_files, sealed_request
+from swarmlet.cli.connection import connect
 from swarmlet.cli.entry import FAILURE_STATUS
-from swarmlet.cli.output import ProgressLines, age, counted, is_scheduled, report, show_table, told_programs
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import (
+    ProgressLines,
+    age,
+    counted,
+    is_scheduled,
+    report,
+    told_programs,
+)
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_removed
-from swarmlet.cli.words import stack_names
 from swarmlet.compose import Unbuilt
 
 CHANGES_STATUS = 2
 MARKS = {"add": "+", "change": "~", "remove": "-", "unchanged": " "}
 
-StackArgument = Annotated[str, typer.Argument(metavar="STACK", help="The stack's name.", autocompletion=stack_names)]
+StackArgument = Annotated[
+    str, typer.Argument(metavar="STACK", help="The stack's name.", autocompletion=names_of("stacks"))
+]
 ComposeArgument = Annotated[Path | None, typer.Argument(metavar="COMPOSE_FILE", help="The Compose file.")]
 UnbuiltOption = Annotated[
     Unbuilt, typer.Option("--unbuilt", help="Services with `build` and no `image`: are their images there?")
@@ -44,11 +54,11 @@ def deploy(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Make a stack as its Compose files say, and wait until it is. A redeploy changes only what differs."""
-    client = ApiClient.from_environment()
+    client = connect()
     given = read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack)
     request = sealed_request(client, stack, given)
     progress = ProgressLines()
-    reply = client.request("PUT", path_to("stacks", stack), DeployReply, request)
+    reply = client.stacks.deploy(stack, request)
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     changes = [*reply.changed, *(f"the certificate of {host}" for host in reply.imported)]
@@ -56,7 +66,7 @@ def deploy(
     if detach:
         report(reply, f"{stack}: committed, {changed}")
         return
-    poll = partial(client.latest, path_to("stacks", stack), StackView)
+    poll = partial(client.latest.stacks.get, stack)
     view = wait_converged(poll, timeout, progress, reply.revisions)
     report(view, f"{stack}: healthy after {progress.passed_s:.1f} s, {changed}")
 
@@ -68,21 +78,24 @@ def remove(
         float | None, typer.Option("--timeout", help="Seconds to wait; else as long as the tasks' grace periods allow.")
     ] = None,
     _dry_run: DryRunOption = False,
+    yes: YesOption = False,
 ) -> None:
     """Remove a stack and wait until none of its tasks is left. Named volumes stay."""
-    client, progress = ApiClient.from_environment(), ProgressLines()
-    reply = client.write("DELETE", path_to("stacks", stack), shown_by="swarmlet stacks")
+    confirm(f"Remove the stack {stack} and stop all its tasks?", yes)
+    client, progress = connect(), ProgressLines()
+    reply = client.stacks.remove(stack)
     if not detach:
         wait_removed(client, stack, timeout, progress)
     report(reply, f"{stack}: removed")
 
 
+@listing
 def stacks() -> None:
     """The deployed stacks."""
-    listing = ApiClient.from_environment().get("/v1/stacks", Listing[StackView])
     show_table(
-        listing.items,
-        "name state services deployed",
+        connect().stacks.list(),
+        "name state services deployed=deployed_at | revision",
+        empty="no stack is deployed: 'swarmlet deploy STACK compose.yaml' makes one",
         services=lambda stack: len(stack.services),
         deployed=lambda stack: age(stack.deployed_at),
     )
@@ -99,10 +112,10 @@ def plan(
     ] = False,
 ) -> None:
     """Show what `deploy` with the same files would do: services, tasks, nodes, images, and what is in the way."""
-    client = ApiClient.from_environment()
+    client = connect()
     given = read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack)
     request = sealed_request(client, stack, given)
-    view = tell(client.request("POST", path_to("stacks", stack, "plan"), PlanView, request))
+    view = tell(client.stacks.plan(stack, request))
     if detailed_exitcode and view.changes:
         raise typer.Exit(CHANGES_STATUS)
 

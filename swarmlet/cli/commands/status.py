@@ -7,14 +7,14 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView, LinkView, StatusView
-from swarmlet.cli.client import ApiClient, NotAPeer, may_pass, parsed
-from swarmlet.cli.output import is_for_programs, told_programs
+from swarmlet.api.schema.cluster import EventView, LinkView
+from swarmlet.cli.connection import connect
+from swarmlet.cli.output import is_for_programs, print_record, told_programs
+from swarmlet.client import ApiClient, may_pass
+from swarmlet.client.resources.cluster import EventCursor
 from swarmlet.errors import SwarmletError
 
 RECONNECT_S = 1.0
-STREAM_TIMEOUT_S = 60.0
-"""Longer than the server's keep-alive: silence beyond it is a dead connection."""
 NODES_NAMED_MAX = 5
 MISSED = (
     "connected again: all that was agreed meanwhile follows, but not how tasks and nodes changed (see 'swarmlet tasks')"
@@ -23,7 +23,7 @@ MISSED = (
 
 def status() -> None:
     """How the cluster is, as the peer that answers sees it."""
-    view = ApiClient.from_environment().get("/v1/status", StatusView)
+    view = connect().cluster.status()
     if told_programs(view):
         return
     print(f"cluster   {view.cluster}, store revision {view.revision}, term {view.term}")
@@ -56,12 +56,12 @@ def events(
 
     def say(event: EventView) -> None:
         if is_for_programs():
-            print(event.model_dump_json(), flush=True)
+            print_record(event)
         else:
             at = time.strftime("%H:%M:%S", time.localtime(event.at))
             print(f"{at}  {event.revision:>6}  {event.kind:<6}  {event.key}  {event.message}", flush=True)
 
-    follow_events(ApiClient.from_environment(), since, say)
+    follow_events(connect(), since, say)
 
 
 def follow_events(client: ApiClient, since: int | None, say: Callable[[EventView], None]) -> None:
@@ -69,29 +69,12 @@ def follow_events(client: ApiClient, since: int | None, say: Callable[[EventView
 
     What nodes said in between of themselves and their tasks is not kept by anybody: people are told so.
     """
-    last = begun = since
-    was_connected = False
+    cursor = EventCursor(since, on_resume=lambda: print(MISSED, file=sys.stderr, flush=True))
     while True:
         try:
-            for number, line in enumerate(client.lines("/v1/events", EVENTS_TYPE, STREAM_TIMEOUT_S, **{"from": last})):
-                if number == 0 and was_connected:
-                    print(MISSED, file=sys.stderr, flush=True)
-                was_connected = True
-                if line.startswith("id: "):
-                    # A transaction's last change has it; one that was cut off comes again as a whole.
-                    begun = _revision(line.removeprefix("id: "))
-                elif not line:
-                    last = begun  # not before its event has come, too
-                elif line.startswith("data: {"):
-                    say(parsed(EventView, line.removeprefix("data: ")))
+            for event in client.cluster.events(cursor):
+                say(event)
         except SwarmletError as error:
             if not may_pass(error):
                 raise
         time.sleep(RECONNECT_S)
-
-
-def _revision(text: str) -> int:
-    try:
-        return int(text)
-    except ValueError as error:
-        raise NotAPeer(f"event id {text}") from error

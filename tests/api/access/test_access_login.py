@@ -11,10 +11,10 @@ from api_builders import TOKEN, a_peer, an_api
 from typer.testing import CliRunner
 
 from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider
-from swarmlet.cli.contexts import contexts_path
-from swarmlet.cli.contexts.file import changing_contexts, present_token, read_contexts
 from swarmlet.cli.main import app
-from swarmlet.cli.output import Failed
+from swarmlet.client.contexts import contexts_path
+from swarmlet.client.contexts.file import changing_contexts, present_token, read_contexts
+from swarmlet.errors import Failed
 
 
 async def run(words: str, stdin: str = "", **environment: str) -> str:

@@ -16,9 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from swarmlet.api.access import callers, tls
 from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedRequest
 from swarmlet.api.access.gate import GATE
-from swarmlet.api.schema.access import WhoAmIView
-from swarmlet.cli.client import ApiClient, ApiError, NoPeer
-from swarmlet.cli.tls import ClientTls, TlsFiles
+from swarmlet.client import ApiClient, ApiError, NoPeer
+from swarmlet.client.tls import ClientTls, TlsFiles
 from swarmlet.drivers.identity.api_certificates import API_CERTIFICATE
 from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
 from swarmlet.model.ids import Address, NodeId
@@ -50,7 +49,7 @@ async def worker(api: GuardedApi) -> AsyncIterator[PeerNetwork]:
 
 async def whoami(api: GuardedApi, token: str | None, files: TlsFiles | None = None, host: str = "127.0.0.1") -> str:
     client = ApiClient((f"https://{host}:{api.address.port}",), token, tls=files or TlsFiles())
-    return (await asyncio.to_thread(client.get, "/v1/whoami", WhoAmIView)).name
+    return (await asyncio.to_thread(client.access.whoami)).name
 
 
 def as_files(directory: Path, root: str, chain: str) -> TlsFiles:

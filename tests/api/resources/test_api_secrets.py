@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from swarmlet.admission import DesiredChange, Refused, admitted
 from swarmlet.api.peer import Peer
 from swarmlet.cli import main
-from swarmlet.cli.sealing import sealed
+from swarmlet.client.sealing import sealed
 from swarmlet.compose import ComposeSource, Given, parse_stack
 from swarmlet.controllers.changes.garbage_collection import collected
 from swarmlet.controllers.stacks.commands import deploy

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
 from swarmlet.cli.main import app
-from swarmlet.cli.output import Failed
+from swarmlet.errors import Failed
 
 SHOWN = IngressView(
     revision=3,

@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView
 from swarmlet.api.server import LOCAL_CONNECTIONS_MAX
-from swarmlet.cli.client import ApiClient
 from swarmlet.cli.commands import logs
 from swarmlet.cli.commands.logs import LogOptions, follow_tasks
 from swarmlet.cli.main import app
+from swarmlet.client import ApiClient
 
 
 class Logs(ThreadingHTTPServer):

@@ -11,8 +11,8 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import DrainRequest, DrainView, NodeChange, NodeView, RaftRole
 from swarmlet.cli.commands import nodes
 from swarmlet.cli.main import app
-from swarmlet.cli.output import Failed
 from swarmlet.cli.words import BadWord
+from swarmlet.errors import Failed
 
 
 class OneNode(ThreadingHTTPServer):

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from swarmlet.api.schema.cluster import RaftRole, VotersReply, VotersRequest, VotersView, VoterView
 from swarmlet.cli.main import app
-from swarmlet.cli.output import Failed
+from swarmlet.errors import Failed
 
 FOLLOWED_AFTER = 2
 """So many times it is asked who votes until a new list is followed."""

@@ -5,15 +5,13 @@ A context's credential goes to its own addresses only, and the environment's cre
 """
 
 import os
-from contextvars import ContextVar
 from pathlib import Path
 
-from swarmlet.cli.output import Failed
+from swarmlet.errors import Failed
 
 CONTEXT_VARIABLE = "SWARMLET_CONTEXT"
 LOCAL = "local"
 """Stands for the agent on this host."""
-NAMED: ContextVar[str | None] = ContextVar("--context", default=None)
 
 
 def contexts_path() -> Path:
@@ -21,13 +19,13 @@ def contexts_path() -> Path:
     return Path(home, "swarmlet", "contexts.json")
 
 
-def chosen_context() -> str | None:
+def chosen_context(named: str | None) -> str | None:
     """None where no context applies. Raises `Failed` where the environment says two things."""
-    if (name := NAMED.get()) is not None:
-        return name
+    if named is not None:
+        return named
     name = os.environ.get(CONTEXT_VARIABLE) or None
     if name is None and not os.environ.get("SWARMLET_ADDR") and os.access(contexts_path(), os.F_OK):
-        from swarmlet.cli.contexts.file import read_contexts
+        from swarmlet.client.contexts.file import read_contexts
 
         name = None if (current := read_contexts().current) == LOCAL else current
     for variable in ("SWARMLET_ADDR", "SWARMLET_TOKEN", "SWARMLET_CERT_FILE"):

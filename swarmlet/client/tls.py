@@ -1,4 +1,4 @@
-"""How the command verifies a peer's certificate, and shows its own.
+"""How a client verifies a peer's certificate, and shows its own.
 
 It trusts the first of these that there is: the roots in `SWARMLET_CA_FILE`; the root whose digest the token carries;
 the system's roots. The pinned root is fetched without a credential, and used only if its digest is right.
@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmlet.cli.output import Failed
+from swarmlet.errors import Failed
 
 VARIABLES = ("SWARMLET_CA_FILE", "SWARMLET_CERT_FILE", "SWARMLET_KEY_FILE")
 ISSUED_TOKEN = re.compile(r"swapi_(?:[^_]+_(?P<pin>[0-9a-f]+)|.*)|[\w-]+\.[\w-]+\.[\w-]+")
@@ -46,12 +46,12 @@ class ClientTls:
         is_local = re.fullmatch(r"localhost|::1|127(\.[0-9]+){3}", host) is not None
         return any(self._files) or (self._issued is not None and not is_local)
 
-    def connection(self, host: str, port: int, timeout_s: float) -> http.client.HTTPSConnection:
-        """Not opened yet. Raises `Failed` for files that can't be used, `OSError` and `HTTPException` for the peer."""
+    def context(self, host: str, port: int, timeout_s: float) -> ssl.SSLContext:
+        """It may block. Raises `Failed` for files that can't be used, `OSError` and `HTTPException` for the peer."""
         if self._context is None:
             pin = self._issued["pin"] if self._issued and self._files.ca is None else None
             self._context = self._made(_pinned_root(host, port, pin, timeout_s) if pin else None)
-        return http.client.HTTPSConnection(host, port, timeout=timeout_s, context=self._context)
+        return self._context
 
     def _made(self, root: bytes | None) -> ssl.SSLContext:
         try:

@@ -16,9 +16,8 @@ from pydantic import ValidationError
 
 from swarmlet.api.schema import Schema
 from swarmlet.atomic_file import write_atomically
-from swarmlet.cli.contexts import LOCAL, contexts_path
-from swarmlet.cli.output import Failed
-from swarmlet.errors import SwarmletError
+from swarmlet.client.contexts import LOCAL, contexts_path
+from swarmlet.errors import Failed, SwarmletError
 from swarmlet.model.oidc import OidcClient
 
 RENEWED_AFTER = 0.75

@@ -7,16 +7,18 @@ from http import HTTPStatus
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from swarmlet.api.schema.secrets import SealedValue, SealingKeysView
-from swarmlet.cli.client import ApiClient, ApiError
+from swarmlet.api.schema.secrets import SealedValue
+from swarmlet.client import ApiClient, ApiError
+from swarmlet.client.resources.secrets import SecretsApi
 from swarmlet.compose import Given, RecordedLookups, check_stack
+from swarmlet.model.secrets import secret_id
 from swarmlet.security.envelope import Envelope, public_of
 
 
 def sealing_keys(client: ApiClient) -> list[str]:
     """Empty for a cluster with nodes of an older release."""
     try:
-        return client.get("/v1/sealing-keys", SealingKeysView).keys
+        return client.secrets.sealing_keys().keys
     except ApiError as error:
         if error.problem.status != HTTPStatus.NOT_FOUND:
             raise
@@ -46,8 +48,9 @@ def sealed_contents(
     return rest, {id_: sealed(keys, id_, each) for id_, each in values.items()}
 
 
-def revealed(client: ApiClient, path: str, secret: str) -> bytes:
+def revealed(secrets: SecretsApi[ApiClient], name: str) -> bytes:
     """Asked for with a key that is made for this one answer."""
     private = X25519PrivateKey.generate()
-    found = client.latest(path, SealedValue, **{"for": public_of(private)})
+    found = secrets.sealed_for(name, public_of(private))
+    secret = secret_id(secrets.kind, name)
     return Envelope.unwrapped(found.text, found.keys.get(public_of(private), ""), private, secret).opened()

@@ -1,0 +1,65 @@
+"""The names that a shell offers at the tab key. Typer has the scripts for bash, zsh and fish.
+
+The tab key must not hang or print errors: a cluster that does not answer in time has no names. A node chooses its own
+name and zsh evaluates the answer, so only plain words are offered.
+"""
+
+import re
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import typer
+
+from swarmlet.cli.options import CONTEXT
+from swarmlet.errors import SwarmletError
+
+if TYPE_CHECKING:
+    from swarmlet.client import ApiClient
+
+WITHIN_S = 3.0
+PLAIN_WORD = re.compile(r"\w[\w.:@/-]*", re.ASCII)
+NAMES: dict[str, Callable[["ApiClient"], Iterable[str]]] = {
+    "stacks": lambda client: (each.name for each in client.stacks.list()),
+    "services": lambda client: (each.id for each in client.services.list()),
+    "tasks": lambda client: (each.id for each in client.tasks.list()),
+    "nodes": lambda client: (each.name for each in client.nodes.list()),
+    "jobs": lambda client: (each.id for each in client.jobs.list()),
+    "secrets": lambda client: (each.name for each in client.secrets.list()),
+    "configs": lambda client: (each.name for each in client.configs.list()),
+    "credentials": lambda client: (each.name for each in client.access.list()),
+}
+
+
+def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
+    """For a parameter's `autocompletion`. `kinds` are keys of `NAMES`."""
+    sources = [NAMES[kind] for kind in kinds]
+
+    def complete(context: typer.Context, incomplete: str) -> list[str]:
+        from swarmlet.client import ApiClient
+
+        named = CONTEXT.get() or context.find_root().params.get("context")
+        found: list[str] = []
+
+        def ask() -> None:
+            for source in sources:
+                with suppress(SwarmletError):  # the user may have the right to list only some kinds
+                    found.extend(source(ApiClient.from_environment(named)))
+
+        asking = threading.Thread(target=ask, daemon=True)
+        asking.start()
+        asking.join(WITHIN_S)
+        return sorted({name for name in found if name.startswith(incomplete) and PLAIN_WORD.fullmatch(name)})
+
+    return complete
+
+
+def context_names() -> list[str]:
+    from swarmlet.client.contexts import LOCAL
+    from swarmlet.client.contexts.file import read_contexts
+
+    try:
+        return [LOCAL, *filter(PLAIN_WORD.fullmatch, read_contexts().contexts)]
+    except SwarmletError:
+        return []

@@ -1,0 +1,23 @@
+"""The client of a command: it follows `--context` and `--dry-run`."""
+
+import typer
+
+from swarmlet.cli.options import CONTEXT, DRY_RUN
+from swarmlet.client import ApiClient
+from swarmlet.client.calls import Call, T
+
+
+class _DryRunClient(ApiClient):
+    """It can't change anything: it prints the plan of the first write, and ends the command."""
+
+    def send(self, wanted: Call[T]) -> T:
+        if wanted.request.method == "GET":
+            return super().send(wanted)
+        from swarmlet.cli.commands.stacks import tell
+
+        tell(super().send(wanted.planned()))
+        raise typer.Exit
+
+
+def connect() -> ApiClient:
+    return (_DryRunClient if DRY_RUN.get() else ApiClient).from_environment(CONTEXT.get())

@@ -1,0 +1,59 @@
+"""The one form of an error, on standard error: `swarmlet: CAUSE: NEXT STEP`, a line for each thing that is wrong.
+
+Most errors name their next step themselves. Mistakes in the command line and failures of a peer get theirs here.
+Programs that asked for JSON or YAML get one line of JSON, which is both.
+"""
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+
+import typer
+
+from swarmlet.cli.entry import USAGE_STATUS
+from swarmlet.cli.output import CHOSEN, Output
+from swarmlet.errors import Failed, SwarmletError, one_line
+
+NEXT_STEPS: dict[int, str] = {
+    HTTPStatus.BAD_GATEWAY: "see 'swarmlet nodes', and try again",
+    HTTPStatus.SERVICE_UNAVAILABLE: "see 'swarmlet status', and try again",
+    HTTPStatus.GATEWAY_TIMEOUT: "see 'swarmlet nodes', and try again",
+}
+"""For an answer that names no command."""
+UNKNOWN_ROUTES = ("404: Not Found", "405: Method Not Allowed")
+"""In the words of the agent's HTTP library."""
+
+
+def say_failure(error: SwarmletError) -> None:
+    errors = sys.modules.get("swarmlet.client.errors")  # loaded, if that is where the error is from
+    problem = error.problem if errors and isinstance(error, errors.ApiError) else None
+    refusals, told = (problem.refusals or []) if problem else [], str(error)
+    if told in UNKNOWN_ROUTES:
+        told = "the agent does not know this request: check the names, and its version in 'swarmlet status'"
+    elif problem and problem.status in NEXT_STEPS and "swarmlet" not in told.lower():
+        told = f"{told}; {NEXT_STEPS[problem.status]}"
+    if CHOSEN.get() in (Output.JSON, Output.YAML):
+        data = [each.model_dump(exclude_none=True) for each in refusals]
+        kind = error.kind if isinstance(error, Failed) else type(error).__name__
+        print(json.dumps({"error": told, "kind": kind, "refusals": data}), file=sys.stderr)
+        return
+    for line in [each.detail for each in refusals] or told.split("\n"):
+        print(f"swarmlet: {one_line(line)}", file=sys.stderr)
+
+
+@contextmanager
+def usage_errors_in_one_line() -> Iterator[None]:
+    """Typer would draw a box."""
+    try:
+        yield
+    except typer.TyperException as error:
+        if type(error).__name__ == "NoArgsIsHelpError":  # typer does not export it
+            raise
+        context = getattr(error, "ctx", None)
+        command = " ".join(["swarmlet", *(context.command_path.split()[1:] if context else ["COMMAND"])])
+        cause = " ".join(error.format_message().split()).removesuffix(".")
+        joint = " See" if cause.endswith("?") else ": see"
+        say_failure(Failed("Usage", f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"))
+        raise typer.Exit(USAGE_STATUS) from error

@@ -1,0 +1,42 @@
+"""Options that mean the same in many commands: `--context`, `--dry-run` and `--yes`.
+
+A command that destroys something asks first, but only on a terminal: a script is never asked and needs no `--yes`.
+"""
+
+import sys
+from contextvars import ContextVar
+from typing import Annotated
+
+import typer
+
+from swarmlet.errors import Failed, one_line
+
+CONTEXT: ContextVar[str | None] = ContextVar("--context", default=None)
+DRY_RUN: ContextVar[bool] = ContextVar("--dry-run", default=False)
+
+
+def _choose_dry_run(wanted: bool) -> bool:
+    DRY_RUN.set(wanted)
+    return wanted
+
+
+DryRunOption = Annotated[
+    bool,
+    typer.Option(
+        "--dry-run", callback=_choose_dry_run, help="Change nothing: show what would happen, or why it can't."
+    ),
+]
+"""The command's first write becomes a plan, and ends the command: see `connection`."""
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask. It only asks on a terminal.")]
+
+
+def confirm(question: str, yes: bool, *, in_cluster: bool = True) -> None:
+    """Raises `Failed` unless the user agrees. The question names the context: it may be the wrong cluster."""
+    if yes or DRY_RUN.get() or not all(each is not None and each.isatty() for each in (sys.stdin, sys.stderr)):
+        return
+    from swarmlet.client.contexts import chosen_context
+
+    where = f"[context {name}] " if in_cluster and (name := chosen_context(CONTEXT.get())) else ""
+    print(one_line(f"{where}{question} [y/N] "), end="", file=sys.stderr, flush=True)
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise Failed("NotConfirmed", "nothing was changed: answer y, or give --yes")
