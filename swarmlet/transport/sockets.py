@@ -27,6 +27,8 @@ LOSS_NOTICED_S = 3
 UNANSWERED_MAX_S = 10
 TCP_INFO = struct.Struct("=Bx2B4x48xI")
 """Of `struct tcp_info` (linux/tcp.h): tcpi_state, tcpi_retransmits, tcpi_probes, tcpi_last_ack_recv."""
+MIN_RTT = struct.Struct("=148xI")
+"""Of the same: tcpi_min_rtt, in microseconds."""
 TCP_CLOSE = 7
 LACKING_HERE = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL})
 ACCEPT_BACKLOG = 1024
@@ -94,6 +96,13 @@ def is_lost(connected: HasDescriptor | None, unanswered_max_s: float = UNANSWERE
     is_unanswered = bool(retransmits or probes) and last_answer_ms > unanswered_max_s * 1000
     # A connection that both have ended is closed, too, while its last bytes may still wait for a slow reader.
     return is_unanswered or (state == TCP_CLOSE and _has_failed(connected))
+
+
+def least_round_trip_s(connected: HasDescriptor) -> float:
+    """As the kernel has measured it, so busy processes don't lengthen it. Raises `OSError`."""
+    with borrowed(connected) as connection:
+        (microseconds,) = MIN_RTT.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size))
+    return int(microseconds) / 1e6
 
 
 def _has_failed(connected: HasDescriptor) -> bool:

@@ -277,6 +277,32 @@ async def test_a_connection_that_becomes_idle_goes_to_the_newest_relay(handshake
         assert bob.counters.inbound.accepted == 1
 
 
+@pytest.mark.parametrize(
+    ("near_s", "turnover_s", "dials"),
+    [(1, 600, 1), (0, 600, DIALS_PER_PEER_MAX), (1, 0, DIALS_PER_PEER_MAX)],
+    ids=["near", "far", "none freed lately"],
+)
+async def test_a_rush_of_short_relays_to_a_near_peer_causes_no_rush_of_handshakes(
+    handshakes_go_on: asyncio.Event, monkeypatch: pytest.MonkeyPatch, near_s: float, turnover_s: float, dials: int
+) -> None:
+    monkeypatch.setattr(client, "NEAR_S", near_s)
+    monkeypatch.setattr(client, "TURNOVER_S", turnover_s)
+    async with a_cluster() as cluster:
+        alice, _ = await two_agents(cluster, [])
+
+        async def relay() -> None:
+            (await open_recorder(alice, timeout_s=DEADLINE_S)).end()
+
+        handshakes_go_on.set()
+        await relay()
+        await until(lambda: bool(alice._relays._idle.get(BOB)))
+        handshakes_go_on.clear()
+
+        await asyncio.gather(*(relay() for _ in range(2 * DIALS_PER_PEER_MAX)))
+
+        assert len(alice._relays.connections) == 1 + dials
+
+
 async def test_a_dial_that_fails_costs_no_relay_that_came_later(handshakes_go_on: asyncio.Event) -> None:
     async with a_cluster() as cluster:
         alice, bob = await two_agents(cluster, [])

@@ -6,6 +6,8 @@ Rules:
 - A connection whose relay ended cleanly (or was refused) waits for the next one: at most `IDLE_PER_PEER_MAX` per
   peer and `idle_max` in all, for `IDLE_S`. One that turns out to be dead is replaced by a fresh one, once.
 - At most `DIALS_PER_PEER_MAX` connections to a peer are being made: many at once would only slow each other down.
+  It is one while short relays to a near peer keep freeing connections. Relays then wait for the processor, and more
+  handshakes would take it from them.
 - Overload must not feed itself. A relay that is given up costs its connection, and the oldest of a long queue is about
   to be given up. So a connection that is made, or becomes idle, goes to the newest relay that waits (Maurer, "Fail at
   Scale", ACM Queue 2015: LIFO), and a dial goes on when the relay that caused it is gone.
@@ -17,6 +19,7 @@ Rules:
 import asyncio
 import time
 from collections.abc import Callable
+from math import inf
 
 import structlog
 from msgspec import Struct, field
@@ -29,6 +32,7 @@ from swarmlet.transport.dial import dial
 from swarmlet.transport.errors import STOPPING, PeerUnavailable, RemoteError
 from swarmlet.transport.relays.stream import RelayCarrier
 from swarmlet.transport.rpc.requests import Form, decode_refusal, encode_request
+from swarmlet.transport.sockets import least_round_trip_s
 from swarmlet.transport.task_scope import TaskScope
 from swarmlet.transport.unencrypted import StaysEncrypted, TrustedNetworks
 
@@ -39,6 +43,10 @@ RESERVE_PER_PEER, SURPLUS_IDLE_S = 16, 3.0
 behind by them, and so make the next burst."""
 DIALS_PER_PEER_MAX = 8
 """A handshake costs as much as ten short relays. With 32 at once a busy peer does little else while any relay waits."""
+NEAR_S = 0.002
+"""Below this round trip, a handshake spends more time computing than waiting."""
+TURNOVER_S = 0.5
+"""After a relay has freed a connection, the next one is expected for this long."""
 ENCRYPTED_FOR_S = 60.0
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
@@ -64,8 +72,13 @@ class RelayClient(RelayCarrier):
         self.is_fresh = True
         """It has not idled yet."""
         self.idle_since = 0.0
+        self.is_near = False
         self._answer: asyncio.Future[asyncio.Transport] | None = None
         self._factory: ProtocolFactory | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.is_near = least_round_trip_s(transport.get_extra_info("socket")) < NEAR_S
+        super().connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._answer is not None and not self._answer.done():
@@ -164,6 +177,8 @@ class RelayPool:
         self.connections: set[RelayClient] = set()
         self._idle: dict[NodeId, list[RelayClient]] = {}
         self._queues: dict[tuple[NodeId, Address], _Queue] = {}
+        self._freed_at: dict[NodeId, float] = {}
+        """When a relay to a near peer last freed its connection."""
         self._closed = False
         self.counters = RelayCounters()
 
@@ -208,7 +223,8 @@ class RelayPool:
             raise
 
     def _dial_enough(self, queue: _Queue) -> None:
-        while queue.dials < min(len(queue.waiting), DIALS_PER_PEER_MAX):
+        has_turnover = time.monotonic() - self._freed_at.get(queue.target, -inf) < TURNOVER_S
+        while queue.dials < min(len(queue.waiting), 1 if has_turnover else DIALS_PER_PEER_MAX):
             queue.dials += 1
             self._scope.spawn(self._dial_for(queue))
 
@@ -227,7 +243,7 @@ class RelayPool:
 
     async def _dial_fresh(self, target: NodeId, address: Address) -> RelayClient:
         is_encrypted, credentials = self._is_encrypted(address), self._credentials
-        fresh = RelayClient(target, address, self._keep, self._forget, is_encrypted=is_encrypted)
+        fresh = RelayClient(target, address, self._free, self._forget, is_encrypted=is_encrypted)
         self.connections.add(fresh)
         try:
             context = credentials.relay_context if is_encrypted else credentials.unencrypted_relay_context
@@ -265,6 +281,7 @@ class RelayPool:
             if not clients:
                 del self._idle[target]
         self._queues = {place: queue for place, queue in self._queues.items() if queue.waiting or queue.dials}
+        self._freed_at = {peer: at for peer, at in self._freed_at.items() if time.monotonic() - at < TURNOVER_S}
 
     def close(self) -> None:
         """After its scope."""
@@ -284,6 +301,11 @@ class RelayPool:
                 return client
             client.close()
         return None
+
+    def _free(self, client: RelayClient) -> None:
+        if client.is_near:
+            self._freed_at[client.peer] = time.monotonic()
+        self._keep(client)
 
     def _keep(self, client: RelayClient) -> None:
         client.is_fresh = False
