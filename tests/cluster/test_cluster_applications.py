@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 from xmlrpc.client import ServerProxy
 
-import public_images
 import pytest
 from test_cluster_names import on
 
+from lab import public_images
 from lab.cluster import Cluster, ask, eventually, kill_container
 from lab.distribution import CantBeHad
 

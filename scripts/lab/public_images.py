@@ -1,7 +1,7 @@
 """Public images as Compose files name them, with stand-ins from Debian's packages: no registry is asked.
 
 All have the same root directory, and of the public ones the entry points, environment variables and paths that the
-applications of these tests use. They are in a storage directory of Podman, made once, which the hosts of a lab share.
+applications of tests and benchmarks use. They are in a storage directory of Podman, made once, which a lab shares.
 """
 
 import shutil
@@ -13,7 +13,7 @@ from lab import distribution
 from lab.workspace import run
 
 RELEASE = "trixie"
-ENTRY_POINTS = Path(__file__).parent / "applications/images"
+ENTRY_POINTS = Path(__file__).parent / "entry_points"
 PACKAGES = (
     *("busybox", "curl", "etcd-client", "etcd-server", "gunicorn", "haproxy", "mariadb-client-core"),
     *("mariadb-server-core", "nginx", "patroni", "php-cli", "php-mysql", "php-xml", "postgresql-17"),

@@ -1,0 +1,144 @@
+"""Makes a case happen on the lab's hosts. The proof comes from tasks' statuses and logs, never from the diagnosis."""
+
+import json
+import re
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from lab import image, public_images
+from lab.cluster import Cluster, NotYet, cluster, eventually, kill_container, unix_connection
+from lab.workspace import run
+from planted.case import Case, Services, Sign, Step
+from soaking.machines import give_clock, set_clock
+
+PROGRAMS = {"python": ("python3", "-u", "/app/main.py"), "sh": ("sh", "/app/run.sh")}
+FOREIGN_IMAGE = "localhost/reports:2"
+"""Its /reports is a program for another processor."""
+ELF_MACHINE, S390 = slice(18, 20), (22).to_bytes(2, "little")
+TAKES_EFFECT_S = 90.0
+POLL_S = 1.0
+LOG_LINES = 200
+
+
+@contextmanager
+def three_hosts() -> Iterator[Cluster]:
+    with cluster(images=public_images.store()) as made:
+        _load_foreign_image(made)
+        for agent in made.agents:
+            give_clock(agent)
+            agent.start(made.addresses)
+        made.wait_formed(TAKES_EFFECT_S)
+        yield made
+
+
+@contextmanager
+def planted(made: Cluster, case: Case) -> Iterator[None]:
+    """Raises `NotInTime` where the case does not take effect."""
+    services = case.services
+    made.deploy(case.stack, compose_file(case, services, made.workspace.path))
+    try:
+        for step in case.steps:
+            services = updated(services, step)
+            _take(made, case, services, step)
+        for sign in case.proof:
+            _await(made, case, sign)
+        if not case.is_faulty:
+            _await_convergence(made, case)
+        yield
+    finally:
+        for agent in made.agents if case.runs_alone else ():
+            set_clock(agent, 0)
+        made.agents[0].request("DELETE", f"/v1/stacks/{case.stack}", timeout_s=TAKES_EFFECT_S)
+
+
+def compose_file(case: Case, services: Services, hosts: Path) -> str:
+    """`hosts`: the directory that has one for each host."""
+    file: dict[str, Any] = {"services": {}, "configs": {}, **deepcopy(case.top)}
+    for name, written in services.items():
+        service = file["services"][name] = {"image": "python:3", **deepcopy(written)}
+        files = service.pop("files", {})
+        for key in PROGRAMS.keys() & service.keys():
+            service["command"], files[PROGRAMS[key][-1]] = PROGRAMS[key], service.pop(key)
+            service.setdefault("init", True)  # as process 1 they would ignore SIGTERM
+        for number, (path, text) in enumerate(files.items()):
+            file["configs"][f"{name}{number}"] = {"content": text}
+            service.setdefault("configs", []).append({"source": f"{name}{number}", "target": path})
+        if node := service.pop("node", ""):
+            service.setdefault("deploy", {})["placement"] = {"constraints": [f"node.hostname == {node}"]}
+        if service.pop("node_clock", False):
+            mounts = [f"{hosts / node}/clock.so:/opt/lab.so:ro", f"{hosts / node}/clock:/opt/lab:ro"]
+            service.setdefault("volumes", []).extend(mounts)
+            service.setdefault("environment", {}).update(LD_PRELOAD="/opt/lab.so", SOAK_CLOCK="/opt/lab")
+    return json.dumps(file).replace("$", "$$")
+
+
+def updated(services: Services, step: Step) -> Services:
+    changed = {name: keys and services.get(name, {}) | keys for name, keys in step.update.items()}
+    return {name: keys for name, keys in (services | changed).items() if keys}
+
+
+def _take(made: Cluster, case: Case, services: Services, step: Step) -> None:
+    agents = {agent.name: agent for agent in made.agents}
+    if isinstance(step.wait, Sign):
+        _await(made, case, step.wait)
+    elif step.wait:
+        _await_convergence(made, case)
+    if step.update:
+        made.deploy(case.stack, compose_file(case, services, made.workspace.path))
+    if step.kill:
+        task = made.tasks(f"{case.stack}.{step.kill}")[0]
+        kill_container(agents[task["node"]], task["id"])
+    if step.cli:
+        made.agents[0].cli(*(word.replace("STACK", case.stack) for word in step.cli))
+    for node, ahead_s in step.clock.items():
+        set_clock(agents[node], ahead_s)
+
+
+def _await_convergence(made: Cluster, case: Case) -> None:
+    def has_converged() -> bool:
+        stack = made.agents[0].get(f"/v1/stacks/{case.stack}")
+        if stack["state"] != "converged":
+            raise NotYet([(each["name"], each["state"], each["problem"]) for each in stack["services"]])
+        return True
+
+    eventually("the stack converges", has_converged, TAKES_EFFECT_S, POLL_S)
+
+
+def _await(made: Cluster, case: Case, sign: Sign) -> None:
+    def is_seen() -> bool:
+        seen = []
+        for task in made.tasks(f"{case.stack}.{sign.service}", everything=True):
+            fits = sign.fits_status(task, time.time()) and re.search(sign.message, task["message"])
+            log = _log(made, task["id"]) if fits and sign.log else ""
+            if fits and re.search(sign.log, log):
+                return True
+            seen.append((task["phase"], task["restarts"], task["message"], log[-500:]))
+        raise NotYet(seen)
+
+    eventually(repr(sign), is_seen, TAKES_EFFECT_S, POLL_S)
+
+
+def _log(made: Cluster, task: str) -> str:
+    with closing(unix_connection(made.agents[0].socket, TAKES_EFFECT_S)) as connection:
+        connection.request("GET", f"/v1/tasks/{task}/logs?tail={LOG_LINES}")
+        response = connection.getresponse()
+        lines = response.read().splitlines() if response.status == 200 else []  # or it has no container yet
+    return "\n".join(json.loads(line).get("text", "") for line in lines)
+
+
+def _load_foreign_image(made: Cluster) -> None:
+    program, archive, saved = (made.workspace.path / name for name in ("reports", "foreign.tar", "foreign-saved.tar"))
+    content = bytearray(image.BUSYBOX.read_bytes())
+    content[ELF_MACHINE] = S390
+    program.write_bytes(content)
+    program.chmod(0o755)
+    run("tar", "--create", f"--file={archive}", f"--directory={program.parent}", program.name)
+    first, *others = made.hosts
+    run(*first.podman(), "import", "--arch=s390x", str(archive), FOREIGN_IMAGE)
+    run(*first.podman(), "save", f"--output={saved}", FOREIGN_IMAGE)
+    for host in others:
+        run(*host.podman(), "load", f"--input={saved}")
