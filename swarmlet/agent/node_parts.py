@@ -7,6 +7,7 @@ from typing import Any
 
 import structlog
 
+from swarmlet.agent.evidence_parts import EvidenceParts
 from swarmlet.agent.facts import Facts
 from swarmlet.agent.from_config import (
     AddressRanges,
@@ -22,6 +23,7 @@ from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.secrets.delivery import SecretDelivery
 from swarmlet.drivers.waiting import listening
 from swarmlet.errors import SwarmletError
+from swarmlet.model.evidence import TaskEvidence
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import ADDRESSES
@@ -62,6 +64,7 @@ class NodeParts:
         self.node_id, self.data, self.ranges, self.runtime = data.node_id, data, ranges, runtime
         self.network, self.membership, self.consensus = network, membership, consensus
         self._secrets = secrets
+        self.evidence = EvidenceParts(data.path, runtime, network, membership, consensus, secrets, self._on_death)
         self.loop = NodeLoop(
             self.node_id,
             config.name,
@@ -72,6 +75,7 @@ class NodeParts:
             network=self._network_of,
             is_proven=lambda task: is_woken(consensus.replica.state, task),
             provide_files=secrets.provide,
+            stepped=self.evidence.recorder.stepped,
         )
         self.facts = Facts(config, consensus, membership)
         self.image_cache = ImageCacheLoop(runtime, lambda: self.loop.changes, self.facts.take_cache)
@@ -93,6 +97,7 @@ class NodeParts:
     def loops(self, traffic: Traffic) -> list[Coroutine[Any, Any, None]]:
         return [
             self.loop.run(),
+            self.evidence.run(traffic.notes),
             self.exclusive.run(),
             self.usage.run(),
             self.image_cache.run(),
@@ -115,8 +120,13 @@ class NodeParts:
         return Address(status.address, target_port) if status.address and status.ready else None
 
     def _publish(self, task: TaskId, status: TaskStatus | None) -> None:
-        self.membership.publish_task(task, status)
+        self.membership.publish_task(task, self.evidence.recorder.with_last_death(task, status))
         self._secrets.observe(task, status)
+
+    def _on_death(self, evidence: TaskEvidence) -> None:
+        has_failed = any(each.is_failure for each in evidence.deaths)
+        if has_failed and (status := self.loop.statuses().get(evidence.task)) is not None:
+            self._publish(evidence.task, status)
 
     async def _feed_loop(self, traffic: Traffic) -> None:
         """This node's assignments, once it is certain that they are not an old copy: before that nothing is stopped."""

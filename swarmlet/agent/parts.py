@@ -209,6 +209,7 @@ class Agent:
             rotation=self.rotation,
             authority=self.identity.authority,
             logs=self.node.calls.logs,
+            evidence=self.node.evidence.ask,
             retry=self.node.calls.retry,
             traffic=self.proxy.calls.show,
             imports=self.imports,

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from enum import Flag, auto
 
 from swarmlet.agent import peer_calls
+from swarmlet.agent.evidence_parts import EVIDENCE
 from swarmlet.api.access.forwarding import API_REQUEST
 from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
 from swarmlet.drivers.audit import gathering
@@ -57,6 +58,7 @@ RIGHTS = {
     HTTPS_KEYS: PeerKind.MEMBER,  # where it may serve the ingress
     consensus.SUBMIT: PeerKind.VOTER,
     death_quorum.GONE: PeerKind.VOTER,
+    EVIDENCE: PeerKind.VOTER,
     peer_calls.LOGS: PeerKind.VOTER,
     peer_calls.RETRY: PeerKind.VOTER,
     gathering.FIND: PeerKind.VOTER,

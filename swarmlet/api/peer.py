@@ -21,6 +21,7 @@ from swarmlet.drivers.identity.authority_keeper import AuthorityKeeper
 from swarmlet.drivers.keyring import KeyRotation
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.raft.log_positions import LogPositionCalls
+from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, ObservedState, ServiceProblem, TaskStatus
@@ -107,6 +108,8 @@ class Peer(Struct, frozen=True):
     rotation: KeyRotation
     authority: AuthorityKeeper
     logs: Logs
+    evidence: Callable[[NodeId, EvidenceQuery], Awaitable[NodeEvidence]]
+    """What a node knows about its tasks and their deaths. Raises the node's refusal."""
     retry: Callable[[Task], Awaitable[None]]
     """Has the task's node try now what waits for another attempt. Raises the node's refusal."""
     traffic: Callable[[NodeId], Awaitable[list[ShownPort]]]

@@ -78,6 +78,17 @@ class Endpoint(Frozen):
     port: int
 
 
+class LastDeath(Frozen):
+    """A task's last failure in short. Its node has the whole record (`model.evidence`)."""
+
+    at: float
+    by: str
+    """A value of `evidence.EndedBy`, or one of a newer release."""
+    exit_code: int | None = None
+    ran_s: float = 0.0
+    memory_peak_bytes: int | None = None
+
+
 class TaskStatus(Frozen):
     task: TaskId
     service: ServiceId
@@ -100,6 +111,7 @@ class TaskStatus(Frozen):
     """It has failed so often that it is tried again only seldom; `message` says why."""
     exit_code: int | None = None
     """Of the last time it ended; None while it never did."""
+    last_death: LastDeath | None = None
     image_id: str = ""
     """Which image its name stood for; empty where that is not known."""
     image_digest: str = ""

@@ -25,7 +25,8 @@ from swarmlet.node.devices import Devices, Offered
 from swarmlet.node.engine_watch import EngineWatch
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.shared_answers import Images, Inventory, SharedListing
-from swarmlet.node.tasks.events import Found, Leased, RetryAsked
+from swarmlet.node.tasks.events import Event, Found, Leased, RetryAsked
+from swarmlet.node.tasks.knowledge import TaskKnowledge
 from swarmlet.node.tasks.runner import RunnerContext, TaskRunner
 from swarmlet.runtime.interface import (
     ENGINES_CHOICE,
@@ -80,8 +81,9 @@ class NodeLoop:
         network: Callable[[ServiceId], ContainerNetwork] = lambda _service: ENGINES_CHOICE,
         is_proven: Callable[[Task], bool] = lambda _task: False,
         provide_files: Callable[[Task], Awaitable[str]] = _no_files,
+        stepped: Callable[[TaskKnowledge, Event], None] = lambda _known, _event: None,
     ) -> None:
-        """`network`, `is_proven`, `provide_files`: as in `RunnerContext`."""
+        """`network`, `is_proven`, `provide_files`, `stepped`: as in `RunnerContext`."""
         self._node_id, self._runtime, self._settings = node_id, runtime, settings
         self._publish_out, self._clock, self._wall = publish, clock, wall
         self._desired: dict[TaskId, Task] | None = None
@@ -109,6 +111,7 @@ class NodeLoop:
             predecessors=lambda task: predecessors(task, (self._desired or {}).values()),
             is_proven=is_proven,
             provide_files=provide_files,
+            stepped=stepped,
             unreadable=lambda task: self._unreadable.get(task, ""),
         )
         self._engine = EngineWatch(runtime, lambda: bool(self._statuses), self._listing_wanted.set, wall)

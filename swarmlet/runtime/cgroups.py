@@ -8,6 +8,7 @@ Rules:
 Sources: kernel documentation admin-guide/cgroup-v1/{cpuacct,memory}.rst, admin-guide/cgroup-v2.rst; proc(5).
 """
 
+from collections.abc import Mapping
 from pathlib import Path
 
 from msgspec import Struct
@@ -17,7 +18,7 @@ from swarmlet.runtime.interface import Used
 PROC = Path("/proc")
 OUT_OF_MEMORY = "ran out of memory"
 _NO_LIMIT = 2**60
-_V2 = ""
+UNIFIED = ""
 """The unified hierarchy's name in /proc/PID/cgroup."""
 
 
@@ -40,7 +41,7 @@ _MEMORY = {
         "memory.limit_in_bytes",
         "memory.max_usage_in_bytes",
     ),
-    _V2: _Names("memory.current", "inactive_file", "memory.events", "memory.max", "memory.peak"),
+    UNIFIED: _Names("memory.current", "inactive_file", "memory.events", "memory.max", "memory.peak"),
 }
 """By controller, the first that a container is in."""
 
@@ -55,24 +56,18 @@ class MemoryGroup(Struct, frozen=True):
         used = int((self.folder / self.names.used).read_text())
         return max(0, used - _entry(self.folder / "memory.stat", self.names.inactive))
 
-    def shortage(self) -> str:
-        """Words for it where the kernel has ended processes of the container for lack of memory; else nothing."""
-        try:
-            if not _entry(self.folder / self.names.events, "oom_kill"):
-                return ""
-        except (OSError, ValueError):
-            return ""
-        figures = {"limit": self._bytes(self.names.limit), "peak": self._bytes(self.names.peak)}
-        known = ", ".join(f"{name} {size / 2**20:.0f} MiB" for name, size in figures.items() if size is not None)
-        return f"{OUT_OF_MEMORY} ({known})" if known else OUT_OF_MEMORY
 
-    def _bytes(self, file: str) -> int | None:
-        """None for no limit (`max`, or more than any machine has) and where the kernel does not tell."""
-        try:
-            size = int((self.folder / file).read_text())
-        except (OSError, ValueError):
-            return None
-        return size if size < _NO_LIMIT else None
+def number_in(file: Path) -> int | None:
+    """None for no limit (`max`, or more than any machine has) and where the kernel does not tell."""
+    try:
+        number = int(file.read_text())
+    except (OSError, ValueError):
+        return None
+    return number if number < _NO_LIMIT else None
+
+
+def memory_in(folders: Mapping[str, Path]) -> MemoryGroup | None:
+    return next((MemoryGroup(folders[each], names) for each, names in _MEMORY.items() if each in folders), None)
 
 
 class Cgroups:
@@ -84,22 +79,18 @@ class Cgroups:
 
     def used(self, pid: int, name: str) -> Used | None:
         """Of the group of a process whose path names `name` (a container's id); None where it can't be read."""
-        folders, memory = self._folders(pid, name), self.memory_of(pid, name)
+        folders = self.folders(pid, name)
+        memory = memory_in(folders)
         try:
             if "cpuacct" in folders:
                 cpu_s = int((folders["cpuacct"] / "cpuacct.usage").read_text()) / 1e9
             else:
-                cpu_s = _entry(folders[_V2] / "cpu.stat", "usage_usec") / 1e6
+                cpu_s = _entry(folders[UNIFIED] / "cpu.stat", "usage_usec") / 1e6
             return None if memory is None else Used(cpu_s, memory.used_bytes())
         except (OSError, ValueError, KeyError):
             return None
 
-    def memory_of(self, pid: int, name: str) -> MemoryGroup | None:
-        """As `used`."""
-        folders = self._folders(pid, name)
-        return next((MemoryGroup(folders[each], names) for each, names in _MEMORY.items() if each in folders), None)
-
-    def _folders(self, pid: int, name: str) -> dict[str, Path]:
+    def folders(self, pid: int, name: str) -> dict[str, Path]:
         """Of that group, by controller; none where the process is gone, or in no such group."""
         folders: dict[str, Path] = {}
         try:
@@ -118,7 +109,7 @@ class Cgroups:
 
 
 def _mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
-    """By controller, the first mount of its hierarchy, and which group is visible there. `_V2` for the unified one."""
+    """By controller, the first mount of its hierarchy, and which group is visible there."""
     mounts: dict[str, tuple[Path, str]] = {}
     for line in mountinfo.splitlines():
         before, separator, after = line.partition(" - ")
@@ -127,7 +118,7 @@ def _mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
             continue
         mount = Path(fields[4]), fields[3]
         if kinds[0] == "cgroup2":
-            mounts.setdefault(_V2, mount)
+            mounts.setdefault(UNIFIED, mount)
         elif kinds[0] == "cgroup":
             for option in kinds[2].split(","):
                 mounts.setdefault(option, mount)

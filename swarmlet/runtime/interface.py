@@ -19,6 +19,7 @@ import structlog
 from msgspec import Struct, field
 
 from swarmlet.errors import SwarmletError
+from swarmlet.model.evidence import TaskGauges
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
@@ -41,6 +42,9 @@ LOOPBACK = "127.0.0.1"
 
 LOG_BYTES_MAX = 10 * 1024 * 1024
 """What a container's logs may take on disk before the oldest part is dropped."""
+
+LOG_LINE_CHARS_MAX = 64 * 1024
+"""A longer line is told in pieces."""
 
 EXEC_OUTPUT_BYTES_MAX = 64 * 1024
 """What `execute` keeps of a command's output (its beginning): probes and people need no more."""
@@ -144,7 +148,8 @@ Stream = Literal["stdout", "stderr"]
 class LogLine(Struct, frozen=True):
     at: float
     """Wall time at which the line was written."""
-    stream: Stream
+    stream: Stream | Literal["gap"]
+    """`gap`: lines are missing before that time, and the text says why."""
     text: str
     """Without its line end."""
 
@@ -168,6 +173,21 @@ class Used(Struct, frozen=True):
     cpu_s: float
     """Processor time since it was started; it may fall where a process left without its parent taking note."""
     memory_bytes: int
+
+
+class RunVitals(Struct, frozen=True):
+    """Of a container's present run, or of its last one until it is started again."""
+
+    started_at: float | None = None
+    finished_at: float | None = None
+    command: tuple[str, ...] = ()
+    environment: tuple[str, ...] = ()
+    """`NAME=value`, in clear: only for taking the values out of what is quoted."""
+    gauges: TaskGauges = field(default_factory=TaskGauges)
+    paths: Mapping[str, str] = field(default_factory=dict)
+    """By `/` and the targets of its mounts: a path of the host on the same disk."""
+    pid: int = 0
+    """Of its first process, while that runs in namespaces of its own and this host sees it."""
 
 
 LACKS = ("broken pipe", "too many open files", "cannot allocate memory", "no space left on device")
@@ -285,6 +305,9 @@ class Runtime(Protocol):
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         """Whether it is this container that has a port of its host; True where that can't be known."""
+
+    async def vitals(self, container_id: ContainerId) -> RunVitals:
+        """Without asking the engine, so that it delays no restart. Empty for a container that is not known."""
 
     async def usage(self) -> Mapping[TaskId, Used]:
         """Of each running container, cheaply; one whose figures can't be read is left out."""

@@ -157,11 +157,13 @@ class ProxyListener(TcpPort):
         account: Account,
         counters: ProxyCounters,
         poller: Poller | None = None,
+        *,
+        port: int = 0,
     ) -> None:
         """Without a `poller` no client is joined at once: it is of no use where the tasks are elsewhere."""
         super().__init__(account, counters)
         self._tasks, self._scope, self._poller = tasks, scope, poller
-        self._endpoints = Endpoints(route, first_turn, tasks)
+        self._endpoints = Endpoints(route, first_turn, tasks, port)
         self._clients: dict[Pipe, Grant] = {}
         self._upstreams: dict[Pipe, tuple[EndpointLoad, Grant]] = {}
         self._socket_pipes: dict[SocketPipe, tuple[EndpointLoad, Grant]] = {}
@@ -189,6 +191,7 @@ class ProxyListener(TcpPort):
 
     def take(self, accepted: socket.socket) -> None:
         if 0 < self.route.choice.connections_max <= self.active:
+            self._endpoints.note_refusal(_name_of(accepted), "over_limit")
             self._counters.over_limit += 1
             refuse(accepted)
             return

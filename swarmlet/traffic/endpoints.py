@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 
 from swarmlet.traffic.balancer import Balancer, EndpointLoad
+from swarmlet.traffic.call_notes import Reason
 from swarmlet.traffic.table import Route
 from swarmlet.traffic.to_tasks import ToTasks
 from swarmlet.transport.sockets import lacks_resources
@@ -34,8 +35,9 @@ Attempt = Callable[[EndpointLoad, float], Awaitable[Exception | None]]
 
 
 class Endpoints:
-    def __init__(self, route: Route, first_turn: int, tasks: ToTasks) -> None:
-        self._tasks = tasks
+    def __init__(self, route: Route, first_turn: int, tasks: ToTasks, port: int = 0) -> None:
+        """`port`: that clients have called, where refusals are to be noted."""
+        self._tasks, self._port = tasks, port
         self._loop = asyncio.get_running_loop()  # asking for it each time costs a system call
         self.balancer = Balancer(first_turn)
         self._changed = asyncio.Event()
@@ -61,6 +63,7 @@ class Endpoints:
         met_at = self._loop.time() + READY_WITHIN_S
         until = self._loop.time() + (WAKE_TIMEOUT_S if self.route.sleeps else CONNECT_TIMEOUT_S)
         tried = set(passed_over)
+        noted: Reason | None = None
         while is_wanted():
             now = self._loop.time()
             if now >= until:
@@ -70,6 +73,9 @@ class Endpoints:
             if self.route.sleeps:
                 self._tasks.on_use(self.route.service)
             if chosen is None:
+                if noted is None and not self.route.sleeps:
+                    noted = "unreachable" if tried else "no_tasks"
+                    self.note_refusal(client, noted)
                 if not self.route.unheard and self.balancer.is_nobodys(now, time.time()):
                     return False
                 await self._wait_for_change()
@@ -80,12 +86,19 @@ class Endpoints:
             error = await attempt(chosen, min(until - now, limit_s))
             if error is None:
                 self.balancer.succeeded(chosen, time.perf_counter() - begun)
+                if noted is not None:
+                    self.note_refusal(client, noted, -1)
                 return True
             tried.add(chosen)
             if not lacks_resources(error):
                 is_refused = isinstance(error, ConnectionRefusedError)
                 self.balancer.penalize(chosen, self._loop.time(), is_refused=is_refused)
         return True  # it has gone itself
+
+    def note_refusal(self, client: str, reason: Reason, change: int = 1) -> None:
+        """Of this node's tasks only: strangers at a published port must not displace their notes."""
+        if self._port and self._tasks.caller_at(client):
+            self._tasks.on_refused(client, self.route.service, self._port, reason, change)
 
     async def _wait_for_change(self) -> None:
         try:

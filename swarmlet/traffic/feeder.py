@@ -33,6 +33,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.subnets import own_subnet
 from swarmlet.security.peer_gate import PeerGate
 from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.traffic.call_notes import CallNoteRequests
 from swarmlet.traffic.egress.declared import EgressBuilder
 from swarmlet.traffic.egress.policy import EGRESS_SINCE
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
@@ -140,6 +141,7 @@ class Traffic:
         """Told each second of a service that is used and sleeps otherwise."""
         self.on_rules_mended: Callable[[], None] = lambda: None
         self.on_counted: Callable[[CountsByTask], None] = lambda _counts: None
+        self.notes = CallNoteRequests(lambda: self._process)
         self._asked: list[asyncio.Future[tuple[tuple[Any, ...], ...]]] = []
 
     async def run(
@@ -450,6 +452,8 @@ class Traffic:
                 self.on_counted(*what)
             case ControlKind.SHOWN:
                 self._on_shown(what[0])
+            case ControlKind.NOTED:
+                self.notes.answered(*what)
             case ControlKind.LOG:
                 self._on_log(*what)
 

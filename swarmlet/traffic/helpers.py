@@ -175,6 +175,8 @@ class Helpers:
                 self._plane.tell_use(*what)  # type: ignore[arg-type]
             case ControlKind.COUNTED:
                 self._plane.tell_counted(*what)  # type: ignore[arg-type]
+            case ControlKind.CALL_REFUSED:
+                self._plane.notes.refused(*what)  # type: ignore[arg-type]
             case ControlKind.LOG:
                 log_told(*what)  # type: ignore[arg-type]
 
@@ -190,6 +192,7 @@ async def help_out(directory: Path, start: Start) -> None:
     plane.proxy.listens = False
     plane.tell_use = lambda service: write(first, ControlKind.USED, service)
     plane.tell_counted = lambda counts: write(first, ControlKind.COUNTED, counts)
+    plane.proxy.tasks.on_refused = lambda *refusal: write(first, ControlKind.CALL_REFUSED, *refusal)
     await plane.open(start)
     loop, life = asyncio.get_running_loop(), Life(0.0, time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, first.close)

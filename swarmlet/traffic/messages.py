@@ -22,7 +22,7 @@ import structlog
 
 from swarmlet.model.ids import Address, NodeId
 
-FORMAT = 5
+FORMAT = 6
 """Of what an agent tells; another number for each change of it."""
 ALIVE_EVERY_S = 5.0
 SOCKET_NAME = "traffic.sock"
@@ -69,6 +69,8 @@ class ControlKind(StrEnum):
     """the nodes to which there may be links (`links.choice.LinkRoster`), and whether the agent is certain of them"""
     SHOW = "show"
     """what it carries (`SHOWN`), for people"""
+    NOTES = "notes"
+    """a number, a task's address and a wall time: what the task has asked and was refused since (`NOTED`)"""
     SUCCEED = "succeed"
     """start another process with this command and environment for that setup; it gets all that listens here"""
 
@@ -90,6 +92,10 @@ class ControlKind(StrEnum):
     """a service that sleeps otherwise"""
     SHOWN = "shown"
     """ports and endpoints, as `proxy.ShownPort` has them: answers `SHOW`"""
+    NOTED = "noted"
+    """that number, and `call_notes.Notes`: answers `NOTES`"""
+    CALL_REFUSED = "call_refused"
+    """from a helper to the first process (`call_notes.CallNotes.refused`)"""
     LINKS = "links"
     """to other nodes, by their ids (`links.choice.LinkReport`): when any of them changed"""
     LOG = "log"

@@ -16,6 +16,7 @@ from swarmlet.counting import counters_of
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.security.peer_gate import PeerGate
 from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.traffic.call_notes import CallNotes
 from swarmlet.traffic.ingress.canary_counter import CountsByTask
 from swarmlet.traffic.ingress.measures import Measured
 from swarmlet.traffic.messages import ControlKind, Setup, Start
@@ -82,6 +83,8 @@ class DataPlane:
         self._network.on_relay(self._relays)
         virtual = start.setup.virtual if start.helps is None else ""
         self._names = self._host_names(virtual) if virtual else None
+        self.notes = self._names.notes if self._names is not None else CallNotes()
+        self.proxy.tasks.on_refused = self.notes.refused
         self._may_find_rules = self._names is None and start.helps is None
         if self._names is not None:
             self.proxy.client_at = self._names.client_at

@@ -177,6 +177,8 @@ class TrafficProcess:
             self._succeed(*what)
         elif kind == ControlKind.SHOW:
             self._helpers.show(lambda ports: write(agent, ControlKind.SHOWN, ports))
+        elif kind == ControlKind.NOTES:
+            write(agent, ControlKind.NOTED, what[0], self._plane.notes.of(*what[1:]))
         elif kind == ControlKind.ROSTER:
             if self._links is not None:
                 self._links.learn(*what)

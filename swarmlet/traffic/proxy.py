@@ -387,7 +387,14 @@ class Proxy:
         if route == OWN_ROUTE:
             return self._own_ports[published]()
         return ProxyListener(
-            route, self.first_turn, self.tasks, self._scope, self._account, self.counters, self._poller
+            route,
+            self.first_turn,
+            self.tasks,
+            self._scope,
+            self._account,
+            self.counters,
+            self._poller,
+            port=published.port,
         )
 
     def _address(self, published: PublishedAddress) -> Address:

@@ -5,6 +5,7 @@ import errno
 from collections.abc import Callable
 
 from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.traffic.call_notes import Reason
 from swarmlet.traffic.relay import BAD_HEADER, NOBODY_LISTENS, OpenRelay, RelayHeader, encode_header
 from swarmlet.traffic.table import TCP, UDP, RoutedEndpoint
 from swarmlet.traffic.tasks_here import TasksHere
@@ -19,6 +20,8 @@ class ToTasks:
         self.here = TasksHere()
         self.on_use: Callable[[ServiceId], None] = lambda _service: None
         """Told of each use of a service that sleeps otherwise."""
+        self.on_refused: Callable[[str, str, int, Reason, int], None] = lambda *_refusal: None
+        """As `CallNotes.refused`."""
         self.tells_clients = False
         """Whether all nodes understand whose connection a relay is for."""
         self.tells_callers = False

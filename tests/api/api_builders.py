@@ -1,6 +1,7 @@
 """A real peer for the API's tests: one voter with its log on disk and its port open on loopback, and its whole app."""
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, closing
 from functools import partial
@@ -25,6 +26,7 @@ from swarmlet.drivers.voter_clocks import VoterClocks
 from swarmlet.gossip.core import Gossip
 from swarmlet.gossip.messages import Member
 from swarmlet.gossip.settings import GossipSettings
+from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Task
@@ -46,6 +48,10 @@ RING = KeyRing((ClusterKey(bytes(range(32))),))
 NODE = NodeId("node-1")
 ANY_PORT = Address("127.0.0.1", 0)
 TOKEN = "a-token-that-is-long-enough"
+
+
+async def _no_evidence(_node: NodeId, _query: EvidenceQuery) -> NodeEvidence:
+    return NodeEvidence(at=time.time())
 
 
 async def _no_logs(_task: Task, _tail: int | None, _follow: bool) -> AsyncGenerator[LogLine, None]:
@@ -97,6 +103,7 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
                         consensus, Vault(lambda: keyring.ring), TrustStore(directory), VoterClocks(consensus, network)
                     ),
                     logs=_no_logs,
+                    evidence=_no_evidence,
                     retry=_no_retry,
                     traffic=_no_traffic,
                     vault=Vault(lambda: keyring.ring),

@@ -26,6 +26,7 @@ ALLOWED = (
     (r"GET (/healthz|login|access/roots)", "nobody", "any"),
     (r"GET (status|whoami|openapi.json|events|stacks|services|tasks|jobs|networks|ingress)", "viewer", "any"),
     (r"GET (certificate-authority|secrets|configs|sealing-keys|policies)", "viewer", "any"),
+    (r"GET deaths", "viewer", "any"),
     (r"GET policy-findings", "deployer", "any"),
     (r"GET stacks/.*/export/.*", "deployer", "own"),
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),

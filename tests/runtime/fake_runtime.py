@@ -34,6 +34,7 @@ from swarmlet.runtime.interface import (
     LogLine,
     NoSuchContainer,
     RuntimeUnavailable,
+    RunVitals,
     Stream,
     Used,
     identity_labels,
@@ -283,6 +284,14 @@ class FakeRuntime:
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         return port not in self.foreign_ports
+
+    async def vitals(self, container_id: ContainerId) -> RunVitals:
+        found = self.containers.get(container_id)
+        if found is None:
+            return RunVitals()
+        return RunVitals(
+            found.seen.started_at, environment=tuple(map("=".join, found.spec.template.environment.items()))
+        )
 
     async def usage(self) -> dict[TaskId, Used]:
         self._called("usage", "")

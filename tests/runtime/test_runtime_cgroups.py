@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.runtime.cgroups import Cgroups
+from swarmlet.runtime.gauges import container_gauges, final_gauges, shortage
 from swarmlet.runtime.interface import Used
 from swarmlet.runtime.podman.answers import Inspection, read
 from swarmlet.runtime.podman.ledger import observation_of
@@ -38,9 +39,7 @@ class Machine:
         return self._cgroups(groups).used(42, ID)
 
     def shortage(self, groups: str) -> str:
-        group = self._cgroups(groups).memory_of(42, ID)
-        assert group is not None
-        return group.shortage()
+        return shortage(final_gauges(self._cgroups(groups).folders(42, ID)))
 
     def _cgroups(self, groups: str) -> Cgroups:
         self.write("proc/42/cgroup", groups)
@@ -58,10 +57,10 @@ def test_a_real_hosts_unified_hierarchy_is_understood(machine: Machine) -> None:
         machine.write(path, text.replace(" /sys/fs/cgroup ", f" {machine.folder}/sys/fs/cgroup "))
     cgroups, container = Cgroups(machine.folder / "proc"), (RECORDED["pid"], RECORDED["id"])
 
-    used, memory = cgroups.used(*container), cgroups.memory_of(*container)
+    used, gauges = cgroups.used(*container), container_gauges(cgroups.folders(*container), container[0], machine.folder)
 
     assert used == Used(1.082111, 2_375_680), "the time as `podman stats` said it; no page was inactive"
-    assert memory is not None and memory.shortage() == "ran out of memory (limit 16 MiB, peak 16 MiB)"
+    assert shortage(gauges) == "ran out of memory (limit 16 MiB, peak 16 MiB)"
 
 
 def test_the_engine_of_such_a_host_tells_of_the_lack_of_memory_by_itself() -> None:
@@ -134,3 +133,25 @@ def test_what_the_kernel_ended_for_lack_of_memory_is_told_with_its_figures(machi
 
     machine.write(f"{memory}/memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill 0\n")
     assert machine.shortage(f"8:memory:/libpod-{ID}\n0::/\n") == ""
+
+
+def test_the_unified_hierarchy_gives_all_figures_against_their_limits(machine: Machine) -> None:
+    files = {
+        "memory.events": "low 0\nmax 31\noom_kill 0\n",
+        "memory.max": "max\n",
+        "pids.current": "20\n",
+        "pids.max": "20\n",
+        "pids.events": "max 7\n",
+        "cpu.stat": "usage_usec 9\nnr_periods 10\nnr_throttled 4\n",
+        "container/cgroup.procs": "42\n43\n",
+        "43/limits": "Max open files            2                 4096                 files\n",
+        "43/fd/0": "",
+    }
+    for name, text in files.items():
+        machine.write(name, text)
+
+    gauges = container_gauges({"": machine.folder}, 42, machine.folder)
+
+    assert (gauges.memory_events["max"], gauges.memory_limit_bytes, gauges.memory_peak_bytes) == (31, None, None)
+    assert (gauges.pids, gauges.pids_limit, gauges.forks_refused, gauges.cpu_periods_throttled) == (20, 20, 7, 4)
+    assert (gauges.open_files, gauges.open_files_limit) == (1, 2)

@@ -37,8 +37,8 @@ from swarmlet.runtime.interface import (
     HostLacks,
     ImageUnavailable,
 )
+from swarmlet.runtime.log_files import read_lines
 from swarmlet.runtime.process.folder import ContainerFolder, ProcessName, Run
-from swarmlet.runtime.process.log_files import read_lines
 from swarmlet.runtime.process.supervisor import Log, start_ticks
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
@@ -300,7 +300,7 @@ async def test_logs_of_a_loud_container_are_bounded_and_their_end_is_kept(tmp_pa
     for number in range(1_000):
         log.write(b"o", b"line %d" % number)
 
-    lines = [line.text async for line in read_lines(tmp_path, None, follow=False, running=lambda: False)]
+    lines = [line.text async for line in read_lines(tmp_path / "log", None, follow=False, running=lambda: False)]
 
     assert _bytes_in(tmp_path) <= 4_000
     assert lines[-1] == "line 999"
@@ -313,7 +313,10 @@ async def test_a_follower_goes_on_when_the_log_is_turned_over(tmp_path: Path) ->
     running = True
     got: list[str] = []
 
-    async with asyncio.timeout(DEADLINE_S), aclosing(read_lines(tmp_path, None, True, lambda: running)) as lines:
+    async with (
+        asyncio.timeout(DEADLINE_S),
+        aclosing(read_lines(tmp_path / "log", None, True, lambda: running)) as lines,
+    ):
         async for line in lines:
             got.append(line.text)
             if len(got) < 100:

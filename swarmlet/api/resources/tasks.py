@@ -155,7 +155,7 @@ async def stream_logs(request: web.Request) -> web.StreamResponse:
         line = await anext(lines, None)
         async with streamed(request, {"Content-Type": LOG_LINES_TYPE}) as response:
             while line is not None:
-                if line.at > since:
+                if line.at > since and line.stream != "gap":
                     await response.write(_encode(task.id, node, line))
                 line = await anext(lines, None)
     return response

@@ -35,6 +35,7 @@ def _checks(record: Frozen) -> dict[str, bool]:
                 "endpoints": all(_within((each.port, each.target_port), PORT_MAX) for each in endpoints),
                 "changed_at": _within([record.changed_at], WALL_TIME_MAX),
                 "image_digest": bool(DIGEST.fullmatch(record.image_digest)),
+                "last_death": record.last_death is None or _is_plausible_death(record.last_death),
                 "restarts": _within([record.restarts]),
             }
         case records.NodeFacts(link=link):
@@ -55,6 +56,11 @@ def _checks(record: Frozen) -> dict[str, bool]:
                 "metrics": all(math.isfinite(value) for each in metrics.values() for value in each.values()),
             }
     return {}
+
+
+def _is_plausible_death(death: records.LastDeath) -> bool:
+    is_named = re.fullmatch(r"[a-z_]{1,32}", death.by) is not None
+    return is_named and _within((death.at, death.ran_s), WALL_TIME_MAX) and _within([death.memory_peak_bytes or 0])
 
 
 def _within(values: Iterable[float], highest: float = AMOUNT_MAX) -> bool:

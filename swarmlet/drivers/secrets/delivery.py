@@ -9,6 +9,7 @@ Rules:
 """
 
 import asyncio
+from base64 import b64decode
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
 import structlog
@@ -22,7 +23,7 @@ from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.secrets import SECRET_VALUES, SecretValue
 from swarmlet.model.state import ClusterState
 from swarmlet.runtime.interface import ContainerFailed, HostLacks
-from swarmlet.runtime.secret_files import SecretFiles
+from swarmlet.runtime.secret_files import SecretFiles, path_of
 from swarmlet.security.envelope import Envelope
 
 REST_S, RETRY_S = 0.2, 2.0
@@ -70,6 +71,19 @@ class SecretDelivery:
         self._running.pop(task, None)
         if status is None or status.phase in (Phase.STOPPED, Phase.EXITED):
             self._files.remove(task)
+
+    def contents(self, task: Task) -> list[bytes] | None:
+        """Of its secrets, for whoever has to keep them out of a text. None where they are not on this node."""
+        try:
+            return [
+                path_of(self._files.files_of(task.id), file).read_bytes()
+                if file.value
+                else b64decode(file.content_base64)
+                for file in task.template.files
+                if file.secret
+            ]
+        except OSError:
+            return None
 
     def keep_only(self, tasks: Collection[TaskId]) -> None:
         """Others were deleted while no agent ran."""

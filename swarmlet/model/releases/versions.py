@@ -112,6 +112,7 @@ ADDED: Mapping[str, Added] = {
     "TaskTemplate.ingress_ports": Added(6, "an ingress"),
     "TaskTemplate.proxy_protocol": Added(5, "the PROXY protocol"),
     "TaskTemplate.signed_by": Added(8, "a signed image"),
+    "TaskStatus.last_death": Added(9, "records of deaths", instead=Instead.DEFAULT),
     "TaskStatus.early": Added(6, "tasks that are healthy early", instead=Instead.DEFAULT),
     "TaskStatus.out_of_sight": Added(5, "tasks out of their node's sight", instead=Instead.DEFAULT),
     "TaskStatus.address": Added(4, "addresses of tasks", instead=Instead.DEFAULT),

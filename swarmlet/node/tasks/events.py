@@ -65,6 +65,8 @@ class ProbeAnswered(Struct, frozen=True):
     message: str
     readiness: bool = False
     """It was the readiness probe."""
+    output: str = ""
+    """What the task said, word for word. Unlike `message` it is never gossiped."""
 
 
 class Leased(Struct, frozen=True):

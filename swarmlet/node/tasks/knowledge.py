@@ -13,6 +13,9 @@ Rules:
 
 from enum import StrEnum
 
+from msgspec import Struct
+
+from swarmlet.model.evidence import EndedBy
 from swarmlet.model.exclusive import STOP_AHEAD_S
 from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Desired, Task
@@ -45,6 +48,20 @@ class TaskGoal(StrEnum):
     """There is no task object (any more)."""
 
 
+class RunEnd(Struct, frozen=True):
+    """Of a run, or of an attempt at one."""
+
+    at: float
+    why: str
+    by: EndedBy | None
+    """None where the agent had no part in it."""
+    exit_code: int | None = None
+
+    @property
+    def has_run(self) -> bool:
+        return self.by is not EndedBy.NOT_STARTED
+
+
 class TaskKnowledge:
     def __init__(self, task_id: TaskId, settings: NodeSettings, absent: bool) -> None:
         self.task_id = task_id
@@ -58,6 +75,7 @@ class TaskKnowledge:
         self.endpoints: tuple[Endpoint, ...] = ()
         self.address = ""
         self.exit_code: int | None = None
+        self.last_end: RunEnd | None = None
         self.image_digest = ""
         """Of the image as it was fetched for this task."""
         self.image_id = ""
@@ -230,6 +248,9 @@ class TaskKnowledge:
         self._settled_at = now
         self.failure_reason = event.message
         hinted, self._hinted = self._hinted, False
+        is_start = isinstance(operation, events.EnsureImage | events.CreateContainer | events.StartContainer)
+        if is_start and issubclass(event.kind, ImageUnavailable | HostLacks | ContainerFailed):
+            self.last_end = RunEnd(now, event.message, EndedBy.NOT_STARTED)
         if issubclass(event.kind, ImageUnavailable):
             self.image_here = False
             self._image_failures += 1
@@ -356,14 +377,23 @@ class TaskKnowledge:
         if exit_code == LAPSED and (self._had_lapsed or self.lease_until <= now + STOP_AHEAD_S):
             self.lapsing = self.task is not None and self.task.template.exclusive
         why = self.health.message if self.unwell and self.health is not None else end_in_words(exit_code, reason)
+        self.last_end = RunEnd(now, why, self._stopped_for(), exit_code)
         cant_be_run = exit_code in CANT_BE_RUN
         self._count_end(failed=self.unwell or exit_code != 0, why=why, now=now, unrunnable=cant_be_run)
+
+    def _stopped_for(self) -> EndedBy | None:
+        if self.lapsing:
+            return EndedBy.LEASE
+        if self.unwell:
+            return EndedBy.HEALTH_CHECK
+        return None if self.wants_to_run else EndedBy.STOP
 
     def _vanished(self, now: float) -> None:
         had_run = self.state is ContainerState.RUNNING or self.start_uncertain
         self._forget_container()
         if had_run:
-            self._count_end(failed=True, why="its container is gone", now=now)
+            self.last_end = RunEnd(now, "its container is gone", self._stopped_for())
+            self._count_end(failed=True, why=self.last_end.why, now=now)
 
     def _forget_container(self) -> None:
         self.state = None

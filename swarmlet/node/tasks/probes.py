@@ -1,6 +1,6 @@
 """Carries out one health probe: a command in the container, an HTTP request, or a TCP connect. Never raises.
 
-HTTP is spoken by hand: one request, of which only the status line is read. A client library would bring redirects,
+HTTP is spoken by hand: one request, of which only the status line counts. A client library would bring redirects,
 pools and cookies, none of which a probe may have. Healthy is any status from 200 to 399.
 
 What this agent or its engine lacks is no verdict on the task: a node that is out of descriptors, or stood still while
@@ -10,6 +10,7 @@ an answer was waiting, would otherwise restart all that runs well on it.
 import asyncio
 import errno
 import time
+from contextlib import suppress
 
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, TcpProbe
@@ -25,6 +26,10 @@ STATUS_LINE_BYTES_MAX = 4096
 OUTPUT_CHARS_MAX = 200
 """Of a failing command's output: the last line usually says it."""
 
+QUOTED_CHARS_MAX = 2048
+BODY_WITHIN_S = 0.05
+"""For the body of an answer that has failed, which is only quoted."""
+
 SHELLS_WORDS = {126: "a program that it needs can't be run", 127: "a program that it needs is missing"}
 """What these exit statuses mean, by convention."""
 
@@ -34,12 +39,13 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
     due_at, late_s = time.monotonic() + request.timeout_s, list[float]()
     # By how much a timer of the event loop that is due with the probe fires too late.
     timer = asyncio.get_running_loop().call_later(request.timeout_s, lambda: late_s.append(time.monotonic() - due_at))
+    said: list[str] = []
     try:
         match request.probe:
             case CommandProbe():
-                verdict, message = await _probe_command(request, request.probe, runtime, margin_s)
+                verdict, message = await _probe_command(request, request.probe, runtime, margin_s, said)
             case HttpProbe() | TcpProbe():
-                verdict, message = await _probe_endpoint(request, request.probe)
+                verdict, message = await _probe_endpoint(request, request.probe, said)
                 if verdict is ProbeVerdict.PASSED and not await _answered_itself(request, runtime):
                     verdict, message = (
                         ProbeVerdict.FAILED,
@@ -49,11 +55,11 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
         timer.cancel()
     if verdict is ProbeVerdict.FAILED and late_s and late_s[0] > LATE_S:
         verdict, message = ProbeVerdict.INCONCLUSIVE, f"this node's agent stood still for {late_s[0]:.1f} s"
-    return ProbeAnswered(request.run, verdict, message, request.readiness)
+    return ProbeAnswered(request.run, verdict, message, request.readiness, "\n".join(said).strip())
 
 
 async def _probe_command(
-    request: RunProbe, probe: CommandProbe, runtime: Runtime, margin_s: float
+    request: RunProbe, probe: CommandProbe, runtime: Runtime, margin_s: float, said: list[str]
 ) -> tuple[ProbeVerdict, str]:
     try:
         async with asyncio.timeout(request.timeout_s + margin_s):
@@ -62,20 +68,21 @@ async def _probe_command(
         return ProbeVerdict.FAILED, str(refused)
     except (ContainerRuntimeError, TimeoutError) as unavailable:
         return ProbeVerdict.INCONCLUSIVE, str(unavailable)
+    said.append(result.output[:QUOTED_CHARS_MAX])
     if result.exit_code == 0:
         return ProbeVerdict.PASSED, ""
-    said = result.output.strip().rpartition("\n")[2][:OUTPUT_CHARS_MAX]
+    last = result.output.strip().rpartition("\n")[2][:OUTPUT_CHARS_MAX]
     what = SHELLS_WORDS.get(result.exit_code) or f"{probe.argv[0]} exited with status {result.exit_code}"
-    return ProbeVerdict.FAILED, what + (f": {said}" if said else "")
+    return ProbeVerdict.FAILED, what + (f": {last}" if last else "")
 
 
-async def _probe_endpoint(request: RunProbe, probe: HttpProbe | TcpProbe) -> tuple[ProbeVerdict, str]:
+async def _probe_endpoint(request: RunProbe, probe: HttpProbe | TcpProbe, said: list[str]) -> tuple[ProbeVerdict, str]:
     if request.endpoint is None:
         return ProbeVerdict.FAILED, f"port {probe.port} has no address yet"
     try:
         async with asyncio.timeout(request.timeout_s):
             if isinstance(probe, HttpProbe):
-                return await _get(request.endpoint, probe.path, OWN if request.greets else b"")
+                return await _get(request.endpoint, probe.path, OWN if request.greets else b"", said)
             return await _connect(request.endpoint)
     except TimeoutError:
         return ProbeVerdict.FAILED, f"no answer on port {probe.port} within {request.timeout_s:g} s"
@@ -99,12 +106,15 @@ async def _connect(endpoint: Endpoint) -> tuple[ProbeVerdict, str]:
     return ProbeVerdict.PASSED, ""
 
 
-async def _get(endpoint: Endpoint, path: str, greeting: bytes) -> tuple[ProbeVerdict, str]:
+async def _get(endpoint: Endpoint, path: str, greeting: bytes, said: list[str]) -> tuple[ProbeVerdict, str]:
     reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, limit=STATUS_LINE_BYTES_MAX)
     try:
         head = f"GET {path} HTTP/1.1\r\nHost: {Address(endpoint.host, endpoint.port)}\r\n"
         writer.write(greeting + f"{head}User-Agent: swarmlet-probe\r\nConnection: close\r\n\r\n".encode())
         status_line = await reader.readuntil(b"\n")
+        said.append(status_line.decode("latin-1").strip())
+        if status_line.partition(b" ")[2].startswith((b"4", b"5")):
+            said.append(await _body(reader))
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
         return ProbeVerdict.FAILED, f"no HTTP answer from port {endpoint.target_port}"
     finally:
@@ -116,3 +126,13 @@ async def _get(endpoint: Endpoint, path: str, greeting: bytes) -> tuple[ProbeVer
     if 200 <= int(status) < 400:
         return ProbeVerdict.PASSED, ""
     return ProbeVerdict.FAILED, f"GET {path} answered {rest[:OUTPUT_CHARS_MAX]}"
+
+
+async def _body(reader: asyncio.StreamReader) -> str:
+    """As much of its beginning as comes at once. Headers are left out: they may hold cookies."""
+    rest = b"\r\n"
+    with suppress(OSError):
+        async with asyncio.timeout(BODY_WITHIN_S):
+            while len(rest) < 2 * QUOTED_CHARS_MAX and (more := await reader.read(QUOTED_CHARS_MAX)):
+                rest += more
+    return rest.replace(b"\r", b"").partition(b"\n\n")[2][:QUOTED_CHARS_MAX].decode(errors="replace")

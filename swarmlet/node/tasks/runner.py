@@ -75,6 +75,8 @@ class RunnerContext(Struct, frozen=True):
     """What of a task is not understood, since a newer agent wrote it; empty where all is."""
     provide_files: Callable[[Task], Awaitable[str]]
     """Sees to it that a task's sealed secrets and configs are there, and says where."""
+    stepped: Callable[[TaskKnowledge, events.Event], None]
+    """Hears of each event that a machine has taken, before its effects are carried out."""
 
 
 class TaskRunner:
@@ -121,7 +123,9 @@ class TaskRunner:
         assert not self._stepping, "fed from inside an effect"
         self._stepping = True
         try:
-            for effect in self._machine.step(event, self._around.clock()):
+            effects = self._machine.step(event, self._around.clock())
+            self._around.stepped(self.known, event)
+            for effect in effects:
                 self._carry_out(effect)
             if self._machine.finished:
                 for probe in self._probes.values():

@@ -126,7 +126,19 @@ class Row(EngineAnswer):
     image_id: str = Field("", alias="ImageID")
 
 
-class Inspection(EngineAnswer):
+class Mounted(EngineAnswer):
+    """What a container has mounted."""
+
+    class Mount(EngineAnswer):
+        name: str = ""
+        """Of a volume."""
+        source: str = ""
+        destination: str = ""
+
+    mounts: Sequence[Mount] = ()
+
+
+class Inspection(Mounted):
     id: str
     state: ContainerRun
     networks: Mapping[str, _Network] = Field({}, validation_alias=AliasPath("NetworkSettings", "Networks"))
@@ -137,6 +149,18 @@ class Inspection(EngineAnswer):
     image_name: str = ""
     image: str = ""
     """The image's id."""
+    path: str = ""
+    args: Sequence[str] = ()
+    environment: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Env"), repr=False)
+    static_dir: str = ""
+    log_path: str = Field("", validation_alias=AliasPath("HostConfig", "LogConfig", "Path"))
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """Without the engine's init. Of a command without arguments, the engine repeats the program as one."""
+        if self.path.endswith("init") and list(self.args[:1]) == ["--"]:
+            return tuple(self.args[1:])
+        return tuple(self.args) if not self.path or list(self.args) == [self.path] else (self.path, *self.args)
 
     def row(self) -> Row:
         return Row(
@@ -147,17 +171,6 @@ class Inspection(EngineAnswer):
             image=self.image_name,
             image_id=self.image,
         )
-
-
-class Mounted(EngineAnswer):
-    """What a container has mounted."""
-
-    class Mount(EngineAnswer):
-        name: str = ""
-        """Of a volume."""
-        destination: str = ""
-
-    mounts: Sequence[Mount] = ()
 
 
 class Made(EngineAnswer):

@@ -15,11 +15,14 @@ import asyncio
 import platform
 import re
 from contextlib import aclosing, suppress
+from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmlet.runtime.cgroups import Cgroups, MemoryGroup
-from swarmlet.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState
+from swarmlet.model.evidence import TaskGauges
+from swarmlet.runtime.cgroups import Cgroups
+from swarmlet.runtime.gauges import container_gauges, final_gauges, shortage
+from swarmlet.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState, RunVitals
 from swarmlet.runtime.podman.engine import Engine, log_lines
 from swarmlet.runtime.podman.ledger import Observation
 
@@ -53,31 +56,44 @@ def why_not_run(said: str) -> tuple[int, str] | None:
 class Endings:
     def __init__(self, engine: Engine, cgroups: Cgroups) -> None:
         self._engine, self._cgroups = engine, cgroups
-        self._memory: dict[ContainerId, MemoryGroup] = {}
-        """Of those that run."""
-        self._shortages: dict[ContainerId, asyncio.Future[str]] = {}
-        """What is being read of those whose process has ended."""
+        self._groups: dict[ContainerId, tuple[float | None, dict[str, Path]]] = {}
+        """Of those that run: when they were started, and their control groups."""
+        self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges]]] = {}
+        """Likewise of those that have ended, and what their groups said last."""
         self._known: dict[ContainerId, str] = {}
         """Of runs that the engine has yet to tell the end of."""
 
     async def began(self, seen: Observation) -> None:
         self._known.pop(seen.id, None)
-        self._shortages.pop(seen.id, None)
-        if (group := await asyncio.to_thread(self._cgroups.memory_of, seen.pid, seen.id)) is not None:
-            self._memory[seen.id] = group
+        if folders := await asyncio.to_thread(self._cgroups.folders, seen.pid, seen.id):
+            self._groups[seen.id] = seen.started_at, folders
 
     def process_ended(self, container_id: ContainerId) -> None:
         """To be called at once; `explained` waits for what is read from now on."""
-        if (group := self._memory.pop(container_id, None)) is not None:
-            self._shortages[container_id] = asyncio.get_running_loop().run_in_executor(None, group.shortage)
+        if container_id not in self._groups:
+            return
+        loop, (started_at, folders) = asyncio.get_running_loop(), self._groups.pop(container_id)
+        self._final[container_id] = started_at, loop.run_in_executor(None, final_gauges, folders)
+
+    async def vitals(self, seen: Observation | None) -> RunVitals:
+        if seen is None:
+            return RunVitals()
+        finished_at = None if seen.exit_code is None else seen.finished_at
+        vitals = RunVitals(seen.started_at, finished_at, seen.command, seen.environment, paths=dict(seen.paths))
+        if seen.running and seen.id in self._groups:
+            gauges = await asyncio.to_thread(container_gauges, self._groups[seen.id][1], seen.pid)
+            return replace(vitals, gauges=gauges, pid=seen.pid)
+        if seen.id in self._final and self._final[seen.id][0] == seen.started_at:
+            return replace(vitals, gauges=await asyncio.shield(self._final[seen.id][1]))
+        return vitals
 
     def blame(self, container_id: ContainerId, reason: str) -> None:
         """It is about to be ended, for this reason."""
         self._known[container_id] = reason
 
     def forget(self, container_id: ContainerId) -> None:
-        self._memory.pop(container_id, None)
-        self._shortages.pop(container_id, None)
+        self._groups.pop(container_id, None)
+        self._final.pop(container_id, None)
         self._known.pop(container_id, None)
 
     async def explained(self, seen: Observation, before: Observation | None) -> Observation:
@@ -86,9 +102,8 @@ class Endings:
             return seen
         if before is not None and before.exit_reason and before.started_at == seen.started_at:
             return replace(seen, exit_code=before.exit_code, exit_reason=before.exit_reason)
-        reading = self._shortages.pop(seen.id, None)
         blamed = self._known.pop(seen.id, "")
-        if reason := (await reading if reading is not None else "") or blamed:
+        if reason := shortage((await self.vitals(seen)).gauges) or blamed:
             return replace(seen, exit_reason=reason)
         lasted_s = (seen.finished_at or 0.0) - (seen.started_at or 0.0)
         if seen.exit_code != RUNC_FAILED or lasted_s > NEVER_BEGAN_WITHIN_S:

@@ -23,6 +23,7 @@ import aiohttp
 from msgspec import Struct
 
 from swarmlet.runtime.interface import (
+    LOG_LINE_CHARS_MAX,
     ContainerFailed,
     ContainerId,
     LogLine,
@@ -44,8 +45,6 @@ CONNECTIONS_MAX = 512
 CONNECT_TIMEOUT_S = 10.0
 LINE_BYTES_MAX = 1024 * 1024
 FRAME_BYTES_MAX = 1024 * 1024
-LOG_LINE_CHARS_MAX = 64 * 1024
-"""A longer line is told in pieces."""
 
 RUNTIME_NAME = "podman"
 
@@ -120,6 +119,10 @@ class Engine:
         if reply.status >= 400 and reply.status not in accept:
             raise refusal(path, reply.status, reply.body)
         return reply
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
 
     async def has(self, path: str) -> bool:
         return (await self.call("GET", f"{path}/exists", accept=(404,))).status != 404

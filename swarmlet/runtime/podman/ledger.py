@@ -51,6 +51,11 @@ class Observation(Struct, frozen=True):
     """Its node's, where it asks that for names."""
     abandoned: bool = False
     """The engine takes it for running, and will for ever: what would tell it of the end is gone, too."""
+    command: tuple[str, ...] = ()
+    environment: tuple[str, ...] = ()
+    log_path: str = ""
+    paths: tuple[tuple[str, str], ...] = ()
+    """As in `RunVitals`."""
 
     @property
     def running(self) -> bool:
@@ -90,6 +95,10 @@ def observation_of(inspected: Inspection, before: Observation | None = None, boo
         address=addresses[0] if addresses else "",
         stop_signal=inspected.stop_signal,
         pod=inspected.pod,
+        command=inspected.command,
+        environment=tuple(inspected.environment),
+        log_path=inspected.log_path,
+        paths=(("/", inspected.static_dir), *((each.destination, each.source) for each in inspected.mounts)),
         name_server=inspected.labels.get(NAME_SERVER_LABEL, ""),
         exit_reason=OUT_OF_MEMORY if run.oom_killed else "",
     )

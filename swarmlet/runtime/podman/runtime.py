@@ -41,6 +41,7 @@ from swarmlet.runtime.interface import (
     LogLine,
     NoSuchContainer,
     RuntimeUnavailable,
+    RunVitals,
     Used,
     check_lacks,
     devices_in,
@@ -55,13 +56,14 @@ from swarmlet.runtime.podman.container_spec import container_payload, endpoints_
 from swarmlet.runtime.podman.defaults import EngineHost, with_defaults
 from swarmlet.runtime.podman.docker_names import DockerNames
 from swarmlet.runtime.podman.endings import Endings, why_not_run
-from swarmlet.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused, Params, Reply, log_lines
+from swarmlet.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused, Params, Reply
 from swarmlet.runtime.podman.execs import Execs
 from swarmlet.runtime.podman.files import TaskFiles
 from swarmlet.runtime.podman.guard import Guard
 from swarmlet.runtime.podman.host_paths import HostPaths
 from swarmlet.runtime.podman.ledger import Observation, state_of
 from swarmlet.runtime.podman.listing import ContainerListing
+from swarmlet.runtime.podman.logs import container_log
 from swarmlet.runtime.podman.network_rules import NetworkRules
 from swarmlet.runtime.podman.networks import StackNetworks
 from swarmlet.runtime.podman.observer import Observer
@@ -318,15 +320,11 @@ class PodmanRuntime:
         self._observer.follow()
         return self._observer.fanout.read()
 
-    async def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
-        seen = await self._observer.refresh(container_id)
-        if seen.state is ContainerState.CREATED:
-            return
-        params = {"stdout": True, "stderr": True, "timestamps": True, "follow": follow and seen.running}
-        tailing = {} if tail is None else {"tail": tail}
-        async with self._engine.open("GET", f"/containers/{container_id}/logs", {**params, **tailing}) as reader:
-            async for line in log_lines(reader):
-                yield line
+    def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
+        return container_log(self._engine, self._observer, container_id, tail, follow)
+
+    async def vitals(self, container_id: ContainerId) -> RunVitals:
+        return await self._endings.vitals(self._observer.ledger.last(container_id))
 
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
         return await self._execs.run(container_id, argv, timeout_s)

@@ -15,11 +15,13 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
+from swarmlet.model.evidence import TaskGauges
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck
 from swarmlet.runtime.fanout import EventFanout
+from swarmlet.runtime.gauges import session_gauges
 from swarmlet.runtime.interface import (
     LOG_BYTES_MAX,
     LOOPBACK,
@@ -35,16 +37,17 @@ from swarmlet.runtime.interface import (
     ImageUnavailable,
     LogLine,
     NoSuchContainer,
+    RunVitals,
     Used,
     check_lacks,
     target_ports,
 )
 from swarmlet.runtime.lease_files import LEASES_DIR, UNTIL, LeaseFiles
 from swarmlet.runtime.listeners import free_ports
+from swarmlet.runtime.log_files import read_lines
 from swarmlet.runtime.process.command import account_of, command_of, environment_of, image_folder, refuse_unsupported
 from swarmlet.runtime.process.exec import run_beside
 from swarmlet.runtime.process.folder import ContainerFolder, Run, folders_in, format_ports
-from swarmlet.runtime.process.log_files import read_lines
 from swarmlet.runtime.process.names import NO_NAMES, SUPERVISOR, TaskNames, hosts_file_wrapper
 from swarmlet.runtime.process.supervisor import NO_LEASE, STAY, WITH_HOSTS
 from swarmlet.runtime.processes import ExitWatch, processes
@@ -178,7 +181,7 @@ class ProcessRuntime:
 
     async def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
         held = self._find(container_id)
-        async for line in read_lines(held.folder.path, tail, follow, lambda: held.running):
+        async for line in read_lines(held.folder.path / "log", tail, follow, lambda: held.running):
             yield line
 
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
@@ -195,6 +198,14 @@ class ProcessRuntime:
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         """Each was given a port that nobody had."""
         return True
+
+    async def vitals(self, container_id: ContainerId) -> RunVitals:
+        held = self._held.get(container_id)
+        if held is None or (run := held.run) is None:
+            return RunVitals()
+        gauges = await asyncio.to_thread(session_gauges, run.process.pid) if held.running else TaskGauges()
+        environment = tuple(f"{name}={value}" for name, value in held.spec.template.environment.items())
+        return RunVitals(run.started_at, environment=environment, gauges=gauges)
 
     async def usage(self) -> dict[TaskId, Used]:
         self._adopt()

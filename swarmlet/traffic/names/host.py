@@ -56,6 +56,7 @@ class HostNames:
         `shared`: as for `VirtualDatagrams`."""
         self.at = Address(ALL_ADDRESSES, port)
         self._known, self._containers = Known(table), containers
+        self.notes = self._known.notes
         self._directory = self._known.directory
         """As it was told last. It is known once the kernel lets its tasks meet: who is given an address calls it."""
         self._ranges = tuple(IPv4Network(each) for each in (virtual, containers) if each)
@@ -235,6 +236,8 @@ class HostNames:
         `subnet`: of this node's containers."""
         self._subnet = subnet or ("" if is_whole else self._subnet)
         self._knows_all |= is_whole
+        for address, _ in clients.items() - self._clients.items():
+            self.notes.begin(address)
         self._clients = clients if is_whole else {**self._clients, **clients}
         self._learn()
 

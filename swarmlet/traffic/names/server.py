@@ -19,6 +19,7 @@ from contextlib import suppress
 from dnslib import RCODE, DNSRecord
 
 from swarmlet.model.ids import Address, ServiceId
+from swarmlet.traffic.call_notes import CallNotes
 from swarmlet.traffic.callers import may_call
 from swarmlet.traffic.datagrams.sockets import BUFFER_BYTES
 from swarmlet.traffic.egress.policy import DNS_PORT, EgressPolicy
@@ -59,6 +60,7 @@ class Known:
     def __init__(self, table: ReceivedTable) -> None:
         self.directory = Directory()
         self.egress = EgressPolicy()
+        self.notes = CallNotes()
         self._table = table
         self._changed = asyncio.Event()
 
@@ -266,15 +268,20 @@ class NameServer:
         if found is Elsewhere.FORWARD:
             said = await self._upstream.ask(data, by_stream=by_stream, servers=self._known.name_servers(client, at))
             found = said or failed(DNSRecord.parse(data), RCODE.SERVFAIL)
+            self._known.notes.answered(at, data, found)
         return found if isinstance(found, bytes) else None
 
     def _answer(self, data: bytes, client: NamedService, at: str) -> bytes | Elsewhere | NamedService:
         """A service: the answer waits for its first task."""
         known = self._known
         found = answer(data, client, known.directory, known.routes, at)
-        if not isinstance(found, bytes) or int.from_bytes(found[RECORDS]) > 1:  # each has its turn to be the first
+        if not isinstance(found, bytes):
+            return found
+        if int.from_bytes(found[RECORDS]) > 1:  # each has its turn to be the first
+            known.notes.answered(at, data, found)
             return found
         service, lists_tasks = subject(data, client, known.directory)
+        known.notes.answered(at, data, found, service.id if service else "")
         if service is not None and known.is_asleep(service) and may_call(known.callers_of(service), at, client):
             self.wake(service.id)
             return service if lists_tasks else found

@@ -73,4 +73,8 @@ class VirtualAddresses:
         elif client is not None and asked == (self._name_server, NAMES_PORT):
             self._scope.spawn(self._names.serve(accepted, client, source))
         else:
+            if service is None:
+                self._known.notes.refused(source, asked.host, asked.port, "no_service")
+            else:
+                self._known.notes.refused(source, service.id, asked.port, "not_allowed")
             refuse(accepted)

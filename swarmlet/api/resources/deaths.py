@@ -1,0 +1,104 @@
+"""The records of deaths, gathered from the nodes that keep them, and the same facts of a task as it is now.
+
+Whoever may read a stack's logs may read its records. Commands and the output of probes are declared values, or may
+quote some: they need the right to inspect.
+"""
+
+import asyncio
+import glob
+from collections.abc import Iterable
+
+from aiohttp import web
+
+from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
+from swarmlet.api.peer import Moment
+from swarmlet.api.problems import NotFound
+from swarmlet.api.requests import PEER, ApiRoutes, answer, flag, read, whole_number
+from swarmlet.api.resources.tasks import named_task
+from swarmlet.api.schema.deaths import DeathsView, SnapshotView
+from swarmlet.controllers.stacks.differences import HIDDEN
+from swarmlet.errors import SwarmletError
+from swarmlet.model.access import Principal
+from swarmlet.model.evidence import EvidenceQuery, TaskEvidence, TaskSnapshot, printable
+from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.observed import Liveness
+
+DEATHS_USUAL, DEATHS_MAX = 50, 500
+NODES_AT_ONCE = 16
+
+routes = ApiRoutes()
+
+
+@routes.get("/v1/deaths")
+@needs(Right.READ, Scope.FILTERED, by_voter=True)
+async def list_deaths(request: web.Request) -> web.Response:
+    """Failures of a `stack`, a `service` or a `task`, also of removed ones; with `all=1` ordinary ends, too."""
+    moment, principal, wanted = await read(request), principal_of(request), _wanted(request)
+    limit = min(whole_number(request.query.get("limit", str(DEATHS_USUAL)), "limit"), DEATHS_MAX)
+    view, turns, older = DeathsView(items=[], missing=[]), asyncio.Semaphore(NODES_AT_ONCE), list[int]()
+
+    async def ask(node: NodeId) -> None:
+        name = moment.node_name(node)
+        if moment.observed.liveness(node) in (Liveness.DEAD, Liveness.LEFT):
+            view.missing.append(f"the records of {name}, which is down")
+            return
+        try:
+            async with turns:
+                told = await request.app[PEER].evidence(node, wanted)
+        except SwarmletError as error:
+            view.missing.append(f"the records of {name}: {printable(str(error))}")
+            return
+        if told.left_out:
+            view.missing.append(f"the records of {told.left_out} more tasks on {name}: name a service or a task")
+        for task in (each for each in told.tasks if principal.sees(each.service)):
+            view.items += [_view(task, death, name, principal) for death in task.deaths]
+        view.items.sort(key=lambda each: -each.record.at)
+        older.append(len(view.items[limit:]))
+        del view.items[limit:]
+
+    await asyncio.gather(*map(ask, _nodes(moment, wanted)))
+    if sum(older):
+        view.missing.append(f"{sum(older)} older records, beyond the limit of {limit}")
+    return answer(DeathsView(items=view.items, missing=sorted(view.missing)), moment.state.revision)
+
+
+@routes.get("/v1/tasks/{task}/snapshot")
+@needs(Right.READ, Scope.STACK, by_voter=True)
+async def get_snapshot(request: web.Request) -> web.Response:
+    """What the record of its death would hold if the task died now."""
+    moment = await read(request)
+    task = named_task(request, moment.state)
+    name = moment.node_name(task.node)
+    told = await request.app[PEER].evidence(task.node, EvidenceQuery(tasks=(task.id,), deaths_max=0))
+    if not told.tasks or (now := told.tasks[0].now) is None:
+        raise NotFound(f"{name} knows nothing of task {task.id} yet: ask again in a moment")
+    return answer(_view(told.tasks[0], now, name, principal_of(request)), moment.state.revision)
+
+
+def _wanted(request: web.Request) -> EvidenceQuery:
+    query, principal = request.query, principal_of(request)
+    task, service, stack = query.get("task"), query.get("service"), query.get("stack")
+    if named := service or stack:
+        check_right(principal, Right.READ, named.partition(".")[0])
+        services = [glob.escape(named) + ("" if service else ".*")]
+    else:
+        services = [f"{each}.*" for grant in principal.grants for each in grant.stacks or ("*",)]
+    return EvidenceQuery(
+        tasks=(TaskId(task),) if task else (),
+        services=() if task else tuple(services),
+        with_present=False,
+        only_failures=not flag(query, "all"),
+    )
+
+
+def _nodes(moment: Moment, wanted: EvidenceQuery) -> Iterable[NodeId]:
+    """A task that the cluster has forgotten may have been anywhere."""
+    known = [moment.state.tasks[each].value.node for each in wanted.tasks if each in moment.state.tasks]
+    return known or list(moment.state.nodes)
+
+
+def _view(task: TaskEvidence, record: TaskSnapshot, node: str, principal: Principal) -> SnapshotView:
+    if not principal.may(Right.INSPECT, task.service.partition(".")[0]):
+        probes = tuple(each.model_copy(update={"output": each.output and HIDDEN}) for each in record.probes)
+        record = record.model_copy(update={"command": (HIDDEN,), "probes": probes})
+    return SnapshotView.of(task, node=node, record=record)

@@ -1,0 +1,69 @@
+"""The node around a task: how much its processes wait (PSI), and how full its disks are.
+
+A network file system may never answer. So each measurement has a thread of its own that nobody has to wait for, and a
+path that hangs is not asked again until it has answered.
+
+Sources: kernel documentation accounting/psi.rst; statvfs(3).
+"""
+
+import asyncio
+import os
+import re
+import threading
+import time
+from collections.abc import Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from swarmlet.model.evidence import DiskSpace, NodePressure
+
+PRESSURE = Path("/proc/pressure")
+DISKS_MAX = 16
+HANGS_AFTER_S = 0.8
+
+
+def node_pressure(folder: Path = PRESSURE) -> NodePressure:
+    """The kernel answers from memory. Empty where it has no PSI."""
+    found = {}
+    for resource in NodePressure.model_fields:
+        with suppress(OSError):
+            if some := re.match(r"some avg10=([\d.]+)", (folder / resource).read_text()):
+                found[resource] = float(some[1])
+    return NodePressure(**found)
+
+
+class DiskMeter:
+    def __init__(self) -> None:
+        self._asked_at: dict[str, float] = {}
+
+    async def measure(self, paths: Mapping[str, str]) -> tuple[DiskSpace, ...]:
+        """`paths`: of the host, by the names that they are to have. Leaves out those that are gone or hang."""
+        found: list[DiskSpace] = []
+        if paths:
+            done: Future[None] = Future()
+            done.set_running_or_notify_cancel()
+            threading.Thread(target=self._measure, args=(paths, found, done), daemon=True).start()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.wrap_future(done), HANGS_AFTER_S)
+        return tuple(found)
+
+    def _measure(self, paths: Mapping[str, str], found: list[DiskSpace], done: Future[None]) -> None:
+        for name, path in islice(paths.items(), DISKS_MAX):
+            now = time.monotonic()
+            if now - self._asked_at.setdefault(path, now) < HANGS_AFTER_S:
+                with suppress(OSError, ValueError):
+                    if (disk := os.statvfs(path)).f_blocks:
+                        found.append(_space(name, disk))
+                self._asked_at.pop(path, None)
+        done.set_result(None)
+
+
+def _space(name: str, disk: os.statvfs_result) -> DiskSpace:
+    return DiskSpace(
+        path=name,
+        size_bytes=disk.f_blocks * disk.f_frsize,
+        free_bytes=disk.f_bavail * disk.f_frsize,
+        free_inodes=disk.f_favail if disk.f_files else None,
+    )

@@ -1,0 +1,166 @@
+"""Takes one snapshot of a run, living or dead, from the runtime, the traffic process and the host.
+
+Rules:
+- What the agent has in memory is taken at once, in the constructor. The rest is asked for side by side.
+- A source that fails or is late costs its own facts only, and `missing` says so.
+- Of a run that ended while no agent was there, the node's present state is left out: it is not that of the death.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from typing import Any
+
+from msgspec import Struct, field
+
+from swarmlet.errors import SwarmletError
+from swarmlet.model.evidence import ITEMS_MAX, LINES_MAX, DependencyState, OutputLine, TaskSnapshot
+from swarmlet.model.objects import Task
+from swarmlet.model.spec import MountKind
+from swarmlet.node.evidence.host import DiskMeter, node_pressure
+from swarmlet.node.evidence.journal import RunJournal
+from swarmlet.node.evidence.masking import Mask
+from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
+from swarmlet.runtime.gauges import listening_ports
+from swarmlet.runtime.interface import ContainerId, LogLine, Runtime, RunVitals
+from swarmlet.traffic.call_notes import Notes
+
+LINES_OF_THE_NEXT_RUN_MAX = 200
+"""It may have begun to write before the log is read."""
+START_NOTED_WITHIN_S = 0.1
+"""An engine notes a start after the program has begun."""
+UNSEEN = "the node's state, probes and calls at that time: the run ended while the agent was away"
+
+
+class EvidenceSources(Struct, frozen=True):
+    runtime: Runtime
+    data_dir: str
+    dependencies: Callable[[Task], tuple[DependencyState, ...]]
+    secrets: Callable[[Task], list[bytes] | None]
+    """As `Mask` takes them."""
+    notes: Callable[[str, float], Awaitable[Notes | None]]
+    """Of an address since a wall time; None without a traffic process."""
+    disks: DiskMeter = field(default_factory=DiskMeter)
+
+
+async def sample(
+    sources: EvidenceSources, task: Task, container: ContainerId, journal: RunJournal, *, with_ports: bool
+) -> RunVitals:
+    """Notes in the journal what will vanish with the run. Raises `ContainerRuntimeError`."""
+    vitals = await sources.runtime.vitals(container)
+    journal.measured(vitals.gauges, time.time())
+    if vitals.pid:
+        targets = (each.target for each in task.template.mounts if each.kind is MountKind.TMPFS)
+        inside = {target: f"/proc/{vitals.pid}/root{target}" for target in targets}
+        journal.tmpfs = await sources.disks.measure(inside) or journal.tmpfs
+        if with_ports and journal.address:
+            journal.listening_ports = await asyncio.to_thread(listening_ports, vitals.pid)
+    return vitals
+
+
+class SnapshotTaker:
+    def __init__(self, sources: EvidenceSources, known: TaskKnowledge, journal: RunJournal, end: RunEnd | None) -> None:
+        assert known.task is not None
+        self._sources, self._task, self._journal, self._end = sources, known.task, journal, end
+        self._at, self._secrets = time.time(), sources.secrets(known.task)
+        has_run = end.has_run if end is not None else journal.sample_at is not None
+        self._container = known.container if has_run else None
+        self._is_unseen = has_run and journal.asked_at is None and journal.sample_at is None
+        self._vitals = RunVitals(started_at=journal.asked_at if has_run else None)
+        self._lines: list[LogLine] = []
+        self._missing = [UNSEEN] if self._is_unseen else []
+        self._found: dict[str, Any] = {
+            "restarts": known.restarts.count,
+            "image": known.task.template.image,
+            "image_id": known.image_id,
+            "image_digest": known.image_digest or known.task.image_digest,
+            "dependencies": () if self._is_unseen else sources.dependencies(known.task)[:ITEMS_MAX],
+        }
+
+    async def take(self, within_s: float) -> TaskSnapshot:
+        deadline = asyncio.get_running_loop().time() + within_s
+
+        async def ask(what: str, source: Callable[[], Awaitable[None]]) -> None:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await source()
+            except (SwarmletError, OSError) as error:
+                self._missing.append(f"{what}: {str(error) or 'no answer in time'}")
+
+        await asyncio.gather(ask("memory, processes and files", self._read_vitals), ask("its lines", self._read_lines))
+        if not self._is_unseen:
+            await asyncio.gather(ask("disks", self._read_host), ask("names and connections", self._read_calls))
+        given = dict(each.partition("=")[::2] for each in self._vitals.environment)  # the template's may be sealed
+        values = {name: given.get(name, value) for name, value in self._task.template.environment.items()}
+        mask = await asyncio.to_thread(Mask, values, self._secrets if given or not values else None)
+        return self._snapshot(mask, await asyncio.to_thread(self._quoted, mask))
+
+    @property
+    def _since(self) -> float:
+        return self._journal.asked_at or (self._vitals.started_at or 0.0) - START_NOTED_WITHIN_S
+
+    async def _read_vitals(self) -> None:
+        if self._container is not None:
+            self._vitals = await sample(self._sources, self._task, self._container, self._journal, with_ports=True)
+            if self._end is not None and self._vitals.gauges.memory_peak_bytes is None:
+                self._missing.append("its last figures: it had no control group by the time that the agent looked")
+
+    async def _read_lines(self) -> None:
+        if self._container is not None:
+            tail = LINES_MAX + (LINES_OF_THE_NEXT_RUN_MAX if self._end else 0)
+            async with aclosing(self._sources.runtime.logs(self._container, tail, False)) as lines:
+                self._lines = [line async for line in lines]
+
+    async def _read_host(self) -> None:
+        template = self._task.template
+        self._found["pressure"] = node_pressure()
+        disks = await self._sources.disks.measure({"": self._sources.data_dir, **self._vitals.paths})
+        read_only = {"/": template.read_only} | {each.target: each.read_only for each in template.mounts}
+        self._found["disks"] = [
+            each.model_copy(update={"read_only": read_only.get(each.path, False)})
+            for each in (*disks, *self._journal.tmpfs)
+        ]
+
+    async def _read_calls(self) -> None:
+        if not self._journal.address:
+            if self._container is not None:
+                self._missing.append("names and connections: the agent knows no address that is the task's own")
+        elif (notes := await self._sources.notes(self._journal.address, self._since)) is None:
+            self._missing.append("names and connections: the traffic process does not run")
+        else:
+            self._found["lookups"], self._found["refused"] = notes
+
+    def _quoted(self, mask: Mask) -> tuple[OutputLine, ...]:
+        own = [each for each in self._lines if each.at >= self._since and (not self._end or each.at <= self._at)]
+        if own and not mask.is_complete:
+            self._missing.append("its lines: the node could not take its secrets out of them")
+            return ()
+        self._missing += [each.text for each in own[-LINES_MAX:] if each.stream == "gap"][:1]
+        return tuple(
+            OutputLine(at=each.at, stream=each.stream, text=mask(each.text))
+            for each in own[-LINES_MAX:]
+            if each.stream != "gap"
+        )
+
+    def _snapshot(self, mask: Mask, lines: tuple[OutputLine, ...]) -> TaskSnapshot:
+        template, journal, vitals = self._task.template, self._journal, self._vitals
+        limits = {
+            "memory_limit_bytes": journal.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
+            "pids_limit": journal.gauges.pids_limit or template.limits.pids or None,
+        }
+        command = vitals.command or (*(template.entrypoint or ()), *(template.command or ()))
+        return TaskSnapshot(
+            at=(vitals.finished_at if self._is_unseen else None) or self._at,
+            end=journal.end(self._end, mask) if self._end else None,
+            started_at=vitals.started_at,
+            was_ready=journal.was_ready,
+            command=tuple(map(mask, command[:ITEMS_MAX])),
+            gauges=journal.gauges.model_copy(update=limits),
+            memory_history=journal.memory_history(),
+            listening_ports=journal.listening_ports,
+            lines=lines,
+            probes=journal.probes(mask),
+            missing=tuple(self._missing),
+            **self._found,
+        )

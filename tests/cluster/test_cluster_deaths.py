@@ -1,0 +1,131 @@
+"""Records of deaths, and logs, of real containers on three hosts."""
+
+import json
+
+import pytest
+
+from lab.cluster import Cluster, eventually
+from swarmlet.api.schema.deaths import DeathsView, SnapshotView
+from swarmlet.model.evidence import EndedBy, RefusalReason, TaskSnapshot
+
+pytestmark = pytest.mark.cluster
+
+PATIENCE_S = 90
+PASSWORD = "correct-horse-battery"
+
+
+def a_service(script: str, **others: object) -> dict[str, object]:
+    command = ["sh", "-c", script.replace("$", "$$")]
+    plain = {"image": "swarmlet-demo:latest", "pull_policy": "never", "restart": "no", "stop_grace_period": "1s"}
+    return {**plain, "command": command, **others}
+
+
+WAIT = "until [ -e /tmp/go ]; do sleep 0.2; done"
+SEEN = {"test": ["CMD", "touch", "/tmp/go"], "interval": "60s"}
+"""Together: the program goes on once its agent has seen it run."""
+SERVICES = {
+    "hog": a_service(
+        f"{WAIT}; exec dd if=/dev/zero of=/dev/null bs=64M", mem_limit="16m", healthcheck=SEEN, tmpfs=["/tmp"]
+    ),
+    "db": a_service(
+        "dd if=/dev/zero of=/data/all; exec httpd -f -p 127.0.0.1:81",
+        tmpfs=["/data:size=1m"],
+        pids_limit=20,
+        init=False,
+        ulimits={"nofile": 64},
+    ),
+    "empty": a_service("sleep 600", deploy={"replicas": 0}),
+    "guarded": a_service("sleep 600", deploy={"replicas": 0}, **{"x-swarmlet": {"allow_from": ["db"]}}),
+    "web": a_service(
+        "until nslookup -type=a db; do sleep 1; done; nslookup -type=a dbb.swarmlet.internal;"
+        "for to in empty guarded db; do timeout 3 wget -q http://$to:81 & done; wait;"
+        "seq 200; printf '\\033[31mlogin with %s\\n' $DB_PASSWORD; exit 3",
+        environment={"DB_PASSWORD": PASSWORD},
+        depends_on=["db"],
+    ),
+    "sick": a_service(
+        "sleep 600",
+        restart="on-failure:1",
+        healthcheck={"test": "echo pool: 0 of 5; echo giving up; false", "interval": "1s", "retries": 2},
+    ),
+    "absent": a_service("true", image="swarmlet-none:1"),
+}
+
+
+@pytest.fixture(scope="module")
+def shop(three_hosts: Cluster) -> Cluster:
+    three_hosts.deploy("shop", json.dumps({"services": SERVICES}))
+    return three_hosts
+
+
+def first_death(cluster: Cluster, service: str) -> SnapshotView:
+    def found() -> list[SnapshotView]:
+        return DeathsView.model_validate(cluster.agents[0].get(f"/v1/deaths?all=1&service=shop.{service}")).items
+
+    death: SnapshotView = eventually(f"{service} has died", found, PATIENCE_S, 0.3)[-1]
+    return death
+
+
+def test_a_crash_is_recorded_with_its_last_lines_names_and_refused_connections(shop: Cluster) -> None:
+    death = first_death(shop, "web").record
+
+    assert death.end is not None and (death.end.by, death.end.exit_code) == (EndedBy.ITSELF, 3)
+    assert [line.text for line in death.lines] == [*map(str, range(102, 201)), "login with ${DB_PASSWORD}"]
+    assert death.command[:2] == ("sh", "-c") and death.image_id
+    assert [(each.service, each.ready, each.wanted) for each in death.dependencies] == [("shop.db", 1, 1)]
+    outcomes = {each.name: each.outcome for each in death.lookups if each.type == "A"}
+    assert (outcomes["db"], outcomes["dbb.swarmlet.internal"]) == ("NOERROR", "NXDOMAIN")
+    refused = {each.to: each.reason for each in death.refused if each.port == 81}
+    assert (refused["shop.empty"], refused["shop.guarded"]) == (RefusalReason.NO_TASKS, RefusalReason.NOT_ALLOWED)
+    assert {"", "/"} <= {each.path for each in death.disks}
+
+
+def test_the_kernels_kill_is_recorded_with_the_peak_against_the_limit(shop: Cluster) -> None:
+    death = first_death(shop, "hog").record
+
+    assert death.end is not None and (death.end.signal, death.gauges.memory_limit_bytes) == ("SIGKILL", 16 << 20)
+    if not any("last figures" in each for each in death.missing):  # a starved agent comes after the engine's clean-up
+        assert death.end.by is EndedBy.OUT_OF_MEMORY and death.gauges.memory_events["oom_kill"] >= 1
+        assert (death.gauges.memory_peak_bytes or 0) > 15 << 20
+
+
+def test_a_failed_health_check_is_quoted_word_for_word(shop: Cluster) -> None:
+    death = first_death(shop, "sick").record
+
+    assert death.end is not None and death.end.by is EndedBy.HEALTH_CHECK and not death.was_ready
+    assert "pool: 0 of 5\ngiving up" in [each.output for each in death.probes]
+
+
+def test_a_task_that_never_started_has_a_record(shop: Cluster) -> None:
+    death = first_death(shop, "absent").record
+
+    assert death.end is not None and death.end.by is EndedBy.NOT_STARTED and "swarmlet-none:1" in death.end.reason
+
+
+def test_a_living_task_gives_the_same_facts(shop: Cluster) -> None:
+    (task,) = eventually("db is placed", lambda: shop.tasks("shop.db"), PATIENCE_S)
+
+    def listening() -> TaskSnapshot | None:
+        now = SnapshotView.model_validate(shop.agents[1].get(f"/v1/tasks/{task['id']}/snapshot")).record
+        return now if now.listening_ports and not now.missing else None
+
+    now = eventually("db listens", listening, PATIENCE_S)
+
+    assert now.end is None and now.listening_ports == ("127.0.0.1:81",)
+    assert (now.gauges.pids, now.gauges.pids_limit, now.gauges.open_files_limit) == (1, 20, 64)
+    assert [each.free_bytes for each in now.disks if each.path == "/data"] == [0]
+    assert now.memory_history and any("No space left" in each.text for each in now.lines)
+
+
+def test_records_outlast_their_containers_and_their_agent(shop: Cluster) -> None:
+    before = first_death(shop, "web")
+    keeper = next(each for each in shop.agents if each.name == before.node)
+
+    shop.agents[0].cli("remove", "shop")
+    stopped = first_death(shop, "db").record.end
+    keeper.kill()
+    keeper.start(shop.addresses)
+    shop.wait_formed(PATIENCE_S)
+
+    assert first_death(shop, "web") == before
+    assert stopped is not None and stopped.by is EndedBy.STOP and stopped.ignored_stop_signal
