@@ -22,7 +22,7 @@ from swarmlet.kubernetes.workload import autoscaler_of, budget_of, workload_of
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.service.bonds import awaited_by
 from swarmlet.model.service.ingress import HttpPolicy
-from swarmlet.model.spec import WILDCARDS, MountKind, PublishedPort, ServiceSpec, StackSpec
+from swarmlet.model.spec import WILDCARDS, CrashLoopAction, MountKind, PublishedPort, ServiceSpec, StackSpec
 
 ANYWHERE = WILDCARDS | {""}
 
@@ -162,6 +162,8 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
     notes.add_if(spec.allow_to_nodes, "x-swarmlet.allow_to_nodes", "pods reach all ports of nodes there")
     notes.add_if(spec.fixed_addresses, "networks", "fixed addresses are left out: call the service by its name")
     notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")
+    is_chosen = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
+    notes.add_if(is_chosen, "x-swarmlet.on_crash_loop", "its pods are restarted without end, and nobody is told")
     told = spec.template.proxy_protocol
     notes.add_if(
         told,

@@ -10,6 +10,7 @@ a copy of all of them.
 
 from collections.abc import Iterator, Mapping
 from enum import StrEnum
+from typing import Annotated
 
 from msgspec import Struct, field
 from pydantic import Field
@@ -107,6 +108,8 @@ class TaskStatus(Frozen):
     message: str = ""
     """Why it is where it is, in words for people; the engine's own words where the engine refused."""
     restarts: int = 0
+    crash_looping: bool = False
+    """It has ended several times in a row, and has not been healthy for a while since."""
     parked: bool = False
     """It has failed so often that it is tried again only seldom; `message` says why."""
     exit_code: int | None = None
@@ -207,6 +210,22 @@ class NodeFacts(Frozen):
         return {**({ZONE_LABEL: self.zone} if self.zone else {}), **({} if is_worker else self.labels)}
 
 
+class DiskReading(Frozen):
+    path: str
+    free_bytes: int = Field(ge=0, le=2**63)
+    full_in_s: int = Field(ge=0, le=2**63)
+    """0: it is nearly full."""
+
+
+class NodeReadings(Frozen):
+    """What a node has measured beyond the thresholds of alerts."""
+
+    disk: DiskReading | None = None
+    memory_percent: dict[TaskId, Annotated[int, Field(ge=0, le=100)]] = Field(default_factory=dict)
+    """Of tasks' limits."""
+    clock_ahead_s: int = Field(default=0, ge=-(2**62), le=2**62)
+
+
 class NodeProblems(Frozen):
     """What keeps a node from its work at this moment, in words for people. There is none while all is well."""
 
@@ -215,6 +234,7 @@ class NodeProblems(Frozen):
     """Published ports that don't listen there, and why."""
     disk_failed: bool = False
     """Its disk takes no writes, or did not a moment ago."""
+    readings: NodeReadings = Field(default_factory=NodeReadings)
 
 
 class HostPorts(Frozen):

@@ -15,6 +15,7 @@ from swarmlet.model.spec import ServiceSpec
 ROLLOUTS = "rollouts/"
 HISTORY = "history/"
 REASON_CHARS_MAX = 1_000
+PAUSED_BY_HAND = "by hand"
 NOBODY = RevisionHash("")
 
 
@@ -35,6 +36,8 @@ class Rollout(Stored, key=ROLLOUTS + "{service}"):
     state: RolloutState = RolloutState.RUNNING
     replicas: int = 0
     """How many tasks the service was to have when it was begun."""
+    one_by_one: bool = False
+    """It replaces one task at a time, whatever the policy's parallelism."""
     rollback: bool = False
     undoes: RevisionHash = NOBODY
     """A rollback's: the revision that it takes back."""

@@ -235,10 +235,19 @@ class RestartCondition(StrEnum):
     ALWAYS = "always"
 
 
+class CrashLoopAction(StrEnum):
+    PARK = "park"
+    PAGE = "page"
+    """It is never parked, and its alert is critical."""
+    ROLLBACK = "rollback"
+    """A young revision is rolled back, also after its rollout is done. Tasks of any other are parked."""
+
+
 class RestartPolicy(Frozen):
     condition: RestartCondition = RestartCondition.ALWAYS
     attempts_max: int = Field(default=0, ge=0)
     """0 means without end. Counted since the task was last healthy for long enough."""
+    on_crash_loop: CrashLoopAction = CrashLoopAction.PARK
 
 
 ALL_DEVICES = -1

@@ -13,6 +13,14 @@ class NodeSettings(Struct, frozen=True):
     """Between the end of a container and its next start: a single crash hardly shows, a crash loop costs nothing."""
     restart_jitter: float = 0.2
     """So much of the delay, more or less: tasks that fail for one cause (a lost database) don't return as one."""
+    crash_loop_after: int = 4
+    """Ends in a row that make a crash loop."""
+    crash_loop_over_s: float = 30.0
+    """A crash loop is over when the task is healthy so long after its start, or twice as long as it was before."""
+    brief_run_s: float = 10.0
+    """A shorter run counts towards a crash loop even with exit status 0."""
+    paged_delay_s_max: float = 30.0
+    """Between starts with `on_crash_loop: page`."""
     park_after: int = 10
     """Failed runs in a row, within two minutes at least, after which a task is parked: nothing mends it by itself."""
     park_unrunnable_after: int = 6

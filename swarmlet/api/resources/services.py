@@ -28,7 +28,7 @@ from swarmlet.controllers.view.task import slot_key
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
-from swarmlet.model.revisions import RolloutState
+from swarmlet.model.revisions import PAUSED_BY_HAND, RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import Mode, ServiceSpec, TaskTemplate
@@ -39,7 +39,6 @@ SALT_BYTES = 8
 """Nobody tries so many to guess what is in a revision."""
 SHOWN_TO_VIEWERS = ("image", "deploy.", "ports", "networks")
 """Any other declared value may hold a password: the environment, but also commands, probes and headers."""
-PAUSED_BY_HAND = "by hand"
 routes = ApiRoutes()
 
 
@@ -85,6 +84,8 @@ async def scale_service(request: web.Request) -> web.Response:
 @needs(Right.DEPLOY, Scope.STACK)
 async def restart_service(request: web.Request) -> web.Response:
     service, salt = ServiceId(request.match_info["service"]), secrets.token_hex(SALT_BYTES)
+    if (await body(request, schema.RestartRequest)).rolling:
+        return await write(request, lambda state: stacks.rolling_restart(state, service, salt, time.time()))
     return await write(request, lambda state: stacks.restart(state, service, salt))
 
 

@@ -47,6 +47,11 @@ class RevisionView(Schema):
     """The service is so now, or is becoming so."""
 
 
+class RestartRequest(Request):
+    rolling: bool = False
+    """One task at a time, whatever the service's `update_config` says."""
+
+
 class RollbackRequest(Request):
     to: int | None = Field(default=None, ge=1)
     """The revision's number; null is the last healthy one before the present."""

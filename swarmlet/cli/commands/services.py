@@ -119,12 +119,13 @@ def scale(
 
 def restart(
     service: ServiceArgument,
+    rolling: Annotated[bool, typer.Option("--rolling", help="One task at a time, whatever the service says.")] = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = TIMEOUT_S,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Replace all tasks of a service by new ones, as its `update_config` says, and wait until they are ready."""
-    reply = connect().services.restart(service)
+    reply = connect().services.restart(service, rolling=rolling)
     _follow(service, reply, "its tasks are being replaced", "restarted", None if detach else timeout)
 
 

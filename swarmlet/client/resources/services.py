@@ -59,9 +59,10 @@ class ServicesApi(Calls[ModeT]):
         return change("PATCH", path_to("services", service), WriteReply, schema.ScaleRequest(replicas=replicas))
 
     @call
-    def restart(self, service: str) -> Call[WriteReply]:
+    def restart(self, service: str, *, rolling: bool = False) -> Call[WriteReply]:
+        wanted = schema.RestartRequest(rolling=True) if rolling else None
         shown_by = f"swarmlet rollout status {service}"
-        return change("POST", path_to("services", service, "restart"), WriteReply, shown_by=shown_by)
+        return change("POST", path_to("services", service, "restart"), WriteReply, wanted, shown_by=shown_by)
 
     @call
     def rollback(self, service: str, to: int | None = None) -> Call[WriteReply]:

@@ -37,7 +37,7 @@ from swarmlet.model.service.rollout import (
     UpdatePolicy,
 )
 from swarmlet.model.service.schedule import schedule_of, time_zones
-from swarmlet.model.spec import REPLICAS_MAX, MaxUnavailable, Mode, RestartCondition, RestartPolicy
+from swarmlet.model.spec import REPLICAS_MAX, CrashLoopAction, MaxUnavailable, Mode, RestartCondition, RestartPolicy
 
 TARGET_MAX = 1e9
 IDLE_S_MIN = 5.0
@@ -318,6 +318,7 @@ class Extension(Fields):
     readiness = key(Readiness.read, None)
     max_unavailable = key(_max_unavailable, MaxUnavailable())
     exclusive = key(read.boolean, False)
+    on_crash_loop = key(read.one_of(*CrashLoopAction), CrashLoopAction.PARK)
     rollout = part(RolloutFields)
     autoscale = key(AutoscaleFields.read, None)
     job = part(JobFields)

@@ -97,6 +97,7 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
         restart = deploy.restart_policy or self.restart
         job = None
         if deploy.is_job or ours.has("job"):
+            ours.refuse("on_crash_loop", "a job has retries instead of crash loops, remove this")
             # Who decides over another try is the leader.
             job, restart = ours.job.policy(deploy.mode, replicas, restart), _ONCE
         ports = self.published(on_host=self.network is NetworkMode.HOST)
@@ -172,7 +173,7 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
             pod=ours.pod,
             exclusive=ours.exclusive,
             labels={**self.label_file, **self.labels},
-            restart=restart,
+            restart=restart.model_copy(update={"on_crash_loop": ours.on_crash_loop}),
             limits=limits,
             reservations=reservations,
             options=self.built(

@@ -118,7 +118,7 @@ def begin(
     )
     step = write(rollout, stored).plus(write(revision, None))
     before = history.get(stored.value.number) if stored else None
-    if before is not None and before.value.outcome is RevisionOutcome.ROLLING:
+    if before is not None and (before.value.outcome is RevisionOutcome.ROLLING or closing is RevisionOutcome.FAILED):
         step = step.plus(before.changed(outcome=closing, reason=why[:REASON_CHARS_MAX]))
     for old in _too_old(history):
         step = step.plus(old.deleted())

@@ -5,6 +5,7 @@ Rules:
 - It fails when a larger share of its new tasks has failed than the policy puts up with, or one of them is overdue, or
   nothing moves for as long. Then the whole service goes back to its last healthy revision, or the rollout pauses, as
   the policy says; a rollback is not rolled back. While it is paused nothing is judged.
+- With `on_crash_loop: rollback` a crash loop fails it also when it is done, within `PROBATION_S` of its beginning.
 - Canary: no more slots get the new revision than the present step allows; when all of them are available the
   step is reached, and when they have been ready for all of its hold (or by a word from somebody) the next one begins.
   With an analysis (`canary_analysis`) a step also has to pass that, even where it has every slot.
@@ -30,10 +31,13 @@ from swarmlet.controllers.view.task import Slot
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import NOBODY, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import FailureAction, UpdatePolicy, surge
+from swarmlet.model.spec import CrashLoopAction
 from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import Transaction, write
 
 FAILURES_SHOWN_MAX = 3
+PROBATION_S = 3600.0
+"""A revision that has worked for so long is seldom the cause of a crash loop."""
 
 
 class RolloutProgress(Struct):
@@ -65,7 +69,9 @@ class RolloutProgress(Struct):
 
     @property
     def policy(self) -> UpdatePolicy:
-        return self.service.value.spec.rollout.paced(self._goes_back)
+        paced = self.service.value.spec.rollout.paced(self._goes_back)
+        one_by_one = self.rollout.one_by_one and self.rollout.state is not RolloutState.DONE
+        return paced.model_copy(update={"parallelism": 1}) if one_by_one else paced
 
     @property
     def _judges(self) -> bool:
@@ -142,6 +148,9 @@ class RolloutProgress(Struct):
 
     def judge(self, slots: Collection[Slot]) -> None:
         """Before anything moves: has it failed?"""
+        if (why := self._crash_loop(slots)) and (target := self._target()) is not None:
+            self._roll_back(target, why)
+            return
         if not self._judges:
             return
         declared = self.service.value.spec.rollout
@@ -157,6 +166,18 @@ class RolloutProgress(Struct):
             self._fail(f"{len(failed)} new {what} of {self.wanted} failed: {shown}")
         elif (verdict := self._canary_verdict()).has_failed:
             self._fail(verdict.objection)
+
+    def _crash_loop(self, slots: Collection[Slot]) -> str:
+        """Why the crash-loop policy takes the revision back; mostly empty."""
+        is_asked = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
+        if not is_asked or self.rollout.rollback or self.rollout.state is RolloutState.PAUSED:
+            return ""
+        looping = [each for slot in slots if (each := slot.new_task) and each.status and each.status.crash_looping]
+        is_young = self.view.now < self.rollout.begun_at + PROBATION_S
+        if not is_young or len(looping) <= self.policy.failure_ratio_max * self.wanted:
+            return ""
+        first = f"{self.view.name_of(looping[0].task.node)}: task {looping[0].id} {rollout.failure_reason(looping[0])}"
+        return f"{len(looping)} of {self.wanted} tasks are in a crash loop (on_crash_loop: rollback): {first}"
 
     def _failure(self, slot: Slot) -> str:
         new_task, declared = slot.new_task, self.service.value.spec.rollout

@@ -11,11 +11,12 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.admission import NOTHING_KNOWN, AdmissionContext, DesiredChange, Who, admitted
+from swarmlet.admission import NOTHING_KNOWN, AdmissionContext, AdmissionRefusal, DesiredChange, Refused, Who, admitted
 from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.controllers import dependencies
 from swarmlet.controllers.jobs import begin as jobs
 from swarmlet.controllers.scaling.autoscale import kept_replicas
+from swarmlet.controllers.services import revision_history
 from swarmlet.controllers.view import pods
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id
@@ -129,6 +130,19 @@ def restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
     specs[found.spec.name] = found.spec.model_copy(update={"template": template})
     revised = _revised(state, StackSpec(name=found.stack, services=specs), DesiredChange(restarts=service))
     return replace(revised, reason=f"restart {service}")
+
+
+def rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: float) -> Transaction:
+    """A restart that begins its rollout itself, to set the pace. Raises `Refused`."""
+    change = restart(state, service, salt)
+    written = change.written()[SERVICES + service]
+    assert written is not None
+    after = decode(Service, written)
+    if after.spec.rollout.blue_green:
+        message = f"'{service}' is blue-green, which switches all tasks at once: restart it without --rolling"
+        raise Refused(AdmissionRefusal("not-rolling", SERVICES + service, message))
+    rollout = revision_history.new_rollout(state, after, now, one_by_one=True)
+    return change.plus(revision_history.begin(state, after, rollout))
 
 
 def with_value(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:

@@ -41,6 +41,7 @@ _NAMES = (
     ("template.files", "files"),
     ("template.proxy_protocol", "x-swarmlet.proxy_protocol"),
     ("template.drain_s", "x-swarmlet.connections.drain_s"),
+    ("template.restart.on_crash_loop", "x-swarmlet.on_crash_loop"),
     ("template.options", ""),
     ("template", ""),
     ("balancing", "x-swarmlet.balance"),

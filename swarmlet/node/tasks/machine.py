@@ -145,6 +145,9 @@ class TaskMachine:
             return
         if health.steady_at is not None and not self._waits_until(health.steady_at, now):
             health.stood_the_trial(now)
+        until = known.restarts.crash_loop_until
+        if until is not None and health.health is Health.HEALTHY and not self._waits_until(until, now):
+            known.restarts.leave_crash_loop()
         self._advance_probe(health, now)
         if readiness is not None:
             self._advance_probe(readiness, now)
@@ -218,6 +221,7 @@ class TaskMachine:
             address=known.address if phase in (Phase.RUNNING, Phase.STOPPING) else "",
             message=" ".join(self._message(phase).split())[:MESSAGE_CHARS_MAX],
             restarts=known.restarts.count,
+            crash_looping=known.wants_to_run and known.restarts.crash_loop_until is not None,
             parked=phase is Phase.BACKOFF and known.restarts.parked,
             exit_code=known.exit_code,
             image_id=known.image_id,

@@ -4,14 +4,15 @@ Each end of a run (and each start that the engine refused) is an attempt used up
 doubles with each in a row, moved a little by a number that is the task's own, so that tasks which failed together do
 not come back together. A task that has failed too often in a row is parked: it says why, and is tried again ever more
 seldom, until it costs nothing; sooner when somebody asks for it. A run that was healthy for `restart_reset_after_s`
-wipes the slate.
+wipes the slate. A crash loop is reported long before a task is parked; with `on_crash_loop: page` it never is parked.
 """
 
+from math import inf
 from zlib import crc32
 
 from swarmlet.model.ids import TaskId
 from swarmlet.model.signals import LAST, signal_name
-from swarmlet.model.spec import RestartCondition, RestartPolicy
+from swarmlet.model.spec import CrashLoopAction, RestartCondition, RestartPolicy
 from swarmlet.node.settings import NodeSettings
 
 CANT_BE_RUN = (126, 127)
@@ -44,6 +45,9 @@ class Restarts:
         self.message = ""
         self.failure = ""
         """Why its last run failed; empty once it has been healthy for long enough again."""
+        self.crash_loop_until: float | None = None
+        """None unless it is in a crash loop. That is over when it is healthy at this time, or later."""
+        self._crashes = 0
         self._settings = settings
         self._task = task
         self._in_a_row = 0
@@ -85,12 +89,25 @@ class Restarts:
             self._give_up(f"{why}; all {policy.attempts_max} restarts of its policy are used up")
         else:
             self._in_a_row += 1
-            self._wait(why, now)
+            self._wait(why, now, pages=policy.on_crash_loop is CrashLoopAction.PAGE)
+            self._count_crash(failed, healthy_for_s)
 
-    def _wait(self, why: str, now: float) -> None:
+    def _count_crash(self, failed: bool, healthy_for_s: float) -> None:
+        settings = self._settings
+        assert self.due_at is not None
+        self._crashes += 1
+        if not failed and healthy_for_s >= settings.brief_run_s:
+            self.leave_crash_loop()
+        elif self._crashes >= settings.crash_loop_after:
+            self.crash_loop_until = self.due_at + max(settings.crash_loop_over_s, 2 * healthy_for_s)
+
+    def leave_crash_loop(self) -> None:
+        self._crashes, self.crash_loop_until = 0, None
+
+    def _wait(self, why: str, now: float, *, pages: bool) -> None:
         settings = self._settings
         factor = 1 + settings.restart_jitter * (2 * self._spread() - 1)
-        self.parked = (
+        self.parked = not pages and (
             self._failed_in_a_row >= settings.park_after or self._unrunnable_in_a_row >= settings.park_unrunnable_after
         )
         if self.parked:
@@ -99,8 +116,10 @@ class Restarts:
             how = f"parked after {self._failed_in_a_row} failures in a row, for {delay_s / 60:.0f} min"
         else:
             self._parked_in_a_row = 0
-            delay_s = settings.restart.delay_s(self._in_a_row) * factor
-            how = f"starts again after {delay_s:.3g} s"
+            delay_s = (
+                min(settings.restart.delay_s(self._in_a_row), settings.paged_delay_s_max if pages else inf) * factor
+            )
+            how = f"starts again after {delay_s:.3g} s" + (" (on_crash_loop: page)" if pages else "")
         self.due_at = now + delay_s
         self.message = f"{why}; {how}"
 
@@ -129,10 +148,12 @@ class Restarts:
         self.message = ""
 
     def _forget_failures(self) -> None:
+        self.leave_crash_loop()
         self.failure = ""
         self._in_a_row = self._failed_in_a_row = self._unrunnable_in_a_row = self._parked_in_a_row = 0
 
     def _give_up(self, message: str) -> None:
         self.given_up = True
+        self.leave_crash_loop()
         self.message = message
         self.due_at = None
