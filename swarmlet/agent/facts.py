@@ -3,6 +3,7 @@
 import asyncio
 import platform
 import time
+from collections.abc import Callable
 from math import inf
 
 import structlog
@@ -15,7 +16,15 @@ from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.waiting import listening, next_multiple_of, wait_at_most
-from swarmlet.model.observed import FACTS_KEY, NODE_PROBLEMS_KEY, LinkOffer, NodeFacts, NodeProblems, VipStatus
+from swarmlet.model.observed import (
+    FACTS_KEY,
+    NODE_PROBLEMS_KEY,
+    LinkOffer,
+    NodeFacts,
+    NodeProblems,
+    NodeReadings,
+    VipStatus,
+)
 from swarmlet.node.host_news import CacheKeys
 from swarmlet.node.loop import NodeLoop
 from swarmlet.storage import DataDirectory
@@ -104,6 +113,7 @@ async def tell_problems(
     traffic: Traffic,
     consensus: Consensus,
     membership: Memberlist,
+    readings: Callable[[], NodeReadings],
 ) -> None:
     """To the others; what is asked of this node itself is answered by the agent, and is more."""
     told, disk_failed_at = NodeProblems(), -inf
@@ -114,6 +124,7 @@ async def tell_problems(
             messages=(*(line for part in parts for line in part.problems()), *consensus.disk_problems()),
             ports={each.published.port: each.reason for each in traffic.port_problems()},
             disk_failed=time.monotonic() - disk_failed_at < DISK_STEADY_S,
+            readings=readings(),
         )
         if found != told:
             membership.publish(NODE_PROBLEMS_KEY, found if found != NodeProblems() else None)

@@ -14,6 +14,7 @@ import structlog
 
 import swarmlet
 from swarmlet import interpreter
+from swarmlet.agent.alert_parts import AlertParts
 from swarmlet.agent.api_parts import ApiParts
 from swarmlet.agent.audit_parts import AuditParts
 from swarmlet.agent.facts import keep_address, tell_problems
@@ -175,6 +176,7 @@ class Agent:
         files = [(each.cert, each.key) for each in config.ingress.certificates]
         self.certificate_files = CertificateFilesLoop(files, self.imports)
         self.api = ApiParts(config, self.consensus, self.network, self.trust, vault, self._address_of)
+        self.alerts = AlertParts(config, self.node, clocks, vault, lambda _: asyncio.sleep(0, ""))
         self.watchdog = Watchdog(is_urgent=lambda: self.consensus.votes)
         self._open_api: Callable[[], None] = lambda: None
 
@@ -267,7 +269,9 @@ class Agent:
                 self.traffic,
                 self.consensus,
                 self.membership,
+                self.alerts.readings,
             ),
+            self.alerts.run(),
             interpreter.give_memory_back(),
             self.peers.run(self.membership, self.consensus, self.network),
         )
@@ -332,7 +336,7 @@ class Agent:
             problems.append("no leader: nothing can be changed until a majority of voters is back")
         problems += self.deaths.problems() + self.leadership.problems()
         problems += self.certificates.problems() + self.certificate_files.problems() + self.api.tls.problems()
-        problems += self.secrets.problems()
+        problems += self.secrets.problems() + self.alerts.problems()
         problems += self.host_certificates.problems(self.consensus.replica.state)
         problems += problems_of_certificates(self.consensus.replica.state, time.time())
         return problems

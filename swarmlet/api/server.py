@@ -28,6 +28,7 @@ from swarmlet.api.problems import problem_middleware
 from swarmlet.api.requests import ONE_AT_A_TIME, PEER, with_dry_runs
 from swarmlet.api.resources import (
     access,
+    alerts,
     audit,
     certificates,
     deaths,
@@ -59,7 +60,7 @@ from swarmlet.transport.sockets import open_listener
 
 RESOURCES = (
     identity,
-    audit, oidc, openapi,
+    alerts, audit, oidc, openapi,
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
     deaths,
     access,

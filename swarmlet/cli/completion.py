@@ -28,6 +28,7 @@ NAMES: dict[str, Callable[["ApiClient"], Iterable[str]]] = {
     "jobs": lambda client: (each.id for each in client.jobs.list()),
     "secrets": lambda client: (each.name for each in client.secrets.list()),
     "configs": lambda client: (each.name for each in client.configs.list()),
+    "receivers": lambda client: (each.name for each in client.alerts.receivers()),
     "credentials": lambda client: (each.name for each in client.access.list()),
 }
 

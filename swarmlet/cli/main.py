@@ -35,6 +35,7 @@ PANELS = {
         "explain.trace", "services.top", "services.networks", "ingress.ingress_app", "nodes.proxy", "status.events",
         "stacks.stacks",
     ),
+    "Who is told": ("alerts.alerts", "alerts.receiver_app", "alerts.silence_app"),
     "Where it runs": ("nodes.nodes", "nodes.node_app", "nodes.rebalance", "nodes.voters"),
     "Who may use it": (
         "login.login", "login.logout", "access.whoami", "audit.audit", "contexts.context_app", "access.access_app",

@@ -282,6 +282,15 @@ class AuditSettings(ConfigSection):
     """The authority of the sink's certificate. Not given: those that this host trusts."""
 
 
+class AlertSettings(ConfigSection):
+    """What this node measures for alerts. `swarmlet receiver set` says where they go."""
+
+    disk_hours: float = Field(default=4.0, gt=0, le=720)
+    """A disk that will be full within so many hours is an alert."""
+    disks: tuple[values.FilePath, ...] = Field(default=(Path("/var/lib/containers"),), strict=False)
+    """Folders whose disks are watched beside that of `data_dir`, if they exist."""
+
+
 class LogSettings(ConfigSection):
     """The agent's own log, on standard error."""
 
@@ -339,6 +348,7 @@ class Config(ConfigSection):
     scheduling: SchedulingSettings = Field(default_factory=SchedulingSettings)
     store: StoreSettings = Field(default_factory=StoreSettings)
     resources: OfferedResources = Field(default_factory=OfferedResources)
+    alerts: AlertSettings = Field(default_factory=AlertSettings)
     audit: AuditSettings = Field(default_factory=AuditSettings)
     log: LogSettings = Field(default_factory=LogSettings)
 

@@ -58,6 +58,12 @@ class VoterClocks:
         where = f"{abs(lacks_s):.0f} s {'behind' if lacks_s > 0 else 'ahead of'} most voters' clocks"
         return f"this node's clock is {where}: theirs is gone by; set it right (timedatectl, or chrony)"
 
+    async def all_ahead_s(self) -> list[float]:
+        """Of the other voters that answer. Of none where this process stood still meanwhile: the answers are old."""
+        began, others = time.monotonic(), self._consensus.raft.membership.voters - {self._consensus.node_id}
+        answers = await asyncio.gather(*map(self._ahead_s, others))
+        return [each for answer in answers for each in answer] if time.monotonic() < began + 4 * ANSWER_WITHIN_S else []
+
     async def _others(self) -> list[float]:
         """How far ahead their clocks are. Whoever doesn't answer soon is left out."""
         voters = self._consensus.raft.membership.voters

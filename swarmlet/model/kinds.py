@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from swarmlet.model import objects
 from swarmlet.model.access import CREDENTIALS, Credential
+from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, CertificateInUse, JoinToken, RootCa
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.frozen import Frozen
@@ -152,6 +153,9 @@ KINDS: Mapping[str, Kind] = {
         Kind(RECIPIENTS, BackupRecipients, since=8),
         Kind(SECRETS, Secret, since=8),
         Kind(SECRET_VALUES, SecretValue, (Index("secret"),), sealed="value_key", since=8),
+        Kind(RECEIVERS, AlertReceiver, sealed="address", since=9),
+        Kind(SILENCES, AlertSilence, since=9),
+        Kind(INCIDENTS, Incident, since=9, of_nodes=True),
         Kind(CERTIFICATES, Certificate, sealed="private_key", since=6),
         Kind(ORDERS, CertificateOrder, sealed="private_key", since=6),
         Kind(ACCOUNTS, AcmeAccount, sealed="private_key", writer=Writer.LEADER, since=6),

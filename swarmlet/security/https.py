@@ -1,6 +1,7 @@
 """One request to a server outside the cluster that is trusted with credentials: an OpenID provider, an audit sink.
 
-It uses HTTPS only, follows no redirect (which would take the credentials elsewhere), and has limits of time and size.
+It uses HTTPS only (unless `or_plain`), follows no redirect (which would take the credentials elsewhere), and has
+limits of time and size.
 """
 
 import asyncio
@@ -23,13 +24,18 @@ class HttpsFailed(SwarmletError):
 
 
 async def https_request(
-    url: str, ca: str, content: bytes | Mapping[str, str] | None = None, headers: Mapping[str, str] | None = None
+    url: str,
+    ca: str,
+    content: bytes | Mapping[str, str] | None = None,
+    headers: Mapping[str, str] | None = None,
+    *,
+    or_plain: bool = False,
 ) -> tuple[int, bytes]:
     """Status and body of a GET, or of a POST of bytes or a form. `ca`: PEM, or empty for the host's authorities."""
-    if not url.startswith("https://"):
+    if not url.startswith("https://") and not or_plain:
         raise HttpsFailed(url, "it must begin with https://")
     try:
-        trusted = await asyncio.to_thread(_trusting, ca)
+        trusted = await asyncio.to_thread(trusting, ca)
         method, body = "GET" if content is None else "POST", bytearray()
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ANSWER_WITHIN_S), trust_env=True) as session,
@@ -45,6 +51,6 @@ async def https_request(
 
 
 @lru_cache(4)
-def _trusting(ca: str) -> ssl.SSLContext:
+def trusting(ca: str) -> ssl.SSLContext:
     # Bundles have comments in any language; `ssl` takes ASCII only.
     return ssl.create_default_context(cadata=ca.encode("ascii", "replace").decode() or None)

@@ -27,6 +27,9 @@ ALLOWED = (
     (r"GET (status|whoami|openapi.json|events|stacks|services|tasks|jobs|networks|ingress)", "viewer", "any"),
     (r"GET (certificate-authority|secrets|configs|sealing-keys|policies)", "viewer", "any"),
     (r"GET deaths", "viewer", "any"),
+    (r"GET alerts", "viewer", "any"),
+    (r"GET (receivers|silences)", "viewer", "no"),
+    (r"\w+ (silences.*|receivers/.*/test)", "operator", "no"),
     (r"GET policy-findings", "deployer", "any"),
     (r"GET stacks/.*/export/.*", "deployer", "own"),
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),
@@ -48,6 +51,7 @@ OWN, FOREIGN = "shop", "bank"
 KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT stacks/{stack}": {"body": {"compose": COMPOSE}},
     "POST stacks/{stack}/plan": {"body": {"compose": COMPOSE}},
+    "PUT receivers/{receiver}": {"body": {"address": {"kind": "webhook", "url": "https://127.0.0.1:1/"}}},
     "GET ingress/trace": {"query": {"url": "http://example.org/"}},
     "GET secrets/{name}/value": {"query": {"for": "CQ" + "A" * 41 + "="}},
     "GET tasks/{task}/trace": {"query": {"to": "web:80"}},

@@ -9,6 +9,7 @@ from swarmlet.client.calls import ModeT
 
 if TYPE_CHECKING:
     from swarmlet.client.resources.access import AccessApi, AuditApi, OidcApi
+    from swarmlet.client.resources.alerts import AlertsApi
     from swarmlet.client.resources.cluster import ClusterApi, KeyringApi, NodesApi, VotersApi
     from swarmlet.client.resources.identity import CaApi, JoinTokensApi
     from swarmlet.client.resources.ingress import CertificatesApi, IngressApi
@@ -24,6 +25,12 @@ class ApiResources(Generic[ModeT]):
         from swarmlet.client.resources.access import AccessApi
 
         return AccessApi(self)
+
+    @property
+    def alerts(self) -> "AlertsApi[ModeT]":
+        from swarmlet.client.resources.alerts import AlertsApi
+
+        return AlertsApi(self)
 
     @property
     def audit(self) -> "AuditApi[ModeT]":

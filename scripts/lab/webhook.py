@@ -1,0 +1,66 @@
+"""An HTTP server that receives alerts, and keeps each request with the moment of its arrival."""
+
+import json
+import threading
+import time
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, NamedTuple
+
+from lab.cluster import Cluster, eventually
+from lab.hosts import NamespaceHost
+
+PATH = "/hooks/a-secret-path"
+
+
+class Posted(NamedTuple):
+    at: float
+    """Monotonic."""
+    path: str
+    headers: dict[str, str]
+    body: dict[str, Any]
+
+
+class Webhook:
+    def __init__(self, made: Cluster | None = None, heard: Callable[[Posted], object] = lambda _: None) -> None:
+        """It listens where the cluster's hosts reach it. `heard` is called before it answers."""
+        self.posts: list[Posted] = []
+        self.status = 200
+        self._cluster, own = made, self
+
+        class Handler(BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                body, status = json.loads(self.rfile.read(int(self.headers["Content-Length"]))), own.status
+                own.posts.append(posted := Posted(time.monotonic(), self.path, dict(self.headers), body))
+                heard(posted)
+                self.send_response(status)
+                self.send_header("Location", "/elsewhere")
+                self.send_header("Content-Length", "0")
+                self.end_headers()
+
+            def log_message(self, *_: object) -> None:
+                return
+
+        host = made.hosts[0] if made else None
+        address = f"{host.address.rpartition('.')[0]}.254" if isinstance(host, NamespaceHost) else "127.0.0.1"
+        for agent in made.agents if made else ():
+            agent.environment["no_proxy"] = address
+        self._server = ThreadingHTTPServer((address, 0), Handler)
+        self.address = {
+            "kind": "webhook",
+            "url": f"http://{address}:{self._server.server_port}{PATH}",
+            "plaintext": True,
+        }
+        threading.Thread(target=self._server.serve_forever, args=(0.1,), daemon=True).start()
+
+    def subscribe(self, **options: bool) -> None:
+        assert self._cluster is not None
+        asked, wanted = self._cluster.alive()[0], {"address": self.address, **options}
+        eventually("the receiver is set", lambda: asked.request("PUT", "/v1/receivers/lab", wanted), 60)
+
+    def of(self, rule: str) -> list[Posted]:
+        return [each for each in self.posts if each.body["rule"] == rule]
+
+    def close(self) -> None:
+        self._server.shutdown()
+        self._server.server_close()

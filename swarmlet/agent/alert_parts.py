@@ -1,0 +1,60 @@
+"""Wires alerts. Nothing is measured or evaluated while the cluster has no receiver."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from swarmlet.agent.node_parts import NodeParts
+from swarmlet.config import Config
+from swarmlet.controllers.alerts.readings import SAMPLE_EVERY_S
+from swarmlet.drivers.alerts.dispatcher import VerdictOf
+from swarmlet.drivers.alerts.gauges import NodeGauges
+from swarmlet.drivers.alerts.watch import AlertWatch
+from swarmlet.drivers.leadership import INTERRUPTED
+from swarmlet.drivers.voter_clocks import VoterClocks
+from swarmlet.drivers.waiting import next_multiple_of
+from swarmlet.model.alerts import RECEIVERS
+from swarmlet.model.observed import NodeReadings
+from swarmlet.security.vault import Vault
+
+RULES_EVERY_S = 1.0
+log = structlog.get_logger()
+
+
+class AlertParts:
+    def __init__(self, config: Config, node: NodeParts, clocks: VoterClocks, vault: Vault, verdict: VerdictOf) -> None:
+        self._consensus = consensus = node.consensus
+        disks, grace_s = (node.data.path, *config.alerts.disks), config.scheduling.agent_grace
+        self._gauges = NodeGauges(consensus, clocks, node.runtime, disks, config.alerts.disk_hours * 3600)
+        self._watch = AlertWatch(consensus, node.membership, clocks, vault, verdict, config.cluster, grace_s)
+        self._failures: dict[str, str] = {}
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._repeat("measuring", SAMPLE_EVERY_S, self._gauges.look))
+            await self._repeat("evaluating", RULES_EVERY_S, lambda: self._watch.look(group))
+
+    def readings(self) -> NodeReadings:
+        return self._gauges.readings if self._is_on else NodeReadings()
+
+    def problems(self) -> list[str]:
+        return [*self._failures.values(), *self._gauges.problems, *self._watch.problems()] if self._is_on else []
+
+    @property
+    def _is_on(self) -> bool:
+        return bool(self._consensus.replica.state.tables[RECEIVERS].objects)
+
+    async def _repeat(self, what: str, interval_s: float, look: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            await next_multiple_of(interval_s)
+            try:
+                if self._is_on:
+                    await look()
+                self._failures.pop(what, None)
+            except INTERRUPTED as error:
+                log.info("alerts_interrupted", error=str(error))
+            except Exception as error:  # a fault here must not end the agent
+                if what not in self._failures:
+                    log.exception("alerts_failed", at=what)
+                self._failures[what] = f"alerts may be missed, since {what} fails ({type(error).__name__}: {error})"

@@ -1,0 +1,160 @@
+"""Incidents, their receivers, and silences. Receivers are for admins: voters connect to wherever they point."""
+
+import re
+import secrets
+import time
+from functools import reduce
+from typing import Any
+
+from aiohttp import web
+
+from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind, Refused
+from swarmlet.api.access.rights import Right, Scope, catch_up, needs, principal_of
+from swarmlet.api.peer import Moment
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, flag, write
+from swarmlet.api.schema import WriteReply
+from swarmlet.api.schema.alerts import IncidentView, ReceiverRequest, ReceiverView, SilenceRequest, SilenceView
+from swarmlet.controllers.alerts.deliveries import delivery_text, silence_of, stored_incidents
+from swarmlet.drivers.alerts.sending import TEST, AlertNotification, NotDelivered, notify
+from swarmlet.errors import one_line, shown
+from swarmlet.model import transaction
+from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident
+from swarmlet.model.frozen import encode
+from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned
+
+RECEIVERS_MAX, SILENCES_MAX = 16, 100
+RETRIED_MAX = 100
+"""Incidents whose delivery begins anew when their receiver is set again."""
+routes = ApiRoutes()
+
+
+@routes.shows("/v1/alerts")
+@needs(Right.READ, Scope.FILTERED)
+def list_alerts(moment: Moment, request: web.Request) -> list[IncidentView]:
+    """The open incidents, the newest first; with `all`, the resolved ones too. None without a receiver."""
+    principal, everything = principal_of(request), flag(request.query, "all")
+    incidents = stored_incidents(moment.state) if moment.state.tables[RECEIVERS].objects else []
+    return [
+        _view(moment, each)
+        for each in sorted(incidents, key=lambda each: -each.opened_at)
+        if (everything or each.resolved_at is None) and principal.may(Right.READ, each.stack or None)
+    ]
+
+
+def _view(moment: Moment, incident: Incident) -> IncidentView:
+    state = "silenced" if silence_of(moment.state, incident, moment.now) else "firing"
+    deliveries = {name: delivery_text(each) for name, each in incident.deliveries.items()}
+    return IncidentView.of(incident, state="resolved" if incident.resolved_at else state, deliveries=deliveries)
+
+
+@routes.shows("/v1/receivers")
+@needs(Right.READ)
+def list_receivers(moment: Moment, _request: web.Request) -> list[ReceiverView]:
+    return [ReceiverView.of(each.value) for _, each in sorted(moment.state.tables[RECEIVERS].objects.items())]
+
+
+@routes.put("/v1/receivers/{receiver}")
+@needs(Right.ADMINISTER)
+async def set_receiver(request: web.Request) -> web.Response:
+    """It is told of the open incidents that have not reached it."""
+    name, wanted = request.match_info["receiver"], await body(request, ReceiverRequest)
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise web.HTTPBadRequest(text=f"{shown(name)} is no name: write lower-case letters, digits, - and _")
+
+    def make(state: ClusterState) -> Transaction:
+        stored, address = state.tables[RECEIVERS].objects, wanted.address
+        _check_room(RECEIVERS, len(stored.keys() - {name}), RECEIVERS_MAX)
+        data_key, seal = request.app[PEER].vault.sealing(state)
+        fields = dict(wanted, address=seal(encode(address)))
+        receiver = AlertReceiver(name=name, kind=address.kind, server=address.server, **fields)
+        change = transaction.write(receiver, stored.get(name), f"alerts go to {name} at {address.server}")
+        return reduce(Transaction.plus, _without_failures(state, name), change.plus(data_key))
+
+    return await write(request, make)
+
+
+def _without_failures(state: ClusterState, receiver: str) -> list[Transaction]:
+    return [
+        each.changed(deliveries={name: to for name, to in each.value.deliveries.items() if name != receiver})
+        for each in state.tables[INCIDENTS].objects.values()
+        if each.value.resolved_at is None and (last := each.value.deliveries.get(receiver)) and last.problem
+    ][:RETRIED_MAX]
+
+
+@routes.delete("/v1/receivers/{receiver}")
+@needs(Right.ADMINISTER)
+async def remove_receiver(request: web.Request) -> web.Response:
+    name = request.match_info["receiver"]
+    return await write(request, lambda state: _known(state, RECEIVERS, name).deleted(f"remove the receiver {name}"))
+
+
+@routes.post("/v1/receivers/{receiver}/test")
+@needs(Right.OPERATE)
+async def send_test(request: web.Request) -> web.Response:
+    """One attempt, from the voter that is asked. 409 says why it failed."""
+    peer, name = request.app[PEER], request.match_info["receiver"]
+    await catch_up(peer)
+    state, summary = peer.consensus.replica.state, f"{principal_of(request).name} sent this test from {peer.name}"
+    test = AlertNotification(
+        secrets.token_hex(6), TEST, peer.cluster, TEST, name, summary, "swarmlet alerts", time.time()
+    )
+    try:
+        await notify(peer.vault, state, _known(state, RECEIVERS, name).value, test)
+    except NotDelivered as error:
+        raise NotDelivered(f"{peer.name} can't notify {name}: {error}; see 'swarmlet receiver set --help'") from None
+    return answer(WriteReply(revision=state.revision), state.revision)
+
+
+@routes.shows("/v1/silences")
+@needs(Right.READ)
+def list_silences(moment: Moment, _request: web.Request) -> list[SilenceView]:
+    views = (SilenceView.of(each.value) for each in moment.state.tables[SILENCES].objects.values())
+    return sorted((each for each in views if each.ends_at > moment.now), key=lambda each: each.ends_at)
+
+
+@routes.post("/v1/silences")
+@needs(Right.OPERATE)
+async def add_silence(request: web.Request) -> web.Response:
+    wanted, now = await body(request, SilenceRequest), time.time()
+    silence = AlertSilence(
+        id=secrets.token_hex(4),
+        subject=wanted.subject,
+        rule=wanted.rule,
+        ends_at=now + wanted.duration_s,
+        reason=one_line(wanted.reason),
+        created_by=principal_of(request).name,
+    )
+
+    def make(state: ClusterState) -> Transaction:
+        stored = state.tables[SILENCES].objects
+        ended = [each.deleted() for each in stored.values() if each.value.ends_at <= now]
+        _check_room(SILENCES, len(stored) - len(ended), SILENCES_MAX)
+        reason = f"silence {wanted.rule or 'all alerts'} of {wanted.subject or 'everything'}"
+        return reduce(Transaction.plus, ended, transaction.write(silence, None, reason))
+
+    revision, _ = await commit(request, make)
+    return answer(SilenceView.of(silence), revision)
+
+
+@routes.delete("/v1/silences/{silence}")
+@needs(Right.OPERATE)
+async def remove_silence(request: web.Request) -> web.Response:
+    id_ = request.match_info["silence"]
+    return await write(request, lambda state: _known(state, SILENCES, id_).deleted(f"end the silence {id_}"))
+
+
+def _known(state: ClusterState, prefix: str, name: str) -> Versioned[Any]:
+    found, kind = state.tables[prefix].objects.get(name), prefix.removesuffix("s/")
+    if found is None:
+        message = f"there is no {kind} {shown(name)}: see 'swarmlet {kind} list'"
+        raise Refused(AdmissionRefusal(f"unknown-{kind}", prefix + name, message, kind=RefusalKind.UNKNOWN))
+    return found
+
+
+def _check_room(prefix: str, count: int, most: int) -> None:
+    if count >= most:
+        kind = prefix.removesuffix("s/")
+        message = f"there are {most} {kind}s already: remove one with 'swarmlet {kind} remove'"
+        raise Refused(AdmissionRefusal(f"too-many-{kind}s", prefix, message, kind=RefusalKind.IN_THE_WAY))

@@ -1,0 +1,68 @@
+"""Evaluates the alert rules: all of them while this node leads, and `quorum-lost` while it votes and nobody leads."""
+
+import asyncio
+
+from swarmlet.controllers.alerts.cluster_rules import AlertFacts, cluster_conditions, quorum_lost
+from swarmlet.controllers.alerts.deliveries import delivery_problems
+from swarmlet.controllers.alerts.service_rules import service_conditions
+from swarmlet.drivers.alerts.books import LocalIncidents, StoredIncidents
+from swarmlet.drivers.alerts.dispatcher import AlertDispatcher, VerdictOf
+from swarmlet.drivers.gossip.memberlist import Memberlist
+from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.drivers.voter_clocks import VoterClocks
+from swarmlet.security.vault import Vault
+
+
+class AlertWatch:
+    def __init__(
+        self,
+        consensus: Consensus,
+        membership: Memberlist,
+        clocks: VoterClocks,
+        vault: Vault,
+        verdict: VerdictOf,
+        cluster: str,
+        agent_grace_s: float,
+    ) -> None:
+        self._consensus, self._membership, self._clocks = consensus, membership, clocks
+        self._agent_grace_s, self._term = agent_grace_s, 0
+        self._stored, self._local = StoredIncidents(consensus), LocalIncidents()
+        self._as_leader, self._as_voter = (
+            AlertDispatcher(book, lambda: consensus.replica.state, vault, cluster, verdict)
+            for book in (self._stored, self._local)
+        )
+
+    async def look(self, senders: asyncio.TaskGroup) -> None:
+        """Raises `SwarmletError` and `TimeoutError`."""
+        consensus = self._consensus
+        is_leaderless = consensus.votes and consensus.leader_id is None
+        if not is_leaderless:
+            self._local.drop_untold()
+        await self._as_voter.look([*quorum_lost(self._facts())] if is_leaderless else [], self._clocks.now(), senders)
+        if not consensus.is_leader:
+            return
+        if self._term != (term := consensus.raft.term):
+            await consensus.barrier()
+            self._term = term
+            self._as_leader.begin_term()
+        await self._clocks.compare()
+        if consensus.is_leader:
+            facts = self._facts()
+            await self._as_leader.look([*cluster_conditions(facts), *service_conditions(facts)], facts.now, senders)
+
+    def problems(self) -> list[str]:
+        return list(delivery_problems(self._consensus.replica.state, [*self._stored.all(), *self._local.all()]))
+
+    def _facts(self) -> AlertFacts:
+        consensus = self._consensus
+        silent = {node for node, each in consensus.raft.progress().items() if not each.recently_active}
+        return AlertFacts(
+            consensus.replica.state,
+            self._membership.observed(),
+            consensus.node_id,
+            self._clocks.now(),
+            consensus.raft.membership.voters,
+            frozenset(silent - {consensus.node_id}),
+            self._agent_grace_s,
+            self._clocks.leapt_at,
+        )

@@ -1,0 +1,139 @@
+"""What the store holds of alerts: receivers, silences, and incidents with their deliveries.
+
+All moments are wall times. Decision records 0193 and 0194.
+"""
+
+from enum import StrEnum
+from typing import Annotated, Self
+from urllib.parse import urlsplit
+
+from pydantic import Field, model_validator
+
+from swarmlet.model.frozen import Frozen, Stored
+from swarmlet.model.secrets import Sealed
+
+RECEIVERS, SILENCES, INCIDENTS = "receivers/", "silences/", "incidents/"
+MAILBOX = r"[A-Za-z0-9._%+=-]{1,64}@[A-Za-z0-9.-]{1,253}"
+
+
+class AlertRule(StrEnum):
+    SERVICE_DEGRADED = "service-degraded"
+    ROLLOUT_FAILED = "rollout-failed"
+    CRASH_LOOP = "crash-loop"
+    JOB_FAILED = "job-failed"
+    MEMORY_NEAR_LIMIT = "memory-near-limit"
+    NODE_LOST = "node-lost"
+    DISK_FILLING = "disk-filling"
+    CLOCK_OFF = "clock-off"
+    CERTIFICATE_OLD = "certificate-old"
+    QUORUM_AT_RISK = "quorum-at-risk"
+    QUORUM_LOST = "quorum-lost"
+
+
+class AlertSeverity(StrEnum):
+    WARNING = "warning"
+    CRITICAL = "critical"
+
+
+class ReceiverKind(StrEnum):
+    WEBHOOK = "webhook"
+    NTFY = "ntfy"
+    MAIL = "mail"
+
+
+class ReceiverAddress(Frozen):
+    """All of it is sealed: a webhook's path and an ntfy topic are passwords, too."""
+
+    kind: ReceiverKind
+    url: str = Field(pattern=r"^[!-~]+$", max_length=2048, repr=False)
+    user: str = Field(default="", pattern=r"^[!-9;-~]*$", max_length=256)
+    password: str = Field(default="", pattern=r"^[ -~]*$", max_length=4096, repr=False)
+    """Without a user it is a bearer token."""
+    sender: str = Field(default="", pattern=f"^({MAILBOX})?$")
+    to: tuple[Annotated[str, Field(pattern=f"^{MAILBOX}$")], ...] = Field(default=(), max_length=20)
+    ca: str = Field(default="", max_length=65_536)
+    """PEM; empty for the host's authorities."""
+    plaintext: bool = False
+    """Allows `http://`, and makes `smtp://` do without STARTTLS."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        is_mail = self.kind is ReceiverKind.MAIL
+        schemes = ("smtp", "smtps") if is_mail else ("https", "http")
+        try:
+            url = urlsplit(self.url)
+            is_url = url.scheme in schemes and bool(url.hostname) and url.port != 0
+        except ValueError:  # its text would quote the URL
+            is_url = False
+        if not is_url:
+            raise ValueError(f"the URL is malformed: write {schemes[0]}://HOST[:PORT] or {schemes[1]}://HOST[:PORT]")
+        if url.username is not None:
+            raise ValueError("the URL has a user in it: give --user and --password-file instead")
+        if url.scheme == "http" and not self.plaintext:
+            raise ValueError("http:// is not encrypted: write https://, or give --plaintext")
+        if self.kind is ReceiverKind.NTFY and not url.path.strip("/"):
+            raise ValueError("the URL names no topic: write one like https://ntfy.sh/TOPIC")
+        if (bool(self.sender), bool(self.to)) != (is_mail, is_mail):
+            raise ValueError("mail needs --from and --to, and other receivers take neither")
+        if is_mail and bool(self.user) != bool(self.password):
+            raise ValueError("a mail server takes a user with a password: give both or neither")
+        return self
+
+    @property
+    def server(self) -> str:
+        """The part that is no secret."""
+        return "{}://{}".format(*urlsplit(self.url)[:2])
+
+
+class AlertReceiver(Stored, key=RECEIVERS + "{name}"):
+    name: str
+    kind: ReceiverKind
+    server: str
+    address: Sealed
+    """A `ReceiverAddress`."""
+    only_critical: bool = False
+    send_resolved: bool = False
+
+
+class AlertDelivery(Frozen):
+    """How far one notification to one receiver is. An attempt with no outcome is under way, or its sender has died."""
+
+    is_resolution: bool = False
+    attempts: int = 1
+    is_sent: bool = False
+    problem: str = ""
+
+
+class Incident(Stored, key=INCIDENTS + "{id}"):
+    id: str
+    rule: AlertRule
+    subject: str
+    """A service's id, a node's name, a certificate's host, or `cluster`."""
+    stack: str = ""
+    """Empty unless the subject is a service."""
+    occasion: str = ""
+    """Tells incidents of one rule and subject apart: the revision that failed."""
+    severity: AlertSeverity
+    summary: str
+    verdict: str = ""
+    command: str
+    opened_at: float
+    resolved_at: float | None = None
+    flaps: int = 0
+    """How many incidents of the same came just before it."""
+    deliveries: dict[str, AlertDelivery] = Field(default_factory=dict)
+    """By receiver."""
+
+
+class AlertSilence(Stored, key=SILENCES + "{id}"):
+    id: str
+    subject: str = ""
+    """A subject or a stack; empty: all."""
+    rule: AlertRule | None = None
+    ends_at: float
+    reason: str = ""
+    created_by: str
+
+    def covers(self, incident: Incident, now: float) -> bool:
+        is_meant = self.subject in ("", incident.subject, incident.stack) and self.rule in (None, incident.rule)
+        return is_meant and now < self.ends_at

@@ -1,0 +1,59 @@
+"""Three real agents tell a webhook: through a silence, a failing receiver, a change of leader and a lost quorum."""
+
+import json
+from contextlib import closing
+
+from lab import image
+from lab.cluster import Agent, cluster, eventually
+from lab.webhook import PATH, Webhook
+
+WITHIN_S = 90
+CRASHING = {"image": image.NAME, "command": ["/bin/sh", "-c", "exit 3"], "x-swarmlet": {"on_crash_loop": "page"}}
+
+
+def crash_loop(agent: Agent) -> dict:
+    return next(
+        each for each in agent.get("/v1/alerts?consistency=linearizable")["items"] if each["rule"] == "crash-loop"
+    )
+
+
+def test_an_incident_is_told_once_whatever_becomes_of_receiver_and_leader() -> None:
+    with cluster(3, "process") as made, closing(Webhook(made)) as webhook:
+        made.start()
+        first = made.agents[0]
+        off = first.cli("alerts")
+        assert "alerts are off" in off.stdout + off.stderr
+        first.cli("receiver", "set", "ops", "webhook", webhook.address["url"], "--plaintext")
+        first.cli("receiver", "test", "ops")
+        assert len(webhook.of("test")) == 1
+        assert "ops" in (listed := first.cli("receiver", "list").stdout)
+        assert PATH not in listed
+
+        first.cli("silence", "add", "shop", "--for", "2h")
+        made.deploy("shop", json.dumps({"services": {"web": CRASHING}}))
+        assert eventually("it is an incident", lambda: crash_loop(first), WITHIN_S)["state"] == "silenced"
+        webhook.status = 503
+        silence = first.cli("silence", "list", "-o", "name").stdout.strip()
+        assert not webhook.of("crash-loop")
+
+        first.cli("silence", "remove", silence)
+        eventually("the failure is shown", lambda: "status 503" in str(first.get("/v1/status")["problems"]), WITHIN_S)
+        webhook.status = 200
+        eventually("a retry arrives", lambda: crash_loop(first)["deliveries"] == {"ops": "sent"}, WITHIN_S)
+        attempts = webhook.of("crash-loop")
+        assert len({each.headers["Idempotency-Key"] for each in attempts}) == 1
+        assert (attempts[0].body["severity"], attempts[0].body["command"]) == ("critical", "swarmlet diagnose shop.web")
+        assert "crash-loop" in first.cli("alerts").stdout
+
+        first.cli("restart", "shop.web", "--rolling", "--dry-run")
+
+        made.leader().kill()
+        eventually("the next leader tells of the last", lambda: webhook.of("node-lost"), WITHIN_S)
+        made.leader().kill()
+        eventually("the last voter tells", lambda: webhook.of("quorum-lost"), WITHIN_S)
+
+        assert webhook.of("crash-loop") == attempts
+        made.alive()[0].kill()
+        for agent in made.agents:
+            written = [agent.log_file, *agent.data_directory.glob("raft*"), *agent.data_directory.glob("audit/*")]
+            assert not [each for each in written if each.is_file() and PATH.encode() in each.read_bytes()]
