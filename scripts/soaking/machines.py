@@ -17,6 +17,7 @@ def prepare(agent: Agent) -> None:
     """Before its first start."""
     disk.mount(agent, DISK_MIB)
     give_clock(agent)
+    agent.own_settings["alerts.disks"] = "[]"  # the others are this machine's
 
 
 def give_clock(agent: Agent) -> None:

@@ -4,7 +4,7 @@ In a round one or two hosts at a time suffer a fault (`faults`), while somebody 
 clients write and read. Then every cause is taken away, and within `PEACE_WITHIN_S` everything has to be as declared
 (`checks`). All along: no acknowledged write is lost, an exclusive service never runs twice, no event loop stalls, no
 traffic process crashes. After each round: no agent, traffic process or engine has grown, and tasks reach by names what
-they should and nothing else (`names`).
+they should and nothing else (`names`). At the end: no alert was unwanted (`alerts`).
 
 The seed decides who suffers what, until the machine's timing leads two runs apart: a run can't be replayed, so it tells
 its story.
@@ -24,6 +24,7 @@ from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.hosts import why_no_namespaces
 from lab.modes import make_direct
 from soaking import checks, machines
+from soaking.alerts import AlertJudge
 from soaking.faults import FAULTS, Fault
 from soaking.names import DIRECT_HOSTS, Names
 from soaking.timeline import Timeline, Violation
@@ -60,6 +61,7 @@ class Soak:
         self._operator = Operator(made, beats, self._rng, timeline)
         self._marks = Marks(made)
         self._names = Names()
+        self.alerts = AlertJudge(made, timeline)
         self._at_first: dict[tuple[str, str], int] = {}
         self._most: dict[str, int] = {}
         """That anybody had at a moment of peace, by unit."""
@@ -70,6 +72,7 @@ class Soak:
             machines.prepare(agent)
         make_direct(self._cluster.agents[:DIRECT_HOSTS])
         self._cluster.start()
+        self.alerts.subscribe()
         self._operator.deploy()
         self._come_to_rest(60.0)
 
@@ -116,12 +119,14 @@ class Soak:
         context = fault(agent, self._cluster, self._rng)
         what = fault.__doc__ or fault.__name__
         self._timeline.tell(f"{agent.name}: {what}")
+        self.alerts.fault_begins(agent.name, fault.__name__)
         context.__enter__()
         self._suffering.append(Suffering(agent, what, now + self._rng.uniform(*FAULT_S), context))
 
     def _relieve(self, each: Suffering) -> None:
         self._suffering.remove(each)
         each.context.__exit__(None, None, None)
+        self.alerts.fault_ends(each.agent.name)
         self._timeline.tell(f"{each.agent.name}: no longer: {each.what}")
 
     def _come_to_rest(self, within_s: float) -> None:
@@ -218,10 +223,14 @@ def _soak(made: Cluster, faults: tuple[Fault, ...], given: argparse.Namespace) -
         print(f"\nWhat had happened with --seed {given.seed}:\n{timeline.end()}", flush=True)
         raise
     finally:
+        unwanted = soak.alerts.finish()
         if given.keep_logs:
             given.keep_logs.mkdir(parents=True, exist_ok=True)
             for agent in made.agents:
                 (given.keep_logs / f"{agent.name}.log").write_bytes(agent.log_file.read_bytes())
+    if unwanted:
+        print(f"VIOLATION with --seed {given.seed}: {unwanted} unwanted alerts in {rounds} rounds; {answered}")
+        return 1
     print(f"{rounds} rounds with --seed {given.seed}: no violation; {answered}")
     return 0
 

@@ -1,0 +1,157 @@
+"""How soon, and how often, ten planted incidents are told to a webhook: `scripts/bench alerts`.
+
+Three hosts with real Podman. Each time counts from the moment before the fault is planted. Most faults stay, and the
+last is the loss of the leader, so the next leader has its chance to repeat all the others.
+"""
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+
+from benchmarks.report import Row, finish
+from benchmarks.three_hosts import never, slowest
+from lab import disk, image
+from lab.cluster import Agent, Cluster, NotInTime, cluster, eventually
+from lab.tasks import containers, deploy
+from lab.webhook import Webhook
+from lab.workspace import run
+from soaking import machines
+
+BAR_S, WITHIN_S, AFTERWARDS_S = 10.0, 30.0, 35.0
+MIB = 2**20
+HOST = "shop.example.org"
+AWAIT = "until [ -e /fault ]; do sleep 0.2; done"
+PROBE = {"test": ["CMD", "sh", "-c", "[ ! -e /fault ]"], "interval": "1s", "retries": 1}
+
+
+def script(text: str, **keys: object) -> dict[str, object]:
+    return {"image": image.NAME, "command": ["sh", "-c", text], "stop_grace_period": "0s", **keys}
+
+
+class Incidents:
+    """A method a rule: it prepares, yields the subject, and plants the fault. After a second yield it mends that."""
+
+    def __init__(self, made: Cluster, webhook: Webhook) -> None:
+        self._made, self._webhook = made, webhook
+        limit = {"resources": {"limits": {"memory": "64M"}}}
+        services = {
+            "sick": script("sleep 9999", healthcheck=PROBE, restart="no"),
+            "crashing": script(f"{AWAIT}; echo cannot go on; exit 3"),
+            "hungry": script(
+                f"{AWAIT}; busybox dd if=/dev/zero of=/dev/shm/x bs=1M count=59; sleep 9999", deploy=limit
+            ),
+            "bystander": script("sleep 9999", deploy={"replicas": 3}),
+        }
+        deploy(made, "shop", services)
+        deploy(made, "site", {"web": script("sleep 9999")})
+
+    def _from_inside(self, service: str) -> Iterator[str]:
+        (container,) = containers(self._made, service)
+        yield service
+        container.file("/fault").touch()
+
+    def _follower(self, place: int = 0) -> Agent:
+        leader = self._made.leader()
+        return [each for each in self._made.agents if each is not leader][place]
+
+    def service_degraded(self) -> Iterator[str]:
+        return self._from_inside("shop.sick")
+
+    def crash_loop(self) -> Iterator[str]:
+        return self._from_inside("shop.crashing")
+
+    def memory_near_limit(self) -> Iterator[str]:
+        return self._from_inside("shop.hungry")
+
+    def rollout_failed(self) -> Iterator[str]:
+        """With the default patience of 10 s the rollout itself would not have failed within the bar."""
+        yield "site.web"
+        broken = script("exit 1", **{"x-swarmlet": {"rollout": {"patience": "3s"}}})
+        self._made.deploy("site", json.dumps({"services": {"web": broken}}))
+
+    def job_failed(self) -> Iterator[str]:
+        yield "night.backup"
+        job = script("exit 2", **{"x-swarmlet": {"job": {"retries": 0}}})
+        self._made.deploy("night", json.dumps({"services": {"backup": job}}))
+
+    def certificate_old(self) -> Iterator[str]:
+        key = self._made.workspace.path / "old.key"
+        words = f"req -x509 -newkey rsa:2048 -nodes -days 5 -subj /CN={HOST} -addext subjectAltName=DNS:{HOST}"
+        chain = run("openssl", *words.split(), "-keyout", str(key))
+        yield HOST
+        self._made.leader().request("PUT", f"/v1/certificates/{HOST}", {"certificate": chain, "key": key.read_text()})
+
+    def clock_off(self) -> Iterator[str]:
+        agent = self._follower()
+        yield agent.name
+        machines.set_clock(agent, 300)
+        yield ""
+        machines.set_clock(agent, 0)
+
+    def disk_filling(self) -> Iterator[str]:
+        """A writer takes 2 MiB/s of a disk that has a third left: the forecast has to find it."""
+        agent = self._follower()
+        with (agent.data_directory / disk.FILLER).open("ab", buffering=0) as filler:
+            filler.write(bytes(machines.DISK_MIB * MIB * 2 // 3))
+            time.sleep(4)  # or this one write would count towards the trend
+            yield agent.name
+            until = time.monotonic() + WITHIN_S
+            while not self._webhook.of("disk-filling") and time.monotonic() < until:
+                filler.write(bytes(MIB // 5))
+                time.sleep(0.1)
+        disk.free(agent)
+
+    def quorum_at_risk(self) -> Iterator[str]:
+        """A firewall keeps a voter from the log, while its gossip says that it lives."""
+        agent = self._follower(1)
+        yield "cluster"
+        agent.host.drop("tcp dport 8421", "tcp sport 8421")
+        yield ""
+        agent.host.undrop()
+        eventually("it follows again", lambda: agent.get("/v1/stacks?consistency=linearizable"), 60)
+
+    def node_lost(self) -> Iterator[str]:
+        agent = self._made.leader()
+        yield agent.name
+        agent.lose_host()
+
+
+def measure(made: Cluster, webhook: Webhook) -> list[Row]:
+    incidents, rows, expected = Incidents(made, webhook), [], set()
+    for name in (each for each in vars(Incidents) if not each.startswith("_")):
+        rule, steps = name.replace("_", "-"), getattr(incidents, name)()
+        expected.add((rule, next(steps)))
+        began, took_s = time.monotonic(), WITHIN_S
+        next(steps, None)
+        with suppress(NotInTime):  # its row says so
+            took_s = eventually(rule, lambda rule=rule: webhook.of(rule), WITHIN_S)[0].at - began
+        next(steps, None)
+        rows.append(slowest(rule, [took_s], BAR_S))
+    time.sleep(AFTERWARDS_S)
+    told = [(each.body["rule"], each.body["subject"]) for each in webhook.posts]
+    return [
+        *rows,
+        never("incidents not told exactly once", sum(told.count(each) != 1 for each in expected)),
+        never("other notifications", sum(each not in expected for each in told)),
+    ]
+
+
+def main() -> int:
+    argparse.ArgumentParser(prog="scripts/bench alerts", description=__doc__).parse_args()
+    with (
+        cluster(3, "podman") as made,
+        closing(Webhook(made, lambda posted: print(posted.body["text"], flush=True))) as webhook,
+    ):
+        for agent in made.agents:
+            machines.prepare(agent)
+        made.start()
+        webhook.subscribe()
+        rows = measure(made, webhook)
+    return finish("alerts", rows)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

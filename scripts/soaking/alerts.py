@@ -1,0 +1,100 @@
+"""Receives the cluster's alerts during a soak, and judges whether a person would have wanted each.
+
+An alert is unwanted when no fault explains it, or when its incident was told before and is not resolved. Deploys,
+scaling, rollbacks, a killed container or traffic process, and one restarted agent explain nothing.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Iterable
+from math import inf
+
+from msgspec import Struct
+
+from lab.cluster import Cluster
+from lab.webhook import Posted, Webhook
+from soaking.timeline import Timeline
+
+LATE_S = 20.0
+"""After a fault's end: the cluster may have had no leader to tell of it."""
+OUTAGE_S = 40.0
+"""No loss of the quorum lasts longer. Its teller may be restarted, and then sends no resolution."""
+SILENCING = {"agent_frozen", "power_lost", "cut_off", "cut_one_way", "packets_lost"}
+BREAKING_TASKS = {"engine_hangs", "engine_gone", "disk_full"}
+OF_NODE = {"node-lost": SILENCING, "disk-filling": {"disk_full"}}
+"""The faults that explain an alert, where its subject suffers them."""
+OF_ANY = {
+    "clock-off": {"clock_stepped"},  # two wrong clocks outvote a right one
+    "quorum-at-risk": {*SILENCING, "disk_full"},
+    "quorum-lost": {*SILENCING, "disk_full", "agent_killed", "agent_restarted"},
+    "service-degraded": BREAKING_TASKS,
+    "crash-loop": BREAKING_TASKS,
+    "rollout-failed": BREAKING_TASKS,
+    "job-failed": BREAKING_TASKS,
+}
+
+
+class FaultSpan(Struct):
+    node: str
+    fault: str
+    began: float
+    ended: float = inf
+
+
+def explanation(rule: str, subject: str, at: float, spans: Iterable[FaultSpan]) -> str:
+    """The faults that explain an alert; empty where none does."""
+    return ", ".join(
+        f"{each.fault} on {each.node}"
+        for each in spans
+        if each.began <= at <= each.ended + LATE_S
+        and (each.fault in OF_ANY.get(rule, ()) or (each.node == subject and each.fault in OF_NODE.get(rule, ())))
+    )
+
+
+class AlertJudge:
+    def __init__(self, made: Cluster | None, timeline: Timeline) -> None:
+        self._timeline, self._webhook = timeline, Webhook(made, self.take)
+        self._spans: list[FaultSpan] = []
+        self._open_until: dict[tuple[str, str], float] = {}
+        self._seen: set[str] = set()
+        self._unwanted: list[str] = []
+
+    def subscribe(self) -> None:
+        self._webhook.subscribe(send_resolved=True)
+
+    def fault_begins(self, node: str, fault: str) -> None:
+        self._spans.append(FaultSpan(node, fault, time.monotonic()))
+
+    def fault_ends(self, node: str) -> None:
+        next(each for each in reversed(self._spans) if each.node == node).ended = time.monotonic()
+
+    def finish(self) -> int:
+        """Prints the tally, and gives the number of unwanted alerts."""
+        self._webhook.close()
+        fired = Counter(each.body["rule"] for each in self._webhook.posts if each.body["status"] == "firing")
+        tally = ", ".join(f"{count} {rule}" for rule, count in fired.most_common()) or "none"
+        print(
+            f"alerts of {len(self._spans)} faults: {tally}; {len(self._unwanted)} unwanted", *self._unwanted, sep="\n"
+        )
+        return len(self._unwanted)
+
+    def take(self, posted: Posted) -> None:
+        rule, subject, status = (posted.body[each] for each in ("rule", "subject", "status"))
+        id_, why = posted.headers["Idempotency-Key"], explanation(rule, subject, posted.at, self._spans)
+        # The faults may have held the delivery up, too.
+        why = why or explanation(rule, subject, posted.at - (time.time() - posted.body["opened_at"]), self._spans)
+        # Each revision that fails is an incident of its own.
+        key = rule, posted.body["incident"] if rule == "rollout-failed" else subject
+        is_open = posted.at < self._open_until.get(key, 0.0)
+        if status == "resolved":
+            objection = "told twice" if id_ in self._seen else ""
+            self._open_until.pop(key, None)
+        else:
+            objection = "told twice" if id_ in self._seen or is_open else "" if why else "no fault explains it"
+            self._open_until[key] = posted.at + OUTAGE_S if rule == "quorum-lost" else inf
+        self._seen.add(id_)
+        remark = f"UNWANTED: {objection}" if objection else why if status == "firing" else "over"
+        line = f"ALERT {status} {rule}: {posted.body['summary']} [{remark}]"
+        self._timeline.tell(line)
+        if objection:
+            self._unwanted.append(f"{posted.at - self._timeline.began:8.1f} s  {line}")

@@ -1,0 +1,24 @@
+"""The soak's judge of alerts objects to what it should."""
+
+from lab.webhook import Posted
+from soaking.alerts import AlertJudge, FaultSpan, explanation
+from soaking.timeline import Timeline
+
+
+def test_only_a_fitting_and_recent_fault_explains_an_alert() -> None:
+    spans = [FaultSpan("n1", "cut_off", 10, 20), FaultSpan("n2", "container_killed", 10, 20)]
+
+    assert explanation("node-lost", "n1", 15, spans) == "cut_off on n1"
+    for alert in (("node-lost", "n1", 60), ("node-lost", "n2", 15), ("service-degraded", "soak.web", 15)):
+        assert not explanation(*alert, spans)
+
+
+def test_an_incident_may_be_told_again_only_after_its_resolution() -> None:
+    judge = AlertJudge(None, Timeline())
+    judge.fault_begins("n1", "cut_off")
+
+    for number, status in enumerate(("firing", "resolved", "firing", "firing")):
+        body = {"rule": "node-lost", "subject": "n1", "status": status, "summary": ""}
+        judge.take(Posted(1e12, "/", {"Idempotency-Key": str(number)}, body))
+
+    assert judge.finish() == 1
