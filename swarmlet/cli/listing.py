@@ -4,6 +4,7 @@ It then has `-o wide|name|json|yaml`, `--sort`, `--filter` and `--watch`. Filter
 Cells may quote what a container or a node said, so they never reach the terminal with control characters.
 """
 
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -49,6 +50,12 @@ def run_listing(
     finally:
         SELECTION.reset(selected)
         WATCHING.reset(watching)
+
+
+def wants_full_screen() -> bool:
+    """Whether a person sits at a terminal, and has used none of a listing's options."""
+    is_terminal = sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+    return is_terminal and CHOSEN.get() is Output.TABLE and not WATCHING.get() and not any(SELECTION.get())
 
 
 def show_table(

@@ -4,6 +4,7 @@ What changes a service waits until it is so.
 """
 
 import signal
+import sys
 from functools import partial
 from typing import Annotated, Any
 
@@ -13,8 +14,8 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import services as schema
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
-from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.listing import listing, show_table, wants_full_screen
+from swarmlet.cli.options import CONTEXT, DryRunOption
 from swarmlet.cli.output import (
     ProgressLines,
     age,
@@ -262,8 +263,16 @@ def _exit_text(task: schema.TaskView) -> str:
 
 @listing
 def top(target: TargetArgument = None, node: NodeOption = None) -> None:
-    """What running tasks use of processors and memory, the busiest first."""
-    measured = [task for task in tasks_of(connect(), target, node=node) if task.cpus_used is not None]
+    """What tasks use of processors and memory, the busiest first. On a terminal it is a live full screen."""
+    found = tasks_of(connect(), target, node=node)
+    if wants_full_screen():
+        from swarmlet.cli.top.app import TopApp
+        from swarmlet.cli.top.rows import filter_for
+
+        screen = TopApp(CONTEXT.get(), filter_for(target, node, found))
+        screen.run()
+        sys.exit(screen.return_code)
+    measured = [task for task in found if task.cpus_used is not None]
     measured.sort(key=lambda task: (-(task.cpus_used or 0), -(task.memory_used_bytes or 0), task.id))
     show_table(
         measured,

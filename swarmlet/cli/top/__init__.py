@@ -1,0 +1,1 @@
+"""`swarmlet top` on a terminal: tasks, services and nodes on a full screen."""
