@@ -39,6 +39,7 @@ from swarmlet.controllers.nodes import feature_level
 from swarmlet.controllers.outcome import ControllerSettings
 from swarmlet.controllers.voters import VoterSettings
 from swarmlet.counting import counters_of
+from swarmlet.doctor.cluster.survey import Surveyor
 from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.host import HostCertificates
 from swarmlet.drivers.certificates.imports import CertificateFilesLoop, Imports
@@ -129,6 +130,7 @@ class Agent:
         self.catch_up = TrustCatchUp(self.trust, self.consensus, self.network, lambda: self.storage.lineage)
         self.auditing = AuditParts(config, self.audit, self.network)
         self.log_positions = LogPositionCalls(self.consensus, self.network)
+        self.surveyor = Surveyor(self.network, self.membership)
         self.rotation = KeyRotation(self.keyring, self.network, self.membership, lambda: self.consensus.replica)
         expected = 0 if self.trust.roots else config.bootstrap_expect  # a member founds no second cluster
         self.formation = Formation(expected, config.join, data, self.consensus, self.membership, self.network)
@@ -208,6 +210,7 @@ class Agent:
             consensus=self.consensus,
             membership=self.membership,
             log_positions=self.log_positions,
+            surveyor=self.surveyor,
             rotation=self.rotation,
             authority=self.identity.authority,
             logs=self.node.calls.logs,

@@ -11,6 +11,7 @@ from enum import Flag, auto
 from swarmlet.agent import peer_calls
 from swarmlet.agent.evidence_parts import EVIDENCE
 from swarmlet.api.access.forwarding import API_REQUEST
+from swarmlet.doctor.cluster.survey import TRY_LINKS
 from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
 from swarmlet.drivers.audit import gathering
 from swarmlet.drivers.audit.log import AuditLog
@@ -57,6 +58,7 @@ RIGHTS = {
     VALUE_KEYS: PeerKind.MEMBER,  # for its own tasks
     HTTPS_KEYS: PeerKind.MEMBER,  # where it may serve the ingress
     consensus.SUBMIT: PeerKind.VOTER,
+    TRY_LINKS: PeerKind.VOTER,
     death_quorum.GONE: PeerKind.VOTER,
     EVIDENCE: PeerKind.VOTER,
     peer_calls.LOGS: PeerKind.VOTER,

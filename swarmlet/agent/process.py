@@ -12,6 +12,7 @@ from swarmlet import interpreter
 from swarmlet.agent.identity_parts import join_first
 from swarmlet.agent.parts import Agent
 from swarmlet.config import Config, check_host, load_secrets
+from swarmlet.doctor.host.basics import examine_basics
 from swarmlet.drivers.raft.log_filter import LogSuperseded
 from swarmlet.errors import SwarmletError
 from swarmlet.logging import configure_logging
@@ -24,6 +25,9 @@ def run_agent(config: Config) -> int:
     """Run until SIGTERM or SIGINT; the process's exit status. Raises `ConfigError` before anything is written."""
     check_host(config)
     configure_logging(config.log.level, config.log.format)
+    for result in examine_basics(config):
+        if result.needs_attention:
+            log.warning("host_check", check=result.check, problem=result.message, fix=result.fix)
     os.umask(0o077)
     interpreter.forbid_core_dumps()
     interpreter.tune()

@@ -13,6 +13,7 @@ from swarmlet.controllers.nodes.eligibility import Eligibility
 from swarmlet.controllers.nodes.feature_level import behind
 from swarmlet.controllers.nodes.records import node_account
 from swarmlet.controllers.view.pods import held_by_data
+from swarmlet.doctor.cluster.survey import Surveyor
 from swarmlet.drivers.audit.gathering import AuditCalls
 from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.imports import Imports
@@ -105,6 +106,7 @@ class Peer(Struct, frozen=True):
     consensus: Consensus
     membership: Memberlist
     log_positions: LogPositionCalls
+    surveyor: Surveyor
     rotation: KeyRotation
     authority: AuthorityKeeper
     logs: Logs

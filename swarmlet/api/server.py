@@ -32,6 +32,7 @@ from swarmlet.api.resources import (
     audit,
     certificates,
     deaths,
+    doctor,
     events,
     explain,
     identity,
@@ -59,6 +60,7 @@ from swarmlet.model.observed import Address
 from swarmlet.transport.sockets import open_listener
 
 RESOURCES = (
+    doctor,
     identity,
     alerts, audit, oidc, openapi,
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,

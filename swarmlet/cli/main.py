@@ -46,7 +46,10 @@ PANELS = {
         "certificates.cert_app", "kv.kv_app", "keyring.keyring_app",
         "backup.backup_app", "host.restore", "host.recover",
     ),
-    "This host": ("install.init", "install.join", "host.agent", "secrets.config_app", "host.keygen", "host.version"),
+    "This host": (
+        "install.init", "install.join", "host.agent", "doctor.doctor", "secrets.config_app",
+        "host.keygen", "host.version",
+    ),
 }  # fmt: skip
 """Where the commands are below `commands`, in groups for `swarmlet --help`, in the order in which people come to need
 them. A function is a command of its name, and `NAME_app` the commands below `swarmlet NAME`."""

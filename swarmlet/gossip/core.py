@@ -77,6 +77,11 @@ class Gossip(GossipPart):
         """All known nodes, this one included, whatever their liveness. A live view."""
         return self._members.view
 
+    def heard_at(self, node_id: NodeId) -> float:
+        """When the last datagram came from that node itself."""
+        entry = self._members.get(node_id)
+        return entry.heard_at if entry else float("-inf")
+
     def next_deadline(self, now: float) -> float:
         """When `GossipTick` is due at the latest. Any event may bring it forward."""
         return now + SLEEP_S_MAX if self._local.has_left else min(now + SLEEP_S_MAX, self._due_at)

@@ -16,6 +16,7 @@ from msgspec import Struct
 from swarmlet.runtime.interface import Used
 
 PROC = Path("/proc")
+CGROUPS = Path("/sys/fs/cgroup")
 OUT_OF_MEMORY = "ran out of memory"
 _NO_LIMIT = 2**60
 UNIFIED = ""
@@ -106,6 +107,11 @@ class Cgroups:
                     group = before + found + after.partition("/")[0]
                     folders[controller] = at / group.removeprefix(root).lstrip("/")
         return folders
+
+
+def kernel_controllers() -> list[str]:
+    unified = CGROUPS / "cgroup.controllers"
+    return unified.read_text().split() if unified.exists() else [each.name for each in CGROUPS.glob("*")]
 
 
 def _mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:

@@ -8,6 +8,7 @@ import http.client
 import json
 import re
 import socket
+from typing import Any
 
 from swarmlet.runtime.interface import ContainerRuntimeError, RuntimeUnavailable
 
@@ -31,28 +32,39 @@ class PodmanSlow(ContainerRuntimeError):
         super().__init__(f"Podman is there, but has not answered within {ANSWER_WITHIN_S:g} s at {socket_url}")
 
 
-def podman_version(socket_url: str) -> str:
-    """As the engine says it. Blocks; raises `RuntimeUnavailable`, `PodmanSlow` and `PodmanTooOld`."""
+def ask_podman(socket_url: str, path: str, key: str = "") -> Any:
+    """The answer's JSON, or one key of it. Blocks; raises `RuntimeUnavailable` and `PodmanSlow`."""
     try:
         with socket.socket(socket.AF_UNIX) as asking:
             asking.settimeout(ANSWER_WITHIN_S)
             asking.connect(socket_url.removeprefix("unix://"))
-            asking.sendall(b"GET /version HTTP/1.1\r\nHost: podman\r\nConnection: close\r\n\r\n")
+            asking.sendall(f"GET {path} HTTP/1.1\r\nHost: podman\r\nConnection: close\r\n\r\n".encode())
             with http.client.HTTPResponse(asking) as response:
                 response.begin()
-                version = str(json.loads(response.read())["Version"])
+                if response.status != http.client.OK:
+                    raise ValueError(f"it answers {path} with status {response.status}")
+                answer = json.loads(response.read())
+                return answer[key] if key else answer
     except (TimeoutError, BlockingIOError):  # the latter: more clients wait than its socket holds
         raise PodmanSlow(socket_url) from None
     except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         raise RuntimeUnavailable("podman", f"{socket_url}: {reason}") from None
+
+
+def podman_version(socket_url: str) -> str:
+    """As the engine says it. Blocks; raises `RuntimeUnavailable`, `PodmanSlow` and `PodmanTooOld`."""
+    version = str(ask_podman(socket_url, "/version", "Version"))
     major = re.match(r"\d+", version)
     if major and int(major[0]) < OLDEST_MAJOR:
         raise PodmanTooOld(version)
     return version
 
 
+def is_tried(version: str) -> bool:
+    return version.startswith(tuple(f"{tried}." for tried in TRIED))
+
+
 def described(version: str) -> str:
     """For people: with a word where nobody has tried that version."""
-    is_tried = version.startswith(tuple(f"{tried}." for tried in TRIED))
-    return f"Podman {version}" + ("" if is_tried else f" (not tried yet; {', '.join(TRIED)} were)")
+    return f"Podman {version}" + ("" if is_tried(version) else f" (not tried yet; {', '.join(TRIED)} were)")

@@ -12,6 +12,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app
+from swarmlet.doctor.cluster.survey import Surveyor
 from swarmlet.drivers.audit.gathering import AuditCalls
 from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.imports import Imports
@@ -98,6 +99,7 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
                     consensus=consensus,
                     membership=membership,
                     log_positions=LogPositionCalls(consensus, network),
+                    surveyor=Surveyor(network, membership),
                     rotation=KeyRotation(keyring, network, membership, lambda: consensus.replica),
                     authority=AuthorityKeeper(
                         consensus, Vault(lambda: keyring.ring), TrustStore(directory), VoterClocks(consensus, network)

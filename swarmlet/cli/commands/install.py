@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from swarmlet.cli.output import is_for_programs, print_record
-from swarmlet.errors import Failed, SwarmletError
+from swarmlet.errors import Failed, SwarmletError, one_line
 
 if TYPE_CHECKING:
     from swarmlet.config import Config
@@ -102,6 +102,7 @@ def _settings(settings: list[str] | None, **given: str) -> list[str]:
 def _finish(config: "Config", start: bool, done: str, **fields: str) -> None:
     from swarmlet.install.service import start_agent
 
+    _warn_of_flaws(config)
     command = f"swarmlet agent --config {config.file}"
     runs, pid = f"Start its agent: {command}", None
     if start:
@@ -114,6 +115,17 @@ def _finish(config: "Config", start: bool, done: str, **fields: str) -> None:
         print_record({"name": config.name, "config": str(config.file), "pid": pid, **fields})
     else:
         print(f"{done}. Its configuration is {config.file}.\n{runs}")
+
+
+def _warn_of_flaws(config: "Config") -> None:
+    """The short form of `swarmlet doctor`."""
+    from swarmlet.doctor.host.basics import examine_basics
+    from swarmlet.doctor.host.checks import check_ports
+    from swarmlet.doctor.host.ports import tried_ports
+
+    for result in (*examine_basics(config), *check_ports(tried_ports(config))):
+        if result.needs_attention:
+            print(one_line(f"warning: {result.message}: {result.fix}"), file=sys.stderr)
 
 
 def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:

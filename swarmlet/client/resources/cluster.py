@@ -5,6 +5,7 @@ from typing import Literal
 
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import cluster as schema
+from swarmlet.api.schema.doctor import CheckResultView
 from swarmlet.client.calls import (
     ApiRequest,
     Call,
@@ -23,6 +24,7 @@ from swarmlet.client.errors import NotAPeer
 
 EVENTS_SILENCE_S_MAX = 60.0
 """Longer than the server's keep-alive."""
+DOCTOR_WITHIN_S = 30.0
 KEYS_SHOWN_BY = "swarmlet keyring list"
 
 
@@ -61,6 +63,11 @@ class ClusterApi(Calls[ModeT]):
     @call
     def status(self) -> Call[schema.StatusView]:
         return get(path_to("status"), schema.StatusView)
+
+    @call
+    def doctor(self) -> Call[Sequence[CheckResultView]]:
+        """Check quorum, lag, versions, clocks, certificates and the links between the nodes."""
+        return items(path_to("doctor"), CheckResultView).within(DOCTOR_WITHIN_S)
 
     @stream
     def events(self, cursor: EventCursor | None = None) -> CallStream[schema.EventView]:

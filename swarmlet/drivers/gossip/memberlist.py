@@ -94,6 +94,9 @@ class Memberlist:
         member = self._gossip.members().get(node)
         return member.address if member else None
 
+    def heard_at(self, node: NodeId) -> float:
+        return self._gossip.heard_at(node)
+
     def join(self, addresses: tuple[Address, ...]) -> None:
         self._step(events.Join(addresses))
 

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from swarmlet.model.service.container import Ulimit
 from swarmlet.model.spec import TaskTemplate
+from swarmlet.runtime.cgroups import kernel_controllers
 from swarmlet.runtime.podman.answers import EngineInfo
 from swarmlet.runtime.podman.engine import Engine
 
@@ -28,7 +29,7 @@ OPEN_FILES_SOFT, OPEN_FILES_HARD = 65_536, 524_288
 """What Elasticsearch and MongoDB demand, and what systemd lets a service raise it to."""
 SPARED_BYTES_MIN, SPARED_BYTES_MAX = 256 << 20, 2 << 30
 """Bounds of the tenth of its memory that the host keeps from any one container."""
-CGROUPS, PID_MAX = Path("/sys/fs/cgroup"), Path("/proc/sys/kernel/pid_max")
+PID_MAX = Path("/proc/sys/kernel/pid_max")
 
 log = structlog.get_logger()
 
@@ -81,7 +82,7 @@ class EngineHost(Struct, frozen=True):
     @classmethod
     async def of(cls, engine: Engine) -> "EngineHost":
         """Root does not ask the engine, which takes up to a second for the answer. Raises `EngineRefused`."""
-        is_rootless, controllers = False, _kernel_controllers()
+        is_rootless, controllers = False, kernel_controllers()
         if os.geteuid() != 0 and (info := (await engine.call("GET", "/info")).read(EngineInfo)).is_rootless:
             is_delegated = (info.cgroups, info.manager) == ("v2", "systemd")
             is_rootless, controllers = True, list(info.controllers if is_delegated else ())
@@ -96,8 +97,3 @@ def _processes_max() -> int:
     """Podman lowers its own limit to the kernel's, or to 2 ** 20."""
     limits = resource.getrlimit(resource.RLIMIT_NPROC)[1], int(PID_MAX.read_text()), 1 << 20
     return min(each for each in limits if each != resource.RLIM_INFINITY)
-
-
-def _kernel_controllers() -> list[str]:
-    unified = CGROUPS / "cgroup.controllers"
-    return unified.read_text().split() if unified.exists() else [each.name for each in CGROUPS.glob("*")]

@@ -1,0 +1,64 @@
+"""The cluster's half of `swarmlet doctor`. It needs no leader: it is wanted most when there is none."""
+
+import asyncio
+
+from aiohttp import web
+
+from swarmlet.api.access.rights import Right, needs
+from swarmlet.api.peer import Moment, Peer
+from swarmlet.api.requests import PEER, ApiRoutes, answer
+from swarmlet.api.resources.voters import voters_view
+from swarmlet.api.schema import Listing
+from swarmlet.api.schema.cluster import VoterView
+from swarmlet.api.schema.doctor import CheckResultView
+from swarmlet.controllers.certificates.problems import problems_of_certificates
+from swarmlet.doctor.cluster.checks import check_cluster
+from swarmlet.doctor.cluster.facts import ExaminedCluster, ExaminedNode, NodeSurvey
+from swarmlet.model.authority import NODE_CERTIFICATES
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Liveness
+from swarmlet.security.identity.authority import ALARM_AFTER_S, LIFE_S
+
+routes = ApiRoutes()
+
+
+@routes.get("/v1/doctor")
+@needs(Right.OPERATE, by_voter=True)
+async def examine_cluster(request: web.Request) -> web.Response:
+    """Checks quorum, nodes, lag, versions, clocks, certificates and links. Every node tries its links for this."""
+    peer = request.app[PEER]
+    items = [CheckResultView.of(each, scope="cluster") for each in check_cluster(await _facts(peer))]
+    revision = peer.consensus.replica.state.revision
+    return answer(Listing[CheckResultView](revision=revision, items=items), revision)
+
+
+async def _facts(peer: Peer) -> ExaminedCluster:
+    moment, raft = peer.moment(), peer.consensus.raft
+    members = sorted({peer.node_id, *moment.state.nodes, *moment.voters}, key=moment.node_name)
+    alive = [node for node in members if moment.observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)]
+    positions, surveys = await asyncio.gather(peer.log_positions.ask(), peer.surveyor.survey(alive))
+    logs = {each.id: each for each in voters_view(moment, raft.membership, raft.term, positions).items}
+    return ExaminedCluster(
+        nodes=tuple(_node(moment, node, logs.get(node), surveys.get(node)) for node in members),
+        leader=moment.node_name(moment.leader) if moment.leader else None,
+        certificate_alarm_s=LIFE_S - ALARM_AFTER_S,
+        certificate_problems=tuple(problems_of_certificates(moment.state, moment.now)),
+    )
+
+
+def _node(moment: Moment, node: NodeId, log: VoterView | None, survey: NodeSurvey | None) -> ExaminedNode:
+    seen, certificate = moment.observed.nodes.get(node), moment.state.tables[NODE_CERTIFICATES].objects.get(node)
+    return ExaminedNode(
+        id=node,
+        name=moment.node_name(node),
+        port=seen.address.port if seen else 0,
+        is_alive=survey is not None,
+        votes=log is not None and log.votes,
+        version=seen.facts.version if seen and seen.facts else "",
+        level=seen.level if seen else 0,
+        health=log.health if log else "unknown",
+        lag=log.lag if log else None,
+        certificate_left_s=certificate.value.ends_at - moment.now if certificate else None,
+        problems=seen.own_problems.messages if seen else (),
+        survey=survey or NodeSurvey(),
+    )

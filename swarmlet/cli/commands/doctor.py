@@ -1,0 +1,92 @@
+"""`swarmlet doctor`: this process examines the host, and a voter the cluster."""
+
+import sys
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from enum import StrEnum
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from swarmlet.api.schema.doctor import CheckResultView
+from swarmlet.cli.commands.host import SettingsOption
+from swarmlet.cli.connection import connect
+from swarmlet.cli.entry import FAILURE_STATUS
+from swarmlet.cli.options import CONTEXT
+from swarmlet.cli.output import counted, report
+from swarmlet.client import ApiClient, ApiError, NoPeer
+from swarmlet.errors import SwarmletError, one_line
+
+if TYPE_CHECKING:
+    from swarmlet.config import Config
+
+COLOURS = {"ok": "green", "warning": "yellow", "failure": "red"}
+
+
+class DoctorScope(StrEnum):
+    HOST = "host"
+    CLUSTER = "cluster"
+
+
+def doctor(
+    only: Annotated[DoctorScope | None, typer.Argument(help="Check only this.", show_default="both")] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", "-c", help="The node's configuration file.", show_default="/etc/swarmlet/node.toml"),
+    ] = None,
+    settings: SettingsOption = None,
+) -> None:
+    """Check this host and the cluster, and say how to fix each flaw. The host needs no agent for it."""
+    results: list[CheckResultView] = []
+    own = _config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
+    if own and only is not DoctorScope.CLUSTER:
+        from swarmlet.doctor.host.examination import examine_host
+
+        results += [CheckResultView.of(each, scope="host") for each in examine_host(own)]
+    if only is not DoctorScope.HOST:
+        socket = own.api.unix if own and config and not CONTEXT.get() else None
+        try:
+            results += (ApiClient((f"unix://{socket}",), None) if socket else connect()).cluster.doctor()
+        except SwarmletError as error:
+            if only:
+                raise
+            results.append(_not_examined(error))
+    report(results, _lines(results))
+    if any(each.grade == "failure" for each in results):
+        raise SystemExit(FAILURE_STATUS)
+
+
+def _config(file: Path | None, settings: list[str]) -> "Config":
+    """Without any file, what `swarmlet init` would write."""
+    from swarmlet.config import Config
+    from swarmlet.install.config_file import PlannedConfig, usual_path
+
+    if file or usual_path().exists():
+        return Config.load(file or usual_path(), settings)
+    return PlannedConfig(usual_path(), ["address=0.0.0.0", *settings]).config
+
+
+def _not_examined(error: SwarmletError) -> CheckResultView:
+    told, fix = str(error), "run `swarmlet doctor cluster` on a voter"
+    if isinstance(error, NoPeer):
+        told, fix = "no agent answers", f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
+    elif isinstance(error, ApiError) and error.problem.status == 404:
+        told, fix = "the agent runs an older release", "upgrade it, and restart it"
+    return CheckResultView(scope="cluster", check="cluster", grade="skipped", message=told, fix=fix)
+
+
+def _lines(results: Sequence[CheckResultView]) -> Iterator[str]:
+    width = max(len(each.check) for each in results)
+    for scope, group in groupby(results, lambda each: each.scope):
+        yield "This host" if scope == DoctorScope.HOST else "The cluster"
+        for each in group:
+            grade = f"{each.grade:7}"
+            shown = typer.style(grade, COLOURS.get(each.grade)) if sys.stdout.isatty() else grade
+            yield f"  {shown}  {each.check:{width}}  {one_line(each.message)}"
+            if each.fix:
+                yield f"  {'':7}  {'':{width}}  fix: {one_line(each.fix)}"
+    grades = Counter(each.grade for each in results)
+    skipped = f", {grades['skipped']} skipped" if grades["skipped"] else ""
+    yield f"{counted(grades['failure'], 'failure')}, {counted(grades['warning'], 'warning')}{skipped}"

@@ -1,0 +1,1 @@
+"""Whether the nodes work together, as one voter finds out."""

@@ -1,0 +1,189 @@
+"""`swarmlet doctor` on hosts and clusters that really have the faults."""
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from lab.cluster import SWARMLET, Agent, NotYet, ask, cluster, eventually
+from lab.hosts import CONTAINERS_CONF, Host
+from lab.workspace import run
+from soaking.machines import give_clock, set_clock
+
+pytestmark = pytest.mark.cluster
+
+SETTLED_S = 60.0
+FINE = ("agent ok", "ports ok", "mtu ok", "\nnetworks ok", "kernel ok", "firewall ok", "podman networks ok")
+SPOIL_NETWORK = """
+ip link set eth0 mtu 1200
+ip link add docker0 up type bridge
+ip address add 10.211.4.1/24 dev docker0
+ip link add sw-10-210-7 type bridge
+echo 0 >/proc/sys/net/ipv4/ip_forward
+nft 'add table inet wall; add chain inet wall a { type filter hook input priority 0; policy drop; }'
+nft 'add chain inet wall b { type filter hook forward priority 0; policy drop; }'
+"""
+
+
+def a_config(host: Host, podman: Path) -> Path:
+    file = host.directory / "node.toml"
+    keys = {"name": host.name, "address": host.address, "data_dir": "data", "runtime.podman_socket": f"unix://{podman}"}
+    file.write_text("".join(f'{key} = "{value}"\n' for key, value in keys.items()))
+    return file
+
+
+def typed(host: Host, command: str, before: str = "") -> subprocess.CompletedProcess[str]:
+    """`before`: commands whose mounts and limits last for this one."""
+    words = [*host.enter(), "unshare", "--mount", "sh", "-ec", f"{before}\nexec {SWARMLET} {command}"]
+    return subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
+
+
+def lines(results: list[dict[str, str]]) -> str:
+    return "\n".join("{check} {grade}: {message}".format(**each) for each in results)
+
+
+def examined(host: Host, config: Path, before: str = "") -> str:
+    done = typed(host, f"doctor --config {config} -o json", before)
+    assert done.stdout, done.stderr
+    told = lines(json.loads(done.stdout))
+    assert done.returncode == (" failure: " in told)
+    return told
+
+
+def lacking(told: str, *expected: str) -> list[str]:
+    return [each for each in expected if each not in told]
+
+
+def finds(agent: Agent, *expected: str) -> None:
+    def is_found() -> bool:
+        told = lines(agent.request("GET", "/v1/doctor", timeout_s=SETTLED_S)["items"])
+        if lacking(told, *expected):
+            raise NotYet(told)
+        return True
+
+    eventually(f"the doctor finds {expected}", is_found, SETTLED_S, 0.2)
+
+
+def test_a_host_without_an_agent_before_and_after_it_is_spoilt() -> None:
+    with cluster(1) as made:
+        (host,) = made.hosts
+        config, data = a_config(host, host.socket), host.directory / "data"
+
+        told = examined(host, config)
+
+        assert not lacking(told, *FINE, "cluster skipped"), told
+        assert "ends after" not in told and not data.exists()
+
+        run(*host.podman(), "network", "create", "--subnet=10.210.9.0/24", "legacy")
+        for port in ("8421", "8422"):
+            host.start(["busybox", "httpd", "-f", "-p", port], "httpd.log")
+        eventually("both listen", lambda: run(*host.enter(), "ss", "-ltn").count(":842") == 2, SETTLED_S)
+        data.mkdir()
+        limits = f"ulimit -n 512; mount -t tmpfs -o size=8m none {data}; mount -t tmpfs none /sys/fs/cgroup"
+
+        told = examined(host, config, SPOIL_NETWORK + limits)
+
+        assert not lacking(
+            told,
+            "agent failure: address",
+            "ports failure: port 8422/tcp, for traffic from other nodes, is in use by busybox (process",
+            f"disk failure: {data} has 8 MiB free",
+            "on tmpfs, which a reboot empties",
+            "descriptors warning: a process may open only 512",
+            "mtu failure: the MTU is 1200",
+            "cgroups warning",
+            "overlaps this host's route to 10.211.4.0/24",
+            "has networks here (docker0)",
+            "overlaps Podman's network legacy",
+            "kernel failure: IP forwarding is off",
+            "drops what tasks send",
+            "drops what this host forwards",
+        ), told
+
+
+def test_the_ports_routes_and_networks_of_a_working_node_are_no_flaws() -> None:
+    with cluster(1) as made:
+        (host,) = made.hosts
+        made.start()
+        made.deploy("shop", 'services: {web: {image: "swarmlet-demo:latest", command: [web], ports: ["8080:8080"]}}')
+        made.wait_converged("shop", SETTLED_S)
+        eventually("it serves", lambda: ask(host.address), SETTLED_S)
+
+        told = examined(host, a_config(host, host.socket))
+
+        assert not lacking(told, *FINE, "it runs as node1", "quorum note"), told
+
+
+def test_podman_is_absent_and_then_badly_set_up() -> None:
+    with cluster(1, "linked") as made:
+        (host,) = made.hosts
+        at = host.directory
+        config = a_config(host, at / "podman.sock")
+
+        assert "podman failure: runtime.podman_socket" in examined(host, config)
+
+        (at / "conf").write_text(CONTAINERS_CONF + 'service_timeout = 300\nevents_logger = "none"\n')
+        folders = f"--root {at}/root --runroot {at}/run --tmpdir {at}/tmp --network-config-dir {at}/net"
+        podman = f"unshare --mount podman {folders} --storage-driver vfs system service unix://{at}/podman.sock"
+        host.start(podman.split(), "podman.log", {**os.environ, "CONTAINERS_CONF": str(at / "conf")})
+        eventually("Podman listens", (at / "podman.sock").exists, SETTLED_S)
+
+        told = examined(host, config)
+        assert not lacking(told, "ends after 300 s", "driver vfs", "reports no events"), told
+
+
+def test_init_warns_and_goes_on_and_a_node_without_its_agent_is_a_failure() -> None:
+    with cluster(1, "linked") as made:
+        (host,) = made.hosts
+        config, keys = host.directory / "node.toml", f"--set runtime.kind=process --set data_dir={host.directory}/data"
+
+        done = typed(host, f"init --no-start --name one --config {config} {keys}", "ulimit -n 512")
+
+        assert done.returncode == 0 and not lacking(done.stderr, "only 512", "LimitNOFILE"), done.stderr
+        assert "its agent does not run" in examined(host, config)
+
+
+def test_links_that_work_one_way_and_a_lost_quorum() -> None:
+    with cluster(3, "linked") as made:
+        one, two, three = made.agents
+        run(*two.host.enter(), "ip", "link", "set", "eth0", "mtu", "1440")
+        made.start()
+        assert "the MTU is 1440" in two.log_file.read_text()
+        run(*two.host.enter(), "ip", "link", "set", "eth0", "mtu", "1500")
+        finds(
+            one, *(f"{each} ok" for each in ("quorum", "nodes", "lag", "versions", "clocks", "certificates")), "all 6"
+        )
+
+        three.host.drop(
+            f"ip saddr {two.host.address} udp dport 8421",
+            f"ip saddr {one.host.address} tcp dport 8421-8422 tcp flags == syn",
+        )
+        finds(
+            two,
+            "failure: node2 can't reach node3 at UDP port 8421, though the other direction works",
+            "failure: node1 can't reach node3 at TCP port 8421, though",
+            "warning: node1 can't reach node3 at TCP port 8422, though",
+        )
+        three.host.undrop()
+
+        three.stop()
+        finds(one, "quorum warning: 2 of 3", "node3 is down")
+        two.stop()
+        finds(one, "quorum failure: 1 of 3", "lag skipped")
+        done = one.cli("doctor", "cluster", check=False)
+        assert done.returncode == 1 and "swarmlet recover" in done.stdout
+
+
+@pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler for a clock: apt-get install gcc libc6-dev")
+def test_the_node_whose_clock_is_off_blames_itself() -> None:
+    with cluster(3, "linked") as made:
+        wrong = made.agents[2]
+        give_clock(wrong)
+        made.start()
+
+        set_clock(wrong, 300)
+
+        finds(wrong, "clocks failure: the clock of node3 is 300 s ahead")
