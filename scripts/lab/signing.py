@@ -44,9 +44,10 @@ class Repository:
     def pinned(self) -> str:
         return f"{self.name}:1@{self.image['digest']}"
 
-    def push(self, tag: str, version: str = "") -> Descriptor:
+    def push(self, tag: str, version: str = "", **fields: object) -> Descriptor:
+        """`fields`: of its manifest."""
         layer = self._blob(f"{OCI}.layer.v1.tar", self._root)
-        return self._manifest(tag, [layer], {"Env": [f"VERSION={version or tag}", f"OF={self._path}"]})
+        return self._manifest(tag, [layer], {"Env": [f"VERSION={version or tag}", f"OF={self._path}"]}, **fields)
 
     def wrap_in_index(self) -> None:
         platforms = [{**self.image, "platform": {"os": "linux", "architecture": each}} for each in ("amd64", "arm64")]
@@ -72,11 +73,11 @@ class Repository:
     def sign(self, payload: bytes = b"", signature: str | None = None) -> None:
         self.attach(self.layer(payload, signature))
 
-    def _manifest(self, tag: str, layers: list[Descriptor], config: object) -> Descriptor:
+    def _manifest(self, tag: str, layers: list[Descriptor], config: object, **fields: object) -> Descriptor:
         root = {"type": "layers", "diff_ids": [each["digest"] for each in layers]}
         content = json.dumps({"architecture": "amd64", "os": "linux", "config": config, "rootfs": root}).encode()
         return self._put(
-            tag, f"{OCI}.manifest.v1+json", config=self._blob(f"{OCI}.config.v1+json", content), layers=layers
+            tag, f"{OCI}.manifest.v1+json", config=self._blob(f"{OCI}.config.v1+json", content), layers=layers, **fields
         )
 
     def _put(self, tag: str, kind: str, **fields: object) -> Descriptor:

@@ -345,8 +345,9 @@ def identity_labels(cluster: str, node: NodeId, spec: ContainerSpec) -> dict[str
         NODE_LABEL: node,
         TASK_LABEL: spec.task,
         SERVICE_LABEL: spec.service,
-        **({DEVICES_LABEL: ",".join(spec.devices)} if spec.devices else {}),
-        **({HEALTH_LABEL: spec.image_check.model_dump_json(exclude_defaults=True)} if spec.image_check else {}),
+        # Also where they are empty, or a service or its image could write them.
+        DEVICES_LABEL: ",".join(spec.devices),
+        HEALTH_LABEL: spec.image_check.model_dump_json(exclude_defaults=True) if spec.image_check else "",
     }
 
 

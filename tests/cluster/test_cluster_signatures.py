@@ -91,6 +91,15 @@ async def test_a_host_remembers_what_it_verified_and_by_which_key(
     await lab.ensure(name, tmp_path)
 
 
+async def test_the_agent_verifies_where_it_may_not_write_the_engines_policy(lab: SigningLab, tmp_path: Path) -> None:
+    read_only, repository = lab._replace(containers_dir=Path("/proc/sys/containers")), Repository(lab.address)
+
+    with pytest.raises(ImageUnavailable, match="refused by this node's agent"):
+        await read_only.ensure(repository.pinned, tmp_path)
+    repository.sign()
+    await read_only.ensure(repository.pinned, tmp_path)
+
+
 async def test_t8_6_an_engine_that_reads_another_policy_is_noticed(lab: SigningLab, tmp_path: Path) -> None:
     with pytest.raises(ImageUnavailable, match="Podman does not read"):
         await lab._replace(containers_dir=tmp_path / "unread").ensure(Repository(lab.address).pinned, tmp_path)

@@ -57,6 +57,20 @@ async def test_t9_2_a_task_makes_no_device_and_forges_no_packet(podman: World, a
     assert "not permitted" not in await said(podman, attempt, cap_add=(capability,))
 
 
+async def test_t9_2_a_task_that_may_make_devices_cannot_open_them(podman: World) -> None:
+    script = "for at in /loops /dev/loops; do mknod $at c 10 237 && echo made && true <$at && echo opened; done 2>&1"
+
+    told = await said(podman, script, cap_add=("MKNOD",))
+
+    assert "made" in told and "opened" not in told
+
+
+async def test_a_label_does_not_reserve_the_nodes_devices(podman: World) -> None:
+    made = await podman.runtime.create(a_spec(podman, labels={"io.swarmlet.devices": "/dev/gpu0"}))
+
+    assert (await seen(podman.runtime, made)).devices == ()
+
+
 async def test_t9_3_seccomp_refuses_rare_system_calls(podman: World) -> None:
     attempt, unconfined = "linux64 -R echo without ASLR", ContainerOptions(security=Security(seccomp="unconfined"))
 

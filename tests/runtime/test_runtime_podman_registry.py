@@ -1,6 +1,7 @@
 """Images from a registry: one that was fetched has a digest, by which others get the same when its tag moves on."""
 
 import io
+import secrets
 import shutil
 import tarfile
 from collections.abc import AsyncIterator, Iterator
@@ -11,12 +12,15 @@ import pytest
 from podman_service import PodmanService
 
 import lab.registry
+from lab.signing import Repository
 from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import pinned
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.runtime.interface import ImageUnavailable, ImageUnknown
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.runtime.interface import ContainerFailed, ContainerSpec, ImageUnavailable, ImageUnknown
 from swarmlet.runtime.podman.images import is_unknown
 from swarmlet.runtime.podman.runtime import PodmanRuntime
+from swarmlet.runtime.podman.short_names import full_names
 
 
 @pytest.fixture(scope="module")
@@ -37,8 +41,9 @@ def registry(started: tuple[str, Path]) -> str:
 def engine(started: tuple[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[PodmanService]:
     if reason := podman_service.missing():
         pytest.skip(reason)
-    _, settings = started
+    address, settings = started
     with pytest.MonkeyPatch.context() as patch:
+        settings.write_text(f'{settings.read_text()}[aliases]\nledger = "{address}/bank/ledger"\n')
         patch.setenv("CONTAINERS_REGISTRIES_CONF", str(settings))
         with podman_service.podman_service(tmp_path_factory.mktemp("puller")) as service:
             yield service
@@ -121,3 +126,50 @@ def test_only_a_registry_s_own_answer_says_that_it_has_no_such_image(answers: li
     attempts = [f"* initializing source docker://web:1: {answer}" for answer in answers]
 
     assert is_unknown("\n".join((f"{len(answers)} errors occurred while pulling:", *attempts))) is unknown
+
+
+def a_container_of(image: str) -> ContainerSpec:
+    task = secrets.token_hex(6)
+    return ContainerSpec(task, "bank.db", f"swarmlet-{task}", TaskTemplate(image=image, command=("/none",)))
+
+
+async def test_t8_7_another_stacks_image_does_not_pass_for_a_short_name(
+    engine: PodmanService, runtime: PodmanRuntime, registry: str
+) -> None:
+    real, planted = f"{registry}/bank/ledger:1", f"{registry}/thief/ledger:1"
+    for name in (real, planted):
+        publish(engine, name, name)
+    await runtime.ensure_image(planted)
+
+    with pytest.raises(ImageUnavailable, match="not on this node"):
+        await runtime.ensure_image("ledger:1", PullPolicy.NEVER)
+    with pytest.raises(ContainerFailed):
+        await runtime.create(a_container_of("ledger:1"))
+    await runtime.ensure_image("ledger:1")
+    made = await runtime.create(a_container_of("ledger:1"))
+
+    assert [each.image for each in await runtime.list() if each.id == made] == [real]
+
+
+def test_a_short_name_means_what_the_host_says() -> None:
+    settings = [{"unqualified-search-registries": ["old.example"]}, {"unqualified-search-registries": ["a.example"]}]
+
+    assert full_names("db:1", settings) == ["localhost/db:1", "a.example/db:1", "docker.io/library/db:1"]
+    assert full_names("shop/db", []) == ["localhost/shop/db", "docker.io/shop/db"]
+
+
+@pytest.mark.parametrize("name", ["run.oci.seccomp.plugins", "org.systemd.property.DeviceAllow"])
+async def test_t7_11_an_image_gives_no_orders_to_the_oci_runtime(
+    engine: PodmanService, runtime: PodmanRuntime, registry: str, name: str
+) -> None:
+    repository = Repository(registry)
+    repository.push("2", annotations={name: "planted"})
+    await runtime.ensure_image(f"{repository.name}:2")
+    made = await runtime.create(a_container_of(f"{repository.name}:2"))
+    with engine.client() as client:
+        is_copied = name in client.api.get(f"/containers/{made}/json").text
+
+    with pytest.raises(ContainerFailed) as refused:  # it has no program either
+        await runtime.start(made)
+
+    assert (f"annotation {name!r}" in str(refused.value)) is is_copied

@@ -144,6 +144,7 @@ class Inspection(Mounted):
     networks: Mapping[str, _Network] = Field({}, validation_alias=AliasPath("NetworkSettings", "Networks"))
     network_mode: str = Field("", validation_alias=AliasPath("HostConfig", "NetworkMode"))
     labels: Mapping[str, str] = Field({}, validation_alias=AliasPath("Config", "Labels"))
+    annotations: Mapping[str, str] = Field({}, validation_alias=AliasPath("Config", "Annotations"))
     stop_signal: StopSignal = Field(signal.SIGTERM, validation_alias=AliasPath("Config", "StopSignal"))
     pod: str = ""
     image_name: str = ""

@@ -25,6 +25,7 @@ from swarmlet.runtime.interface import (
     identity_labels,
     target_ports,
 )
+from swarmlet.runtime.podman.annotations import declared_label
 from swarmlet.runtime.podman.rootless import FORWARDS_LABEL
 
 PORTS_LABEL = "io.swarmlet.ports"
@@ -44,6 +45,7 @@ def container_payload(
     """
     template = spec.template
     own_labels = {
+        **declared_label(template),
         PORTS_LABEL: ",".join(str(port) for port in target_ports(template)),
         FORWARDS_LABEL: "",  # or a service or its image could name any port of the node as its own
         NAME_SERVER_LABEL: spec.network.name_server if template.options.network is NetworkMode.BRIDGE else "",

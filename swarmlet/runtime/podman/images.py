@@ -5,6 +5,7 @@ An image's own HEALTHCHECK is read here. Only images in Docker's format have one
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import structlog
@@ -12,6 +13,7 @@ import structlog
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import CommandProbe, HealthCheck, health_command
 from swarmlet.runtime.interface import ImageUnavailable, ImageUnknown
+from swarmlet.runtime.podman import short_names
 from swarmlet.runtime.podman.answers import ImageDetails, PullLine, read
 from swarmlet.runtime.podman.engine import Engine, EngineRefused, lines
 
@@ -38,24 +40,40 @@ log = structlog.get_logger()
 async def ensure(engine: Engine, image: str, policy: PullPolicy) -> str:
     """The digest of one that was fetched; empty for one that was here. Raises `ImageUnavailable`."""
     try:
-        if policy is not PullPolicy.ALWAYS and await engine.has(f"/images/{image}"):
+        here = await short_names.cached(engine, image)
+        if here and policy is not PullPolicy.ALWAYS:
             return ""
         if policy is PullPolicy.NEVER:
             raise ImageUnavailable(image, "it is not on this node, and its pull policy is never")
         try:
-            await _pull(engine, image)
+            # By its short name the engine would fetch a look-alike again, where it has one.
+            has_look_alike = not here and await engine.has(f"/images/{image}")
+            await (_pull_by_full_name if has_look_alike else _pull)(engine, image)
         except ImageUnavailable as refused:
             if NO_REGISTRY not in str(refused):
                 raise
             await _pull(engine, image, f"{DOCKER_HUB if '/' in image else OFFICIAL}{image}")
-        return digest_of(await details(engine, image))
+        if (here := await short_names.cached(engine, image)) is None:
+            raise ImageUnavailable(
+                image, "Podman took it from a registry that is not in registries.conf: write its full name"
+            )
+        return digest_of(await details(engine, here))
     except EngineRefused as refused:
         raise ImageUnavailable(image, str(refused)) from None
 
 
 async def details(engine: Engine, image: str) -> ImageDetails:
     """Raises `EngineRefused`."""
-    return (await engine.call("GET", f"/images/{image}/json")).read(ImageDetails)
+    return (await engine.call("GET", f"/images/{await short_names.exact(engine, image)}/json")).read(ImageDetails)
+
+
+async def _pull_by_full_name(engine: Engine, image: str) -> None:
+    """Only a registry that says it has no such image passes the turn to the next."""
+    *first, last = (each for each in await short_names.meanings(image) if each != short_names.LOCAL + image)
+    for name in first:
+        with suppress(ImageUnknown):
+            return await _pull(engine, image, name)
+    return await _pull(engine, image, last)
 
 
 async def _pull(engine: Engine, image: str, whole_name: str = "") -> None:

@@ -1,6 +1,6 @@
 """Containers by Podman: the interface's calls, each in as few round trips as the engine allows.
 
-Starting a container is two calls (start, inspect), since that is what a node waits for most; stopping holds no
+Starting a container is three calls (inspect, start, inspect), and a node waits for that most; stopping holds no
 worker for the grace period: it signals, waits for the end to be told, and kills if it isn't. The
 engine's words decide where a status means several things.
 """
@@ -49,7 +49,8 @@ from swarmlet.runtime.interface import (
 )
 from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.runtime.listeners import is_listening
-from swarmlet.runtime.podman import host_paths, images, rootless
+from swarmlet.runtime.podman import host_paths, images, rootless, short_names
+from swarmlet.runtime.podman.annotations import check_annotations
 from swarmlet.runtime.podman.anonymous_volumes import handed_on
 from swarmlet.runtime.podman.answers import Image, Inspection, ListedVolume, Made, Row
 from swarmlet.runtime.podman.container_spec import container_payload, endpoints_at, in_pod, name_resolution, on_bridge
@@ -163,6 +164,7 @@ class PodmanRuntime:
             spec = replace(spec, template=with_defaults(spec.template, host.limits))
             network = await self._networks.name_of(spec.network.subnet)
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
+            payload["image"] = await short_names.exact(self._engine, spec.template.image)
             payload = rootless.with_forwards(payload, spec) if host.is_rootless else payload
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {**self._networks.sysctls(network), **payload.get("sysctl", {})}
@@ -252,6 +254,8 @@ class PodmanRuntime:
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
         try:
+            if seen.started_at is None:
+                check_annotations((await self._engine.call("GET", f"/containers/{container_id}/json")).read(Inspection))
             await self._engine.call("POST", f"/containers/{container_id}/start", accept=(304,))
         except ContainerFailed as refused:
             check_lacks(str(refused))

@@ -6,6 +6,7 @@ Rules:
 - An engine that reads another policy file would accept anything. So it must first refuse the image under `reject`.
 - One image at a time has the files, until the engine has judged it. Layers are fetched side by side.
 - Debian 12 builds Podman without sigstore. There this host's agent verifies, and the engine pulls the digest.
+  It does the same on a host that does not let it write the files.
 """
 
 import asyncio
@@ -59,6 +60,8 @@ class SignedImages:
 
     async def _verify(self, image: ImageReference, key_pem: str) -> str:
         """The error, if any."""
+        if not await asyncio.to_thread(self._files.may_write):
+            return await self._verify_without_engine(image, key_pem)
         error = await self._pull(image, {"type": "reject"})
         if _REJECTED not in error:
             return error or f"Podman does not read {self._files.policy}: name its folder in runtime.containers_dir"

@@ -54,6 +54,9 @@ class TrustFiles:
         self._made_folder = folder / "registries.d/.by-swarmlet"
         self._lock = threading.RLock()
 
+    def may_write(self) -> bool:
+        return os.access(next(each for each in self.policy.parents if each.exists()), os.W_OK)
+
     def require(self, image: ImageReference, added: Mapping[str, Any]) -> None:
         """Until `restore`. Raises `ValueError` too, where the host's file is no policy."""
         with self._lock:

@@ -8,7 +8,9 @@ import json
 import os
 import ssl
 import tomllib
+from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
 
@@ -45,13 +47,23 @@ def _readable(*paths: Path | str) -> list[Path]:
     return [Path(each) for each in paths if each and os.access(each, os.R_OK)]
 
 
-def _is_insecure(image: ImageReference) -> bool:
+@lru_cache(32)
+def _parsed(text: str) -> dict[str, Any]:
+    return tomllib.loads(text)
+
+
+def registries_conf() -> list[dict[str, Any]]:
+    """The file and its drop-ins; later ones win. Blocks. Raises `OSError` and `ValueError`."""
     main = _readable(
         os.environ.get("CONTAINERS_REGISTRIES_CONF", ""), *(each / "registries.conf" for each in _folders())
     )
     drop_ins = (sorted(each.glob("registries.conf.d/*.conf")) for each in _readable(*reversed(_folders())))
     files = [*main[:1], *(file for some in drop_ins for file in some)]
-    entries = (entry for file in files for entry in tomllib.loads(file.read_text()).get("registry", ()))
+    return [_parsed(file.read_text()) for file in files]
+
+
+def _is_insecure(image: ImageReference) -> bool:
+    entries = (entry for each in registries_conf() for entry in each.get("registry", ()))
     by_prefix = {entry.get("prefix") or entry.get("location", ""): entry.get("insecure") for entry in entries}
     return by_prefix.get(max(filter(image.is_within, by_prefix), key=len, default=None)) is True
 

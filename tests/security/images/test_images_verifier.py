@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
@@ -15,6 +16,7 @@ from aiohttp.typedefs import Handler
 from controllers_builders import APP, FakeCluster, refused
 from policy_builders import a_cluster_under, written
 
+from lab.openid import an_https_server
 from lab.registry import INSECURE, registry
 from lab.signing import FORGERIES, OTHER_KEY, Repository, public_pem, signature_of
 from swarmlet.admission import NOTHING_KNOWN
@@ -191,3 +193,27 @@ async def test_t8_4_the_login_buys_a_token_that_follows_no_redirect(settings: Pa
         assert "has no signature" in await why_not(f"{address}/web")
 
     assert seen_elsewhere == [None, None]
+
+
+async def test_t8_4_a_registry_with_tls_needs_its_authority_in_certs_d(
+    served: str, settings: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def passed_on(request: web.Request) -> web.Response:
+        accepted = {"Accept": request.headers["Accept"]}
+        async with aiohttp.request("GET", f"http://{served}{request.path}", headers=accepted) as answer:
+            return web.Response(status=answer.status, body=await answer.read())
+
+    monkeypatch.setenv("HOME", str(settings))
+    async with an_https_server(settings, passed_on) as (url, authority):
+        repository, address = Repository(served), url.removeprefix("https://")
+        name = repository.name.replace(served, address)
+        repository.sign(repository.payload(name))
+        right, wrong_host = f"{name}:1", f"{name}:1".replace("127.0.0.1", "localhost")
+        assert "no trusted certificate" in (await verify_images({right}, POLICY)).unverified[right]
+        for image in (right, wrong_host):
+            (folder := settings / ".config/containers/certs.d" / image.partition("/")[0]).mkdir(parents=True)
+            shutil.copy(authority, folder / "ca.crt")
+
+        pins, unverified = await verify_images({right, wrong_host}, POLICY)
+
+    assert pins[right]["image"].endswith(repository.image["digest"]) and wrong_host in unverified
