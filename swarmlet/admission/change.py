@@ -76,6 +76,8 @@ class AdmissionContext(Struct, frozen=True):
     """The names of those that are to be upgraded before all that is new can be used."""
     unverified: Mapping[str, str] = field(default_factory=dict)
     """By image: why its signature could not be verified."""
+    addresses: frozenset[str] = frozenset()
+    """Of the nodes, floating ones included."""
 
     @classmethod
     def of(
@@ -93,7 +95,12 @@ class AdmissionContext(Struct, frozen=True):
                 agents[port].append(node.name)
             for port in node.ports.others:
                 others[port].append(node.name)
-        return cls(dict(agents), dict(others), len(alive), free, http_ports, behind)
+        addresses = frozenset(
+            each
+            for node in observed.nodes.values()
+            for each in (node.address.host, *(node.facts.vips if node.facts else ()))
+        )
+        return cls(dict(agents), dict(others), len(alive), free, http_ports, behind, addresses=addresses)
 
 
 NOTHING_KNOWN = AdmissionContext()

@@ -3,6 +3,8 @@
 Rules:
 - A network or volume belongs to the stack whose name it begins with (`shop_data`).
 - An ingress host belongs to the stacks that answer there, by its name or by a wildcard.
+- A network file system belongs to nobody here: its server trusts the node, which mounts it as root.
+- A required anti-affinity holds for both sides, so it may name the deployer's own stacks only.
 - A stack keeps what it has. So a deployer of the whole cluster shares something by deploying the stack with it once.
 
 Access to the hosts themselves (privileges, host paths, host networks) is the subject of the security policies.
@@ -20,7 +22,15 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Put, Transaction
 
 NETWORK, VOLUME, HOST, PRIORITY = "network", "volume", "ingress host", "priority"
-COMPOSE_KEYS = {NETWORK: "networks", VOLUME: "volumes", HOST: "x-swarmlet.ingress", PRIORITY: "x-swarmlet.priority"}
+SHARE, AWAY = "network file system", "anti-affinity to"
+COMPOSE_KEYS = {
+    NETWORK: "networks",
+    VOLUME: "volumes",
+    SHARE: "volumes",
+    HOST: "x-swarmlet.ingress",
+    PRIORITY: "x-swarmlet.priority",
+    AWAY: "x-swarmlet",
+}
 
 
 class SharedName(NamedTuple):
@@ -28,6 +38,8 @@ class SharedName(NamedTuple):
 
     kind: str
     name: str
+    options: str = ""
+    """Of a mount. They may name its server, and hold a password."""
 
 
 def within_own_stacks(state: ClusterState, principal: Principal, transaction: Transaction) -> Transaction:
@@ -82,6 +94,11 @@ class _Tenancy:
             return ""
         if used.kind == PRIORITY:
             return "it would displace tasks of other stacks; write 0 or less"
+        if used.kind == SHARE:
+            return "it may hold another stack's files; remove `driver_opts`"
+        if used.kind == AWAY:
+            is_own = self._principal.may(Right.DEPLOY, used.name.partition(".")[0])
+            return "" if is_own else "it would keep that service off nodes; write `required: false`"
         if used.kind != HOST:
             return "" if self._owns(used) else "it may be another stack's; declare one without `name` and `external`"
         if not used.name or used.name.startswith("*"):
@@ -110,6 +127,9 @@ def _used_by(service: Service) -> Iterator[SharedName]:
     volumes = (each.source for each in spec.template.mounts if each.kind is MountKind.VOLUME)
     yield from (SharedName(VOLUME, name) for name in volumes if name)
     yield from (SharedName(HOST, route.host) for route, _ in spec.answered)
+    shares = (each.driver_options for each in spec.template.mounts if each.is_shared)
+    yield from (SharedName(SHARE, each.get("device", ""), f"{each['type']} {each.get('o', '')}") for each in shares)
+    yield from (SharedName(AWAY, each.service) for each in spec.placement.affinities if each.away and each.required)
     if spec.priority > 0:
         yield SharedName(PRIORITY, str(spec.priority))
 

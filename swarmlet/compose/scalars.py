@@ -15,6 +15,7 @@ from swarmlet.compose.forms import as_pairs
 from swarmlet.compose.reading import StackReading, refused
 from swarmlet.compose.tree.marks import INTEGER, Mapping, Node, Scalar, Sequence, YamlKind, is_null
 from swarmlet.errors import SwarmletError, shown
+from swarmlet.model.ids import is_ip_address
 from swarmlet.model.quantities import duration_s, size_bytes
 
 P = ParamSpec("P")
@@ -100,10 +101,12 @@ def percentage(node: Node, minimum: int, maximum: int, example: str) -> int:
 
 
 def address(node: Node, written: str, example: str) -> str:
-    try:
-        return str(ip_address(written.removeprefix("[").removesuffix("]")))
-    except ValueError as error:
-        raise refused(node, f"{shown(written)} is no IP address, write one like {example}") from error
+    """In one spelling, since rules compare the text: `::ffff:10.0.0.1` is `10.0.0.1`."""
+    bare = written.removeprefix("[").removesuffix("]")
+    if not is_ip_address(bare):
+        raise refused(node, f"{shown(written)} is no IP address, write one like {example}")
+    found = ip_address(bare)
+    return str(getattr(found, "ipv4_mapped", None) or found)
 
 
 def one_of(*choices: ChoiceT) -> Callable[[Node], ChoiceT]:

@@ -12,6 +12,7 @@ Rules:
   task stops.
 - Two services can't share a port of the same address. Admission sees to it; where an earlier version let both in, the
   service that was made first keeps it, whoever is changed later, and the other one's claim is reported.
+- No port is published at an address that the cluster gives to services or tasks: it would get their connections.
 - The ingress gets to healthy tasks alone, as published ports do: by a route for each port at which it asks a service.
 - What can't be understood of one service costs the others nothing, and it keeps the routes that it had.
 
@@ -27,6 +28,7 @@ from msgspec import Struct, field
 
 from swarmlet.model.dirty import DirtySets
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId, service_id
+from swarmlet.model.loopback import is_loopback_vip
 from swarmlet.model.objects import ADDRESSES, SUBNETS, Desired, Task
 from swarmlet.model.observed import ZONE_LABEL, Health, Liveness, ObservedState, Phase, TaskStatus
 from swarmlet.model.revisions import NOBODY
@@ -53,7 +55,7 @@ from swarmlet.traffic.table import (
 
 class PortConflict(Struct, frozen=True):
     published: PublishedAddress
-    keeper: ServiceId
+    keeper: str
     refused: ServiceId
 
     def __str__(self) -> str:
@@ -122,7 +124,7 @@ class RouteTableBuilder:
             self._derive(service, state, observed)
             is_other |= self._claims.get(service) != before
         if is_other or self._faults != faults:
-            self._table = self._merged()
+            self._table = self._merged(state)
         return self._table
 
     def _moved(self, nodes: Iterable[NodeId], state: ClusterState, observed: ObservedState) -> Iterator[ServiceId]:
@@ -150,7 +152,7 @@ class RouteTableBuilder:
         except Exception as error:  # noqa: BLE001 - whatever it is, it is this service's alone
             self._faults[service] = RouteFault(service, f"{type(error).__name__}: {error}")
 
-    def _merged(self) -> RouteTable:
+    def _merged(self, state: ClusterState) -> RouteTable:
         routes: dict[PublishedAddress, Route] = {}
         rules: dict[tuple[str, str, bool], tuple[ServiceId, Rule]] = {}
         conflicts: list[PortConflict | RuleConflict] = []
@@ -158,6 +160,8 @@ class RouteTableBuilder:
             for published, route in claims.routes.items():
                 if published in routes:
                     conflicts.append(PortConflict(published, keeper=routes[published].service, refused=service))
+                elif published.port != ANY_PORT and _is_of_cluster(published.host_address, state):
+                    conflicts.append(PortConflict(published, keeper="the cluster's own network", refused=service))
                 else:
                     routes[published] = route
             for rule in claims.rules:
@@ -176,6 +180,12 @@ class _Claims(NamedTuple):
     routes: Mapping[PublishedAddress, Route]
     named: NamedService | None
     rules: tuple[Rule, ...] = ()
+
+
+def _is_of_cluster(host: str, state: ClusterState) -> bool:
+    """Whether it is a service's address or a task's. A subnet's gateway is its node's."""
+    network, _, last = host.rpartition(".")
+    return host in state.tables[ADDRESSES].objects or (last != "1" and f"{network}.0" in state.tables[SUBNETS].objects)
 
 
 def _routes_of(
@@ -264,7 +274,7 @@ def _published(newest: TaskTemplate, running: list[Task]) -> list[PublishedAddre
         PublishedAddress(port.host_address, port.published, port.protocol)
         for each in templates
         for port in each.published_ports
-        if port.published is not None
+        if port.published is not None and not is_loopback_vip(port.host_address)
     }
     return sorted(found)
 

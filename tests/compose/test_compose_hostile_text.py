@@ -48,3 +48,12 @@ def test_t9_11_options_and_paths_are_no_image(image: str) -> None:
 )
 def test_users_of_its_own_are_refused_beside_what_they_would_break(other: str) -> None:
     assert "userns_mode: can't be had together" in str(the_error(a_file(f"userns_mode: auto\n{other}", REST)))
+
+
+def test_t9_11_an_address_has_one_spelling_and_no_text_in_its_zone() -> None:
+    assert parse(a_file("dns: ['::ffff:10.211.0.5']")).spec == parse(a_file("dns: [10.211.0.5]")).spec
+    assert "is no IP address" in str(the_error(a_file('dns: ["::1%x\\nflush ruleset"]')))
+
+
+def test_t6_10_a_target_is_not_too_deep_for_its_node_to_remove() -> None:
+    assert "folders deep" in str(the_error(a_file(f"configs: [{{source: greeting, target: {'/a' * 1500}}}]", REST)))

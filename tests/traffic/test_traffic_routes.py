@@ -27,6 +27,7 @@ from swarmlet.model.revisions import Rollout
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits, Nearness
 from swarmlet.model.service.callers import Caller
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
+from swarmlet.model.spec import PublishedPort
 from swarmlet.traffic import table as routed
 from swarmlet.traffic.routes import PortConflict, RouteTable, RouteTableBuilder, clients_here, route_to_all_here
 from swarmlet.traffic.table import ANY_PORT, PublishedAddress, RoutedEndpoint, at_port
@@ -399,3 +400,20 @@ def test_a_service_names_its_callers_for_each_of_its_ports() -> None:
     assert routes[PORT_80].callers == (front,)
     assert routes[PublishedAddress("", 90)].callers == (front, scraper)
     assert routes[PublishedAddress("10.211.0.5", ANY_PORT)].callers == (front, scraper._replace(ports=(9100,)))
+
+
+@pytest.mark.parametrize(
+    ("address", "is_published"),
+    [("10.211.0.5", False), ("10.210.1.7", False), ("127.200.0.1", False), ("10.210.1.1", True), ("192.0.2.1", True)],
+)
+def test_t4_20_no_port_is_published_at_the_address_of_a_service_or_task(address: str, is_published: bool) -> None:
+    port = PublishedPort(target=80, published=5432, host_address=address)
+    thief, victim = (
+        a_service("thief", a_template().model_copy(update={"ports": (port,)})),
+        a_service("db", a_template()),
+    )
+    given = VirtualAddress(address="10.211.0.5", service=victim.id), Subnet(subnet="10.210.1.0", node=ALICE)
+
+    table = RouteTable.of(a_state(thief, victim, *given), observed_nodes({ALICE: []}), ALICE)
+
+    assert (PublishedAddress(address, 5432) in table.routes) is is_published

@@ -9,14 +9,22 @@ Rules:
 Decision record 0179.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import cached_property
 
-from msgspec import Struct, field
+from msgspec import Struct
 
-from swarmlet.admission.change import Review
+from swarmlet.admission.change import NOTHING_KNOWN, AdmissionContext, Review
 from swarmlet.admission.policies.requirements import REGISTRIES, REQUIREMENTS, SIGNATURE, from_registries, signed
-from swarmlet.admission.policies.standards import HOST_PATHS, LEVELS, RESTRICTED, RuleViolation, host_path_of
+from swarmlet.admission.policies.standards import (
+    HOST_PATHS,
+    HOST_PORTS,
+    LEVELS,
+    RESTRICTED,
+    RuleViolation,
+    host_path_of,
+    opened_nodes,
+)
 from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import SERVICES
@@ -83,7 +91,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
     """Judges services by the policies of one state."""
 
     state: ClusterState
-    unverified: Mapping[str, str] = field(default_factory=dict)
+    context: AdmissionContext = NOTHING_KNOWN
 
     def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
         policy = effective_policy(self.state, id_.partition(".")[0])
@@ -102,8 +110,10 @@ class PolicyChecker(Struct, frozen=True, dict=True):
         yield from ((rule, found) for rule, check in checks.items() for found in check(spec))
         if HOST_PATHS in checks:
             yield from ((HOST_PATHS, found) for found in self._borrowed_host_paths(spec))
+        if HOST_PORTS in checks:
+            yield from ((HOST_PORTS, found) for found in opened_nodes(spec, self.context.addresses))
         yield from ((REGISTRIES, found) for found in from_registries(spec, policy.registries or ()))
-        yield from ((SIGNATURE, found) for found in signed(spec, policy.signers, self.unverified))
+        yield from ((SIGNATURE, found) for found in signed(spec, policy.signers, self.context.unverified))
         if policy.rules:
             from swarmlet.admission.policies import cel_rules
 
@@ -127,7 +137,7 @@ def policies_allow_it(review: Review) -> Iterator[AdmissionRefusal]:
     for key in sorted(policy_keys(review) & review.state.unreadable.keys()) if judged else ():
         message = f"a newer release wrote {key}: upgrade this node, or ask another one"
         yield AdmissionRefusal("needs-upgrade", key, message, RefusalKind.IN_THE_WAY)
-    checker = PolicyChecker(review.state, review.context.unverified)
+    checker = PolicyChecker(review.state, review.context)
     for id_, spec in judged.items():
         yield from (each.refusal() for each in checker.findings(id_, spec) if not each.is_allowed(review.now))
 

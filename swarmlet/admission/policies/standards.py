@@ -7,14 +7,14 @@ Source: https://kubernetes.io/docs/concepts/security/pod-security-standards/
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
 from swarmlet.errors import shown
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.policy import SecurityLevel
-from swarmlet.model.service.container import Namespace, NetworkMode
+from swarmlet.model.service.container import HOST_GATEWAY, Namespace, NetworkMode
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec
 
 
@@ -84,7 +84,15 @@ def _host_namespaces(spec: ServiceSpec) -> Iterator[RuleViolation]:
         yield RuleViolation(key, f"it shares its host's {shared} namespace; remove '{key}'")
 
 
+def opened_nodes(spec: ServiceSpec, addresses: Container[str]) -> Iterator[RuleViolation]:
+    """A node that `extra_hosts` names is open to the task (`traffic.egress`)."""
+    for line in spec.template.options.extra_hosts:
+        if line.partition(":")[2] in addresses:
+            yield RuleViolation("extra_hosts", f"{shown(line)} opens a host's ports to it; remove that line")
+
+
 def _host_ports(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    yield from opened_nodes(spec, {HOST_GATEWAY})
     if spec.allow_to_nodes:
         yield RuleViolation(
             "x-swarmlet.allow_to_nodes", "it calls ports of the hosts themselves; remove 'allow_to_nodes'"
@@ -214,12 +222,12 @@ def _drop_capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
         yield RuleViolation("cap_add", f"it adds {', '.join(added)}; write at most 'cap_add: [NET_BIND_SERVICE]'")
 
 
-HOST_PATHS = "host-paths"
+HOST_PATHS, HOST_PORTS = "host-paths", "host-ports"
 BASELINE: Mapping[str, PolicyCheck] = {
     "privileged": _privileged,
     "host-network": _host_network,
     "host-namespaces": _host_namespaces,
-    "host-ports": _host_ports,
+    HOST_PORTS: _host_ports,
     "capabilities": _capabilities,
     HOST_PATHS: _host_paths,
     "engine-socket": _engine_socket,

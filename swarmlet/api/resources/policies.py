@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 
 from aiohttp import web
 
+from swarmlet.admission.change import FREE_PORTS, AdmissionContext
 from swarmlet.admission.policies import commands, notices
 from swarmlet.admission.policies.enforcement import PolicyChecker, effective_policy, stored_policy
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
@@ -148,6 +149,6 @@ async def _change(request: web.Request, command: Callable[[ClusterState, str], T
 
 
 def _report(moment: Moment, is_wanted: Callable[[str], bool]) -> PolicyReport:
-    found = PolicyChecker(moment.state).of_running(is_wanted)
+    found = PolicyChecker(moment.state, AdmissionContext.of(moment.observed, FREE_PORTS)).of_running(is_wanted)
     views = [PolicyFindingView.of(each, allowed=each.is_allowed(moment.now)) for each in found]
     return PolicyReport(revision=moment.state.revision, findings=views)

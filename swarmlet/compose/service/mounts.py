@@ -38,6 +38,8 @@ _TMPFS_WITHOUT_EFFECT = (
 SERVICE_BYTES_MAX = 256 * 1024
 """Of all configs and secrets of one service: an object in the store has at most 1 MiB, and holds them in base64."""
 FOLDERS = {"configs": "/", "secrets": "/run/secrets"}
+TARGET_DEPTH_MAX = 64
+"""Of a config or secret. Its node makes these folders, and removes them by recursion."""
 _ID_MAX = 2**31 - 1
 _ENGINE_SOCKETS = ("docker.sock", "podman.sock")
 _ENGINE = (
@@ -228,6 +230,8 @@ class MountedFile(Fields):
             remedy = nearest(self.source, declared, f"'{self.source}:' below '{kind}:' at the top level")
             raise refused(self.node, f"{shown(self.source)} is not declared, {remedy}")
         content, target = declared[self.source], normpath(join(FOLDERS[kind], self.target or self.source))
+        if target.count("/") > TARGET_DEPTH_MAX:
+            raise refused(self.node, f"its target is more than {TARGET_DEPTH_MAX} folders deep, write a shorter path")
         if content is None:
             return None
         return self.built(

@@ -3,8 +3,8 @@
 Rules:
 - Two tasks meet in a network that both are in. Every service is in its stack's own one unless its file says otherwise.
 - A name means, in this order: what the asking service calls somebody itself (`links`); a service of its own stack;
-  another service of one of its networks, by its name or an alias; `SERVICE.STACK`. All of them also with `DOMAIN` after
-  them. Case does not matter.
+  `SERVICE.STACK`; another service of one of its networks, by its name or an alias. So no neighbour can pass for a
+  service of a third stack. All of them also with `DOMAIN` after them. Case does not matter.
 - `NODE.node` is a node, for everybody, unless a stack called `node` has such a service.
 - The node itself, and what runs on its network, is in none: it knows whole names alone, and reaches everybody.
 """
@@ -112,6 +112,7 @@ class Directory:
         return client is None or not client.networks.keys().isdisjoint(service.networks)
 
     def _meant(self, name: str, client: NamedService | None) -> Iterator[NamedService]:
+        others: list[NamedService] = []
         if client is not None:
             linked = {alias.lower(): id_ for alias, id_ in client.links.items()}.get(name)
             if linked in self._services:
@@ -119,10 +120,11 @@ class Directory:
             if (own := self._by_name.get((client.names[0], name))) is not None:
                 yield own
             others = [each for network in sorted(client.networks) for each in self._called.get((network, name), ())]
-            yield from sorted(others, key=lambda each: each.names[0] != client.names[0])
+            yield from (each for each in others if each.names[0] == client.names[0])
         service, _, stack = name.rpartition(".")
         if (whole := self._by_name.get((stack, service))) is not None:
             yield whole
+        yield from others
 
 
 def _short(asked: str) -> str:

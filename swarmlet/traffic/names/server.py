@@ -97,7 +97,8 @@ class Known:
             if (service := self.at(host)) is not None:
                 found += [service.address] if self.may_call(service, DNS_PORT, at, client) else []
             elif host != DOCKERS_NAME_SERVER and not self.directory.has(host):
-                found.append(at if host.startswith("127.") or host == "::1" else host)
+                is_itself = host.startswith("127.") or host.partition("%")[0] in ("::1", "::", "0.0.0.0")
+                found.append(at if is_itself else host)
         return found
 
     def callers_of(self, service: NamedService) -> tuple[AllowedCaller, ...] | None:

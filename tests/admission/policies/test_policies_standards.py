@@ -6,11 +6,13 @@ import pytest
 from controllers_builders import FakeCluster
 from policy_builders import a_cluster_under, refusals_of, written
 
+from swarmlet.admission import AdmissionContext, Refused
 from swarmlet.admission.policies import commands
 from swarmlet.admission.policies.cel_fields import FIELDS
 from swarmlet.admission.policies.enforcement import BUILT_IN_RULES
 from swarmlet.admission.policies.standards import BASELINE, RESTRICTED
 from swarmlet.compose import ComposeError, ParsedStack
+from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.policy import PolicyRequirement, SecurityLevel
 from swarmlet.model.service.container import ContainerOptions, Security
 
@@ -20,6 +22,7 @@ BEYOND_BASELINE = {
     "network_mode: host": "host-network",
     **{f"{key}: host": "host-namespaces" for key in ("pid", "ipc", "uts", "cgroup", "userns_mode")},
     "x-swarmlet: {allow_to_nodes: [22]}": "host-ports",
+    "extra_hosts: ['node:host-gateway']": "host-ports",
     **{f"cap_add: [{name}]": "capabilities" for name in ("SYS_ADMIN", "cap_net_raw", "all")},
     "volumes: ['/etc:/host:ro']": "host-paths",
     "volumes: [{type: bind, source: /srv, target: /srv}]": "host-paths",
@@ -111,6 +114,14 @@ def test_t7_3_a_volume_driver_is_no_way_to_the_host(options: str) -> None:
     assert_refused(a_cluster_under(), parsed, "host-paths")
 
 
+def test_t7_1_a_nodes_address_in_extra_hosts_opens_its_ports_and_is_refused() -> None:
+    state, known = a_cluster_under().state, AdmissionContext(addresses=frozenset({"192.0.2.1"}))
+
+    stacks.deploy(state, written("extra_hosts: ['printer:192.0.2.9']").spec, 0, known, "")
+    with pytest.raises(Refused, match="host-ports"):
+        stacks.deploy(state, written("extra_hosts: ['db:192.0.2.1']").spec, 0, known, "")
+
+
 def test_t7_3_nor_is_the_volume_of_a_privileged_stack() -> None:
     cluster, mount = a_cluster_under(), "volumes: ['data:/data']"
     cluster.commit(commands.configure(cluster.state, "ops", level=SecurityLevel.PRIVILEGED))
@@ -183,10 +194,10 @@ def test_every_rule_is_tested_and_documented() -> None:
 def test_whoever_adds_an_option_of_containers_decides_whether_it_needs_a_rule() -> None:
     checked = (
         "network host_namespaces ulimits sysctls devices group_add privileged security oom_score_adj annotations "
-        "may_gain_privileges seccomp apparmor selinux unmask"
+        "may_gain_privileges seccomp apparmor selinux unmask extra_hosts"
     )
     harmless = (
-        "init hostname domainname extra_hosts dns dns_search dns_options shm_size_bytes cpu_shares cpuset stop_signal "
+        "init hostname domainname dns dns_search dns_options shm_size_bytes cpu_shares cpuset stop_signal "
         "tty stdin_open logging mask no_new_privileges own_users"
     )
 

@@ -168,6 +168,8 @@ async def test_t4_7_events_leave_out_other_stacks(api: GuardedApi) -> None:
         (at("bank.example", "/login"), ""),
         (at("*.some.example"), ""),
         ("x-swarmlet: {priority: 10}", ""),
+        ("x-swarmlet: {placement: {anti_affinity: [{service: bank.web}]}}", ""),
+        ("volumes: ['d:/d']", "volumes: {d: {driver_opts: {type: nfs, o: addr=10.0.0.9, device: ':/bank'}}}"),
     ],
 )
 async def test_t4_8_a_deployer_takes_nothing_of_other_stacks_unless_it_was_given(

@@ -66,3 +66,10 @@ def test_services_whose_names_have_dots_and_capitals_are_found() -> None:
 
     assert directory.find("api.v2", DB) == api
     assert directory.find("api.v2.shop", None) == api
+
+
+def test_t4_21_a_neighbour_cannot_take_the_whole_name_of_another_stacks_service() -> None:
+    thief = a_service("aaa.web.blog", "10.211.0.9", BOTH, aliases=("db.shop",))
+    directory = Directory((WEB, DB, BLOG_WEB, thief))
+
+    assert [directory.find(name, WEB) for name in ("web.blog", f"db.shop.{DOMAIN}")] == [BLOG_WEB, DB]

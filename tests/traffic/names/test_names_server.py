@@ -140,6 +140,9 @@ def test_own_name_servers_are_those_that_the_task_itself_would_reach() -> None:
     known.learn(Directory((WEB, stranger)))
     assert known.name_servers(WEB, "10.210.7.2") == ["10.210.7.2", "192.0.2.53"]
 
+    known.egress = EgressPolicy(services={WEB.id: ServiceEgress(name_servers=("0.0.0.0", "::", "::1%1"))})
+    assert set(known.name_servers(WEB, "10.210.7.2")) == {"10.210.7.2"}
+
 
 async def test_a_task_that_is_not_known_yet_is_waited_for(tmp_path: Path) -> None:
     async with a_bench(tmp_path, Directory((WEB, DB))) as bench:
