@@ -18,11 +18,11 @@ from aiohttp.typedefs import Handler
 from swarmlet.api.access.gate import Gatekeeper
 from swarmlet.api.access.limits import ConnectionOwners
 from swarmlet.api.access.rights import PRINCIPAL
-from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.problems import RETRY_AFTER_S
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
 from swarmlet.connection_budget import Account
 from swarmlet.transport.accepting import COSTLY_BATCH_MAX, Acceptor, first_bytes
+from swarmlet.transport.listener import IPV4_MAPPED
 from swarmlet.transport.sockets import refuse
 from swarmlet.transport.task_scope import TaskScope
 
@@ -75,39 +75,48 @@ class ApiConnections:
 
     def _on_accepted(self, accepted: socket.socket, source: object) -> None:
         loop = asyncio.get_running_loop()
-        if not self._owners.admit(accepted, source[0] if isinstance(source, tuple) else ""):
+        address = source[0].removeprefix(IPV4_MAPPED) if isinstance(source, tuple) else ""
+        if not self._owners.admit(accepted, address):
             self._account.refuse(loop.time())
             self._turn_away(accepted)
             return
         if (of_closed := self._deadlines.get(accepted.fileno())) is not None:
             of_closed.cancel()
         self._deadlines[accepted.fileno()] = loop.call_later(REQUEST_WITHIN_S, self._owners.end_if_stranger, accepted)
-        self._scope.spawn(self._serve(accepted)).add_done_callback(lambda task: self._ended(accepted, task))
+        self._scope.spawn(self._serve(accepted, address)).add_done_callback(lambda task: self._ended(accepted, task))
 
-    async def _serve(self, accepted: socket.socket) -> None:
+    async def _serve(self, accepted: socket.socket, address: str) -> None:
         try:
             said = await first_bytes(accepted, REQUEST_WITHIN_S)
             if self._gate is None:
                 self._owners.claim(accepted.fileno(), "", is_limited=False)
             elif said.startswith(TLS_HANDSHAKE):
-                await self._serve_tls(accepted, self._gate.tls)
+                await self._serve_tls(accepted, address, self._gate)
                 return
             await asyncio.get_running_loop().connect_accepted_socket(self._server, accepted)
         except OSError:
             accepted.close()  # it has gone, had nothing to say, or failed the handshake
 
-    async def _serve_tls(self, accepted: socket.socket, tls: ApiTls) -> None:
-        if (context := await tls.context()) is None:
+    async def _serve_tls(self, accepted: socket.socket, address: str, gate: Gatekeeper) -> None:
+        if not gate.may_shake_hands(address):
+            refuse(accepted)
+            return
+        if (context := await gate.tls.context()) is None:
             await _say(accepted, NO_TLS)
             accepted.close()
             return
-        await asyncio.get_running_loop().connect_accepted_socket(
-            self._server,
-            accepted,
-            ssl=context,
-            ssl_handshake_timeout=HANDSHAKE_WITHIN_S,
-            ssl_shutdown_timeout=REQUEST_WITHIN_S,
-        )
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                self._server,
+                accepted,
+                ssl=context,
+                ssl_handshake_timeout=HANDSHAKE_WITHIN_S,
+                ssl_shutdown_timeout=REQUEST_WITHIN_S,
+            )
+        except OSError as error:
+            gate.count_handshake(address, error)
+            raise
+        gate.count_handshake(address)
 
     def _ended(self, accepted: socket.socket, task: asyncio.Task[None]) -> None:
         if task.cancelled() or task.exception() is not None:

@@ -27,6 +27,8 @@ from swarmlet.model.access import CREDENTIALS, AccessGrant, AccessRole, Credenti
 
 FAILURES_PART = 0.1
 """Of the rate of requests: so many of one address may fail to authenticate."""
+REPORTS_PER_S = 1.0
+"""Audit records about the handshakes of one address."""
 ROOT_USER = 0
 ADMIN, VIEWER = (AccessGrant(role=AccessRole.ADMIN),), (AccessGrant(role=AccessRole.VIEWER),)
 OF_TOKEN_FILE = Principal("token-file", ADMIN)
@@ -58,6 +60,7 @@ class Gatekeeper:
         self.bearers: list[Bearer] = []
         self._peer, self.tls, self.connections = peer, tls, ConnectionOwners()
         self._requests, self._failures = RequestRates(requests_per_s), RequestRates(requests_per_s * FAILURES_PART)
+        self._handshakes, self._reports = RequestRates(requests_per_s * FAILURES_PART), RequestRates(REPORTS_PER_S)
         self._file_digest = digest_of(token.encode()) if token else ""
 
     async def authenticate(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
@@ -72,9 +75,29 @@ class Gatekeeper:
     def count(self, caller: ApiCaller, principal: Principal) -> None:
         """One request. Raises `HTTPTooManyRequests`."""
         is_limited = caller.user is None and principal is not OF_TOKEN_FILE and not principal.may(Right.ADMINISTER)
+        is_first = self.connections.is_stranger(caller.descriptor)
         self.connections.claim(caller.descriptor, principal.name, is_limited=is_limited)
+        if is_first:
+            self._handshakes.give_back(caller.source)
         if is_limited and not self._requests.take(principal.name, time.monotonic()):
             raise web.HTTPTooManyRequests(text=f"{principal.name} asks more often than api.requests_per_s allows")
+
+    def may_shake_hands(self, source: str) -> bool:
+        has_room = self._handshakes.has_room(source, time.monotonic())
+        if not has_room:
+            self._report(source, "too many handshakes without a credential")
+        return has_room
+
+    def count_handshake(self, source: str, error: OSError | None = None) -> None:
+        """It counts against its address until its client authenticates."""
+        self._handshakes.take(source, time.monotonic())
+        if error is not None:
+            of_openssl = getattr(error, "verify_message", None) or getattr(error, "reason", None)
+            self._report(source, of_openssl or "the client did not finish it")
+
+    def _report(self, source: str, reason: str) -> None:
+        if self._reports.take(source, time.monotonic()):
+            self._peer.audit.record("", "TLS", "handshake", "denied", source, reason=reason)
 
     async def _identify(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
         if caller.is_exposed and not self.tls.takes_plain:

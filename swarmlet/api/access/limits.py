@@ -4,6 +4,7 @@ Rules:
 - A client is a principal; before it has authenticated, an address. Admins of the cluster and the Unix socket have no
   limit: they must get in when all others are too many.
 - Failed attempts count against their address, and never lock out a valid credential from the same address.
+- So do TLS handshakes after which nobody authenticates. That limit comes before any credential, so it holds for all.
 - A connection that has not authenticated gives way to a new one. The address that has most of them gives first.
 """
 
@@ -37,6 +38,10 @@ class RequestRates:
             del self._full_at[next(iter(self._full_at))]
         return True
 
+    def give_back(self, client: str) -> None:
+        if client in self._full_at:
+            self._full_at[client] -= self._interval_s
+
 
 class ConnectionOwners:
     """Whose the connections of one port are, by descriptor. Closed ones are dropped when their number matters."""
@@ -61,6 +66,9 @@ class ConnectionOwners:
         self._strangers.pop(accepted.fileno(), None)
         self._strangers[accepted.fileno()] = accepted, address
         return True
+
+    def is_stranger(self, descriptor: int) -> bool:
+        return descriptor in self._strangers
 
     def claim(self, descriptor: int, name: str, *, is_limited: bool) -> None:
         """Raises `HTTPTooManyRequests` where the principal has half of all connections."""

@@ -18,6 +18,7 @@ from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedReques
 from swarmlet.api.access.gate import GATE
 from swarmlet.client import ApiClient, ApiError, NoPeer
 from swarmlet.client.tls import ClientTls, TlsFiles
+from swarmlet.drivers.audit.records import AuditQuery
 from swarmlet.drivers.identity.api_certificates import API_CERTIFICATE
 from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
 from swarmlet.model.ids import Address, NodeId
@@ -122,6 +123,24 @@ async def test_t4_15_only_an_issued_client_certificate_counts(api: GuardedApi, t
             await whoami(api, None, as_files(tmp_path, own.certificate, chain))
     wanted = {"name": "a", "role": "viewer", "csr": CSR[:100]}
     assert (await api.ask(TOKEN, "POST /v1/access/certificates", json=wanted))[0] == 422
+
+
+async def test_t4_22_failed_handshakes_are_audited_and_limited(tmp_path: Path) -> None:
+    async with a_guarded_api(tmp_path, requests_per_s=1e-4) as api:
+        await api.rotate()
+        forged = ClusterCa.generate().sign_client(KEY.signing.public_key(), "admin", time.time(), 3600)
+        files = as_files(tmp_path, api.trust.roots[0], forged)
+        for _ in range(3):
+            assert await whoami(api, TOKEN, TlsFiles(files.ca)) == "token-file", "these do not count"
+
+        for _ in range(2):
+            with pytest.raises(NoPeer):
+                await whoami(api, None, files)
+
+        first, *_, last = (await api.peer.audit.find(AuditQuery())).records
+        assert (first.action, first.source, first.outcome) == ("TLS", "127.0.0.1", "denied")
+        assert "certificate" in first.reason and "too many handshakes" in last.reason
+        assert api.app[GATE].may_shake_hands("127.0.0.2")
 
 
 async def test_t4_16_plain_http_from_the_network_ends_with_the_shared_key(
