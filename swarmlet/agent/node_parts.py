@@ -32,6 +32,7 @@ from swarmlet.model.subnets import own_subnet
 from swarmlet.node.host_news import HostPortsLoop, ImageCacheLoop, given_ports
 from swarmlet.node.loop import NodeLoop
 from swarmlet.node.settings import NodeSettings
+from swarmlet.node.unfenced import check_not_isolated, unfenced_services
 from swarmlet.node.usage.loop import UsageLoop
 from swarmlet.runtime.interface import ENGINES_CHOICE, ContainerNetwork, Runtime
 from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
@@ -65,6 +66,7 @@ class NodeParts:
         self.network, self.membership, self.consensus = network, membership, consensus
         self._secrets = secrets
         self.evidence = EvidenceParts(data.path, runtime, network, membership, consensus, secrets, self._on_death)
+        self._is_unfenced = config.runtime.kind == "podman" and not ranges.virtual
         self.loop = NodeLoop(
             self.node_id,
             config.name,
@@ -108,6 +110,7 @@ class NodeParts:
 
     def problems(self) -> list[str]:
         problems = [*self.loop.problems(), *([self.ranges.problem] if self.ranges.problem else [])]
+        problems += unfenced_services(self.consensus.replica.state, self.node_id) if self._is_unfenced else ()
         return [*problems, *without_subnet(self.consensus.replica.state, self.node_id, self.ranges.tasks)]
 
     def task_endpoint(self, task: TaskId, target_port: int, _protocol: str) -> Address | None:
@@ -154,9 +157,11 @@ class NodeParts:
 
     def _network_of(self, service: ServiceId) -> ContainerNetwork:
         state = self.consensus.replica.state
+        stored = state.services.get(service)
+        if self._is_unfenced and stored is not None:
+            check_not_isolated(stored.value)
         if not self.ranges.virtual or state.level < KINDS[ADDRESSES].since:
             return ENGINES_CHOICE  # an older agent may come back here
-        stored = state.services.get(service)
         links = SHUT_IN_LINKS if stored is not None and stored.value.spec.isolated else ""
         subnet = own_subnet(state, self.node_id, self.ranges.tasks)
         return ContainerNetwork(

@@ -139,3 +139,13 @@ def test_the_whole_agent_runs_without_root_beside_rootless_podman(host: SystemdH
 
     users = host.type("podman --remote exec $(podman --remote ps -q) cat /proc/self/uid_map", USER)
     assert users.split()[:2] == ["0", str(USER_ID)]
+
+    service = "{image: swarmlet-demo:latest, pull_policy: never, command: [sleep, '600']}"
+    host.path("/vault.yaml").write_text(f"services: {{db: {service}}}\nnetworks: {{default: {{internal: true}}}}")
+    host.type("systemctl --user start swarmlet", USER)
+    eventually("it deploys", lambda: host.type("swarmlet deploy vault /vault.yaml --detach 2>&1", USER), 60, 0.5)
+    for told, command in (("its networks are internal", "tasks -o json"), ("from shop.web, vault.db", "status")):
+        eventually(
+            told, lambda told=told, command=command: told in host.type(f"swarmlet {command} || true", USER), 60, 0.5
+        )
+    assert len(host.type("podman --remote ps -aq", USER).split()) == 1
