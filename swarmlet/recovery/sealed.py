@@ -12,7 +12,7 @@ from cryptography.exceptions import InvalidTag
 
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.pieces import joined
-from swarmlet.model.secrets import DATA_KEYS, SecretValue
+from swarmlet.model.secrets import DATA_KEYS, SECRETS, SecretValue
 from swarmlet.model.state import ClusterState
 from swarmlet.recovery.backup_file import BackupHead, BadBackup, read_backup
 from swarmlet.security.age import IDENTITY_PREFIX, unwrap_by_person
@@ -36,17 +36,28 @@ def verified(file: Path, key_file: Path | None) -> BackupFindings:
     """With a key, everything that is sealed is decrypted. Raises `BadBackup`, and what reading the key does."""
     head, store = loaded(file)
     state = state_of(store)
+    sealed = list(all_sealed(state))
     if key_file is not None:
         vault = vault_of(state, key_file)
-        for each in all_sealed(state):
+        sealed = [
+            each
+            for each in sealed
+            if not (_is_replaced(state, each.stored.value) and vault.is_lost(state, each.sealed))
+        ]
+        for each in sealed:
             try:
                 vault.open(state, each.sealed)
                 if isinstance(each.stored.value, SecretValue):
                     vault.envelope(state, each.stored.value).opened()
             except (SecretLost, BadEnvelope, InvalidTag):
                 raise BadBackup(f"{key_file} does not open {each.stored.key}") from None
-    are_values = Counter(isinstance(each.stored.value, SecretValue) for each in all_sealed(state))
+    are_values = Counter(isinstance(each.stored.value, SecretValue) for each in sealed)
     return BackupFindings(head, len(state.stacks), are_values[True], are_values[False], recipients_of(state))
+
+
+def _is_replaced(state: ClusterState, value: object) -> bool:
+    """A value that a restore without secrets has lost stays in its service's history, and spoils no later backup."""
+    return isinstance(value, SecretValue) and state.tables[SECRETS].objects[value.secret].value.current != value.id
 
 
 def loaded(file: Path) -> tuple[BackupHead, Store]:

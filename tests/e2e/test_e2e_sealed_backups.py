@@ -1,5 +1,6 @@
 """A backup's secrets come back with a person's age key when the whole cluster is lost, and with no other."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -45,3 +46,31 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
 
         eventually("it leads", lambda: voter.get("/v1/status")["leader"], 60)
         assert voter.cli("secret", "reveal", "db").stdout == "hush"
+
+
+def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(tmp_path: Path) -> None:
+    service = {"image": "swarmlet-demo:latest", "command": ["counter"], "secrets": ["db"], "configs": ["own"]}
+    stack = {"services": {"web": service}, "secrets": {"db": {"external": True}}, "configs": {"own": {"content": "a"}}}
+    with cluster(1, "process", shared_key=False) as one:
+        one.start()
+        (voter,) = one.agents
+        voter.request("POST", "/v1/secrets/db", {"value": "AAAA", "stacks": ["shop"]})
+        one.deploy("shop", json.dumps(stack))
+        one.wait_converged("shop", 60)
+        voter.cli("backup", str(tmp_path / "backup"))
+        voter.lose_host()
+        shutil.rmtree(voter.data_directory)
+
+        config = ("-c", str(voter.release.configs / "node1.toml"), *voter.settings([]))
+        voter.cli("restore", str(tmp_path / "backup"), *config, "--without-secrets")
+        voter.start([])
+
+        eventually("it names what is lost", lambda: "secret db is sealed" in str(voter.get("/v1/status")), 60)
+        eventually("its task waits", lambda: "secrets and configs" in str(one.tasks("shop.web")), 60)
+        voter.request("POST", "/v1/secrets/db/rotate", {"value": "AAAA"})
+        one.deploy("shop", json.dumps(stack))
+        one.wait_converged("shop", 60)
+        eventually("nothing is lost", lambda: "is sealed" not in str(voter.get("/v1/status")), 60)
+        assert voter.request("POST", "/v1/join-tokens", {})["token"]
+        voter.cli("backup", str(tmp_path / "later"))
+        assert verified(tmp_path / "later", voter.data_directory / "node.key").values >= 2
