@@ -1,4 +1,7 @@
-"""Secrets that are planted in a cluster, and the search for them in a host's files and in its processes' memory."""
+"""Secrets that are planted in a cluster, and the search for them in a host's files and in its processes' memory.
+
+With SWARMLET_CORE_DUMPS=1 it also searches a real core dump of each process. That needs gdb, and minutes.
+"""
 
 import hashlib
 import os
@@ -7,10 +10,11 @@ from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from lab.cluster import Agent
 from lab.hosts import NamespaceHost
-from lab.workspace import secret_folders
+from lab.workspace import run, secret_folders
 
 CHUNK_BYTES, OVERLAP_BYTES = 1 << 18, 64
 Haystacks = Iterable[tuple[str, bytes]]
@@ -66,6 +70,20 @@ def in_memory(pid: int) -> Iterator[tuple[str, bytes]]:
                     chunk = os.pread(memory.fileno(), min(CHUNK_BYTES + OVERLAP_BYTES, end - at), at)
                     if chunk != bytes(len(chunk)):
                         yield f"memory of {name}", chunk
+        if os.environ.get("SWARMLET_CORE_DUMPS"):
+            yield from ((f"core dump of {name}", chunk) for chunk in _core_dump(pid))
+
+
+def _core_dump(pid: int) -> Iterator[bytes]:
+    """By a debugger: the kernel makes none of an agent."""
+    with TemporaryDirectory() as folder:
+        run("gcore", "-o", f"{folder}/core", str(pid), timeout_s=180)
+        core = Path(folder, f"core.{pid}")
+        with core.open("rb") as opened:
+            for at in range(0, core.stat().st_size, CHUNK_BYTES):
+                chunk = os.pread(opened.fileno(), CHUNK_BYTES + OVERLAP_BYTES, at)
+                if chunk != bytes(len(chunk)):
+                    yield chunk
 
 
 def _files(folder: Path) -> Iterator[tuple[str, bytes]]:

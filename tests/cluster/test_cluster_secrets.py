@@ -153,7 +153,8 @@ def test_t6_3_twenty_planted_secrets_are_found_nowhere_but_where_their_task_runs
     # The same search does find what is there.
     places = {path for path, _ in found_in(on_tmpfs(runner)) if task.task in path}
     assert len(places) == COUNT and all(is_in_memory(Path(each)) for each in places)
-    assert found_in(in_memory(task.pid))
+    kinds = {place.partition(" of ")[0] for place, _ in found_in(in_memory(task.pid))}
+    assert kinds >= ({"memory", "core dump"} if os.environ.get("SWARMLET_CORE_DUMPS") else {"memory"})
     control = Planted(1)
     voter.request("PUT", "/v1/kv/control", control.values[0])
     assert voter.process is not None

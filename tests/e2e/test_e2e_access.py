@@ -1,7 +1,9 @@
 """A voter and a worker as real agents, used by the command with tokens and client certificates."""
 
 import http.client
+import json
 import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -11,7 +13,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from lab.cluster import EXAMPLE, SWARMLET, Cluster, cluster, eventually
+from lab.cluster import EXAMPLE, SWARMLET, Agent, Cluster, cluster, eventually
 from swarmlet.security.host_certificates import key_pem, new_key, signing_request
 
 VOTER, WORKER = "https://127.0.0.1:8420", "http://127.0.0.2:8420"
@@ -80,3 +82,32 @@ def test_a_client_certificate_outlives_a_rotation_of_the_authority(pair: Cluster
     eventually("the old root retires", lambda: root not in voter.get("/v1/access/roots")["certificates"], 60)
 
     assert "ada" in run(VOTER, "access", "list", **files)
+
+
+def test_a_voter_that_dies_leaves_no_client_of_a_worker_waiting_or_misled(pair: Cluster) -> None:
+    """The last test here: the voter stays dead."""
+    voter, headers = pair.agents[0], {"Authorization": f"Bearer {pair.token}"}
+    pair.deploy("last", "services: {web: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: global}}}")
+    pair.wait_converged("last", 60, pair.agents[1])
+    task = voter.get("/v1/tasks?node=node1&stack=last")["items"][0]["id"]
+    reading, writing = (http.client.HTTPConnection("127.0.0.2", 8420, timeout=90) for _ in range(2))
+    with closing(reading), closing(writing):
+        reading.request("GET", f"/v1/tasks/{task}/logs?follow=1", headers=headers)
+        lines = reading.getresponse()
+        voter.signal(signal.SIGSTOP)
+        writing.request("POST", "/v1/services/last.web/restart", headers=headers)
+        pair.agents[1].get("/v1/status")  # the worker has had its turn
+        voter.kill()
+
+        answer = writing.getresponse()
+        assert answer.status == 503 and b"nothing_done" not in answer.read()
+        with pytest.raises((http.client.IncompleteRead, ConnectionError)):
+            lines.read()
+    assert [each["outcome"] for each in eventually("it is audited", lambda: restarts(pair.agents[1]), 60)] == [
+        "unknown"
+    ]
+
+
+def restarts(agent: Agent) -> list[dict[str, str]]:
+    files = (each for each in (agent.data_directory / "audit").rglob("*") if each.is_file())
+    return [json.loads(line) for each in files for line in each.read_text().splitlines() if "/restart" in line]
