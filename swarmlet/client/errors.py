@@ -15,7 +15,7 @@ class NoPeer(SwarmletError):
         tried = "; ".join(failures)
         super().__init__(
             f"no peer answered ({tried}): is an agent running? one that was just started takes a few seconds; "
-            f"for one on another host, set {ADDRESS_VARIABLE} to its address"
+            f"for one on another host, set {ADDRESS_VARIABLE} to its address, and open its API there (api.listen)"
         )
 
 
