@@ -41,6 +41,7 @@ PEER = web.AppKey("peer", Peer)
 PLAN = ROOT + "stacks/{stack}/plan"
 """The dry run of a deploy."""
 COMMITTED = tuple(ROOT + each for each in ("stacks/", "services/", "nodes/", "jobs/", "runs/", "voters", "policies/"))
+COMMITTED += tuple(ROOT + each for each in ("secrets/", "configs/", "recipients", "access/", "oidc", "certificates/"))
 """What lies below these is written by `commit`."""
 CONFLICT_ATTEMPTS_MAX = 5
 """How often a write is made anew when somebody else wrote in between, before the user is told."""

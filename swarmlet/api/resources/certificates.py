@@ -7,11 +7,13 @@ from aiohttp import web
 from swarmlet.api.access.rights import Right, Scope, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, level_settled, write
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, level_settled, write
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
+from swarmlet.api.schema.stacks import PlanView
 from swarmlet.controllers.certificates import commands
 from swarmlet.controllers.certificates.hosts import hosts_of, own_authority, served, why_not_public
+from swarmlet.drivers.certificates.imports import CheckedCertificate
 from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, CertificateOrder, Source
 from swarmlet.model.state import ClusterState
 
@@ -55,6 +57,12 @@ def _why_none(state: ClusterState, host: str) -> str:
 async def import_certificate(request: web.Request) -> web.Response:
     peer, wanted = request.app[PEER], await body(request, CertificateImport)
     host = request.match_info["host"].lower()
+    if is_dry_run(request):
+        CheckedCertificate.of((host,), wanted.certificate.encode(), wanted.key.encode(), time.time())
+        revision, summary = peer.consensus.store.revision, f"import a certificate for {host}"
+        nothing: dict[str, list[object]] = {"services": [], "tasks": [], "elsewhere": [], "images": []}
+        plan = PlanView.of(stack="", revision=revision, changes=True, summary=summary, settled=True, **nothing)
+        raise web.HTTPOk(text=plan.model_dump_json(), content_type="application/json")
     await level_settled(peer)
     await peer.imports.take(host, wanted.certificate.encode(), wanted.key.encode(), time.time())
     revision = peer.consensus.store.revision

@@ -126,7 +126,8 @@ async def get_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
     store = peer.consensus.store
     found = store.get(PREFIX + request.key)
     if found is None:
-        raise NotFound(f"no object has the key '{request.key}'", headers={REVISION_HEADER: str(store.revision)})
+        told = f"no object has the key '{request.key}': see 'swarmlet kv list'"
+        raise NotFound(told, headers={REVISION_HEADER: str(store.revision)})
     return ObjectReply(_headers(store.revision, found.modified_revision, BYTES), found.value)
 
 

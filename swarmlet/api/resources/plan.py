@@ -41,21 +41,22 @@ async def foretold(request: web.Request, transaction: Transaction, parsed: "Pars
 def _plan(moment: Moment, transaction: Transaction, parsed: "ParsedStack | None") -> PlanView:
     state, keys = moment.state, [each.key for each in transaction.operations]
     written = {ServiceId(key.removeprefix(SERVICES)) for key in keys if key.startswith(SERVICES)}
-    # A change of services is one of a single stack.
-    stack = StackName(parsed.spec.name if parsed else min(written, default="").partition(".")[0])
+    stacks = {parsed.spec.name} if parsed else {each.partition(".")[0] for each in written}
+    stack = StackName(min(stacks) if len(stacks) == 1 else "")  # several may mount a secret that is rotated
     own = written | services_of(state, stack).keys()
     played = simulate(state, moment.observed, transaction, own, moment.now, moment.voters)
     is_wider = bool(played.problems) or any(each.service not in own for each in played.moved.values())
     anyway = simulate(state, moment.observed, None, (), moment.now, moment.voters) if is_wider else None
     settled = played.settled
     if not stack:
-        own = _concerned(played, anyway)
+        own = written | _concerned(played, anyway)
         settled = settled and not own & played.problems.keys()
     before, after = ({id_: each.services[id_] for id_ in own if id_ in each.services} for each in (state, played.after))
     return PlanView(
         stack=stack,
         revision=state.revision,
         changes=bool(keys),
+        summary=transaction.reason,
         settled=settled,
         cut_short=played.cut_short,
         services=[_service(played, each) for each in service_changes(before, after)],

@@ -4,6 +4,7 @@ An external one is the cluster's, and operators look after it. One that a Compos
 stack's. A value is only ever answered encrypted, for a key that the caller names.
 """
 
+import os
 import re
 import time
 from base64 import b64decode
@@ -12,7 +13,8 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, level_settled, read, write
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, is_dry_run, level_settled, read, write
+from swarmlet.api.schema import DRY_RUNS, ROOT
 from swarmlet.api.schema.secrets import (
     RecipientsRequest,
     RecipientsView,
@@ -114,6 +116,9 @@ async def rotate_secret(request: web.Request) -> web.Response:
     check_right(principal_of(request), Right.OPERATE if owner is None else Right.DEPLOY, owner)
     vault, id_, wanted = request.app[PEER].vault, _id(request), await body(request, SecretRotation)
     envelope = received(vault, id_, wanted.value)
+    if is_dry_run(request):
+        # "Nothing would change" would confirm a guess of the value, and leave no record.
+        envelope = Envelope.of(os.urandom(max(envelope.size_bytes, 16)))
     revision, made = await commit(
         request,
         lambda state: changes.rotated(state, SecretWrites(state, vault, time.time()), id_, envelope, wanted.signal),
@@ -191,7 +196,8 @@ def received(vault: Vault, secret: str, value: SealedValue | str) -> Envelope:
 
 
 def _kind(request: web.Request) -> SecretKind:
-    return SecretKind.CONFIG if request.path.startswith("/v1/configs") else SecretKind.SECRET
+    is_config = request.path.startswith((ROOT + "configs", DRY_RUNS + "configs"))
+    return SecretKind.CONFIG if is_config else SecretKind.SECRET
 
 
 def _id(request: web.Request) -> str:

@@ -141,6 +141,8 @@ class PlanView(Schema):
     """Of the state that it was made from."""
     changes: bool
     """A deploy would write something."""
+    summary: str = ""
+    """The change in a few words."""
     settled: bool
     """All services would be as declared in the end; else `problem` of a service says what is in the way."""
     cut_short: bool = False

@@ -88,3 +88,12 @@ async def test_a_dry_run_and_a_refused_deploy_import_nothing(tmp_path: Path) -> 
         assert "certificate: the certificate is not for b.example.org" in (await refused.json())["detail"]
         state = peer.consensus.replica.state
         assert not state.services and not state.tables[CERTIFICATES].objects
+
+
+async def test_the_dry_run_of_an_import_checks_the_certificate_and_keeps_nothing(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        before = peer.consensus.store.revision
+
+        assert (await (await api.put(f"/v1/dry-run/certificates/{SHOP}", json=FILES)).json())["changes"]
+        assert (await api.put("/v1/dry-run/certificates/b.example.org", json=FILES)).status == 422
+        assert peer.consensus.store.revision == before
