@@ -1,6 +1,6 @@
 """The one form of an error, on standard error: `swarmlet: CAUSE: NEXT STEP`, a line for each thing that is wrong.
 
-Most errors name their next step themselves. Mistakes in the command line and failures of a peer get theirs here.
+Most errors name their next step themselves. Mistakes in the command line, and the others, get theirs here.
 Programs that asked for JSON or YAML get one line of JSON, which is both.
 """
 
@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
+from typing import Any
 
 import typer
 
@@ -16,12 +17,24 @@ from swarmlet.cli.entry import USAGE_STATUS
 from swarmlet.cli.output import CHOSEN, Output
 from swarmlet.errors import Failed, SwarmletError, one_line
 
-NEXT_STEPS: dict[int, str] = {
+NEXT_STEPS: dict[int | str, str] = {
+    "BadCredential": "see the command's --help",
+    "BadOption": "see the command's --help",
+    "CommandFailed": "try that command by itself",
+    "DrainEnded": "'swarmlet audit' shows who",
+    "NotAllRead": "see 'swarmlet nodes', and try again",
+    "NotConverged": "see 'swarmlet tasks' and 'swarmlet logs'",
+    "NotDrained": "the drain goes on: see 'swarmlet nodes', or give --deadline",
+    "NotFollowed": "see 'swarmlet voters'",
+    "NothingKept": "see 'swarmlet job show'",
+    "NotOver": "it goes on: see 'swarmlet job list'",
+    "RecordsMissing": "see 'swarmlet nodes', and try again",
+    "RunFailed": "see 'swarmlet job logs'",
     HTTPStatus.BAD_GATEWAY: "see 'swarmlet nodes', and try again",
     HTTPStatus.SERVICE_UNAVAILABLE: "see 'swarmlet status', and try again",
     HTTPStatus.GATEWAY_TIMEOUT: "see 'swarmlet nodes', and try again",
 }
-"""For an answer that names no command."""
+"""By an error's kind or a peer's status, for a text that names no command."""
 UNKNOWN_ROUTES = ("404: Not Found", "405: Method Not Allowed")
 """In the words of the agent's HTTP library."""
 
@@ -30,13 +43,14 @@ def say_failure(error: SwarmletError) -> None:
     errors = sys.modules.get("swarmlet.client.errors")  # loaded, if that is where the error is from
     problem = error.problem if errors and isinstance(error, errors.ApiError) else None
     refusals, told = (problem.refusals or []) if problem else [], str(error)
+    kind = error.kind if isinstance(error, Failed) else type(error).__name__
+    next_step = NEXT_STEPS.get(problem.status if problem else kind)
     if told in UNKNOWN_ROUTES:
         told = "the agent does not know this request: check the names, and its version in 'swarmlet status'"
-    elif problem and problem.status in NEXT_STEPS and "swarmlet" not in told.lower():
-        told = f"{told}; {NEXT_STEPS[problem.status]}"
+    elif next_step and "swarmlet " not in told:
+        told = f"{told}; {next_step}"
     if CHOSEN.get() in (Output.JSON, Output.YAML):
         data = [each.model_dump(exclude_none=True) for each in refusals]
-        kind = error.kind if isinstance(error, Failed) else type(error).__name__
         print(json.dumps({"error": told, "kind": kind, "refusals": data}), file=sys.stderr)
         return
     for line in [each.detail for each in refusals] or told.split("\n"):
@@ -44,7 +58,7 @@ def say_failure(error: SwarmletError) -> None:
 
 
 @contextmanager
-def usage_errors_in_one_line() -> Iterator[None]:
+def usage_errors_in_one_line(root: Any) -> Iterator[None]:
     """Typer would draw a box."""
     try:
         yield
@@ -52,8 +66,9 @@ def usage_errors_in_one_line() -> Iterator[None]:
         if type(error).__name__ == "NoArgsIsHelpError":  # typer does not export it
             raise
         context = getattr(error, "ctx", None)
-        command = " ".join(["swarmlet", *(context.command_path.split()[1:] if context else ["COMMAND"])])
-        cause = " ".join(error.format_message().split()).removesuffix(".")
+        words = context.command_path.removeprefix(root.command_path) if context else root.invoked_subcommand or ""
+        command = " ".join(["swarmlet", *words.split()])
+        cause = " ".join(error.format_message().split()).replace("Value error, ", "").removesuffix(".")
         joint = " See" if cause.endswith("?") else ": see"
         say_failure(Failed("Usage", f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"))
         raise typer.Exit(USAGE_STATUS) from error

@@ -16,7 +16,7 @@ import typer
 from typer.core import TyperGroup
 
 import swarmlet
-from swarmlet.cli.completion import context_names
+from swarmlet.cli.completion import context_names, mend_zsh_script
 from swarmlet.cli.entry import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.failures import say_failure, usage_errors_in_one_line
 from swarmlet.cli.options import CONTEXT, DRY_RUN
@@ -134,11 +134,13 @@ class Tree(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         tidy_help(self, ctx)
-        with usage_errors_in_one_line():
+        if {"--install-completion", "--show-completion"} & {*args}:
+            mend_zsh_script()
+        with usage_errors_in_one_line(ctx):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
-        with usage_errors_in_one_line():
+        with usage_errors_in_one_line(ctx):
             return super().invoke(ctx)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
@@ -187,6 +189,8 @@ def main() -> None:
         say_failure(error)
         config = sys.modules.get("swarmlet.config")  # loaded, if that is where the mistake is
         sys.exit(USAGE_STATUS if config and isinstance(error, config.ConfigError) else FAILURE_STATUS)
+    except typer.Exit as ended:  # of a command that ran without the parser
+        sys.exit(ended.exit_code)
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED_STATUS)
     except OSError as error:

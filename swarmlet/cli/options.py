@@ -1,6 +1,6 @@
 """Options that mean the same in many commands: `--context`, `--dry-run` and `--yes`.
 
-A command that destroys something asks first, but only on a terminal: a script is never asked and needs no `--yes`.
+A command that destroys something asks first, but only on a terminal: cron, CI and pipes need no `--yes`.
 """
 
 import sys

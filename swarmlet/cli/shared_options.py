@@ -77,12 +77,15 @@ def add_shared_options(command: Any, *, has_output: bool, has_context: bool) -> 
 
 
 def tidy_help(command: Any, context: Any) -> None:
-    """Typer would show Python's types: `<bool>` behind a flag, `<list[str]>` behind an option."""
+    """Typer would show Python's types: `<bool>` behind a flag, `<list[str]>` behind an option; and `{NAME}`."""
     for each in command.get_params(context):
         label = each.display_type(context).strip("<>").removeprefix("list[").removesuffix("]").removesuffix(" range")
         if each.param_type_name == "argument":
             each.metavar = each.metavar or each.name.upper()
             each.display_type_rich = lambda ctx, label=label: label if "|" in label else None
+            word = each.metavar.rstrip(".…")
+            usage = (word if each.required else f"[{word}]") + ("" if each.nargs == 1 else "...")
+            each.get_usage_pieces = lambda ctx, usage=usage: [usage]
         elif each.is_flag:
             each.metavar = ""
         elif each.metavar is None:

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
 import swarmlet
@@ -112,3 +113,13 @@ def test_network_is_another_word_for_networks() -> None:
 
     assert result.exit_code == 0
     assert "Which services find each other" in result.output
+
+
+def test_a_command_that_ran_without_the_parser_ends_with_its_own_status(monkeypatch: pytest.MonkeyPatch) -> None:
+    def failing() -> None:
+        raise typer.Exit(3)
+
+    monkeypatch.setattr("sys.argv", ["swarmlet", "version"])
+    monkeypatch.setattr(host, "version", failing)
+    with pytest.raises(SystemExit, match="3"):
+        main.main()

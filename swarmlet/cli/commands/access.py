@@ -11,7 +11,7 @@ from swarmlet.api.schema import access as schema
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import report
 from swarmlet.cli.words import duration_s
 from swarmlet.client.calls import ModelT
@@ -48,6 +48,7 @@ def token(
     stacks: StacksOption = None,
     rights: RightsOption = None,
     ttl: TtlOption = "720h",
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Make a token for SWARMLET_TOKEN. It is printed only this once."""
     wanted = _wanted(
@@ -65,6 +66,7 @@ def certificate(
     stacks: StacksOption = None,
     rights: RightsOption = None,
     ttl: TtlOption = "720h",
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Sign a client certificate for SWARMLET_CERT_FILE, and print it."""
     terms = {"name": name, "role": role, "stacks": stacks, "rights": rights, "ttl_s": duration_s(ttl)}
@@ -94,6 +96,7 @@ def revoke(
         str, typer.Argument(help="As `swarmlet access list` shows it.", autocompletion=names_of("credentials"))
     ],
     yes: YesOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Make a token or a client certificate worthless. Its open streams end."""
     confirm(f"Revoke the credential {name} for good?", yes)

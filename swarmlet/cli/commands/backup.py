@@ -10,7 +10,7 @@ from typer.core import TyperGroup
 
 from swarmlet.cli.commands.host import IdentityOption
 from swarmlet.cli.connection import connect
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import counted, is_for_programs, print_record, report
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import Failed
@@ -82,9 +82,10 @@ def verify(
 
 @backup_app.command()
 def recipients(
-    keys: Annotated[list[str] | None, typer.Argument(metavar="[age1…]...", help="Public keys of age.")] = None,
+    keys: Annotated[list[str] | None, typer.Argument(metavar="KEY", help="Public keys of age: age1…")] = None,
     none: Annotated[bool, typer.Option("--none", help="Take all of them back.")] = False,
     yes: YesOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Show whose age keys open the secrets in backups; or name them, in the place of those before."""
     if keys and none:

@@ -9,7 +9,7 @@ import typer
 from swarmlet.api.schema.certificates import CertificateImport, CertificateView
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import report
 
 cert_app = typer.Typer(no_args_is_help=True, help="Certificates for HTTPS: list, import and renew them.")
@@ -50,6 +50,7 @@ def import_certificate(
     host: HostArgument,
     cert: Annotated[Path, typer.Option("--cert", exists=True, help="PEM, with its issuers' certificates.")],
     key: Annotated[Path, typer.Option("--key", exists=True, help="PEM, without a passphrase.")],
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Serve this certificate for a host, on all nodes. Again for the next one."""
     wanted = CertificateImport(certificate=cert.read_text(errors="replace"), key=key.read_text(errors="replace"))
@@ -58,7 +59,7 @@ def import_certificate(
 
 
 @cert_app.command()
-def remove(host: HostArgument, yes: YesOption = False) -> None:
+def remove(host: HostArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Forget an imported certificate. The host has the next best one then."""
     confirm(f"Delete the imported certificate of {host} and its key?", yes)
     reply = connect().certificates.remove(host)
@@ -66,7 +67,7 @@ def remove(host: HostArgument, yes: YesOption = False) -> None:
 
 
 @cert_app.command()
-def renew(host: HostArgument) -> None:
+def renew(host: HostArgument, _dry_run: DryRunOption = False) -> None:
     """Ask for the next certificate now, also where one was refused and the next attempt is yet to come."""
     reply = connect().certificates.renew(host)
     report(reply, "a certificate is asked for: see `swarmlet cert list`")

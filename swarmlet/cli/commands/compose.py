@@ -54,7 +54,7 @@ class CheckView(Schema):
 @compose_app.command("check")
 def compose_check(
     files: Annotated[
-        list[Path] | None, typer.Argument(metavar="FILE…", help="Compose files, each checked alone.")
+        list[Path] | None, typer.Argument(metavar="FILE", help="Compose files, each checked alone.")
     ] = None,
     merged: FilesOption = None,
     profile: ProfilesOption = None,

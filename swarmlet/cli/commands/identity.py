@@ -10,7 +10,7 @@ from swarmlet.api.schema.identity import CaView, JoinTokenRequest, RotationReque
 from swarmlet.cli.commands.host import ConfigOption, SettingsOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import is_for_programs, report
 from swarmlet.cli.words import duration_s
 from swarmlet.errors import Failed
@@ -60,11 +60,19 @@ def list_tokens() -> None:
 
 @token_app.command()
 def revoke(
-    id_: Annotated[str, typer.Argument(metavar="ID", help="As `swarmlet token list` shows it.")], yes: YesOption = False
+    id_: Annotated[str, typer.Argument(metavar="ID", help="As `swarmlet token list` shows it.")],
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Nobody can join with this token any more. Nodes that have joined stay."""
     if "-" in id_:  # the path goes into the audit log
         raise Failed("BadOption", "give the token's id, which `swarmlet token list` shows, and not the token itself")
+    if dry_run:
+        found = next((each for each in connect().join_tokens.list() if each.id == id_), None)
+        if found is None:
+            raise Failed("NoSuchToken", "there is no such join token: `swarmlet token list` shows their ids")
+        report(found, f"dry run: revoke the token {id_} ({found.state}, used {len(found.used_by)} of {found.uses})")
+        return
     confirm(f"Revoke the join token {id_}?", yes)
     report(connect().join_tokens.revoke(id_), f"token {id_} is revoked")
 

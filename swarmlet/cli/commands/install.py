@@ -63,7 +63,7 @@ def init(
 
 def join(
     token: Annotated[str, typer.Argument(metavar="TOKEN", help="A join token; - reads it from standard input.")],
-    addresses: Annotated[list[str], typer.Argument(metavar="ADDRESS...", help="Of any nodes of the cluster.")],
+    addresses: Annotated[list[str], typer.Argument(metavar="ADDRESS", help="Of any nodes of the cluster.")],
     name: NameOption = "",
     address: AddressOption = "",
     config: FileOption = None,

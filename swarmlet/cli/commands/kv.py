@@ -8,8 +8,9 @@ import typer
 from swarmlet.api.schema import KeyView, WriteReply
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import report
+from swarmlet.errors import Failed
 
 kv_app = typer.Typer(no_args_is_help=True, help="Keep small values in the cluster's store, with revisions.")
 
@@ -36,15 +37,24 @@ def put(
     key: KeyArgument,
     value: Annotated[str, typer.Argument(metavar="VALUE", help="The value, or - to read it from standard input.")],
     revision: RevisionOption = None,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Write a value."""
     content = sys.stdin.buffer.read() if value == "-" else value.encode(errors="surrogateescape")
+    if dry_run:
+        _foretell(key, revision, f"write {len(content)} bytes to")
+        return
     _report(key, connect().kv.put(key, content, revision=revision))
 
 
 @kv_app.command("delete")
-def delete(key: KeyArgument, revision: RevisionOption = None, yes: YesOption = False) -> None:
+def delete(
+    key: KeyArgument, revision: RevisionOption = None, yes: YesOption = False, dry_run: DryRunOption = False
+) -> None:
     """Delete a value; one that is not there is no error."""
+    if dry_run:
+        _foretell(key, revision, "delete")
+        return
     confirm(f"Delete the value of {key}?", yes)
     _report(key, connect().kv.delete(key, revision=revision))
 
@@ -65,6 +75,15 @@ def list_keys(prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only
         "key bytes=size_bytes revision | created_revision",
         empty="there is no such key: 'swarmlet kv put KEY VALUE' writes one",
     )
+
+
+def _foretell(key: str, revision: int | None, action: str) -> None:
+    """The agent has no dry run of these, so this one checks no right to write and no quota."""
+    found = [each for each in connect().latest.kv.list(key).items if each.key == key]
+    now = f"has {found[0].size_bytes} bytes of store revision {found[0].revision}" if found else "does not exist"
+    if revision not in (None, found[0].revision if found else 0):
+        raise Failed("CompareFailed", f"{key} {now}, so --revision {revision} would fail: read it and try again")
+    report(found, f"dry run: {action} {key}, which {now}")
 
 
 def _report(key: str, reply: WriteReply) -> None:

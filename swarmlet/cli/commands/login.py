@@ -14,7 +14,7 @@ from swarmlet.cli.commands.access import RightsOption, RoleOption, StacksOption
 from swarmlet.cli.commands.contexts import context_view
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import CONTEXT, YesOption, confirm
+from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import is_for_programs, report
 from swarmlet.client import ApiClient
 from swarmlet.client.calls import ModelT
@@ -79,6 +79,7 @@ def set_provider(
     ] = None,
     username_claim: Annotated[str, typer.Option(help="The claim that names people in the audit log.")] = "email",
     ca_file: Annotated[Path | None, typer.Option(exists=True, help="The authority of a private provider.")] = None,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Let people log in at this provider. They have no role until a mapping gives them one."""
     client: dict[str, object] = {"issuer": issuer, "client_id": client_id}
@@ -93,7 +94,7 @@ def set_provider(
 
 
 @oidc_app.command()
-def unset(yes: YesOption = False) -> None:
+def unset(yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Forget the provider and all mappings. All logins end."""
     confirm("Forget the provider and all mappings, and end all logins?", yes)
     report(connect().oidc.unset(), "people no longer log in")
@@ -118,6 +119,7 @@ def set_mapping(
     role: RoleOption,
     stacks: StacksOption = None,
     rights: RightsOption = None,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Give a role to everybody whose token has this claim."""
     key, _, value = claim.partition("=")
@@ -130,7 +132,7 @@ def set_mapping(
 
 
 @oidc_app.command()
-def unmap(name: MappingArgument, yes: YesOption = False) -> None:
+def unmap(name: MappingArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Take a mapping's role away, also from those who are logged in."""
     confirm(f"Remove the mapping {name}?", yes)
     reply = connect().oidc.unmap(name)

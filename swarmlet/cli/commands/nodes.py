@@ -29,7 +29,8 @@ EFFECTS = {"noschedule": "no-schedule", "noexecute": "no-execute"}
 """As Kubernetes writes them, too; without the hyphen and in lower case."""
 
 node_app = typer.Typer(
-    no_args_is_help=True, help="Cordon, drain, label, taint, promote, demote, remove and forget nodes."
+    no_args_is_help=True,
+    help="Cordon, drain, label, taint, promote, demote, remove and forget nodes. `swarmlet nodes` lists them.",
 )
 
 NodeArgument = Annotated[
@@ -130,7 +131,7 @@ def drain(
 @node_app.command()
 def label(
     node: NodeArgument,
-    labels: Annotated[list[str], typer.Argument(metavar="KEY=VALUE|KEY-…", help="To set; with a '-' to remove.")],
+    labels: Annotated[list[str], typer.Argument(metavar="KEY=VALUE|KEY-", help="To set; with a '-' to remove.")],
     _dry_run: DryRunOption = False,
 ) -> None:
     """Set labels on a node or remove them. They win over those in its own configuration."""
@@ -151,7 +152,7 @@ def taint(
     node: NodeArgument,
     taints: Annotated[
         list[str],
-        typer.Argument(metavar="KEY[=VALUE]:EFFECT|KEY[:EFFECT]-…", help="no-schedule, no-execute; '-' removes."),
+        typer.Argument(metavar="TAINT", help="KEY[=VALUE]:no-schedule or :no-execute. KEY[:EFFECT]- removes one."),
     ],
     _dry_run: DryRunOption = False,
 ) -> None:

@@ -21,7 +21,7 @@ from swarmlet.cli.commands.host import config_app as config_app
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressLines, age, report
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged
 from swarmlet.client import ApiClient
@@ -66,6 +66,7 @@ def create(
     stacks: StacksOption,
     file: FileOption = None,
     command: CommandOption = None,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Store a value that Compose files can mount with `external: true`."""
     client, kind = connect(), _kind(context)
@@ -85,6 +86,7 @@ def rotate(
     ] = None,
     detach: DetachOption = False,
     timeout: TimeoutOption = TIMEOUT_S,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Store a new version, and roll out the services that mount it, or signal their tasks."""
     number = 0 if signal is None else signal_number(signal)
@@ -130,14 +132,14 @@ def _users(secret: SecretView) -> str:
 
 @config_app.command()
 @secret_app.command()
-def allow(context: typer.Context, name: NameArgument, stacks: StacksOption) -> None:
+def allow(context: typer.Context, name: NameArgument, stacks: StacksOption, _dry_run: DryRunOption = False) -> None:
     """Let these stacks mount it, and no others."""
     report(_of(connect(), context).allow(name, stacks), f"{name}: allowed for {', '.join(stacks)}")
 
 
 @config_app.command()
 @secret_app.command()
-def remove(context: typer.Context, name: NameArgument, yes: YesOption = False) -> None:
+def remove(context: typer.Context, name: NameArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Delete one that no service mounts, with all its versions."""
     confirm(f"Delete the {_kind(context)} {name} with all its versions?", yes)
     reply = _of(connect(), context).remove(name)

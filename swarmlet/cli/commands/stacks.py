@@ -30,6 +30,7 @@ from swarmlet.cli.output import (
 )
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_removed
 from swarmlet.compose import Unbuilt
+from swarmlet.errors import one_line
 
 CHANGES_STATUS = 2
 MARKS = {"add": "+", "change": "~", "remove": "-", "unchanged": " "}
@@ -133,7 +134,8 @@ def tell(view: PlanView) -> PlanView:
 
 def _show(view: PlanView) -> None:
     if not view.services:
-        print("nothing that runs would change")
+        said = f"dry run: {one_line(view.summary)}; " if view.summary else ""
+        print(f"{said}nothing that runs would change")
         return
     show_table(
         view.services,

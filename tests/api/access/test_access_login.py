@@ -84,6 +84,7 @@ async def test_t5_13_a_session_that_the_provider_has_ended_lasts_as_long_as_its_
 
 async def test_an_admin_sees_and_removes_mappings(provider: OpenIdProvider) -> None:
     assert "deployer of shop-*" in await run("oidc show --context admin")
+    await run("oidc unset --dry-run --context admin")
     await run("oidc unmap shop --context admin")
     assert "no role" in await run("stacks")
     await run("oidc unset --context admin")

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from swarmlet.api.access import callers, tls
 from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedRequest
 from swarmlet.api.access.gate import GATE
-from swarmlet.client import ApiClient, ApiError, NoPeer
+from swarmlet.client import ApiClient, ApiError, AsyncApiClient, NoPeer
 from swarmlet.client.tls import ClientTls, TlsFiles
 from swarmlet.drivers.audit.records import AuditQuery
 from swarmlet.drivers.identity.api_certificates import API_CERTIFICATE
@@ -49,8 +49,17 @@ async def worker(api: GuardedApi) -> AsyncIterator[PeerNetwork]:
 
 
 async def whoami(api: GuardedApi, token: str | None, files: TlsFiles | None = None, host: str = "127.0.0.1") -> str:
-    client = ApiClient((f"https://{host}:{api.address.port}",), token, tls=files or TlsFiles())
-    return (await asyncio.to_thread(client.access.whoami)).name
+    """Both clients must come to the same."""
+    address, files = f"https://{host}:{api.address.port}", files or TlsFiles()
+    blocking, awaited = ApiClient(address, token, tls=files), AsyncApiClient(address, token, tls=files)
+    try:
+        found = await asyncio.to_thread(blocking.access.whoami)
+    except (ApiError, NoPeer) as error:
+        with pytest.raises(type(error)):
+            await awaited.access.whoami()
+        raise
+    assert await awaited.access.whoami() == found
+    return found.name
 
 
 def as_files(directory: Path, root: str, chain: str) -> TlsFiles:

@@ -1,4 +1,4 @@
-"""The command's HTTP client against real little servers on loopback."""
+"""The blocking client against real little servers on loopback."""
 
 import socket
 import threading
@@ -155,6 +155,7 @@ def test_where_no_agent_has_made_its_socket_yet_the_error_names_socket_and_port(
     monkeypatch.setattr("swarmlet.client.peers.SYSTEM_SOCKET", str(tmp_path / "api.sock"))
     monkeypatch.setattr("swarmlet.client.peers.API_PORT", port)
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
     monkeypatch.delenv("SWARMLET_ADDR", raising=False)
 
     with pytest.raises(NoPeer, match=rf"unix://{tmp_path}/api\.sock.*there is no .*; 127\.0\.0\.1:{port}: "):
