@@ -40,9 +40,11 @@ if TYPE_CHECKING:
 PEER = web.AppKey("peer", Peer)
 PLAN = ROOT + "stacks/{stack}/plan"
 """The dry run of a deploy."""
-COMMITTED = tuple(ROOT + each for each in ("stacks/", "services/", "nodes/", "jobs/", "runs/", "voters", "policies/"))
-COMMITTED += tuple(ROOT + each for each in ("secrets/", "configs/", "recipients", "access/", "oidc", "certificates/"))
-"""What lies below these is written by `commit`."""
+COMMITTED = re.compile(
+    ROOT + "((stacks|services|nodes|jobs|runs|policies|secrets|configs|access|certificates)/"
+    "|voters|recipients|oidc|silences|receivers/[^/]+$)"
+)
+"""The beginnings of the paths that are written by `commit`."""
 CONFLICT_ATTEMPTS_MAX = 5
 """How often a write is made anew when somebody else wrote in between, before the user is told."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
@@ -183,7 +185,7 @@ def with_dry_runs(routes: Iterable[web.AbstractRouteDef]) -> Iterator[web.Abstra
     """And the dry runs of all that goes through `commit`."""
     for each in routes:
         yield each
-        if isinstance(each, web.RouteDef) and each.method != "GET" and each.path.startswith(COMMITTED):
+        if isinstance(each, web.RouteDef) and each.method != "GET" and COMMITTED.match(each.path):
             yield web.RouteDef(each.method, DRY_RUNS + each.path.removeprefix(ROOT), each.handler, each.kwargs)
 
 

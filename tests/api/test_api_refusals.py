@@ -1,6 +1,7 @@
 """What a refused change says: all that is wrong, as data and in words, with the place in the right file."""
 
 import asyncio
+import inspect
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -191,3 +192,17 @@ async def test_without_a_leader_a_refusal_stands_by_what_the_peer_knows(
     refused = await api.patch("/v1/services/shop.web", json={"replicas": 2})
 
     assert (refused.status, (await refused.json())["refusals"][0]["rule"]) == (404, "unknown-service")
+
+
+async def test_every_route_below_dry_run_knows_of_dry_runs(api: Api) -> None:
+    """A new route that changes something in its own way must not get a dry run just by its path."""
+
+    def knows(function: Any, seen: tuple[str, ...] = ()) -> bool:
+        names, beside = set(function.__code__.co_names).difference(seen), function.__globals__
+        helpers = [name for name in names if inspect.isfunction(beside.get(name))]
+        return "is_dry_run" in names or any(knows(beside[name], (*seen, name)) for name in helpers)
+
+    routes = [each for each in api.app.router.routes() if each.resource.canonical.startswith("/v1/dry-run/")]
+
+    assert len(routes) > 30
+    assert [each.resource.canonical for each in routes if not knows(inspect.unwrap(each.handler))] == []

@@ -14,7 +14,7 @@ from swarmlet.api.schema.alerts import ReceiverRequest, SilenceRequest, SilenceV
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import age, report
 from swarmlet.cli.words import duration_s
 from swarmlet.client import ApiError
@@ -77,6 +77,7 @@ def set_receiver(
     plaintext: Annotated[bool, typer.Option("--plaintext", help="Do without TLS, also for the password.")] = False,
     only_critical: Annotated[bool, typer.Option("--only-critical", help="Send no warnings: for a pager.")] = False,
     send_resolved: Annotated[bool, typer.Option("--send-resolved", help="Also tell when an incident is over.")] = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Add a receiver of alerts, or replace it. Its URL and password are sealed, and never shown again."""
     with _checked("receiver set"):
@@ -114,7 +115,7 @@ def send_test(name: ReceiverArgument) -> None:
 
 
 @receiver_app.command("remove")
-def remove_receiver(name: ReceiverArgument, yes: YesOption = False) -> None:
+def remove_receiver(name: ReceiverArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Remove a receiver. Without any, alerts are off."""
     confirm(f"Send no more alerts to {name}, and delete its credentials?", yes)
     report(connect().alerts.remove_receiver(name), f"the receiver {name} is removed")
@@ -129,9 +130,10 @@ def add_silence(
             autocompletion=names_of("stacks", "services", "nodes"),
         ),
     ] = "",
-    duration: Annotated[str, typer.Option("--for", help="How long, like 30m, 2h or 7d.")] = "1h",
+    duration: Annotated[str, typer.Option("--for", metavar="DURATION", help="How long, like 30m, 2h or 7d.")] = "1h",
     rule: Annotated[AlertRule | None, typer.Option(help="Only this rule's alerts.")] = None,
     reason: Annotated[str, typer.Option(help="Why, for your colleagues.")] = "",
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Hold notifications back. An incident that outlasts the silence is told then."""
     with _checked("silence add"):
@@ -158,8 +160,11 @@ def list_silences() -> None:
 @silence_app.command("remove")
 def remove_silence(
     silence: Annotated[str, typer.Argument(help="Its id, as 'swarmlet silence list' shows it.")],
+    yes: YesOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """End a silence now."""
+    confirm(f"End the silence {silence}, and send the alerts that it holds back?", yes)
     report(connect().alerts.remove_silence(silence), f"the silence {silence} has ended")
 
 
