@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from copy import deepcopy
 from pathlib import Path
+from threading import Lock
 from typing import Any
 
 from lab import image, public_images
@@ -22,6 +23,8 @@ ELF_MACHINE, S390 = slice(18, 20), (22).to_bytes(2, "little")
 TAKES_EFFECT_S = 90.0
 POLL_S = 1.0
 LOG_LINES = 200
+ONE_CHANGE = Lock()
+"""The API refuses a deploy that five others overtake."""
 
 
 @contextmanager
@@ -39,7 +42,7 @@ def three_hosts() -> Iterator[Cluster]:
 def planted(made: Cluster, case: Case) -> Iterator[None]:
     """Raises `NotInTime` where the case does not take effect."""
     services = case.services
-    made.deploy(case.stack, compose_file(case, services, made.workspace.path))
+    _deploy(made, case, services)
     try:
         for step in case.steps:
             services = updated(services, step)
@@ -52,7 +55,7 @@ def planted(made: Cluster, case: Case) -> Iterator[None]:
     finally:
         for agent in made.agents if case.runs_alone else ():
             set_clock(agent, 0)
-        made.agents[0].request("DELETE", f"/v1/stacks/{case.stack}", timeout_s=TAKES_EFFECT_S)
+        _change(made, case, "DELETE")
 
 
 def compose_file(case: Case, services: Services, hosts: Path) -> str:
@@ -81,6 +84,15 @@ def updated(services: Services, step: Step) -> Services:
     return {name: keys for name, keys in (services | changed).items() if keys}
 
 
+def _deploy(made: Cluster, case: Case, services: Services) -> None:
+    _change(made, case, "PUT", {"compose": compose_file(case, services, made.workspace.path)})
+
+
+def _change(made: Cluster, case: Case, method: str, body: object = None) -> None:
+    with ONE_CHANGE:
+        made.agents[0].request(method, f"/v1/stacks/{case.stack}", body, TAKES_EFFECT_S)
+
+
 def _take(made: Cluster, case: Case, services: Services, step: Step) -> None:
     agents = {agent.name: agent for agent in made.agents}
     if isinstance(step.wait, Sign):
@@ -88,7 +100,7 @@ def _take(made: Cluster, case: Case, services: Services, step: Step) -> None:
     elif step.wait:
         _await_convergence(made, case)
     if step.update:
-        made.deploy(case.stack, compose_file(case, services, made.workspace.path))
+        _deploy(made, case, services)
     if step.kill:
         task = made.tasks(f"{case.stack}.{step.kill}")[0]
         kill_container(agents[task["node"]], task["id"])

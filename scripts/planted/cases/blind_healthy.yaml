@@ -57,8 +57,8 @@ finished-job:
 
 scheduled-job:
   kind: healthy
-  services: {tick: {command: [date], x-swarmlet: {job: {schedule: "*/4 * * * * *"}}}}
-  proof: [{service: tick, exit_code: 0, age_s: 13}]
+  services: {tick: {command: [date], x-swarmlet: {job: {schedule: "*/5 * * * * *"}}}}
+  proof: [{service: tick, exit_code: 0, age_s: 16}]
 
 job-that-succeeded-at-its-retry:
   kind: healthy
@@ -133,8 +133,8 @@ hardened:
       read_only: true
       user: nobody
       cap_drop: [ALL]
-      sh: touch /etc/motd; ls /root; exec busybox httpd -f -p 8000
-  proof: [{service: api, log: Read-only file system}]
+      sh: touch /etc/started; ls /root; exec busybox httpd -f -p 8000
+  proof: [{service: api, log: cannot touch}]
 
 probe-failed-in-its-start-period:
   kind: healthy
