@@ -32,6 +32,7 @@ from swarmlet.agent.peers import KnownPeers
 from swarmlet.agent.secret_parts import SecretParts
 from swarmlet.agent.traffic_parts import TrafficParts
 from swarmlet.api.peer import Peer
+from swarmlet.api.resources.diagnose import verdict_of
 from swarmlet.config import Config, advertised_address
 from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.controllers.certificates.problems import problems_of_certificates
@@ -178,7 +179,7 @@ class Agent:
         files = [(each.cert, each.key) for each in config.ingress.certificates]
         self.certificate_files = CertificateFilesLoop(files, self.imports)
         self.api = ApiParts(config, self.consensus, self.network, self.trust, vault, self._address_of)
-        self.alerts = AlertParts(config, self.node, clocks, vault, lambda _: asyncio.sleep(0, ""))
+        self.alerts = AlertParts(config, self.node, clocks, vault, lambda service: verdict_of(self.peer(), service))
         self.watchdog = Watchdog(is_urgent=lambda: self.consensus.votes)
         self._open_api: Callable[[], None] = lambda: None
 

@@ -32,6 +32,7 @@ from swarmlet.api.resources import (
     audit,
     certificates,
     deaths,
+    diagnose,
     doctor,
     events,
     explain,
@@ -62,7 +63,7 @@ from swarmlet.transport.sockets import open_listener
 RESOURCES = (
     doctor,
     identity,
-    alerts, audit, oidc, openapi,
+    alerts, audit, diagnose, oidc, openapi,
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
     deaths,
     access,
@@ -86,6 +87,7 @@ def make_app(
         client_max_size=BODY_BYTES_MAX,
     )
     app[PEER], app[GATE], app[ONE_AT_A_TIME] = peer, gate, asyncio.Lock()
+    app[diagnose.DIAGNOSES] = asyncio.Semaphore(diagnose.DIAGNOSES_MAX)
     app[GATE].bearers.append(id_tokens := IdTokenBearer(peer))
     app.on_cleanup.append(id_tokens.close)
     for resource in RESOURCES:

@@ -31,6 +31,7 @@ PANELS = {
         "compose.export_app", "secrets.secret_app", "policies.policy_app",
     ),
     "How it is": (
+        "diagnose.diagnose",
         "status.status", "services.services", "services.tasks", "logs.logs", "explain.inspect", "explain.explain",
         "explain.trace", "services.top", "services.networks", "ingress.ingress_app", "nodes.proxy", "status.events",
         "stacks.stacks",

@@ -13,6 +13,7 @@ restarts, or while a leader is elected, ends no waiting: it is made anew.
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Annotated, TypeVar
 
@@ -107,6 +108,23 @@ def wait_converged(
     # Whoever waits no longer should know that the cluster does.
     reasons = "; ".join(_reason(each) for each in services if each.state is not ServiceState.CONVERGED)
     raise NotConverged(f"not healthy after {progress.passed_s:.0f} s, and still tried: {reasons}")
+
+
+@contextmanager
+def diagnosed_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
+    """Adds the cause to the error of a stack that does not converge."""
+    try:
+        yield
+    except AtCanaryStep:
+        raise
+    except NotConverged as failed:
+        try:
+            findings = client.diagnosis.get(stack).findings
+        except SwarmletError as error:  # a peer of an older release has none: the failure is what counts
+            raise failed from error
+        if not findings or findings[0].cause in ("unknown", "stop-signal-ignored"):
+            raise
+        raise NotConverged(f"{failed}; diagnosis: {findings[0].verdict}; see 'swarmlet diagnose {stack}'") from None
 
 
 def _is_stuck(services: list[ServiceView]) -> bool:

@@ -15,6 +15,7 @@ from typing import Annotated
 from msgspec import Struct, field
 from pydantic import Field
 
+from swarmlet.model.evidence import printable
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.ids import Address as Address
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
@@ -34,6 +35,7 @@ STATE_HASHES_KEY = "state_hashes"
 LEVEL_KEY = "level"
 
 ZONE_LABEL = "zone"
+VERDICT_CHARS_MAX = 120
 
 
 class Liveness(StrEnum):
@@ -88,6 +90,8 @@ class LastDeath(Frozen):
     exit_code: int | None = None
     ran_s: float = 0.0
     memory_peak_bytes: int | None = None
+    verdict: str = ""
+    """Its cause, as far as its node can tell (`diagnosis.rules.verdict_of_death`)."""
 
 
 class TaskStatus(Frozen):
@@ -131,6 +135,16 @@ class TaskStatus(Frozen):
     @property
     def ready(self) -> bool:
         return self.phase is Phase.RUNNING and self.health is Health.HEALTHY and not self.unready
+
+    @property
+    def verdict(self) -> str:
+        """Why it fails, in one line; empty where it does not, or its node does not know."""
+        has_failed = self.phase in (Phase.STARTING, Phase.RUNNING, Phase.BACKOFF) or self.never_served
+        if self.phase is Phase.EXITED:
+            has_failed = self.exit_code != 0
+        if self.last_death is None or self.ready or not has_failed:
+            return ""
+        return " ".join(printable(self.last_death.verdict[:VERDICT_CHARS_MAX]).split())
 
     @property
     def waits(self) -> bool:

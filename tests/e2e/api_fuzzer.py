@@ -30,6 +30,7 @@ ALLOWED = (
     (r"GET alerts", "viewer", "any"),
     (r"GET (receivers|silences)", "viewer", "no"),
     (r"\w+ (silences.*|receivers/.*/test)", "operator", "no"),
+    (r"GET diagnose(/bundle)?", "viewer", "any"),
     (r"GET policy-findings", "deployer", "any"),
     (r"GET stacks/.*/export/.*", "deployer", "own"),
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),

@@ -185,6 +185,7 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         ports=port_views(template),
         state=state,
         problem="; ".join(filter(None, (problem, *told))),
+        verdict=_verdict(moment, running),
         per_node=placement.per_node if problem else {},
         unplaceable=unplaceable_views(placement),
         rollout=rollout,
@@ -253,6 +254,11 @@ def _failure_reason(moment: Moment, tasks: list[Task]) -> str:
     """What the tasks that aren't ready say, the most frequent word first."""
     statuses = filter(None, map(moment.status, tasks))
     said = Counter(status.message for status in statuses if status.message and not status.ready)
+    return said.most_common(1)[0][0] if said else ""
+
+
+def _verdict(moment: Moment, tasks: list[Task]) -> str:
+    said = Counter(status.verdict for status in map(moment.status, tasks) if status and status.verdict)
     return said.most_common(1)[0][0] if said else ""
 
 

@@ -150,6 +150,8 @@ class ServiceView(Schema):
     ports: list[PortView]
     state: ServiceState
     problem: str = ""
+    verdict: str = ""
+    """The most frequent one of its tasks."""
     per_node: dict[str, str] = Field(default_factory=dict)
     unplaceable: list[UnplaceableView] = Field(default_factory=list)
     rollout: RolloutView | None = None
@@ -184,6 +186,8 @@ class TaskView(Schema):
     health: str
     ready: bool
     message: str = ""
+    verdict: str = ""
+    """Why it fails, as far as its node can tell."""
     restarts: int = 0
     parked: bool = False
     """It has failed so often that it is tried again only seldom."""

@@ -67,7 +67,10 @@ def services(
         ready=lambda service: "" if is_scheduled(service) else f"{service.ready}/{service.wanted}",
         ports=lambda service: " ".join(map(str, service.ports)),
         problem=lambda service: "; ".join(
-            [service.problem, *(f"{node}: {why}" for node, why in sorted(service.per_node.items()))]
+            [
+                _with_verdict(service.verdict, service.problem),
+                *(f"{node}: {why}" for node, why in sorted(service.per_node.items())),
+            ]
         ),
     )
 
@@ -82,6 +85,10 @@ def networks() -> None:
         address=lambda member: f"{member.address} {member.fixed_address}".strip() or "-",
         names=lambda member: " ".join(member.names),
     )
+
+
+def _with_verdict(verdict: str, symptom: str) -> str:
+    return ": ".join(filter(None, (verdict, symptom)))
 
 
 def _state_text(service: schema.ServiceView) -> str:
@@ -251,6 +258,7 @@ def tasks(
         + ("" if all_tasks else ", or add --all for stopped ones"),
         **TASK_COLUMNS,
         exit=_exit_text,
+        message=lambda task: _with_verdict(task.verdict, task.message),
         changed=lambda task: age(task.changed_at),
     )
 

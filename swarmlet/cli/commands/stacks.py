@@ -28,7 +28,14 @@ from swarmlet.cli.output import (
     report,
     told_programs,
 )
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_removed
+from swarmlet.cli.waiting import (
+    TIMEOUT_S,
+    DetachOption,
+    TimeoutOption,
+    diagnosed_on_failure,
+    wait_converged,
+    wait_removed,
+)
 from swarmlet.compose import Unbuilt
 from swarmlet.errors import one_line
 
@@ -68,7 +75,8 @@ def deploy(
         report(reply, f"{stack}: committed, {changed}")
         return
     poll = partial(client.latest.stacks.get, stack)
-    view = wait_converged(poll, timeout, progress, reply.revisions)
+    with diagnosed_on_failure(client, stack):
+        view = wait_converged(poll, timeout, progress, reply.revisions)
     report(view, f"{stack}: healthy after {progress.passed_s:.1f} s, {changed}")
 
 

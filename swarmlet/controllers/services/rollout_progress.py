@@ -16,7 +16,7 @@ Decision records 0047 to 0049.
 """
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from swarmlet.controllers.changes.clocks import changed_at
 from swarmlet.controllers.services import revision_history, rollout
 from swarmlet.controllers.services.canary_analysis import AnalysisRun, CanaryVerdict
 from swarmlet.controllers.services.rollout import RolloutContext, failure, is_overdue
-from swarmlet.controllers.view.cluster import ClusterView, Standing
+from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskRecord
 from swarmlet.controllers.view.task import Slot
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import NOBODY, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
@@ -162,6 +162,7 @@ class RolloutProgress(Struct):
                 f"{self.view.name_of(each.task.node)}: task {each.id} {why}"
                 for each, why in failed[:FAILURES_SHOWN_MAX]
             )
+            shown += _diagnosed(each for each, _ in failed)
             what = "task" if len(failed) == 1 else "tasks"
             self._fail(f"{len(failed)} new {what} of {self.wanted} failed: {shown}")
         elif (verdict := self._canary_verdict()).has_failed:
@@ -177,6 +178,7 @@ class RolloutProgress(Struct):
         if not is_young or len(looping) <= self.policy.failure_ratio_max * self.wanted:
             return ""
         first = f"{self.view.name_of(looping[0].task.node)}: task {looping[0].id} {rollout.failure_reason(looping[0])}"
+        first += _diagnosed(looping)
         return f"{len(looping)} of {self.wanted} tasks are in a crash loop (on_crash_loop: rollback): {first}"
 
     def _failure(self, slot: Slot) -> str:
@@ -285,6 +287,11 @@ class RolloutProgress(Struct):
             revision_history.noted(revision_history.history_of(state, service.id), self.rollout.number, changes)
         )
         return step if step.operations else None
+
+
+def _diagnosed(failed: Iterable[TaskRecord]) -> str:
+    """The end of a reason: the cause, where a node knows it."""
+    return next((f"; {each.status.verdict}" for each in failed if each.status and each.status.verdict), "")
 
 
 def _as_declared(rollout: Rollout, service: Service) -> Rollout:

@@ -97,11 +97,15 @@ def declared(spec: ServiceSpec) -> dict[str, str]:
     return {each.key: each.after for each in _differing("", _plain(unsaid), _plain(spec)) if each.after is not None}
 
 
+def field_changes(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange, ...]:
+    return tuple(_differing("", _plain(old), _plain(new)))
+
+
 def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[Service] | None) -> ServiceChange:
     old, new = before.value if before else None, after.value if after else None
     if old is None or new is None:
         return ServiceChange(id_, Action.ADD if old is None else Action.REMOVE, old, new, ())
-    fields = tuple(_differing("", _plain(old.spec), _plain(new.spec)))
+    fields = field_changes(old.spec, new.spec)
     return ServiceChange(id_, Action.UNCHANGED if old == new else Action.CHANGE, old, new, fields)
 
 

@@ -16,7 +16,7 @@ from msgspec import Struct, field
 from swarmlet.model.evidence import ITEMS_MAX, EvidenceQuery, NodeEvidence, TaskEvidence
 from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
-from swarmlet.model.observed import LastDeath, TaskStatus
+from swarmlet.model.observed import VERDICT_CHARS_MAX, LastDeath, TaskStatus
 from swarmlet.node.evidence.archive import DeathArchive
 from swarmlet.node.evidence.host import node_pressure
 from swarmlet.node.evidence.journal import RunJournal
@@ -108,7 +108,7 @@ class DeathRecorder:
 
     async def _recall(self, watched: _WatchedTask, task: Task) -> None:
         await self._loaded.wait()
-        self._tell(watched, await asyncio.to_thread(self._archive.of, task))
+        await self._tell(watched, task, await asyncio.to_thread(self._archive.of, task))
 
     async def _record(
         self, watched: _WatchedTask, task: Task, taker: SnapshotTaker, before: asyncio.Task[None] | None
@@ -116,11 +116,11 @@ class DeathRecorder:
         death = await taker.take(RECORDED_WITHIN_S)
         if before is not None:
             await asyncio.wait([before])
-        self._tell(watched, await asyncio.to_thread(self._archive.add, task, death))
+        await self._tell(watched, task, await asyncio.to_thread(self._archive.add, task, death))
 
-    def _tell(self, watched: _WatchedTask, evidence: TaskEvidence) -> None:
+    async def _tell(self, watched: _WatchedTask, task: Task, evidence: TaskEvidence) -> None:
         if evidence.deaths:
-            watched.last_death = _in_short(evidence)
+            watched.last_death = await asyncio.to_thread(_in_short, task, evidence)
             self._recorded(evidence)
 
     async def _keep_sampling(self) -> None:
@@ -187,16 +187,19 @@ class DeathRecorder:
         return kept.model_copy(update={"now": now, "deaths": deaths[: query.deaths_max]})
 
 
-def _in_short(evidence: TaskEvidence) -> LastDeath | None:
+def _in_short(task: Task, evidence: TaskEvidence) -> LastDeath | None:
     """Of its last failure."""
     for death in evidence.deaths:
         if death.end is not None and death.end.is_failure:
+            from swarmlet.diagnosis.rules import verdict_of_death
+
             return LastDeath(
                 at=death.at,
                 by=death.end.by.value,
                 exit_code=death.end.exit_code,
                 ran_s=max(0.0, death.at - (death.started_at or death.at)),
                 memory_peak_bytes=death.gauges.memory_peak_bytes,
+                verdict=verdict_of_death(task, death)[:VERDICT_CHARS_MAX],
             )
     return None
 

@@ -1,0 +1,1 @@
+"""Gathers the facts of a diagnosis: what this peer knows (`known`), then what the nodes answer (`asking`)."""

@@ -1,0 +1,141 @@
+"""Asks the nodes about their tasks: one call a node, all at once, under one deadline.
+
+A node that does not answer in time is named in `missing`, and its tasks are judged by what it has gossiped. Voters are
+asked for their clocks, too: the median of those is the right time.
+"""
+
+import asyncio
+import time
+from collections.abc import Mapping
+from statistics import median_low
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from swarmlet.api.diagnosing.known import known_facts, service_facts, suspicion
+from swarmlet.api.peer import Moment, Peer
+from swarmlet.diagnosis.facts import DiagnosisFacts, DiagnosisScope, HostFacts, TaskFacts
+from swarmlet.errors import SwarmletError
+from swarmlet.model.access import Principal, Right
+from swarmlet.model.evidence import ITEMS_MAX, EvidenceQuery, NodeEvidence, TaskEvidence, TaskSnapshot, printable
+from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.observed import Liveness
+
+ANSWER_WITHIN_S = 1.6
+"""A node gives what it has after 1.2 s, and the whole diagnosis may take 2 s."""
+EXAMINED_OF_A_SERVICE_MAX = 6
+EXAMINED_MAX = 120
+ERROR_CHARS_MAX = 200
+
+
+class _NodeAnswer(Struct, frozen=True):
+    evidence: NodeEvidence
+    ahead_s: float
+    """At least, of this node's clock."""
+
+
+async def gather_facts(peer: Peer, moment: Moment, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
+    moment = replace(moment, state=moment.state.copy())  # the replica goes on changing meanwhile
+    facts = await asyncio.to_thread(known_facts, moment, scope, asker)
+    questions, missing = _questions(moment, facts)
+    asked = (_ask(peer, moment, node, tasks) for node, tasks in questions.items())
+    answers = {}
+    for node, answer in zip(questions, await asyncio.gather(*asked), strict=True):
+        if isinstance(answer, str):
+            missing.append(f"{moment.node_name(node)} {answer}")
+            continue
+        answers[node] = answer
+        if answer.evidence.left_out:
+            missing.append(f"{moment.node_name(node)} left out {answer.evidence.left_out} tasks: name a service")
+    return await asyncio.to_thread(_completed, moment, facts, answers, missing, asker)
+
+
+def _questions(moment: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list[TaskId]], list[str]]:
+    """The tasks that each node is asked about, and what is left out."""
+    named = (node for node in moment.state.nodes if moment.node_name(node) in facts.scope.hosts)
+    alive = (node for node in (*moment.voters, *named) if moment.observed.liveness(node) is Liveness.ALIVE)
+    questions: dict[NodeId, list[TaskId]] = {node: [] for node in alive}
+    candidates = sorted(
+        (place, suspicion(task), TaskId(task.id))
+        for service in facts.services.values()
+        for place, task in enumerate(service.tasks[:EXAMINED_OF_A_SERVICE_MAX])
+    )
+    for *_, id_ in candidates[:EXAMINED_MAX]:
+        questions.setdefault(moment.state.tasks[id_].value.node, []).append(id_)
+    examined = {id_ for *_, id_ in candidates[:EXAMINED_MAX]}
+    tasks = (task for id_ in facts.scope.services for task in facts.services[id_].tasks)
+    if facts.scope.tasks is None and any(task.is_wanted and task.id not in examined for task in tasks):
+        return questions, [f"{len(examined)} tasks were examined, the others judged by their status: name a task"]
+    return questions, []
+
+
+async def _ask(peer: Peer, moment: Moment, node: NodeId, tasks: list[TaskId]) -> _NodeAnswer | str:
+    """Or why there is no answer."""
+    if moment.observed.liveness(node) not in (Liveness.ALIVE, Liveness.SUSPECT):
+        return "is down: its records can't be read"
+    sent_at = time.time()
+    try:
+        async with asyncio.timeout(ANSWER_WITHIN_S):
+            evidence = await peer.evidence(node, EvidenceQuery(tasks=tuple(tasks)))
+    except TimeoutError:
+        return f"did not answer within {ANSWER_WITHIN_S:g} s"
+    except SwarmletError as error:
+        return f"did not answer: {' '.join(printable(str(error)[:ERROR_CHARS_MAX]).split())}"
+    return _NodeAnswer(evidence, evidence.at - min(max(evidence.at, sent_at), time.time()))
+
+
+def _completed(
+    moment: Moment, facts: DiagnosisFacts, answers: Mapping[NodeId, _NodeAnswer], missing: list[str], asker: Principal
+) -> DiagnosisFacts:
+    clocks = [answer.ahead_s for node, answer in answers.items() if node in moment.voters]
+    right_s = median_low(clocks) if len(clocks) > 2 else 0.0
+    hosts, told = dict(facts.hosts), dict[tuple[str, str], TaskEvidence]()
+    for node, answer in answers.items():
+        name, evidence = moment.node_name(node), answer.evidence
+        told |= {(name, each.task): each for each in evidence.tasks}
+        if name in hosts:
+            measured = {"clock_ahead_s": answer.ahead_s - right_s, "pressure": evidence.pressure, "disk": evidence.disk}
+            hosts[name] = hosts[name].model_copy(update=measured)
+    services = {
+        id_: each.model_copy(
+            update={"tasks": tuple(_with(task, told.get((task.node, task.id)), asker) for task in each.tasks)}
+        )
+        for id_, each in facts.services.items()
+    }
+    runs = [(node, run) for (node, _), each in told.items() for run in (each.now, *each.deaths[:1]) if run]
+    names = (lookup.name.split(".") for _, run in runs for lookup in run.lookups)
+    for id_ in {ServiceId(f"{labels[1]}.{labels[0]}") for labels in names if len(labels) > 1}:
+        if id_ not in services and id_ in moment.state.services and asker.sees(id_):  # called, but in no common network
+            services[id_] = service_facts(moment, moment.state.services[id_].value, facts.scope)
+    gaps = sorted(
+        {
+            f"{node}: {' '.join(gap.split())}"
+            for node, run in runs
+            if run.started_at and not run.end
+            for gap in run.missing
+        }
+    )
+    shown = {*facts.scope.hosts, *(task.node for each in services.values() for task in each.tasks)}
+    for name in hosts.keys() - shown:  # how other nodes fare is not for the viewer of one stack
+        hosts[name] = HostFacts(**hosts[name].model_dump(include={"name", "address", "is_alive", "changed_at"}))
+    update = {
+        "at": facts.at + right_s,
+        "services": services,
+        "hosts": hosts,
+        "missing": (*facts.missing, *sorted(missing), *gaps[:ITEMS_MAX]),
+    }
+    return facts.model_copy(update=update)
+
+
+def _with(task: TaskFacts, evidence: TaskEvidence | None, asker: Principal) -> TaskFacts:
+    if evidence is None:
+        return task
+    may_inspect = asker.may(Right.INSPECT, evidence.service.partition(".")[0])
+
+    def shown(run: TaskSnapshot) -> TaskSnapshot:
+        """Commands and what probes print may hold passwords."""
+        probes = (each if may_inspect else each.model_copy(update={"output": ""}) for each in run.probes)
+        return run.model_copy(update={"command": (), "probes": tuple(probes)})
+
+    now = evidence.now and shown(evidence.now)
+    return task.model_copy(update={"now": now, "deaths": tuple(map(shown, evidence.deaths))})

@@ -1,0 +1,163 @@
+"""The facts that a peer has in memory. They hold only what a viewer of those stacks may see."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from swarmlet.api.peer import Moment
+from swarmlet.api.resources.services import SHOWN_TO_VIEWERS, closed_ports
+from swarmlet.controllers.stacks.differences import field_changes
+from swarmlet.diagnosis.facts import (
+    ENGINE_DOWN,
+    DiagnosisFacts,
+    DiagnosisScope,
+    HostFacts,
+    RevisionFacts,
+    ServiceFacts,
+    TaskFacts,
+)
+from swarmlet.model.access import Principal, Right
+from swarmlet.model.ids import NodeId, service_id
+from swarmlet.model.objects import Desired, Service, Task
+from swarmlet.model.observed import Liveness
+from swarmlet.model.revisions import Revision, RevisionOutcome
+from swarmlet.model.service.job import RunState
+from swarmlet.model.spec import Mode
+
+SERVICES_MAX = 200
+TASKS_OF_A_SERVICE_MAX = 50
+REVISIONS_MAX = 3
+CHANGES_MAX = 12
+OVER_AFTER_S = 900.0
+"""A rollback, or a task that was killed at its stop, is worth a finding for so long."""
+
+
+def known_facts(moment: Moment, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
+    """Of the services of the scope and their neighbours: those of the same stacks and networks."""
+    visible = [each.value for id_, each in sorted(moment.state.services.items()) if asker.sees(id_)]
+    asked = frozenset(scope.services)
+    stacks = {each.stack for each in visible if each.id in asked}
+    networks = {name for each in visible if each.stack in stacks for name in each.networks}
+    chosen = [each for each in visible if not networks.isdisjoint(each.networks)]
+    chosen.sort(key=lambda each: (each.id not in asked, _seems_well(moment, each)))
+    published = tuple(port.published for each in visible for port in each.spec.template.ports if port.published)
+    services = {each.id: service_facts(moment, each, scope) for each in chosen[:SERVICES_MAX]}
+    hosts = sorted((_host(moment, node, asker) for node in moment.state.nodes), key=lambda host: host.is_alive)
+    left_out = len(chosen) - len(services)
+    return DiagnosisFacts(
+        at=moment.now,
+        scope=scope.model_copy(update={"services": tuple(id_ for id_ in services if id_ in asked)}),
+        services=services,
+        hosts={host.name: host for host in hosts},
+        published_ports=(*published, *moment.http_ports),
+        missing=(f"{left_out} services were not examined: name a stack or a service",) if left_out else (),
+    )
+
+
+def service_facts(moment: Moment, service: Service, scope: DiagnosisScope) -> ServiceFacts:
+    state, spec, problem = moment.state, service.spec, moment.problem(service.id)
+    failure, attempt = _failed_attempt(moment, service)
+    tasks = [
+        TaskFacts.of(task, moment.node_name(task.node), moment.status(task), is_of_failed_attempt=has_failed)
+        for task in sorted((each.value for each in state.tasks_of(service.id)), key=lambda task: -task.created_at)
+        if (has_failed := attempt == (task.run or task.revision) or scope.tasks == (task.id,)) or _matters(moment, task)
+    ]
+    named = frozenset(scope.tasks or ())
+    tasks = sorted(_mixed(tasks), key=lambda task: task.id not in named)
+    history = [each.value for _, each in sorted(state.history.get(service.id, {}).items(), reverse=True)]
+    is_counted = spec.mode is Mode.REPLICATED and spec.job is None and not state.is_asleep(service.id)
+    return ServiceFacts(
+        id=service.id,
+        revision=service.revision,
+        replicas=spec.replicas if is_counted else None,
+        is_job=spec.job is not None,
+        address=state.address_of(service.id) or "",
+        networks=service.networks,
+        is_isolated=spec.isolated,
+        allow_from=spec.allow_from,
+        node_ports=spec.allow_to_nodes,
+        depends_on=tuple(service_id(service.stack, name) for name in spec.depends_on),
+        problem=problem.message,
+        is_unplaceable=bool(problem.unplaceable),
+        per_node=problem.per_node,
+        closed_ports=tuple(closed_ports(moment.observed, service, moment.http_ports)),
+        failure=failure,
+        revisions=tuple(_revision(each, history[at + 1 :]) for at, each in enumerate(history[:REVISIONS_MAX])),
+        tasks=tuple(tasks[:TASKS_OF_A_SERVICE_MAX]),
+    )
+
+
+def suspicion(task: TaskFacts) -> int:
+    """The lower, the sooner a task is examined."""
+    if not task.is_wanted:
+        return 1 if task.is_of_failed_attempt else 4
+    if not task.is_ready:
+        return 0
+    return 2 if task.status and task.status.restarts else 3
+
+
+def _mixed(tasks: list[TaskFacts]) -> list[TaskFacts]:
+    """One of each degree of suspicion, then the second of each: the first few stand for all."""
+    seen, places = Counter[int](), {}
+    for task in tasks:
+        seen[suspicion(task)] += 1
+        places[task.id] = seen[suspicion(task)], suspicion(task)
+    return sorted(tasks, key=lambda task: places[task.id])
+
+
+def _matters(moment: Moment, task: Task) -> bool:
+    return task.desired is Desired.RUN or (not task.run and moment.now - task.stopped_at < OVER_AFTER_S)
+
+
+def _seems_well(moment: Moment, service: Service) -> bool:
+    wanted = (each.value for each in moment.state.tasks_of(service.id) if each.value.desired is Desired.RUN)
+    return not moment.problem(service.id).message and all(map(moment.is_ready, wanted))
+
+
+def _failed_attempt(moment: Moment, service: Service) -> tuple[str, str]:
+    """Why it failed, and the id of that run or the hash of that revision."""
+    state = moment.state
+    for run in (each.value for each in state.runs_of(service.id)[-1:]):
+        if run.state in (RunState.FAILED, RunState.RUNNING):
+            return run.reason if run.state is RunState.FAILED else "", run.id
+    stored = state.rollouts.get(service.id)
+    if stored is not None and stored.value.rollback and moment.now - stored.value.begun_at < OVER_AFTER_S:
+        undone = state.history.get(service.id, {}).get(stored.value.number - 1)
+        if undone is not None and undone.value.outcome is RevisionOutcome.FAILED:
+            return stored.value.reason, undone.value.revision
+    return "", ""
+
+
+def _revision(revision: Revision, earlier: list[Revision]) -> RevisionFacts:
+    healthy = next((each for each in earlier if each.outcome is RevisionOutcome.HEALTHY), None)
+    return RevisionFacts(
+        number=revision.number,
+        revision=revision.revision,
+        begun_at=revision.begun_at,
+        was_healthy=revision.outcome is RevisionOutcome.HEALTHY,
+        healthy_before=healthy.number if healthy else None,
+        changes=tuple(_changes(healthy, revision))[:CHANGES_MAX] if healthy else (),
+    )
+
+
+def _changes(old: Revision, new: Revision) -> Iterator[str]:
+    for architecture, digest in new.image_digests.items():
+        if (before := old.image_digests.get(architecture, digest)) != digest:
+            yield f"image digest {before[:19]} -> {digest[:19]}"
+    for each in field_changes(old.spec, new.spec):
+        if each.key.startswith(SHOWN_TO_VIEWERS):
+            yield f"{each.key} {each.before or 'unset'} -> {each.after or 'unset'}"
+        else:
+            yield f"{each.key} {'added' if each.before is None else 'removed' if each.after is None else 'changed'}"
+
+
+def _host(moment: Moment, node: NodeId, asker: Principal) -> HostFacts:
+    seen = moment.observed.nodes.get(node)
+    problems = seen.own_problems.messages if seen else ()
+    return HostFacts(
+        name=moment.node_name(node),
+        address=seen.address.host if seen else "",
+        architecture=seen.facts.architecture if seen and seen.facts else "",
+        is_alive=seen is not None and seen.liveness in (Liveness.ALIVE, Liveness.SUSPECT),
+        changed_at=moment.state.nodes[node].value.status_since,
+        problems=tuple(each for each in problems if asker.may(Right.READ) or ENGINE_DOWN in each),  # others name stacks
+    )

@@ -1,0 +1,107 @@
+"""The circumstances of a failure: which revisions and nodes it hits, since when, what changed, what else began then."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from swarmlet.diagnosis.cases import Symptom, TaskCase, failed_runs, quoted
+from swarmlet.diagnosis.facts import RevisionFacts, TaskFacts
+from swarmlet.diagnosis.hypotheses import span_in_words
+
+COINCIDENCE_S = 120.0
+PRESSURE_PERCENT = 50.0
+NAMED_MAX = 5
+
+
+def circumstances(cases: Sequence[TaskCase]) -> Iterator[str]:
+    """`cases`: of one service and one cause, the clearest first."""
+    first = cases[0]
+    ran = f" after {span_in_words(first.ran_s)}" if first.ran_s else ""
+    restarts = f" (restarts: {first.task.status.restarts})" if first.task.status and first.task.status.restarts else ""
+    yield f"task {first.task.id} on {first.task.node}{ran}: {quoted(first.reason) or 'it runs'}{restarts}"
+    if not first.fails:
+        return
+    yield from _spread(cases)
+    yield from _changes(first)
+    if (began_at := onset(cases)) is not None:
+        yield f"it began {span_in_words(first.facts.at - began_at)} ago"
+        if events := list(_coincidences(first, began_at)):
+            yield f"shortly before: {_some(events)}"
+    for resource, percent in first.run.pressure:
+        if percent is not None and percent >= PRESSURE_PERCENT:
+            yield f"processes on {first.task.node} waited for {resource} {percent:.0f}% of the time"
+
+
+def onset(cases: Iterable[TaskCase]) -> float | None:
+    """The earliest failure on record, by the cluster's clock."""
+    times = []
+    for case in cases:
+        if case.symptom >= Symptom.DIES and (runs := failed_runs(case.task)):
+            times.append(runs[-1].at - case.host.clock_ahead_s)
+        elif case.fails and case.task.status and case.task.status.changed_at:
+            times.append(case.task.status.changed_at - case.host.clock_ahead_s)
+    return min(times, default=None)
+
+
+def rollback_command(case: TaskCase) -> str:
+    """Where the present revision has never worked and an earlier one has."""
+    revision = _revision(case)
+    if revision is None or revision.was_healthy or revision.healthy_before is None:
+        return ""
+    return f"swarmlet rollback {case.service.id}" if revision.revision == case.service.revision else ""
+
+
+def _revision(case: TaskCase) -> RevisionFacts | None:
+    return next((each for each in case.service.revisions if each.revision == case.task.revision), None)
+
+
+def _is_well(task: TaskFacts) -> bool:
+    return task.is_wanted and task.is_ready and task.status is not None and not task.status.restarts
+
+
+def _spread(cases: Sequence[TaskCase]) -> Iterator[str]:
+    first, hit = cases[0], {case.task.id for case in cases}
+    well = [task for task in first.service.tasks if task.id not in hit and _is_well(task)]
+    revisions, nodes = {case.task.revision for case in cases}, {case.task.node for case in cases}
+    peers = [task for task in well if task.revision in revisions]
+    if len(revisions) > 1:
+        yield f"tasks of {len(revisions)} revisions fail alike, so the last deploy is not the cause"
+    elif well and not peers:
+        yield "only this revision fails: tasks of another one are healthy"
+    if peers and nodes.isdisjoint(task.node for task in peers):
+        yield f"it fails only on {_some(nodes)}: the same revision is healthy on {_some(task.node for task in peers)}"
+        images = {task.status.image_id for task in peers if task.status} - {""}
+        if images and first.run.image_id and first.run.image_id not in images:
+            yield f"{first.task.node} has another image under that name: {first.run.image_id}, not {_some(images)}"
+    elif len(nodes) > 1:
+        yield f"it fails alike on {_some(nodes)}, so no single node is the cause"
+
+
+def _changes(case: TaskCase) -> Iterator[str]:
+    if (revision := _revision(case)) is None:
+        return
+    if revision.healthy_before is None:
+        yield f"revision {revision.number} {'was ready at first' if revision.was_healthy else 'has never been healthy'}"
+        return
+    age = span_in_words(case.facts.at - revision.begun_at)
+    changes = "; ".join(revision.changes) or "nothing that is declared"
+    yield f"revision {revision.number} ({age} old) differs from healthy revision {revision.healthy_before}: {changes}"
+    before = {task.node for task in case.service.tasks if task.revision != revision.revision}
+    if before and case.task.node not in before:
+        yield f"earlier revisions ran on {_some(before)}, not on {case.task.node}"
+
+
+def _coincidences(case: TaskCase, began_at: float) -> Iterator[str]:
+    own = _revision(case)
+    for service in case.facts.services.values():
+        if service.id != case.service.id and not service.networks.keys().isdisjoint(case.service.networks):
+            for each in service.revisions[:1]:
+                came_together = each.number == 1 and own is not None and own.number == 1
+                if 0 <= began_at - each.begun_at <= COINCIDENCE_S and not came_together:
+                    yield f"{service.id} got revision {each.number}"
+    for host in case.facts.hosts.values():
+        if 0 <= began_at - host.changed_at <= COINCIDENCE_S and (own is None or host.changed_at > own.begun_at):
+            yield f"{host.name} {'came up' if host.is_alive else 'went down'}"
+
+
+def _some(names: Iterable[str]) -> str:
+    found = sorted(set(names))
+    return ", ".join(found[:NAMED_MAX]) + (f" and {len(found) - NAMED_MAX} more" if len(found) > NAMED_MAX else "")

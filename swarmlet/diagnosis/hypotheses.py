@@ -1,0 +1,97 @@
+"""What a rule may answer: a cause, how well the facts support it, and what would help."""
+
+from enum import IntEnum, StrEnum
+
+from msgspec import Struct
+
+
+class RootCause(StrEnum):
+    """Programs rely on these names: add some, rename none."""
+
+    BAD_CONFIGURATION = "bad-configuration"
+    BAD_CREDENTIALS = "bad-credentials"
+    BAD_IMAGE = "bad-image"
+    CERTIFICATE_EXPIRED = "certificate-expired"
+    CLOCK_OFF = "clock-off"
+    CRASH_AFTER_RUNNING = "crash-after-running"
+    CRASH_AT_START = "crash-at-start"
+    DEPENDENCY_ABSENT = "dependency-absent"
+    DEPENDENCY_FULL = "dependency-full"
+    DISK_FULL = "disk-full"
+    ENGINE_DOWN = "engine-down"
+    EXIT_ZERO_LOOP = "exit-zero-loop"
+    FAILING_PROBE = "failing-probe"
+    MEMORY_LEAK = "memory-leak"
+    MISSING_LIBRARY = "missing-library"
+    MISSING_SECRET = "missing-secret"
+    MISSING_VARIABLE = "missing-variable"
+    NETWORK_RULE = "network-rule"
+    NO_TASKS = "no-tasks"
+    NODE_DOWN = "node-down"
+    OPEN_FILES_LIMIT = "open-files-limit"
+    OUT_OF_MEMORY = "out-of-memory"
+    PERMISSION_DENIED = "permission-denied"
+    PIDS_LIMIT = "pids-limit"
+    PORT_CLASH = "port-clash"
+    PROBE_TOO_EARLY = "probe-too-early"
+    READ_ONLY_PATH = "read-only-path"
+    SIGNAL = "signal"
+    SLOW_START = "slow-start"
+    STOP_SIGNAL_IGNORED = "stop-signal-ignored"
+    UNKNOWN = "unknown"
+    UNSCHEDULABLE = "unschedulable"
+    UPSTREAM_TIMEOUT = "upstream-timeout"
+    WRONG_ARCHITECTURE = "wrong-architecture"
+    WRONG_COMMAND = "wrong-command"
+    WRONG_NAME = "wrong-name"
+
+
+class Grounds(IntEnum):
+    """The scale of scores. What a node measured beats what a program said, and that beats the bare symptom."""
+
+    NONE = 10
+    SYMPTOM = 30
+    """It only says how the task fails."""
+    CIRCUMSTANTIAL = 45
+    """Something is wrong nearby, and nothing ties it to the failure."""
+    SAID = 70
+    """The program's last line says it. Earlier lines count less."""
+    CONFIRMED = 90
+    """The program says it, and a fact agrees."""
+    MEASURED = 95
+    """The kernel, the engine or the cluster did it."""
+
+
+class Hypothesis(Struct, frozen=True):
+    cause: RootCause
+    score: int
+    summary: str
+    """A predicate for the service. It quotes nothing that a container printed, so it may be gossiped."""
+    evidence: tuple[str, ...] = ()
+    advice: str = ""
+    command: str = ""
+    quote: str = ""
+    """The line of the program that says it best."""
+    callees: tuple[str, ...] = ()
+    """Services whose own trouble would explain this one."""
+    lies_in: str = ""
+    """The service or node that the summary is about, where that is not the examined service."""
+    is_latent: bool = False
+    """It is no finding by itself, but explains the failure of a caller."""
+
+    @property
+    def confidence(self) -> str:
+        if self.score > Grounds.SAID:
+            return "high"
+        return "medium" if self.score > Grounds.CIRCUMSTANTIAL else "low"
+
+
+def size_in_words(size_bytes: float) -> str:
+    return f"{size_bytes / 2**20:.0f} MiB" if size_bytes >= 2**20 else f"{size_bytes / 2**10:.0f} KiB"
+
+
+def span_in_words(span_s: float) -> str:
+    for unit, unit_s in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if span_s >= 2 * unit_s:
+            return f"{span_s / unit_s:.0f} {unit}"
+    return f"{max(span_s, 0):.{0 if span_s >= 2 else 1}f} s"

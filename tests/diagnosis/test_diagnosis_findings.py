@@ -1,0 +1,102 @@
+"""Chains of services, and the circumstances of a failure."""
+
+import pytest
+from diagnosis_builders import NOW, a_service, causes, diagnosed, dying, failed_probe, refused, serving
+
+FULL_DB = a_service("db", dying("No space left on device"))
+API = a_service("api", dying("connection refused", refused=refused("db")))
+
+
+@pytest.mark.parametrize("ask", ["", "shop.web"])
+def test_a_chain_is_one_finding_at_its_root(ask: str) -> None:
+    web = a_service("web", dying(by="health_check", probes=failed_probe("503"), refused=refused("api")))
+
+    (found,) = diagnosed(web, API, FULL_DB, ask=ask)
+
+    assert found.affects == ("shop.api", "shop.db", "shop.web")
+    assert found.chain == (
+        "shop.db has no space left on a disk",
+        "shop.api can't connect to shop.db and exits",
+        "shop.web can't connect to shop.api and fails its probe",
+    )
+
+
+def test_a_cause_of_its_own_is_not_blamed_on_a_dependency() -> None:
+    api = a_service("api", dying("No module named 'flask'"), depends_on=["shop.db"])
+
+    assert causes(api, FULL_DB) == ["shop.api missing-library", "shop.db disk-full"]
+
+
+def test_a_client_that_repeats_its_servers_error_is_a_victim() -> None:
+    api = a_service("api", dying("could not extend file: No space left on device"), depends_on=["shop.db"])
+
+    assert causes(api, FULL_DB) == ["shop.db disk-full"]
+
+
+def test_a_full_server_is_named_though_only_its_client_says_so() -> None:
+    api = a_service("api", dying('connection to server at "db" failed: sorry, too many clients already'))
+
+    assert causes(api, a_service("db", serving())) == ["shop.db dependency-full"]
+
+
+def test_a_service_without_tasks_matters_only_when_it_is_called() -> None:
+    db = a_service("db", replicas=0)
+
+    assert causes(db) == []
+    assert [each.command for each in diagnosed(API, db)] == ["swarmlet scale shop.db 1"]
+
+
+def test_services_that_wait_for_each_other_are_one_finding() -> None:
+    assert len(diagnosed(API, a_service("db", dying("connection refused", refused=refused("api"))))) == 1
+
+
+def test_a_name_in_another_network_is_forbidden_but_that_of_a_stranger_is_wrong() -> None:
+    api = a_service("api", dying("lookup db: no such host"))
+
+    assert causes(api, a_service("db", networks={"back": ()})) == ["shop.api network-rule"]
+    assert causes(api, a_service("db", id="blog.db", networks={"back": ()})) == ["shop.api wrong-name"]
+
+
+def test_a_right_name_that_got_no_answer_is_not_called_wrong() -> None:
+    api = a_service("api", dying("db:5432: Temporary failure in name resolution"))
+
+    assert causes(api, a_service("db", serving())) == ["shop.api unknown"]
+
+
+def test_a_certificate_only_looks_expired_to_a_node_whose_clock_is_ahead() -> None:
+    assert causes(a_service("api", dying("certificate has expired")), clock_ahead_s=1e7) == ["node1 clock-off"]
+
+
+def test_a_failing_revision_is_told_with_its_changes_and_what_else_began() -> None:
+    second = {"number": 2, "revision": "r2", "begun_at": NOW - 30, "healthy_before": 1, "changes": ["command changed"]}
+    web = a_service("web", dying(task={"id": "t2", "revision": "r2"}), serving(), revision="r2", revisions=[second])
+
+    (found,) = diagnosed(web, a_service("db", revisions=[second]))
+
+    assert found.command == "swarmlet rollback shop.web"
+    assert set(found.evidence) >= {
+        "only this revision fails: tasks of another one are healthy",
+        "revision 2 (30 s old) differs from healthy revision 1: command changed",
+        "shortly before: shop.db got revision 2",
+    }
+
+
+def test_a_failure_on_one_node_says_where_the_service_is_healthy() -> None:
+    (found,) = diagnosed(a_service("web", dying(), serving(task={"id": "t2", "node": "node2"})))
+
+    assert "it fails only on node1: the same revision is healthy on node2" in found.evidence
+
+
+def test_a_revision_that_was_rolled_back_is_explained_but_explains_nothing_else() -> None:
+    undone = dying("exec format error", task={"id": "t2", "is_wanted": False, "is_of_failed_attempt": True})
+
+    first, second = diagnosed(a_service("db", undone, serving(), failure="1 new task failed"), API)
+
+    assert first.subject == "shop.api"
+    assert second.summary.startswith("shop.db was rolled back: its new revision has a program")
+
+
+def test_what_a_node_gossips_cannot_steer_a_terminal() -> None:
+    (found,) = diagnosed(problems=["a\x1b[2J\nb"])
+
+    assert found.evidence == ("a b",)
