@@ -13,6 +13,7 @@ from swarmlet.agent.from_config import (
     AddressRanges,
 )
 from swarmlet.agent.peer_calls import TaskCalls
+from swarmlet.agent.secret_parts import SecretParts
 from swarmlet.config import Config
 from swarmlet.controllers.addresses import without_subnet
 from swarmlet.controllers.scaling.autoscale import autoscaled_on
@@ -20,7 +21,6 @@ from swarmlet.controllers.scaling.sleep import is_woken
 from swarmlet.drivers.exclusive_leases import ExclusiveLeases
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.secrets.delivery import SecretDelivery
 from swarmlet.drivers.waiting import listening
 from swarmlet.errors import SwarmletError
 from swarmlet.model.evidence import TaskEvidence
@@ -60,12 +60,14 @@ class NodeParts:
         network: PeerNetwork,
         membership: Memberlist,
         consensus: Consensus,
-        secrets: SecretDelivery,
+        secrets: SecretParts,
     ) -> None:
         self.node_id, self.data, self.ranges, self.runtime = data.node_id, data, ranges, runtime
         self.network, self.membership, self.consensus = network, membership, consensus
-        self._secrets = secrets
-        self.evidence = EvidenceParts(data.path, runtime, network, membership, consensus, secrets, self._on_death)
+        self._secrets = secrets.delivery
+        self.evidence = EvidenceParts(
+            data.path, runtime, network, membership, consensus, secrets.delivery, self._on_death
+        )
         self._is_unfenced = config.runtime.kind == "podman" and not ranges.virtual
         self.loop = NodeLoop(
             self.node_id,
@@ -76,7 +78,8 @@ class NodeParts:
             devices=config.resources.named_devices,
             network=self._network_of,
             is_proven=lambda task: is_woken(consensus.replica.state, task),
-            provide_files=secrets.provide,
+            provide_files=secrets.delivery.provide,
+            provide_environment=secrets.environments.provide,
             stepped=self.evidence.recorder.stepped,
         )
         self.facts = Facts(config, consensus, membership)

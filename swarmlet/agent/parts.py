@@ -143,7 +143,7 @@ class Agent:
         vault = Vault(lambda: self.keyring.ring, self.key)
         self.secrets = SecretParts(config, vault, self.network, self.membership, self.consensus, self.audit)
         self.node = NodeParts(
-            config, data, ranges, runtime, self.network, self.membership, self.consensus, self.secrets.delivery
+            config, data, ranges, runtime, self.network, self.membership, self.consensus, self.secrets
         )
         clocks = VoterClocks(self.consensus, self.network)
         self.leadership = Leadership(

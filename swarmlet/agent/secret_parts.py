@@ -9,6 +9,7 @@ from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.secrets.calls import KeyCalls
 from swarmlet.drivers.secrets.delivery import SecretDelivery, SendSignal
+from swarmlet.drivers.secrets.environments import EnvironmentDelivery
 from swarmlet.drivers.secrets.keeper import SecretKeeper
 from swarmlet.runtime.secret_files import SecretFiles, folder_in_memory
 from swarmlet.security.vault import Vault
@@ -30,10 +31,16 @@ class SecretParts:
         for_processes = config.runtime.kind == "process"
         files = SecretFiles(folder_in_memory(network.node_id, for_processes), for_processes)
         self.delivery = SecretDelivery(files, lambda: consensus.replica.state, self.calls.value_keys)
+        self.environments = EnvironmentDelivery(self.calls.environment)
         self._keeper = SecretKeeper(consensus, vault)
 
     def loops(self, send_signal: SendSignal) -> list[Coroutine[Any, Any, None]]:
-        return [self._keeper.run(), self.delivery.run(self._consensus.replica.changed, send_signal)]
+        replica = self._consensus.replica
+        return [
+            self._keeper.run(),
+            self.delivery.run(replica.changed, send_signal),
+            self.environments.run(self._consensus.node_id, lambda: replica.state, replica.changed),
+        ]
 
     def problems(self) -> list[str]:
         return [*self._keeper.problems(), *self.delivery.problems()]

@@ -15,6 +15,7 @@ from swarmlet.node.loop import NoContainerYet, NothingToRetry, UnknownTask
 from swarmlet.security.envelope import BadEnvelope
 from swarmlet.security.host_certificates import CertificateRefused
 from swarmlet.security.keyring import UnknownKey
+from swarmlet.security.vault import NoDataKey
 from swarmlet.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
 from swarmlet.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 
@@ -54,6 +55,7 @@ STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (NotTaken, 503, "No leader"),
     (TooManyWrites, 503, "Too busy"),
     (PeerBusy, 503, "Too busy"),
+    (NoDataKey, 503, "No data key"),
     (PeerUnavailable, 502, "Peer not reachable"),
     (PeerTimeout, 504, "Peer did not answer"),
     (RemoteError, 502, "Peer refused"),

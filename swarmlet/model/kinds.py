@@ -33,10 +33,12 @@ from swarmlet.model.secrets import (
     RECIPIENTS,
     SECRET_VALUES,
     SECRETS,
+    STATE_KEYS,
     BackupRecipients,
     DataKey,
     Secret,
     SecretValue,
+    StateKey,
 )
 from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
 from swarmlet.model.service.container import FileMount
@@ -153,6 +155,7 @@ KINDS: Mapping[str, Kind] = {
         Kind(RECIPIENTS, BackupRecipients, since=8),
         Kind(SECRETS, Secret, since=8),
         Kind(SECRET_VALUES, SecretValue, (Index("secret"),), sealed="value_key", since=8),
+        Kind(STATE_KEYS, StateKey, sealed="secret", since=9),
         Kind(RECEIVERS, AlertReceiver, sealed="address", since=9),
         Kind(SILENCES, AlertSilence, since=9),
         Kind(INCIDENTS, Incident, since=9, of_nodes=True),

@@ -96,6 +96,11 @@ class Task(Stored, key=TASKS + "{id}"):
     data_left_on: NodeId = NO_NODE
     """A lost node that has the volumes of the task before: this one began with empty ones."""
 
+    @property
+    def may_start(self) -> bool:
+        """It is to run, and has not ended for good."""
+        return self.desired is Desired.RUN and self.ended_with is None and self.outcome is TaskOutcome.NONE
+
 
 class NodeStatus(StrEnum):
     UP = "up"

@@ -16,6 +16,7 @@ from swarmlet.model.ids import KeyId
 
 DATA_KEYS, RECIPIENTS = "data_keys/", "recipients/"
 SECRETS, SECRET_VALUES = "secrets/", "secret_values/"
+STATE_KEYS = "state_keys/"
 OWNER_MARK = ":"
 """What a Compose file brings is called `STACK:NAME`. Names of external secrets have no colon."""
 EXTERNAL_NAME = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,199}"
@@ -49,6 +50,15 @@ class Sealed(Frozen):
     by: DataKeyId
     text: str
     """In base64."""
+
+
+class StateKey(Stored, key=STATE_KEYS + "{id}"):
+    """For environments and the key-value store (`security.state_keys`). It is never deleted."""
+
+    id: str
+    secret: Sealed
+    first_sealed_by: DataKeyId
+    """Once another data key seals it, a former voter may know it."""
 
 
 class SecretKind(StrEnum):

@@ -291,6 +291,8 @@ class TaskTemplate(Frozen):
     """None keeps the image's own; an empty tuple clears it."""
     command: tuple[str, ...] | None = None
     environment: dict[str, str] = Field(default_factory=dict)
+    sealed_environment: str = Field(default="", repr=False)
+    """The values, encrypted, in base64. `environment` then has only the names (`drivers.secrets.environments`)."""
     ports: tuple[PublishedPort, ...] = ()
     exposed_ports: tuple[ExposedPort, ...] = ()
     mounts: tuple[Mount, ...] = ()
@@ -330,7 +332,7 @@ class TaskTemplate(Frozen):
     salt: str = ""
     """Random, so that its revision, which everybody may see, tells nothing of its secrets (see `stacks.deploy`)."""
     former_revisions: dict[RevisionHash, RevisionHash] = Field(default_factory=dict)
-    """What it was called before its files were sealed, by what it would be called now: sealing replaces no task."""
+    """What it was called before it was sealed, by what it would be called now: sealing replaces no task."""
 
     @property
     def stops_within_s(self) -> float:

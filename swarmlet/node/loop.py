@@ -63,6 +63,10 @@ class NoContainerYet(SwarmletError):
         super().__init__(f"task {task} has no container yet" + (f": {message}" if message else ""))
 
 
+async def _in_clear(task: Task) -> Mapping[str, str]:
+    return task.template.environment
+
+
 async def _no_files(_task: Task) -> str:
     return ""
 
@@ -81,9 +85,10 @@ class NodeLoop:
         network: Callable[[ServiceId], ContainerNetwork] = lambda _service: ENGINES_CHOICE,
         is_proven: Callable[[Task], bool] = lambda _task: False,
         provide_files: Callable[[Task], Awaitable[str]] = _no_files,
+        provide_environment: Callable[[Task], Awaitable[Mapping[str, str]]] = _in_clear,
         stepped: Callable[[TaskKnowledge, Event], None] = lambda _known, _event: None,
     ) -> None:
-        """`network`, `is_proven`, `provide_files`, `stepped`: as in `RunnerContext`."""
+        """`network`, `is_proven`, `provide_…`, `stepped`: as in `RunnerContext`."""
         self._node_id, self._runtime, self._settings = node_id, runtime, settings
         self._publish_out, self._clock, self._wall = publish, clock, wall
         self._desired: dict[TaskId, Task] | None = None
@@ -111,6 +116,7 @@ class NodeLoop:
             predecessors=lambda task: predecessors(task, (self._desired or {}).values()),
             is_proven=is_proven,
             provide_files=provide_files,
+            provide_environment=provide_environment,
             stepped=stepped,
             unreadable=lambda task: self._unreadable.get(task, ""),
         )

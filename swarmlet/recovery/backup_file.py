@@ -29,6 +29,8 @@ HEAD, PIECE, END = 1, 2, 3
 PIECE_BYTES_MAX = 16 * 1024 * 1024
 JSON_BYTES_MAX = 64 * 1024
 DIGEST_BYTES = 32
+FORMAT_WITHOUT_KEYS = 1
+"""Older releases read it."""
 
 
 class BadBackup(SwarmletError):
@@ -47,12 +49,18 @@ class BackupHead(Struct, frozen=True):
     """Wall time, seconds since the epoch."""
     version: str
     """Of the agent that made it."""
+    state_keys: dict[str, str] = {}
+    """By their ids, in hex (`security.state_keys.keys_for_backup`)."""
+
+    def shown(self) -> dict[str, object]:
+        return {name: value for name, value in asdict(self).items() if name != "state_keys"}
 
 
 def backup_parts(head: BackupHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
     """The file in its order, each piece when it is asked for."""
     digest, size_bytes = hashlib.sha256(), 0
-    begin = MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(head)}).encode())
+    keys = {"format": BACKUP_FORMAT, "state_keys": head.state_keys} if head.state_keys else {}
+    begin = MAGIC + _frame(HEAD, json.dumps({"format": FORMAT_WITHOUT_KEYS, **head.shown(), **keys}).encode())
     digest.update(begin)
     yield begin
     for piece in pieces:

@@ -28,7 +28,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, VOTERS, Node
 from swarmlet.model.pieces import joined
-from swarmlet.model.secrets import SECRETS
+from swarmlet.model.secrets import SECRETS, STATE_KEYS
 from swarmlet.model.transaction import Delete, Transaction
 from swarmlet.raft.durable import (
     Entry,
@@ -42,12 +42,12 @@ from swarmlet.raft.durable import (
 )
 from swarmlet.raft.events import Persist
 from swarmlet.recovery.backup_file import BackupHead
-from swarmlet.recovery.sealed import loaded, state_of, vault_of
+from swarmlet.recovery.sealed import loaded, resealed, state_of, vault_of
 from swarmlet.security.identity.roots import signer_of
 from swarmlet.security.identity.trust_file import RECOVERY_PURPOSE, CaRecovery, TrustBundle, save_trust
 from swarmlet.security.node_key import NodeKey, wrap_for
 from swarmlet.security.trust import TrustedNodes
-from swarmlet.security.vault import Vault
+from swarmlet.security.vault import Vault, recipients_of
 from swarmlet.storage import DataDirectory, Lineage, finish_setting_aside, new_lineage, set_log_aside
 from swarmlet.storage.errors import REJOIN
 from swarmlet.storage.log_database import LogDatabase, last_known_progress
@@ -186,9 +186,10 @@ def restore(
         )
     state = state_of(store)
     vault = vault_of(state, key_file) if key_file is not None else None
-    if vault is None and state.has_certificates and state.tables[SECRETS].objects and not without_secrets:
+    needs_key = state.tables[SECRETS].objects or (state.tables[STATE_KEYS].objects and recipients_of(state))
+    if vault is None and state.has_certificates and needs_key and not without_secrets:
         raise RecoveryRefused(
-            "the backup's secrets and configs are sealed: give --identity with a recipient's age key or a voter's "
+            "the backup has sealed values: give --identity with a recipient's age key or a voter's "
             "node.key, or give --without-secrets and bring them again afterwards"
         )
     index = head.index + 1
@@ -206,6 +207,9 @@ def restore(
             if vault and (handed := vault.handed_to(state, (NodeKey.load_or_make(directory.path).public,))):
                 index += 1
                 store.apply(index, handed)
+            if vault is None and head.state_keys:
+                index += 1
+                store.apply(index, resealed(state, head, NodeKey.load_or_make(directory.path)))
             if any(store.scan(TRUST)):
                 # A new authority, so that no node of the old cluster gets in.
                 founding = Founding(store, index)

@@ -12,8 +12,9 @@ from cryptography.exceptions import InvalidTag
 
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.pieces import joined
-from swarmlet.model.secrets import DATA_KEYS, SECRETS, SecretValue
+from swarmlet.model.secrets import DATA_KEYS, SECRETS, STATE_KEYS, SecretValue, StateKey
 from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, write
 from swarmlet.recovery.backup_file import BackupHead, BadBackup, read_backup
 from swarmlet.security.age import IDENTITY_PREFIX, unwrap_by_person
 from swarmlet.security.envelope import BadEnvelope
@@ -57,7 +58,19 @@ def verified(file: Path, key_file: Path | None) -> BackupFindings:
 
 def _is_replaced(state: ClusterState, value: object) -> bool:
     """A value that a restore without secrets has lost stays in its service's history, and spoils no later backup."""
+    if isinstance(value, StateKey):
+        return True
     return isinstance(value, SecretValue) and state.tables[SECRETS].objects[value.secret].value.current != value.id
+
+
+def resealed(state: ClusterState, head: BackupHead, own: NodeKey) -> Transaction:
+    """Seals the state keys that a backup brings in clear for the node that restores it."""
+    vault, change = Vault(lambda: None, own), Transaction((), (), reason="take over the state keys of a backup")
+    for id_, stored in state.tables[STATE_KEYS].objects.items():
+        if id_ in head.state_keys:
+            data_key, secret = vault.first(bytes.fromhex(head.state_keys[id_]))
+            change = change.plus(write(data_key, None)).plus(stored.changed(secret=secret))
+    return change
 
 
 def loaded(file: Path) -> tuple[BackupHead, Store]:

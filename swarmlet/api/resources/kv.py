@@ -2,6 +2,7 @@
 
 Objects live in the store under `kv/`, apart from what the cluster keeps there of itself, and no part of an agent
 looks at them. A value is the body as it is. The store's limits hold; what is larger belongs elsewhere.
+Where there may be workers, values are stored encrypted (`security.state_keys`), and voters read them.
 What the cluster keeps can be listed in the same way, kind by kind; a backup holds all of it, and is streamed as it is
 made: any peer gives one, and none has to hold it at once.
 
@@ -11,6 +12,7 @@ made: any peer gives one, and none has to hold it at once.
 """
 
 import asyncio
+import secrets
 import time
 from collections.abc import Mapping
 
@@ -23,10 +25,12 @@ from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
 from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, streamed, whole_number
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView
+from swarmlet.drivers.secrets.environments import key_to_write_with
 from swarmlet.errors import SwarmletError
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.transaction import Compare, Delete, Put, RequestId, Transaction
 from swarmlet.recovery.backup_file import MEDIA_TYPE, BackupHead, backup_parts
+from swarmlet.security import state_keys
 
 ROOT = "/v1/kv/"
 PREFIX = "kv/"
@@ -37,6 +41,8 @@ REQUEST_HEADER = "Swarmlet-Request"
 CLIENT_LENGTH_MAX = 100
 CLIENT_PREFIX = "kv/"
 """Keeps the clients of this API apart from the agents' own, which the store remembers in the same table."""
+NONCE_BYTES = 16
+"""Are encrypted before each value, so that nobody sees whether it is one that the key had before."""
 routes = ApiRoutes()
 
 
@@ -83,7 +89,12 @@ async def _listing(request: web.Request, all_below: str) -> web.Response:
         all_below + query.get("prefix", ""), after=None if after is None else all_below + after, limit=limit + 1
     )
     items = [
-        KeyView.of(one, key=one.key.removeprefix(all_below), size_bytes=len(one.value), revision=one.modified_revision)
+        KeyView.of(
+            one,
+            key=one.key.removeprefix(all_below),
+            size_bytes=_size_bytes(peer, one.value),
+            revision=one.modified_revision,
+        )
         for one in found[:limit]
     ]
     revision = peer.consensus.store.revision
@@ -113,6 +124,7 @@ async def backup(request: web.Request) -> web.StreamResponse:
         term=consensus.raft.term,
         taken_at=time.time(),
         version=swarmlet.__version__,
+        state_keys=state_keys.keys_for_backup(consensus.replica.state, peer.vault),
     )
     async with streamed(request, {"Content-Type": MEDIA_TYPE, REVISION_HEADER: str(view.revision)}) as response:
         for part in backup_parts(head, view.pieces()):
@@ -128,7 +140,7 @@ async def get_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
     if found is None:
         told = f"no object has the key '{request.key}': see 'swarmlet kv list'"
         raise NotFound(told, headers={REVISION_HEADER: str(store.revision)})
-    return ObjectReply(_headers(store.revision, found.modified_revision, BYTES), found.value)
+    return ObjectReply(_headers(store.revision, found.modified_revision, BYTES), _opened(peer, found.key, found.value))
 
 
 async def write_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
@@ -137,7 +149,7 @@ async def write_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
     wanted = wanted_revision(request.headers, request.query)
     transaction = Transaction(
         compares=() if wanted is None else (Compare(key, wanted),),
-        operations=(Put(key, request.body) if is_put else Delete(key),),
+        operations=(Put(key, await _sealed(peer, key, request.body)) if is_put else Delete(key),),
         request=request_id(request.headers),
     )
     result = await peer.consensus.submit(transaction)
@@ -149,6 +161,25 @@ async def write_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
     revision = result.revision
     # A `WriteReply`; to make the model would take a tenth of a write.
     return ObjectReply(_headers(revision, revision if is_put else None), b'{"revision":%d}' % revision)
+
+
+async def _sealed(peer: Peer, key: str, value: bytes) -> bytes:
+    if (state_key := await key_to_write_with(peer.consensus, peer.vault)) is None:
+        return value
+    state = peer.consensus.replica.state
+    return state_keys.encrypt(state, peer.vault, state_key, key, secrets.token_bytes(NONCE_BYTES) + value)
+
+
+def _opened(peer: Peer, key: str, stored: bytes) -> bytes:
+    state = peer.consensus.replica.state
+    if state_keys.key_of(state, stored) is None:
+        return stored
+    return state_keys.decrypt(state, peer.vault, key, stored)[NONCE_BYTES:]
+
+
+def _size_bytes(peer: Peer, stored: bytes) -> int:
+    is_clear = state_keys.key_of(peer.consensus.replica.state, stored) is None
+    return len(stored) if is_clear else len(stored) - state_keys.OVERHEAD_BYTES - NONCE_BYTES
 
 
 OBJECT_HANDLERS = {"GET": get_value, "PUT": write_value, "DELETE": write_value}
@@ -164,7 +195,7 @@ async def _of_object(request: web.Request) -> web.Response:
 
 
 @routes.get(ROOT + "{key:.+}")
-@needs(OBJECT_RIGHTS["GET"])
+@needs(OBJECT_RIGHTS["GET"], by_voter=True)
 async def read_object(request: web.Request) -> web.Response:
     return await _of_object(request)
 

@@ -8,20 +8,22 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import aside
+from swarmlet.api.requests import PEER, aside
 from swarmlet.api.resources.services import job_progress, mode_text, port_views
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, ServicePlanView, TaskPlanView
 from swarmlet.controllers.stacks.commands import services_of
 from swarmlet.controllers.stacks.differences import ServiceChange, service_changes
 from swarmlet.controllers.stacks.dry_run import DryRun, simulate
 from swarmlet.controllers.view.task import SlotKey, slot_key
+from swarmlet.drivers.secrets.environments import opened_spec
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import SERVICES, Desired, Service, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import Mode
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction
+from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.security.vault import Vault
 from swarmlet.store import check_transaction
 
 if TYPE_CHECKING:
@@ -33,12 +35,12 @@ HAS_ITS_IMAGE = frozenset(Phase) - {Phase.PENDING, Phase.PULLING}
 async def foretold(request: web.Request, transaction: Transaction, parsed: "ParsedStack | None") -> str:
     """`parsed`: what is deployed."""
     check_transaction(transaction)
-    _, view = await aside(request, lambda moment: _plan(moment, transaction, parsed))
+    _, view = await aside(request, lambda moment: _plan(moment, request.app[PEER].vault, transaction, parsed))
     view.elsewhere = [each for each in view.elsewhere if principal_of(request).sees(each.service)]
     return view.model_dump_json()
 
 
-def _plan(moment: Moment, transaction: Transaction, parsed: "ParsedStack | None") -> PlanView:
+def _plan(moment: Moment, vault: Vault, transaction: Transaction, parsed: "ParsedStack | None") -> PlanView:
     state, keys = moment.state, [each.key for each in transaction.operations]
     written = {ServiceId(key.removeprefix(SERVICES)) for key in keys if key.startswith(SERVICES)}
     stacks = {parsed.spec.name} if parsed else {each.partition(".")[0] for each in written}
@@ -51,7 +53,9 @@ def _plan(moment: Moment, transaction: Transaction, parsed: "ParsedStack | None"
     if not stack:
         own = written | _concerned(played, anyway)
         settled = settled and not own & played.problems.keys()
-    before, after = ({id_: each.services[id_] for id_ in own if id_ in each.services} for each in (state, played.after))
+    before, after = (
+        {id_: _opened(each, vault, id_) for id_ in own & each.services.keys()} for each in (state, played.after)
+    )
     return PlanView(
         stack=stack,
         revision=state.revision,
@@ -69,6 +73,12 @@ def _plan(moment: Moment, transaction: Transaction, parsed: "ParsedStack | None"
         ),
         warnings=[str(warning) for warning in parsed.warnings] if parsed else [],
     )
+
+
+def _opened(state: ClusterState, vault: Vault, id_: ServiceId) -> Versioned[Service]:
+    stored = state.services[id_]
+    spec = opened_spec(state, vault, id_, stored.value.spec)
+    return Versioned(stored.value.model_copy(update={"spec": spec}), stored.revision, stored.created)
 
 
 def _concerned(played: DryRun, anyway: DryRun | None) -> set[ServiceId]:

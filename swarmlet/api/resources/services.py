@@ -16,7 +16,7 @@ from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.admission.tenancy import within_own_stacks
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import ApiRoutes, body, stack_asked_for, write
+from swarmlet.api.requests import PEER, ApiRoutes, body, stack_asked_for, write
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.services import PortView, RevisionView, RolloutView, ServiceState, ServiceView, UnplaceableView
 from swarmlet.controllers.dependencies import deployed_run
@@ -25,6 +25,7 @@ from swarmlet.controllers.services.rollout import is_stuck
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.stacks.differences import HIDDEN, declared
 from swarmlet.controllers.view.task import slot_key
+from swarmlet.drivers.secrets.environments import opened_spec
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
@@ -66,7 +67,7 @@ def named_service(request: web.Request, state: ClusterState) -> Service:
 @needs(Right.READ, Scope.STACK)
 def get_declared(moment: Moment, request: web.Request) -> schema.DeclaredService:
     found = named_service(request, moment.state)
-    fields = declared(found.spec)
+    fields = declared(opened_spec(moment.state, request.app[PEER].vault, found.id, found.spec))
     if not principal_of(request).may(Right.INSPECT, found.stack):
         fields = {key: value if key.startswith(SHOWN_TO_VIEWERS) else HIDDEN for key, value in fields.items()}
     return schema.DeclaredService(id=found.id, fields=fields)

@@ -17,7 +17,7 @@ from swarmlet.admission.tenancy import check_certificates, within_own_stacks
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.deploying import DeployAdmission
 from swarmlet.api.peer import Moment, Peer
-from swarmlet.api.requests import PEER, PLAN, ApiRoutes, answer, body, commit, read, write
+from swarmlet.api.requests import PEER, PLAN, ApiRoutes, answer, body, commit, is_dry_run, read, write
 from swarmlet.api.resources.secrets import received
 from swarmlet.api.resources.services import SALT_BYTES, closed_ports, kept_by_data, service_views
 from swarmlet.api.schema.services import ServiceState
@@ -26,6 +26,7 @@ from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.stacks.commands import services_of
 from swarmlet.drivers.certificates.imports import CheckedCertificate
 from swarmlet.drivers.secrets.changes import SecretWrites, sealed_stack
+from swarmlet.drivers.secrets.environments import key_to_write_with, opened_spec, sealed_environments
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, STACKS, Task
@@ -65,11 +66,13 @@ async def deploy_stack(request: web.Request) -> web.Response:
     certificates = await asyncio.to_thread(_checked_certificates, parsed)
     principal, certified = principal_of(request), [name for each in certificates for name in each.chain.names]
     admission = DeployAdmission()
+    needs_key = not is_dry_run(request) and any(each.template.environment for each in parsed.spec.services.values())
 
     async def make(state: ClusterState) -> Transaction:
         nonlocal revisions
+        key = await key_to_write_with(peer.consensus, peer.vault) if needs_key else None
         writes = SecretWrites(state, peer.vault, time.time())
-        spec = sealed_stack(state, writes, parsed.spec, sent)
+        spec = sealed_environments(state, peer.vault, key, sealed_stack(state, writes, parsed.spec, sent))
         try:
             made = await admission.deploy(state, spec, peer.admission_context(), salt)
             within_own_stacks(state, principal, made)
@@ -212,12 +215,13 @@ def stack_view(moment: Moment, name: StackName) -> StackView:
 
 
 @routes.get("/v1/stacks/{stack}/export/kubernetes")
-@needs(Right.INSPECT, Scope.STACK)
+@needs(Right.INSPECT, Scope.STACK, by_voter=True)
 async def export_kubernetes(request: web.Request) -> web.Response:
     moment = await read(request)
     name = StackName(request.match_info["stack"])
     known_stack(moment.state, name)
-    services = (each.value.spec for each in services_of(moment.state, name).values())
+    state, vault = moment.state, request.app[PEER].vault
+    services = (opened_spec(state, vault, id_, each.value.spec) for id_, each in services_of(state, name).items())
     spec = StackSpec(name=name, services={each.name: each for each in services})
     return answer(await asyncio.to_thread(_exported, spec), moment.state.revision)
 

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from msgspec.structs import asdict
 from typer.core import TyperGroup
 
 from swarmlet.cli.commands.host import IdentityOption
@@ -45,7 +44,7 @@ def save(
     except OSError as error:
         raise Failed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
     if is_for_programs():
-        print_record({"file": str(file), **asdict(head)})
+        print_record({"file": str(file), **head.shown()})
         return
     size_bytes = file.stat().st_size
     print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
@@ -71,7 +70,7 @@ def verify(
 
     found = verified(file, identity)
     if is_for_programs():
-        print_record({**found._asdict(), "head": asdict(found.head), "opened": identity is not None})
+        print_record({**found._asdict(), "head": found.head.shown(), "opened": identity is not None})
         return
     stacks = counted(found.stacks, "stack")
     print(f"{file}: whole: cluster {found.head.cluster}, store revision {found.head.revision}, {stacks}")

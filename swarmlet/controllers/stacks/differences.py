@@ -110,7 +110,8 @@ def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[
 
 
 def _plain(spec: ServiceSpec) -> dict[str, Any]:
-    plain = spec.model_dump(mode="json", exclude={"template": {"salt", "former_revisions"}, "ingress": True})
+    internal = {"salt", "former_revisions", "sealed_environment"}
+    plain = spec.model_dump(mode="json", exclude={"template": internal, "ingress": True})
     return {**plain, "ingress": dict(map(_route, spec.ingress))}
 
 

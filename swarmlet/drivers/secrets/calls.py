@@ -1,9 +1,9 @@
-"""What a worker asks a voter for, since it has no data key: keys of its tasks' values, and certificates for HTTPS.
+"""What a worker asks a voter for, since it has no data key: its tasks' keys and environments, and HTTPS certificates.
 
 Rules:
 - A voter judges by the agreed state and by who the stream says that the caller is, never by what the caller says.
 - The caller names its store revision, and the voter catches up to that first. No quorum is needed.
-- A node gets the keys of a task's values while the task is assigned to it, is to run and has not ended.
+- A node gets a task's keys and environment while the task is assigned to it, is to run and has not ended.
 - A node gets certificates if the voter's own `ingress.nodes` is empty or names it. No authority's key ever leaves.
 """
 
@@ -18,19 +18,20 @@ from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.host import FETCHED_AT_ONCE, GivenCertificates, HostCertificates
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.drivers.secrets.environments import environment_of
 from swarmlet.drivers.waiting import listening
 from swarmlet.errors import SwarmletError
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, TaskId, is_ip_address
-from swarmlet.model.objects import Desired
+from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
-from swarmlet.model.service.job import TaskOutcome
 from swarmlet.model.state import ClusterState
 from swarmlet.security.vault import Vault
 from swarmlet.transport import PeerNetwork
 
 VALUE_KEYS, HTTPS_KEYS = "secrets.value_keys", "secrets.https_keys"
+ENVIRONMENT = "secrets.environment"
 CAUGHT_UP_WITHIN_S, CALL_TIMEOUT_S = 2.0, 5.0
 VOTERS_ASKED_MAX = 3
 T = TypeVar("T")
@@ -40,14 +41,18 @@ class KeysRefused(SwarmletError):
     """The caller is not to have what it asks for, or nobody can give it now."""
 
 
-def values_for(state: ClusterState, node: NodeId, task_id: TaskId) -> list[SecretValue]:
-    """Those that a node may open for a task. Raises `KeysRefused`."""
+def _own_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
     stored = state.tasks.get(task_id)
     if stored is None or stored.value.node != node or state.role_of(node) is None:
         raise KeysRefused("the task is not assigned to this node")
-    task = stored.value
-    if task.desired is not Desired.RUN or task.ended_with is not None or task.outcome is not TaskOutcome.NONE:
+    if not stored.value.may_start:
         raise KeysRefused("the task has ended")
+    return stored.value
+
+
+def values_for(state: ClusterState, node: NodeId, task_id: TaskId) -> list[SecretValue]:
+    """Those that a node may open for a task. Raises `KeysRefused`."""
+    task = _own_task(state, node, task_id)
     values, secrets, stack = (
         state.tables[SECRET_VALUES].objects,
         state.tables[SECRETS].objects,
@@ -72,6 +77,7 @@ class KeyCalls:
         self._consensus, self._membership, self._network = consensus, membership, network
         self._vault, self._audit, self._ingress_nodes = vault, audit, ingress_nodes
         network.on_call(VALUE_KEYS, self._on_value_keys)
+        network.on_call(ENVIRONMENT, self._on_environment)
         network.on_call(HTTPS_KEYS, self._on_https_keys)
 
     @property
@@ -83,6 +89,12 @@ class KeyCalls:
         if self._vault.is_ready(self._state):
             return self._value_keys(self._network.node_id, task)
         return msgpack.decode(await self._ask(VALUE_KEYS, task), type=dict[str, bytes])
+
+    async def environment(self, task: TaskId) -> dict[str, str]:
+        """Raises `KeysRefused`, `SecretLost`."""
+        if self._vault.is_ready(self._state):
+            return self._environment(self._network.node_id, task)
+        return msgpack.decode(await self._ask(ENVIRONMENT, task), type=dict[str, str])
 
     async def certificates(self, hosts: Sequence[str]) -> GivenCertificates:
         """Raises `KeysRefused`."""
@@ -110,6 +122,11 @@ class KeyCalls:
         await self._reach(revision)
         return self._audited(sender, VALUE_KEYS, task, lambda: self._value_keys(sender, TaskId(task)))
 
+    async def _on_environment(self, sender: NodeId, body: bytes) -> bytes:
+        revision, task = _request(body, tuple[int, str])
+        await self._reach(revision)
+        return self._audited(sender, ENVIRONMENT, task, lambda: self._environment(sender, TaskId(task)))
+
     async def _on_https_keys(self, sender: NodeId, body: bytes) -> bytes:
         revision, asked = _request(body, tuple[int, list[str]])
         hosts = asked[:FETCHED_AT_ONCE]
@@ -118,6 +135,10 @@ class KeyCalls:
 
     def _value_keys(self, node: NodeId, task: TaskId) -> dict[str, bytes]:
         return {each.id: self._vault.open(self._state, each.value_key) for each in values_for(self._state, node, task)}
+
+    def _environment(self, node: NodeId, task_id: TaskId) -> dict[str, str]:
+        task = _own_task(self._state, node, task_id)
+        return environment_of(self._state, self._vault, task.service, task.template)
 
     def _certificates(self, node: NodeId, hosts: Sequence[str]) -> GivenCertificates:
         identity = self._identity(node)

@@ -19,16 +19,18 @@ from msgspec.structs import replace
 
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.secrets.changes import NOTHING, SecretWrites, secret_by_target
+from swarmlet.drivers.secrets.environments import sealed_fields
 from swarmlet.drivers.waiting import listening
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import TEMPLATES, Task
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, owner_of
-from swarmlet.model.service.bonds import own_revision
+from swarmlet.model.service.bonds import with_same_revision
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.security import state_keys
 from swarmlet.security.envelope import Envelope
 from swarmlet.security.vault import Vault
 
@@ -86,16 +88,31 @@ class SecretKeeper:
 
 
 def sealed_afterwards(state: ClusterState, vault: Vault, now: float) -> Transaction | None:
-    """The next few objects that have files in clear."""
+    """The next few objects that have files in clear; after them, those with an environment in clear."""
     writes, change = SecretWrites(state, vault, now), replace(NOTHING, reason="seal secrets and configs")
     clear = (each for each in _templates(state) if any(not file.value for file in each[2].files))
     for stored, service, template in islice(clear, SEALED_AT_ONCE):
-        sealed = _sealed(writes, service, template)
-        if isinstance(stored.value, Task):
-            change = change.plus(stored.changed(template=sealed))
-        else:
-            change = change.plus(stored.changed(spec=stored.value.spec.model_copy(update={"template": sealed})))
-    return writes.beside(change) if change.operations else None
+        change = change.plus(_with_template(stored, _sealed(writes, service, template)))
+    return writes.beside(change) if change.operations else _environments_sealed(state, vault)
+
+
+def _environments_sealed(state: ClusterState, vault: Vault) -> Transaction | None:
+    if not state_keys.encrypts(state):
+        return None
+    clear = (each for each in _templates(state) if each[2].environment and not each[2].sealed_environment)
+    change = replace(NOTHING, reason="seal environments")
+    for stored, service, template in islice(clear, SEALED_AT_ONCE):
+        if (key := state_keys.current_key(state, vault)) is None:
+            return state_keys.new_key(state, vault)
+        fields = sealed_fields(state, vault, key, service, template.environment)
+        change = change.plus(_with_template(stored, with_same_revision(template, fields)))
+    return change if change.operations else None
+
+
+def _with_template(stored: Versioned[Any], template: TaskTemplate) -> Transaction:
+    if isinstance(stored.value, Task):
+        return stored.changed(template=template)
+    return stored.changed(spec=stored.value.spec.model_copy(update={"template": template}))
 
 
 def _templates(state: ClusterState) -> Iterator[tuple[Versioned[Any], ServiceId, TaskTemplate]]:
@@ -112,9 +129,7 @@ def _sealed(writes: SecretWrites, service: ServiceId, template: TaskTemplate) ->
         if not file.value:
             secret = secret_by_target(service, file)
             files[at] = file.referring(secret.name, writes.set(secret, Envelope.of(file.content), was_clear=True))
-    sealed = template.model_copy(update={"files": tuple(files), "former_revisions": {}})
-    former = {sealed.revision(): template.revision(), own_revision(sealed): own_revision(template)}
-    return sealed.model_copy(update={"former_revisions": former})
+    return with_same_revision(template, {"files": tuple(files)})
 
 
 def forgotten(state: ClusterState) -> Transaction | None:

@@ -43,7 +43,7 @@ PAIR_SEAL_VERSION: Final = 3
 """Of that envelope in clusters with certificates (`security.gossip.pair_seal`)."""
 IDENTITY_FORMAT: Final = 1
 """Of a data directory's identity (`storage.identity`)."""
-BACKUP_FORMAT: Final = 1
+BACKUP_FORMAT: Final = 2
 """Of backup files (`recovery.backup_file`)."""
 API_VERSION: Final = "v1"
 """What the paths of the HTTP API begin with (`api`); within it answers get new fields, and lose none."""
@@ -115,6 +115,7 @@ ADDED: Mapping[str, Added] = {
     "TaskTemplate.drain_s": Added(7, "a drain time"),
     "TaskTemplate.ingress_ports": Added(6, "an ingress"),
     "TaskTemplate.proxy_protocol": Added(5, "the PROXY protocol"),
+    "TaskTemplate.sealed_environment": Added(9, "a sealed environment"),
     "TaskTemplate.signed_by": Added(8, "a signed image"),
     "TaskStatus.last_death": Added(9, "records of deaths", instead=Instead.DEFAULT),
     "TaskStatus.early": Added(6, "tasks that are healthy early", instead=Instead.DEFAULT),

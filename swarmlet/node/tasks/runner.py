@@ -73,6 +73,8 @@ class RunnerContext(Struct, frozen=True):
     """Whether what a new task runs has served before."""
     unreadable: Callable[[TaskId], str]
     """What of a task is not understood, since a newer agent wrote it; empty where all is."""
+    provide_environment: Callable[[Task], Awaitable[Mapping[str, str]]]
+    """Gives a task's `environment`, with its values in clear."""
     provide_files: Callable[[Task], Awaitable[str]]
     """Sees to it that a task's sealed secrets and configs are there, and says where."""
     stepped: Callable[[TaskKnowledge, events.Event], None]
@@ -277,12 +279,12 @@ class TaskRunner:
             "SWARMLET_NODE_NAME": around.node_name,
             **({"SWARMLET_RUN": task.run} if task.run else {}),
         }
-        written = {name: _filled(value, own) for name, value in template.environment.items()}
+        written = {name: _filled(value, own) for name, value in (await around.provide_environment(task)).items()}
         spec = ContainerSpec(
             task=task.id,
             service=task.service,
             name=f"swarmlet-{task.service}-{task.id}",
-            template=template.model_copy(update={"environment": written}),
+            template=template.model_copy(update={"environment": written, "sealed_environment": ""}),
             pod=_pod(task),
             environment=own,
             image_check=check,
