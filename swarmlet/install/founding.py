@@ -49,7 +49,9 @@ class Founding:
     def make_authority(self, directory: DataDirectory, name: str, now: float) -> None:
         key, state = NodeKey.load_or_make(directory.path), self._replica.state
         vault = Vault(lambda: None, key)
-        identity = NodeIdentity(node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public)
+        identity = NodeIdentity(
+            node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay
+        )
         first = FeatureLevel(level=LEVEL), Trust(stage=TrustStage.CERTIFICATES), identity
         self._apply(Transaction((), tuple(put(each.key, each) for each in first)))
         while change := vault.needs(state) or vault.tended(state):

@@ -9,6 +9,8 @@ from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import NodeId
 
 IDENTITIES, TRUST = "identities/", "trust/"
+RELAY_KEYS_SINCE = 9
+"""The feature level."""
 
 
 class NodeRole(StrEnum):
@@ -40,6 +42,8 @@ class NodeIdentity(Stored, key=IDENTITIES + "{node}"):
     """The record stays, so that everybody goes on refusing the node."""
     knows_roots: tuple[str, ...] = ()
     """Of a former voter: the roots whose keys it could open, each by its `root_digest`."""
+    relay_key: str = ""
+    """The key of its traffic process, written as `PublicKeys.signing` is. Nodes of older releases add it later."""
 
 
 def root_digest(certificate: str) -> str:

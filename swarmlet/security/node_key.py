@@ -37,13 +37,16 @@ class NotForThisNode(SwarmletError):
 class NodeKey:
     def __init__(self, signing: ec.EllipticCurvePrivateKey, wrapping: X25519PrivateKey) -> None:
         self.signing, self.wrapping = signing, wrapping
-        point = signing.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
         self.link = X25519PrivateKey.from_private_bytes(
             hmac.digest(wrapping.private_bytes_raw(), _label("links"), "sha256")
         )
         """For the traffic process and the kernel. It tells nothing of the key that it is derived from."""
+        seed = hmac.digest(wrapping.private_bytes_raw(), _label("relays"), "sha512")
+        self.relay = ec.derive_private_key(int.from_bytes(seed) % (CURVE.group_order - 1) + 1, CURVE)
+        """Likewise, for the TLS of relays (FIPS 186-5, A.2.1)."""
+        self.public_relay = _point_of(self.relay)
         self.public = PublicKeys(
-            signing=b64encode(point).decode(),
+            signing=_point_of(signing),
             wrapping=b64encode(wrapping.public_key().public_bytes_raw()).decode(),
             link=b64encode(self.link.public_key().public_bytes_raw()).decode(),
         )
@@ -84,14 +87,14 @@ class NodeKey:
         return b64encode(scalar + self.wrapping.private_bytes_raw()) + b"\n"
 
 
-def signing_key_of(keys: PublicKeys) -> ec.EllipticCurvePublicKey:
+def curve_key(point: str) -> ec.EllipticCurvePublicKey:
     """Raises `ValueError` for what is no key."""
-    return ec.EllipticCurvePublicKey.from_encoded_point(CURVE, b64decode(keys.signing))
+    return ec.EllipticCurvePublicKey.from_encoded_point(CURVE, b64decode(point))
 
 
 def is_signed_by(keys: PublicKeys, purpose: str, message: bytes, signature: bytes) -> bool:
     try:
-        signing_key_of(keys).verify(signature, _label(purpose) + message, SIGNATURE)
+        curve_key(keys.signing).verify(signature, _label(purpose) + message, SIGNATURE)
     except InvalidSignature:
         return False
     return True
@@ -100,6 +103,10 @@ def is_signed_by(keys: PublicKeys, purpose: str, message: bytes, signature: byte
 def wrap_for(keys: PublicKeys, purpose: str, secret: bytes) -> bytes:
     """Raises `ValueError` for what is no key."""
     return WRAPPING.encrypt(secret, X25519PublicKey.from_public_bytes(b64decode(keys.wrapping)), _label(purpose))
+
+
+def _point_of(key: ec.EllipticCurvePrivateKey) -> str:
+    return b64encode(key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)).decode()
 
 
 def _label(purpose: str) -> bytes:

@@ -41,12 +41,12 @@ class PeerCredentials(PeerContexts):
         self.use(*shared_key_pem(ring, self.node_id))
 
 
-def shared_key_pem(ring: KeyRing, node_id: NodeId) -> tuple[bytes, bytes]:
+def shared_key_pem(ring: KeyRing, node_id: NodeId, role: str = "") -> tuple[bytes, bytes]:
     """The chain to show with its key, and the authorities to trust."""
     primary, *others = authorities = [_Authority(key) for key in ring.keys]
     leaf_key = Ed25519PrivateKey.generate()
     chain = [
-        _pem(_leaf_certificate(node_id, leaf_key, primary)),
+        _pem(_leaf_certificate(node_id, role, leaf_key, primary)),
         *(_pem(primary.signed_by(other)) for other in others[:1]),
         leaf_key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -102,9 +102,12 @@ def _pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def _leaf_certificate(node_id: NodeId, leaf_key: Ed25519PrivateKey, authority: _Authority) -> x509.Certificate:
+def _leaf_certificate(
+    node_id: NodeId, role: str, leaf_key: Ed25519PrivateKey, authority: _Authority
+) -> x509.Certificate:
+    unit = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, role)] if role else []
     return authority.certify(
-        x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node_id)]),
+        x509.Name([*unit, x509.NameAttribute(NameOID.COMMON_NAME, node_id)]),
         leaf_key.public_key(),
         x509.random_serial_number(),
         x509.BasicConstraints(ca=False, path_length=None),

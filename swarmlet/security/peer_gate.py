@@ -4,6 +4,7 @@ Rules:
 - A removed node may not.
 - A known node has to show the key of its identity. A former voter can sign any certificate, but has no other's key.
 - An unknown node may, since this node's log may be behind: unless a former voter can still sign certificates.
+- The same holds for a traffic process and the node's relay key.
 
 Decision record 0168.
 """
@@ -19,12 +20,18 @@ class Barred(StrEnum):
     REMOVED = "was removed from the cluster"
     OTHER_KEY = "shows another key than the one it joined with"
     UNKNOWN = "is not known here"
+    RELAYS_ONLY = "shows the certificate of its traffic process, which is good for relays only"
+
+
+def relay_id(node: NodeId) -> NodeId:
+    """Traffic processes of older releases read gates too, and fail on a new field. So relay keys are in `keys`."""
+    return NodeId(f"{node}/relay")
 
 
 class PeerGate(NamedTuple):
     removed: tuple[NodeId, ...] = ()
     keys: Mapping[NodeId, str] | None = None
-    """`PublicKeys.signing` of all members; None while a shared key counts."""
+    """`PublicKeys.signing` of all members, and their relay keys; None while a shared key counts."""
     takes_unknown: bool = True
 
     def bars(self, node: NodeId, signing_key: str) -> Barred | None:
@@ -36,3 +43,6 @@ class PeerGate(NamedTuple):
         if node in self.keys:
             return None if signing_key == self.keys[node] else Barred.OTHER_KEY
         return None if self.takes_unknown and signing_key else Barred.UNKNOWN
+
+    def bars_relays(self, node: NodeId, relay_key: str) -> Barred | None:
+        return Barred.REMOVED if node in self.removed else self.bars(relay_id(node), relay_key)

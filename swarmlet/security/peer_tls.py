@@ -22,6 +22,8 @@ UNENCRYPTED = "swarmlet-relays-unencrypted"
 """Relays, on a connection whose encryption ends with the handshake (`transport.unencrypted`)."""
 JOIN = "swarmlet-join"
 """A host without a certificate asks for one (`transport.join_stream`)."""
+RELAY_ROLE = "relay"
+"""In the certificate of a traffic process, which is good for relays only. Decision record 0203."""
 NODE_URI_PREFIX = "swarmlet:node:"
 AUTHORITY_NAME_PREFIX = "swarmlet cluster key "
 ROOT_NAME_PREFIX = "swarmlet root "
@@ -46,7 +48,7 @@ class Proof(NamedTuple):
     protocol: str
     """What the connection is for."""
     role: str = ""
-    """A `NodeRole`, as its certificate says; empty under a shared key."""
+    """A `NodeRole` or `RELAY_ROLE`, as its certificate says; an agent under a shared key has none."""
     signing_key: str = ""
     """Its certificate's key, as `PublicKeys.signing`; empty under a shared key."""
 
@@ -61,7 +63,18 @@ class PeerContexts:
         self.use(chain_pem, trusted_pem)
 
     def bars(self, proof: Proof) -> Barred | None:
-        return self.gate.bars(proof.node, proof.signing_key)
+        if proof.role != RELAY_ROLE:
+            return self.gate.bars(proof.node, proof.signing_key)
+        return Barred.RELAYS_ONLY if proof.protocol == CALLS else self.gate.bars_relays(proof.node, proof.signing_key)
+
+    def bars_calls(self, proof: Proof) -> Barred | None:
+        """Whatever protocol a server has chosen: older releases of OpenSSL take one that the client did not offer."""
+        return self.bars(proof._replace(protocol=CALLS))
+
+    @property
+    def relay_pem(self) -> tuple[bytes, bytes]:
+        """As `pem`, for a traffic process."""
+        return self.pem
 
     def use(self, chain_pem: bytes, trusted_pem: bytes) -> None:
         """From the next connection on."""

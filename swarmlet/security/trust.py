@@ -10,7 +10,7 @@ from msgspec import Struct
 from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, NodeRole, TrustStage, root_digest
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
-from swarmlet.security.peer_gate import PeerGate
+from swarmlet.security.peer_gate import PeerGate, relay_id
 
 
 class TrustedNodes(Struct, frozen=True):
@@ -29,6 +29,7 @@ class TrustedNodes(Struct, frozen=True):
         if self.stage is not TrustStage.CERTIFICATES:
             return PeerGate(removed)
         keys = {node: each.keys.signing for node, each in self.identities.items() if not each.is_removed}
+        keys |= {relay_id(node): key for node in keys if (key := self.identities[node].relay_key)}
         exposed = {root for each in self.identities.values() for root in each.knows_roots}
         return PeerGate(removed, keys, takes_unknown=exposed.isdisjoint(map(root_digest, roots)))
 

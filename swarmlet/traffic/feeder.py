@@ -178,7 +178,7 @@ class Traffic:
 
     def renew_certificates(self) -> None:
         if self._process is not None:
-            write(self._process, ControlKind.CERTIFICATES, *self._contexts.pem, self._keys())
+            write(self._process, ControlKind.CERTIFICATES, *self._contexts.relay_pem, self._keys())
             self._needs_pass.set()  # the keys of links follow the ring, too
 
     def tell_gate(self, gate: PeerGate) -> None:
@@ -397,7 +397,7 @@ class Traffic:
         if before is not None:
             self._fail(f"ended as it started, with status {before.returncode}: see {output}{KEPT_SUFFIX}")
             await asyncio.sleep(START_RETRY_S)
-        start = Start(self._setup, self._contexts.pem, gate=self._contexts.gate)
+        start = Start(self._setup, self._contexts.relay_pem, gate=self._contexts.gate)
         try:
             return await asyncio.to_thread(launch, command(self._directory), environment(), start, output)
         except OSError as error:

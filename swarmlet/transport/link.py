@@ -113,7 +113,9 @@ class PeerLink:
             if address is None:
                 raise PeerUnavailable(self._target, "its address is not known")
             async with self._turns.taken():
-                await dial(self._target, address, self._credentials.client_context, client, self._credentials.bars)
+                await dial(
+                    self._target, address, self._credentials.client_context, client, self._credentials.bars_calls
+                )
         except PeerUnavailable as error:
             self._on_failed(client, error)
             return

@@ -23,7 +23,7 @@ from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import Address, KeyId, NodeId
 from swarmlet.mux import Urgency
 from swarmlet.security.peer_gate import PeerGate
-from swarmlet.security.peer_tls import BY_THE_CA, PeerContexts
+from swarmlet.security.peer_tls import BY_THE_CA, CALLS, PeerContexts
 from swarmlet.transport.dial import DialTurns
 from swarmlet.transport.errors import (
     STOPPING,
@@ -268,10 +268,9 @@ class PeerNetwork:
                 connection.abort()
 
     def certified_roles(self, peer: NodeId) -> set[str]:
-        """What its certificates say, on the connections that it has made."""
-        return {
-            each.proof.role for each in self.inbound.connections if each.peer == peer and each.is_open and each.proof
-        }
+        """What its certificates say, on the connections that it has made for calls."""
+        proofs = (each.proof for each in self.inbound.connections if each.peer == peer and each.is_open)
+        return {each.role for each in proofs if each and each.protocol == CALLS}
 
     async def call_at(self, address: Address, method: str, body: bytes, timeout_s: float) -> tuple[NodeId, bytes]:
         """As `call`, and who has answered, by its certificate."""

@@ -45,6 +45,7 @@ class RenewalRequest(Frozen):
 
     keys: PublicKeys
     certificate: str
+    relay_key: str = ""
 
 
 class AuthorityKeeper:
@@ -135,7 +136,8 @@ class AuthorityKeeper:
             request = decode(RenewalRequest, body)
         except ValueError as error:
             raise AuthorityRefused("the request for a certificate is malformed") from error
-        await self._change(lambda state, _now: self._adopted(state, sender, request.keys))
+        joining.check_keys(request.keys, request.relay_key)
+        await self._change(lambda state, _now: self._registered(state, sender, request))
         now, identity = self._clocks.now(), self._trust.current.identities.get(sender)
         if identity is None or identity.is_removed or identity.keys != request.keys:
             raise AuthorityRefused(f"the cluster knows no node {sender} with these keys")
@@ -159,13 +161,16 @@ class AuthorityKeeper:
         known = joining.member_asking(request, self._trust.current)
         return is_current and known is not None and joining.has_certificate(self._state, request.node, now)
 
-    def _adopted(self, state: ClusterState, node: NodeId, keys: PublicKeys) -> Transaction | None:
-        """A holder of the shared key had all rights, and keeps them."""
-        trusted = self._trust.current
+    def _registered(self, state: ClusterState, node: NodeId, request: RenewalRequest) -> Transaction | None:
+        """A holder of the shared key had all rights, and keeps them. A member may add its relay key, once."""
+        trusted, known, keys = self._trust.current, state.identities.get(node), request.keys
+        if known is not None and known.value.keys == keys and request.relay_key and not known.value.relay_key:
+            return known.changed(f"node {known.value.name} gets a key for relays", relay_key=request.relay_key)
         if trusted.stage is not TrustStage.CHANGING or node in trusted.identities or node not in state.nodes:
             return None
-        joining.check_keys(keys)
-        identity = NodeIdentity(node=node, name=state.nodes[node].value.name, role=NodeRole.VOTER, keys=keys)
+        identity = NodeIdentity(
+            node=node, name=state.nodes[node].value.name, role=NodeRole.VOTER, keys=keys, relay_key=request.relay_key
+        )
         return joining.registration(state, self._vault, identity)
 
     # Writing

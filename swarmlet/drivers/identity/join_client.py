@@ -14,7 +14,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.security.identity.authority import NodeCertificate, fingerprint
+from swarmlet.security.identity.authority import NodeCertificate, fingerprint, read_node
 from swarmlet.security.identity.join_tokens import TokenText
 from swarmlet.security.identity.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest, check_greeting
 from swarmlet.security.identity.trust_file import TrustBundle
@@ -73,6 +73,8 @@ class JoinClient:
         async with self._voter_at(address) as (stream, greeting):
             if greeting.cluster != cluster:
                 raise JoinRefused(f'its cluster has another name: set cluster = "{greeting.cluster}"')
+            if read_node(greeting.certificate).has_relay_certificate:  # else the voter may not know the field
+                request = request.model_copy(update={"relay_key": key.public_relay})
             stream.send(encode(request.signed(key, greeting.nonce)))
             answer = decode(JoinAnswer, await stream.receive(ANSWER_BYTES_MAX))
         if answer.bundle is None:

@@ -108,6 +108,7 @@ ADDED: Mapping[str, Added] = {
     "NodeProblems.disk_failed": Added(6, "disks that take no writes", instead=Instead.DEFAULT),
     "NodeFacts.takes_ingress": Added(6, "nodes without an ingress", instead=Instead.DEFAULT),
     "NodeFacts.vips": Added(6, "floating addresses", instead=Instead.DEFAULT),
+    "NodeIdentity.relay_key": Added(9, "a key for relays"),
     "Node.is_worker": Added(8, "roles of nodes"),
     "NodeFacts.link": Added(7, "links between hosts", instead=Instead.DEFAULT),
     "NodeFacts.is_new": Added(5, "agents that have just started", instead=Instead.DEFAULT),

@@ -2,6 +2,7 @@
 
 Rules:
 - A node's certificate has its id in a URI, its name as the common name, and its role as the organisational unit.
+- Its traffic process gets a second one, with the unit `relay` and another key. It is the last of the node's chain.
 - No other certificate has such a URI, so none passes as a node's. A node's names no real host and no client.
 - A new root is also signed by the one before it. Whoever trusts only the older root accepts the newer one's
   certificates, so nodes need not change at the same moment.
@@ -25,9 +26,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.security.host_certificates import key_pem, named, read_key
-from swarmlet.security.node_key import CURVE, signing_key_of
+from swarmlet.security.node_key import CURVE, curve_key
 from swarmlet.security.peer_certificates import VALID_FROM, VALID_UNTIL
-from swarmlet.security.peer_tls import NODE_URI_PREFIX, ROOT_NAME_PREFIX, signing_key_in
+from swarmlet.security.peer_tls import NODE_URI_PREFIX, RELAY_ROLE, ROOT_NAME_PREFIX, signing_key_in
 
 DAY_S = 86_400.0
 LIFE_S = 30 * DAY_S
@@ -57,6 +58,7 @@ class NodeCertificate(Struct, frozen=True):
     """As `PublicKeys.signing`."""
     root: str
     ends_at: float
+    has_relay_certificate: bool = False
 
     @property
     def signed_at(self) -> float:
@@ -89,10 +91,17 @@ class ClusterCa:
         return cls(_pem(root.issuer_name(name).sign(key, SHA256())), key_pem(key), crossed[:CROSS_SIGNED_MAX])
 
     def sign_node(self, identity: NodeIdentity, now: float) -> str:
-        role = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, identity.role.value)
-        name = x509.Name([role, *_name(identity.name)])
+        chain = self._node_leaf(identity, identity.role.value, identity.keys.signing, now)
+        if identity.relay_key:
+            chain += self._node_leaf(identity, RELAY_ROLE, identity.relay_key, now).removesuffix(
+                "".join(self.cross_signed)
+            )
+        return chain
+
+    def _node_leaf(self, identity: NodeIdentity, role: str, key: str, now: float) -> str:
+        name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, role), *_name(identity.name)])
         names = x509.SubjectAlternativeName([*_uri(NODE_URI_PREFIX + identity.node), x509.DNSName(NO_HOST)])
-        return self._leaf(name, signing_key_of(identity.keys), names, (SERVER, CLIENT), now, LIFE_S)
+        return self._leaf(name, curve_key(key), names, (SERVER, CLIENT), now, LIFE_S)
 
     def sign_server(self, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], now: float) -> str:
         """For the API under these host names and addresses."""
@@ -162,9 +171,19 @@ def read_node(chain: str) -> NodeCertificate:
             signing_key_in(leaf.public_bytes(Encoding.DER)),
             _root_id(leaf.issuer),
             leaf.not_valid_after_utc.timestamp(),
+            bool(split_chain(chain)[1]),
         )
     except _MALFORMED as error:
         raise UntrustedCertificate("the certificate is not a node's") from error
+
+
+def split_chain(chain: str) -> tuple[str, str]:
+    """The agent's chain, and that of its traffic process, which may be empty. Raises `ValueError`."""
+    own, *others = x509.load_pem_x509_certificates(chain.encode())
+    if not others or x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RELAY_ROLE) not in others[-1].subject:
+        return chain, ""
+    cross_signed = "".join(map(_pem, others[:-1]))
+    return _pem(own) + cross_signed, _pem(others[-1]) + cross_signed
 
 
 _MALFORMED = (

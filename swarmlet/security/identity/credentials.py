@@ -5,21 +5,24 @@
 | cluster key | a certificate under the shared key | those under the shared key |
 | changing | its own certificate once it has one, with the root as signed under the shared key | both kinds |
 | certificates | its own certificate | those under the roots |
+
+The traffic process shows a certificate for relays only. Until all nodes understand those, the CA gives none.
 """
 
 from swarmlet.model.identity import TrustStage
 from swarmlet.model.ids import NodeId
 from swarmlet.security.host_certificates import key_pem
+from swarmlet.security.identity.authority import split_chain
 from swarmlet.security.identity.trust_file import TrustBundle
 from swarmlet.security.keyring import KeyRing
 from swarmlet.security.node_key import NodeKey
 from swarmlet.security.peer_certificates import cross_signed, shared_key_pem
-from swarmlet.security.peer_tls import PeerContexts
+from swarmlet.security.peer_tls import RELAY_ROLE, PeerContexts
 
 
 class NodeCredentials(PeerContexts):
     def __init__(self, node_id: NodeId, key: NodeKey, ring: KeyRing, bundle: TrustBundle) -> None:
-        self._node_id, self._key = node_id, key
+        self._node_id, self._key, self._ring, self._bundle = node_id, key, ring, bundle
         self._made_of = ring, bundle.stage, bundle.roots, bundle.certificate
         super().__init__(*self._pem(ring, bundle))
 
@@ -28,15 +31,21 @@ class NodeCredentials(PeerContexts):
         made_of = ring, bundle.stage, bundle.roots, bundle.certificate
         if made_of == self._made_of:
             return False
-        self._made_of = made_of
+        self._made_of, self._ring, self._bundle = made_of, ring, bundle
         self.use(*self._pem(ring, bundle))
         return True
 
-    def _pem(self, ring: KeyRing, bundle: TrustBundle) -> tuple[bytes, bytes]:
-        own, key, roots = bundle.certificate.encode(), key_pem(self._key.signing), "".join(bundle.roots).encode()
+    @property
+    def relay_pem(self) -> tuple[bytes, bytes]:
+        return self._pem(self._ring, self._bundle, for_relays=True)
+
+    def _pem(self, ring: KeyRing, bundle: TrustBundle, *, for_relays: bool = False) -> tuple[bytes, bytes]:
+        of_agent, of_relays = split_chain(bundle.certificate) if bundle.certificate else ("", "")
+        shown, private = (of_relays, self._key.relay) if for_relays and of_relays else (of_agent, self._key.signing)
+        own, key, roots = shown.encode(), key_pem(private), "".join(bundle.roots).encode()
         if bundle.stage is TrustStage.CERTIFICATES and own:
             return own + key, roots
-        chain, shared = shared_key_pem(ring, self._node_id)
+        chain, shared = shared_key_pem(ring, self._node_id, RELAY_ROLE if for_relays else "")
         if own:
             chain = own + cross_signed(bundle.roots[0], ring) + key
         return chain, roots if bundle.stage is TrustStage.CERTIFICATES else shared + roots

@@ -33,7 +33,7 @@ from swarmlet.security.identity.authority import (
 from swarmlet.security.identity.join_tokens import find_token, why_invalid
 from swarmlet.security.identity.roots import signing_root
 from swarmlet.security.identity.trust_file import TrustBundle
-from swarmlet.security.node_key import NodeKey, is_signed_by, signing_key_of, wrap_for
+from swarmlet.security.node_key import NodeKey, curve_key, is_signed_by, wrap_for
 from swarmlet.security.trust import TrustedNodes
 from swarmlet.security.vault import Vault
 
@@ -65,6 +65,7 @@ class JoinRequest(Frozen):
     secret: str = Field(default="", repr=False)
     has_log: bool = False
     """Such a node must not bring its log into another cluster."""
+    relay_key: str = ""
     signature: str = ""
 
     def signed(self, key: NodeKey, nonce: str) -> "JoinRequest":
@@ -72,7 +73,7 @@ class JoinRequest(Frozen):
 
     def check(self, nonce: str) -> None:
         """Raises `JoinRefused`."""
-        check_keys(self.keys)
+        check_keys(self.keys, self.relay_key)
         try:
             is_signed = is_signed_by(self.keys, PURPOSE, self._text(nonce), bytes.fromhex(self.signature))
         except ValueError:
@@ -109,13 +110,15 @@ def check_greeting(greeting: JoinGreeting, tls_key: str, roots: Sequence[str], n
     return shown
 
 
-def check_keys(keys: PublicKeys) -> None:
+def check_keys(keys: PublicKeys, relay_key: str) -> None:
     """A bad key in the log would break every later use of it. Raises `JoinRefused`."""
     try:
-        signing_key_of(keys)
+        curve_key(keys.signing)
+        if relay_key:
+            curve_key(relay_key)
         for each in (keys.wrapping, keys.link):
             wrap_for(keys.model_copy(update={"wrapping": each}), PURPOSE, b"")
-        if any(b64encode(b64decode(each)[:POINT_BYTES]).decode() != each for _, each in keys):
+        if any(b64encode(b64decode(each)[:POINT_BYTES]).decode() != each for each in (*dict(keys).values(), relay_key)):
             raise ValueError("a key has one spelling, or a copy of it would pass for another key")
     except ValueError as error:
         raise JoinRefused("the node's keys are malformed") from error
@@ -153,7 +156,14 @@ def admission(state: ClusterState, vault: Vault, request: JoinRequest, now: floa
     spent = spent.plus(write(in_use, state.tables[NODE_CERTIFICATES].objects.get(request.node)))
     if known is None:
         role, labels = token.value.role, token.value.labels
-        new = NodeIdentity(node=request.node, name=request.name, role=role, keys=request.keys, labels=labels)
+        new = NodeIdentity(
+            node=request.node,
+            name=request.name,
+            role=role,
+            keys=request.keys,
+            labels=labels,
+            relay_key=request.relay_key,
+        )
         return spent.plus(registration(state, vault, new))
     if known.role is NodeRole.VOTER and token.value.role is not NodeRole.VOTER:
         raise JoinRefused(f"node {request.name} is a voter: it needs a token made with --role voter")
