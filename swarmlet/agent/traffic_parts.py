@@ -71,6 +71,7 @@ class TrafficParts:
             self.traffic.roster = partial(roster_of, node.node_id, node.ranges.tasks, key, lambda: keyring.ring.primary)
         self.old_relays = RelayServer(node.task_endpoint, budget)
         """Of nodes of the release before, and of those whom a firewall keeps from the traffic process's own port."""
+        self.old_relays.guarded = lambda: self.traffic.sources.of(consensus.replica.state)
         network.on_relay(self.old_relays)
         self.sleepers = Sleepers(consensus, partial(membership.publish, USES_KEY))
         network.on_call(WAKE, self.sleepers.on_wake)

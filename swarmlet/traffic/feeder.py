@@ -55,6 +55,7 @@ from swarmlet.traffic.messages import (
 )
 from swarmlet.traffic.names.directory import NamedService
 from swarmlet.traffic.relay_ports import PeerPlace
+from swarmlet.traffic.relay_sources import RelaySources
 from swarmlet.traffic.routes import RouteTable, RouteTableBuilder, clients_here, route_to_all_here
 from swarmlet.traffic.table import HERE, PortProblem, PublishedAddress, RoutesByPort, Stamp, Update, trimmed
 
@@ -91,7 +92,7 @@ class Traffic:
         self._directory, self._setup, self._contexts = directory, setup, contexts
         self._keys, self._lineage = keys, lineage
         self._routes, self._table = RouteTableBuilder(setup.node), RouteTable()
-        self._egress = EgressBuilder(setup.node)
+        self._egress, self.sources = EgressBuilder(setup.node), RelaySources()
         self._here_from: tuple[object, ...] = ()
         self._here = route_to_all_here(ClusterState(), ObservedState(), setup.node)
         self._clients: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
@@ -255,6 +256,7 @@ class Traffic:
             self._ask_for_successor()  # there is one by now, unless it could not be started
         if self._process is not None:
             self._tell_nodes(self._process, observed.nodes)
+            self._tell_sources(self._process, state)
             if state.level != self._told_level:
                 self._told_level = state.level
                 write(self._process, ControlKind.LEVEL, state.level)
@@ -267,6 +269,10 @@ class Traffic:
                 self._tell_routes(self._process, state.revision, is_whole)
             self._tell_ingress(self._process, state)
             self._tell_roster(self._process, state, observed)
+
+    def _tell_sources(self, process: asyncio.StreamWriter, state: ClusterState) -> None:
+        if self._is_certain:
+            self._tell_if_new(process, ControlKind.GUARDED, *self.sources.of(state))
 
     def _tell_roster(self, process: asyncio.StreamWriter, state: ClusterState, observed: ObservedState) -> None:
         if self.roster is not None:

@@ -49,6 +49,8 @@ class ControlKind(StrEnum):
     """the chain to show, the authorities to trust, the ids of the keys that may have vouched for a peer"""
     GATE = "gate"
     """which peers may have connections (`security.peer_gate.PeerGate`)"""
+    GUARDED = "guarded"
+    """which tasks take relays from some nodes only (`relay.GuardedTasks`)"""
     SERVICES = "services"
     """all that have names, with the stamp that tables have (`names.directory.NamedService`)"""
     CLIENTS = "clients"
@@ -172,6 +174,8 @@ class Start(NamedTuple):
     """And of its certificates (`ControlKind.HOST_CERTIFICATES`). Its agent soon tells it the open challenges."""
     gate: tuple[Any, ...] = ()
     """As `ControlKind.GATE`."""
+    guarded: tuple[Any, ...] = ()
+    """As `ControlKind.GUARDED`."""
 
     def pack(self) -> bytes:
         return msgpack.packb(self)

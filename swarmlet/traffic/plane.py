@@ -23,7 +23,7 @@ from swarmlet.traffic.messages import ControlKind, Setup, Start
 from swarmlet.traffic.names.host import ALL_ADDRESSES, HostNames
 from swarmlet.traffic.names.host_rules import remove_rules
 from swarmlet.traffic.proxy import Proxy
-from swarmlet.traffic.relay import RelayServer
+from swarmlet.traffic.relay import GuardedTasks, RelayServer
 from swarmlet.traffic.relay_guard import RelayGuard
 from swarmlet.traffic.relay_ports import PeerPlace
 from swarmlet.traffic.shown import ShownPort, marked, together
@@ -80,6 +80,7 @@ class DataPlane:
         self._relays = RelayServer(self._endpoint, self._budget, self.proxy.tasks.here, self._nodes.pass_on)
         self._guard = RelayGuard(self._table)
         self._relays.admits, self.proxy.tasks.caller_at = self._guard.admits, self._guard.caller_at
+        self._hear_of_peers(ControlKind.GUARDED, start.guarded)
         self._network.on_relay(self._relays)
         virtual = start.setup.virtual if start.helps is None else ""
         self._names = self._host_names(virtual) if virtual else None
@@ -170,6 +171,9 @@ class DataPlane:
         match kind:
             case ControlKind.GATE:
                 self._network.set_gate(PeerGate(*what))
+            case ControlKind.GUARDED:
+                guarded = tuple(GuardedTasks(*each) for each in what)
+                self._relays.guarded = lambda: guarded
             case ControlKind.SILENT:
                 self._network.end_unanswered(what[0])
             case ControlKind.CERTIFICATES:
@@ -258,6 +262,7 @@ class DataPlane:
             host_certificates=(self._ingress.certificates.told,) if self._ingress is not None else (),
             level=self._level,
             gate=self._contexts.gate,
+            guarded=self._relays.guarded(),
             **others,
         )
 

@@ -3,7 +3,7 @@
 Rules: the header names the task and its target port; only a task that serves here now, by this node's own table, is
 connected. The local connection is made before the relay is accepted, so a refusal lets the proxy try another
 endpoint. The local connections are paid for by the relays' account. A caller that the header names is checked again
-(`relay_guard`).
+(`relay_guard`), and so is the node that asks (`relay_sources`).
 """
 
 import asyncio
@@ -50,6 +50,22 @@ class NotPassedOn(SwarmletError):
 
     def __init__(self, node: NodeId, reason: str) -> None:
         super().__init__(f"nothing is passed on to node {node}: {reason}")
+
+
+class RunsNoCaller(SwarmletError):
+    """Not a `RelayRefused`: whoever came by a detour may get through by another node."""
+
+    def __init__(self, task: TaskId, node: NodeId) -> None:
+        super().__init__(f"task {task}: node {node} runs none of the callers in its service's allow_from")
+
+
+class GuardedTasks(NamedTuple):
+    """Of one service."""
+
+    tasks: tuple[TaskId, ...]
+    open_ports: tuple[int, ...]
+    nodes: tuple[NodeId, ...]
+    """Those that may ask for its other ports."""
 
 
 class RelayHeader(NamedTuple):
@@ -135,6 +151,7 @@ class RelayServer:
         self.answers_dropped = 0
         """Datagrams of tasks for which their relays had no room."""
         self.admits: Callable[[RelayHeader, str], bool] = lambda _asked, _client: True
+        self.guarded: Callable[[], tuple[GuardedTasks, ...]] = tuple
 
     @property
     def active(self) -> int:
@@ -146,8 +163,8 @@ class RelayServer:
 
     async def __call__(self, sender: NodeId, header: bytes) -> asyncio.Protocol:
         try:
-            protocol = await self._connect(header)
-        except RelayRefused:
+            protocol = await self._connect(sender, header)
+        except (RelayRefused, RunsNoCaller):
             self.refused += 1
             raise
         self.accepted += 1
@@ -175,10 +192,10 @@ class RelayServer:
         # The transports tell their ends in the next turn of the loop.
         await asyncio.sleep(0)
 
-    async def _connect(self, header: bytes) -> asyncio.Protocol:
+    async def _connect(self, sender: NodeId, header: bytes) -> asyncio.Protocol:
         if (onward := decode_onward(header)) is not None:
-            return await self._pass_on(*onward)
-        asked = decode_header(header)
+            return await self._pass_on(sender, *onward)
+        asked = self._checked(sender, header)
         task, target_port, protocol, client = asked[:4]
         address = self._local_endpoint(task, target_port, protocol)
         if address is None:
@@ -204,6 +221,13 @@ class RelayServer:
             raise
         return Pipe(lambda _: None, waits_for=local, buffer_bytes=local.buffer_bytes)
 
+    def _checked(self, sender: NodeId, header: bytes) -> RelayHeader:
+        asked = decode_header(header)
+        for each in self.guarded():
+            if sender not in each.nodes and asked.target_port not in each.open_ports and asked.task in each.tasks:
+                raise RunsNoCaller(asked.task, sender)
+        return asked
+
     def _drop_answer(self) -> None:
         self.answers_dropped += 1
 
@@ -216,12 +240,12 @@ class RelayServer:
         self._pipes[pipe] = grant
         return pipe
 
-    async def _pass_on(self, node: NodeId, header: bytes) -> asyncio.Protocol:
+    async def _pass_on(self, sender: NodeId, node: NodeId, header: bytes) -> asyncio.Protocol:
         """To where its sender does not get. Nobody passes it on from there."""
         if self._open_relay is None or self._closed or decode_onward(header) is not None:
             raise NotPassedOn(node, "this is not the place")
         try:
-            protocol, far = decode_header(header).protocol, self._paid_pipe("?")
+            protocol, far = self._checked(sender, header).protocol, self._paid_pipe("?")
         except RelayRefused as error:
             raise NotPassedOn(node, error.reason) from None
         if protocol == UDP:
