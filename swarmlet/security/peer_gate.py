@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 from swarmlet.model.ids import NodeId
 
+RELAY_SUFFIX = "/relay"
+
 
 class Barred(StrEnum):
     REMOVED = "was removed from the cluster"
@@ -25,7 +27,7 @@ class Barred(StrEnum):
 
 def relay_id(node: NodeId) -> NodeId:
     """Traffic processes of older releases read gates too, and fail on a new field. So relay keys are in `keys`."""
-    return NodeId(f"{node}/relay")
+    return NodeId(node + RELAY_SUFFIX)
 
 
 class PeerGate(NamedTuple):
@@ -38,11 +40,14 @@ class PeerGate(NamedTuple):
         """`signing_key`: of its certificate; empty where a shared key made that."""
         if node in self.removed:
             return Barred.REMOVED
+        return Barred.UNKNOWN if node.endswith(RELAY_SUFFIX) else self._bars_key(node, signing_key)
+
+    def bars_relays(self, node: NodeId, relay_key: str) -> Barred | None:
+        return Barred.REMOVED if node in self.removed else self._bars_key(relay_id(node), relay_key)
+
+    def _bars_key(self, node: NodeId, signing_key: str) -> Barred | None:
         if self.keys is None:
             return None
         if node in self.keys:
             return None if signing_key == self.keys[node] else Barred.OTHER_KEY
         return None if self.takes_unknown and signing_key else Barred.UNKNOWN
-
-    def bars_relays(self, node: NodeId, relay_key: str) -> Barred | None:
-        return Barred.REMOVED if node in self.removed else self.bars(relay_id(node), relay_key)

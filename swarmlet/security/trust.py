@@ -30,8 +30,12 @@ class TrustedNodes(Struct, frozen=True):
             return PeerGate(removed)
         keys = {node: each.keys.signing for node, each in self.identities.items() if not each.is_removed}
         keys |= {relay_id(node): key for node in keys if (key := self.identities[node].relay_key)}
+        return PeerGate(removed, keys, takes_unknown=not self.may_be_forged(roots))
+
+    def may_be_forged(self, roots: Iterable[str]) -> bool:
+        """Whether a former voter can sign under one of these roots. Then only the record says who a node is."""
         exposed = {root for each in self.identities.values() for root in each.knows_roots}
-        return PeerGate(removed, keys, takes_unknown=exposed.isdisjoint(map(root_digest, roots)))
+        return not exposed.isdisjoint(map(root_digest, roots))
 
     def role_of(self, node: NodeId) -> NodeRole | None:
         """None for a node that is removed or unknown. While the shared key counts, its holders have all rights."""

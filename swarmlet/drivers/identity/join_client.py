@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.identity import NodeRole
@@ -104,4 +106,7 @@ class JoinClient:
         known = anchor.trusted.identities.get(shown.node)
         if known is not None and (known.is_removed or known.keys.signing != tls_key):
             raise JoinRefused(f"{shown.name} was removed from the cluster, or has another key")
+        if anchor.trusted.role_of(shown.node) is not NodeRole.VOTER and anchor.trusted.may_be_forged(anchor.roots):
+            # Its answer would replace all that this node knows about whom to trust.
+            return replace(shown, role=NodeRole.NODE)
         return shown

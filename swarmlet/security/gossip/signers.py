@@ -47,7 +47,7 @@ class GossipSigners:
 
     def introduce(self, node: NodeId, certificate: str) -> None:
         """A peer shows this certificate as its own. A bad one leaves the peer unknown."""
-        if node in self._trust.current.identities:
+        if node in self._trust.current.identities or self._trust.current.may_be_forged(self._trust.roots):
             return
         try:
             found = verify_node(certificate, self._trust.roots)
