@@ -1,6 +1,7 @@
 """What an agent answers: its methods by name, the same for peers and for itself."""
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from typing import Any, TypeVar
 
@@ -25,11 +26,32 @@ time than whoever asked waits."""
 
 UNKNOWN_METHOD = "UnknownMethod"
 INTERNAL_ERROR = "InternalError"
+FAULTS_LOGGED_EVERY_S = 10.0
 
 log = structlog.get_logger()
 
 
 T = TypeVar("T")
+
+
+class FaultLog:
+    """A peer can cause a fault with each message. So each event is logged once in a while for each method."""
+
+    def __init__(self) -> None:
+        self._last: dict[tuple[str, str], tuple[float, int]] = {}
+        """When, and how many were left out since. Only methods with a handler get here."""
+
+    def tell(self, event: str, method: str, now: float, **fields: object) -> None:
+        logged_at, left_out = self._last.get((event, method), (None, 0))
+        if logged_at is not None and now < logged_at + FAULTS_LOGGED_EVERY_S:
+            self._last[event, method] = logged_at, left_out + 1
+            return
+        self._last[event, method] = now, 0
+        (log.error if "exc_info" in fields else log.warning)(event, method=method, left_out=left_out, **fields)
+
+
+_faults = FaultLog()
+"""One for the process, as its log is."""
 
 
 class Handlers(Struct):
@@ -45,7 +67,7 @@ class Handlers(Struct):
 
     def broke_protocol(self, sender: NodeId, error: ProtocolViolation) -> None:
         self.violations += 1
-        log.warning("peer_protocol_violation", peer=sender, problem=str(error))
+        _faults.tell("peer_protocol_violation", "", time.monotonic(), peer=sender, problem=str(error))
 
     def run_notify(self, sender: NodeId, method: str, body: bytes) -> None:
         """What nobody here takes is passed over."""
@@ -54,10 +76,10 @@ class Handlers(Struct):
             return
         try:
             handler(sender, body)
-        except Exception:
+        except Exception as error:  # noqa: BLE001 - it is counted and logged
             # One bad notification must not take the connection, and every other message on it, along.
             self.notifies_failed += 1
-            log.exception("notify_handler_failed", method=method, peer=sender)
+            _faults.tell("notify_handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
 
     def of_call(self, sender: NodeId, method: str) -> CallHandler:
         """Raises `RemoteError`. What the handler raises, and its answer, has to go through `as_remote_error`."""
@@ -101,5 +123,5 @@ def as_remote_error(error: Exception, method: str, sender: NodeId) -> RemoteErro
         return error
     if isinstance(error, SwarmletError):
         return RemoteError(type(error).__name__, str(error))
-    log.error("handler_failed", method=method, peer=sender, exc_info=error)
+    _faults.tell("handler_failed", method, time.monotonic(), peer=sender, exc_info=error)
     return RemoteError(INTERNAL_ERROR, f"{type(error).__name__} in the peer's handler of {method}; see its log")
