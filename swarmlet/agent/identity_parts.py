@@ -2,29 +2,30 @@
 
 import asyncio
 import time
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 import structlog
 
+from swarmlet.agent.peers import KnownPeers
 from swarmlet.config import Config
+from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.identity.authority_keeper import RENEW, AuthorityKeeper
 from swarmlet.drivers.identity.join_client import JoinUnanswered
 from swarmlet.drivers.identity.join_server import JoinServer
 from swarmlet.drivers.identity.renewal import NodeRenewal
-from swarmlet.drivers.voter_clocks import VoterClocks
-from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.drivers.identity.trust_store import TrustStore
+from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.drivers.waiting import wait_at_most
 from swarmlet.install.joining import join_cluster
 from swarmlet.model.identity import TrustStage
-from swarmlet.security.identity.credentials import NodeCredentials
+from swarmlet.model.observed import ObservedState
 from swarmlet.security.identity.join_tokens import TokenText
 from swarmlet.security.identity.lifecycle import alarms, without_certificate
 from swarmlet.security.identity.trust_file import load_trust
 from swarmlet.security.keyring import ClusterKey, KeyRing, generate_key, load_or_make_ring
-from swarmlet.security.vault import Vault
-
-if TYPE_CHECKING:
-    from swarmlet.agent.parts import Agent
+from swarmlet.security.node_key import NodeKey
+from swarmlet.transport import PeerNetwork
 
 JOIN_PAUSE_FIRST_S, JOIN_PAUSE_MAX_S, JOIN_PAUSE_GROWTH = 0.1, 3.0, 1.3
 
@@ -32,34 +33,37 @@ log = structlog.get_logger()
 
 
 class IdentityParts:
-    def __init__(self, agent: "Agent", credentials: NodeCredentials, vault: Vault, clocks: VoterClocks) -> None:
-        self._agent, self._credentials = agent, credentials
-        own = agent.config.cluster, agent.key, agent.trust
-        self.authority = AuthorityKeeper(agent.consensus, vault, agent.trust, clocks)
-        self.renewal = NodeRenewal(*own, agent.consensus, agent.network, agent.peers.all)
-        agent.network.on_call(RENEW, self.authority.on_renewal)
-        agent.network.inbound.on_join = JoinServer(*own, self.authority, agent.audit, agent.peers.address).serve
-        agent.keyring.stage = lambda: agent.trust.current.stage
+    def __init__(
+        self,
+        cluster: str,
+        key: NodeKey,
+        trust: TrustStore,
+        consensus: Consensus,
+        network: PeerNetwork,
+        authority: AuthorityKeeper,
+        peers: KnownPeers,
+        audit: AuditLog,
+    ) -> None:
+        self.authority, self._trust, self._consensus = authority, trust, consensus
+        self.renewal = NodeRenewal(cluster, key, trust, consensus, network, peers.all)
+        network.on_call(RENEW, authority.on_renewal)
+        network.inbound.on_join = JoinServer(cluster, key, trust, authority, audit, peers.address).serve
 
-    def loops(self) -> tuple[Coroutine[Any, Any, None], ...]:
-        return self.authority.run(self._agent.membership.observed), self.renewal.run(), self._feed_credentials()
+    def loops(self, observed: Callable[[], ObservedState]) -> tuple[Coroutine[Any, Any, None], ...]:
+        return self.authority.run(observed), self.renewal.run()
 
     def problems(self) -> list[str]:
-        trust, state = self._agent.trust, self._agent.consensus.replica.state
+        trust, state = self._trust, self._consensus.replica.state
         # Where this node's own certificate or clock is at fault, what it thinks of the others' would mislead.
-        problems = self.renewal.problems() or alarms(state, trust.current, self._agent.node_id, time.time())
+        problems = self.renewal.problems() or alarms(state, trust.current, self._consensus.node_id, time.time())
         if trust.current.stage is TrustStage.CHANGING and (awaited := without_certificate(state)):
             problems.append(f"the cluster key still counts: `swarmlet ca adopt` waits for {', '.join(awaited)}")
         return problems + trust.problems() + self.authority.problems()
 
-    async def _feed_credentials(self) -> None:
-        agent = self._agent
-        with listening(agent.trust.changed) as changed:
-            while True:
-                changed.clear()
-                if self._credentials.renew(agent.keyring.ring, agent.trust.bundle):
-                    agent.traffic.renew_certificates()
-                await changed.wait()
+
+def as_member(config: Config, trust: TrustStore) -> Config:
+    """A member founds no second cluster, whatever its file still says."""
+    return config.model_copy(update={"bootstrap": False, "bootstrap_expect": 0}) if trust.roots else config
 
 
 def own_ring(config: Config) -> KeyRing:

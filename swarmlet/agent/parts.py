@@ -25,7 +25,7 @@ from swarmlet.agent.from_config import (
     raft_settings,
 )
 from swarmlet.agent.gossip_parts import gossip_of
-from swarmlet.agent.identity_parts import IdentityParts, own_ring
+from swarmlet.agent.identity_parts import IdentityParts, as_member, own_ring
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_rights import PeerRights
 from swarmlet.agent.peers import KnownPeers
@@ -49,6 +49,7 @@ from swarmlet.drivers.certificates.records import AgreedRecords
 from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
 from swarmlet.drivers.gossip.formation import Formation
 from swarmlet.drivers.gossip.twins import Twins
+from swarmlet.drivers.identity.authority_keeper import AuthorityKeeper
 from swarmlet.drivers.identity.catch_up import TrustCatchUp
 from swarmlet.drivers.identity.trust_store import TrustStore
 from swarmlet.drivers.keyring import Keyring, KeyRotation
@@ -84,10 +85,10 @@ class Agent:
 
     def __init__(self, config: Config, data: DataDirectory, ring: KeyRing, runtime: Runtime) -> None:
         rng = SystemRandom()
-        self.config, self.data = config, data
-        self.node_id = data.node_id
+        self.data, self.node_id = data, data.node_id
         self.key = NodeKey.load_or_make(data.path)
         self.trust = TrustStore(data.path)
+        self.config = config = as_member(config, self.trust)
         self.audit = AuditLog(data.path, config.name, config.audit.size_max)
         self.peers = KnownPeers(data, config.join)
         now = asyncio.get_running_loop().time()
@@ -116,6 +117,7 @@ class Agent:
             self._renew_keys,
             lambda: self.datagrams.counters.dropped_foreign,
         )
+        self.keyring.stage = lambda: self.trust.current.stage
         finish_setting_aside(data.raft_log)
         self.storage = RaftStorage.open(data.raft_log)
         self.consensus = Consensus(
@@ -133,8 +135,9 @@ class Agent:
         self.log_positions = LogPositionCalls(self.consensus, self.network)
         self.surveyor = Surveyor(self.network, self.membership)
         self.rotation = KeyRotation(self.keyring, self.network, self.membership, lambda: self.consensus.replica)
-        expected = 0 if self.trust.roots else config.bootstrap_expect  # a member founds no second cluster
-        self.formation = Formation(expected, config.join, data, self.consensus, self.membership, self.network)
+        self.formation = Formation(
+            config.bootstrap_expect, config.join, data, self.consensus, self.membership, self.network
+        )
         transfer = StateTransfer(self.consensus, self.network)
         self.state_guard = StateGuard(self.consensus, self.membership, transfer)
         self.state_refresh = StateRefresh(self.consensus, transfer)
@@ -168,7 +171,10 @@ class Agent:
         self.rights = PeerRights(
             self.trust, self.network, self.consensus, self.membership, self.traffic.tell_gate, self.audit
         )
-        self.identity = IdentityParts(self, self._credentials, vault, clocks)
+        authority = AuthorityKeeper(self.consensus, vault, self.trust, clocks)
+        self.identity = IdentityParts(
+            config.cluster, self.key, self.trust, self.consensus, self.network, authority, self.peers, self.audit
+        )
         self.certificates = CertificateKeeper(
             self.consensus, vault, config.cluster, ordering_of(config, vault, clocks.now), clocks.now
         )
@@ -235,7 +241,7 @@ class Agent:
         if not (self.consensus.formed or self.config.bootstrap or self.config.bootstrap_expect or self.config.join):
             log.warning("nobody_to_join", hint="give join, bootstrap or bootstrap_expect in the configuration")
         log.info("agent_started", node=self.node_id, name=self.config.name, version=swarmlet.__version__)
-        if self.config.bootstrap and self.consensus.is_blank and not self.trust.roots:
+        if self.config.bootstrap and self.consensus.is_blank:
             await self.consensus.bootstrap()
         await self.twins.check(self.data.last_address())
         await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
@@ -252,7 +258,8 @@ class Agent:
             self.auditing.run(),
             self.keyring.run(),
             self.trust.run(self.consensus.replica),
-            *self.identity.loops(),
+            *self.identity.loops(self.membership.observed),
+            self._feed_credentials(),
             self.formation.run(),
             self.deaths.run(),
             self.hosts.run(),
@@ -309,6 +316,14 @@ class Agent:
             while True:
                 changed.clear()
                 self.membership.reached(self.consensus.replica.state.level)
+                await changed.wait()
+
+    async def _feed_credentials(self) -> None:
+        with listening(self.trust.changed) as changed:
+            while True:
+                changed.clear()
+                if self._credentials.renew(self.keyring.ring, self.trust.bundle):
+                    self.traffic.renew_certificates()
                 await changed.wait()
 
     def _renew_keys(self, ring: KeyRing) -> None:
