@@ -28,6 +28,7 @@ from swarmlet.controllers.services.canary_analysis import AnalysisRun, CanaryVer
 from swarmlet.controllers.services.rollout import RolloutContext, failure, is_overdue
 from swarmlet.controllers.view.cluster import ClusterView, Standing, TaskRecord
 from swarmlet.controllers.view.task import Slot
+from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Service
 from swarmlet.model.revisions import NOBODY, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import FailureAction, UpdatePolicy, surge
@@ -250,13 +251,23 @@ class RolloutProgress(Struct):
         self.rollout = self.rollout.model_copy(update=changes)
 
     def _image_digests(self) -> dict[str, str]:
-        """The first task that fetched the image says for all later ones of its platform what its name stands for."""
+        """The first task that fetched the image says for all later ones of its platform what its name stands for.
+
+        A stolen worker could name any image of the repository. So a worker needs a second one that agrees, unless it
+        has all of the service's tasks anyway.
+        """
         service = self.service.value
         found = revision_history.image_digests(self.view.state, service.id, service.revision)
-        for each in self.view.tasks_of(service.id):
+        tasks = self.view.tasks_of(service.id)
+        witnesses: dict[tuple[str, str], set[NodeId]] = {}
+        needed = min(2, len({each.task.node for each in tasks}))
+        for each in tasks:
             if each.status and each.status.image_digest and each.task.revision == service.revision:
-                facts = each.node.observed.facts if each.node and each.node.observed else None
-                if facts is not None:
+                if each.node is None or each.node.observed is None or (facts := each.node.observed.facts) is None:
+                    continue
+                agreeing = witnesses.setdefault((facts.architecture, each.status.image_digest), set())
+                agreeing.add(each.task.node)
+                if not each.node.node.is_worker or len(agreeing) >= needed:
                     found.setdefault(facts.architecture, each.status.image_digest)
         return found
 

@@ -1,6 +1,6 @@
 """Roles and removal of nodes, and what the leader believes of a worker."""
 
-from controllers_builders import FakeCluster, a_service, a_stack, facts, refused
+from controllers_builders import APP, FakeCluster, a_service, a_stack, facts, refused
 from msgspec.structs import replace
 
 from swarmlet.controllers import voters
@@ -8,7 +8,7 @@ from swarmlet.controllers.nodes import roles
 from swarmlet.controllers.nodes.records import node_account
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys, Trust, TrustStage
 from swarmlet.model.ids import NodeId
-from swarmlet.model.observed import Liveness
+from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.transaction import Transaction, write
 
 A, B, C, W = map(NodeId, "abcw")
@@ -113,3 +113,17 @@ def test_former_voters_leave_the_list_and_the_last_voter_stays() -> None:
 def test_nobody_is_removed_while_all_share_a_key() -> None:
     with refused("shared-key", match="swarmlet ca adopt"):
         removal(FakeCluster.of(A), A)
+
+
+@pytest.mark.parametrize(("naming", "counts"), [((W,), False), ((A,), True), ((W, C), True)])
+def test_t3_14_one_worker_does_not_choose_the_image_of_other_nodes(naming: tuple[NodeId, ...], counts: bool) -> None:
+    cluster = a_cluster()
+    set_role(cluster, C, NodeRole.NODE)
+    cluster.deploy(a_stack(a_service(replicas=4)))
+    cluster.settle()
+
+    for task in (each for each in cluster.running() if each.node in naming):
+        cluster.publish(task, Phase.RUNNING, Health.HEALTHY, image_digest="sha256:aa")
+    cluster.reconcile()
+
+    assert bool(cluster.state.history[APP][1].value.image_digests) is counts
