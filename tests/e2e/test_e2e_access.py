@@ -64,6 +64,7 @@ def test_t4_19_root_on_a_worker_is_a_viewer(pair: Cluster) -> None:
     assert "ask a voter (node1)" in run(socket, "proxy", "node1", status=1)
     run(socket, "kv", "put", "a", "through the worker", token=pair.token)
     assert pair.agents[0].get("/v1/kv/a") == "through the worker"
+    assert run(socket, "kv", "get", "a", token=pair.token) == "through the worker"
 
 
 def test_a_client_certificate_outlives_a_rotation_of_the_authority(pair: Cluster, tmp_path: Path) -> None:

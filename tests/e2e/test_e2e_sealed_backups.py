@@ -25,6 +25,7 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         voter, worker = two.agents
         voter.request("PUT", "/v1/recipients", {"recipients": [an_age_key(former)]})
         voter.cli("secret", "create", "db", "--stack", "shop", "--command", "echo hush")
+        voter.request("PUT", "/v1/kv/word", "quiet")
         (known,) = voter.get("/v1/objects/data_keys")["items"]
         voter.cli("backup", "recipients", an_age_key(ada))
         eventually("all is sealed anew", lambda: known["key"] not in str(voter.get("/v1/objects/data_keys")), 60)
@@ -46,10 +47,12 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
 
         eventually("it leads", lambda: voter.get("/v1/status")["leader"], 60)
         assert voter.cli("secret", "reveal", "db").stdout == "hush"
+        assert "quiet" in voter.get("/v1/kv/word")
 
 
 def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(tmp_path: Path) -> None:
     service = {"image": "swarmlet-demo:latest", "command": ["counter"], "secrets": ["db"], "configs": ["own"]}
+    service["environment"] = ["WORD=kept"]
     stack = {"services": {"web": service}, "secrets": {"db": {"external": True}}, "configs": {"own": {"content": "a"}}}
     with cluster(1, "process", shared_key=False) as one:
         one.start()
@@ -66,6 +69,7 @@ def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(
         voter.start([])
 
         eventually("it names what is lost", lambda: "secret db is sealed" in str(voter.get("/v1/status")), 60)
+        assert "kept" in str(voter.get("/v1/services/shop.web/declared"))
         eventually("its task waits", lambda: "secrets and configs" in str(one.tasks("shop.web")), 60)
         voter.request("POST", "/v1/secrets/db/rotate", {"value": "AAAA"})
         one.deploy("shop", json.dumps(stack))

@@ -14,17 +14,35 @@ from swarmlet.agent import peer_calls
 from swarmlet.drivers import keyring
 from swarmlet.drivers.gossip.formation import GRANT
 from swarmlet.drivers.raft.consensus import RAFT, READ_INDEX, SUBMIT
+from swarmlet.drivers.secrets.calls import ENVIRONMENT
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.raft import messages
 from swarmlet.raft.codec import Wire
 from swarmlet.raft.durable import Entry, EntryKind, Membership
 from swarmlet.security.identity.trust_file import load_trust
 from swarmlet.store.codec import encode_transaction
+from swarmlet.traffic.relay import RelayHeader, encode_header, encode_onward
+from swarmlet.traffic.vip.calls import VIP_LEASE
 from swarmlet.transport import NOT_PERMITTED, CallFailed, PeerUnavailable, RemoteError
 
 WITHIN_S = 60.0
 TERM = 1_000_000
 WEB = {"image": image.NAME, "command": ["web"], "stop_grace_period": "0s"}
+PLANTED = "planted-in-the-environment"
+BANK = {
+    "db": {
+        **WEB,
+        "expose": [8080],
+        "x-swarmlet": {"allow_from": ["app"]},
+        "deploy": {"placement": {"constraints": ["node.hostname == node1"]}},
+    },
+    "app": {
+        **WEB,
+        "command": ["sh", "-c", "echo $$WORD; exec sleep 600"],
+        "environment": {"WORD": PLANTED},
+        "deploy": {"placement": {"constraints": ["node.hostname == node4"]}},
+    },
+}
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +53,9 @@ def made() -> Iterator[Cluster]:
         web = {**WEB, "ports": ["8080:8080"], "deploy": {"mode": "global"}}
         lazy = {**WEB, "ports": ["8081:8080"], "x-swarmlet": {"scale_to_zero": {"idle": "5s"}}}
         made.deploy("shop", json.dumps({"services": {"web": web, "lazy": lazy}}))
+        made.deploy("bank", json.dumps({"services": BANK}))
         made.wait_converged("shop", WITHIN_S)
+        made.wait_converged("bank", WITHIN_S)
         yield made
 
 
@@ -111,6 +131,50 @@ async def test_t2_2_a_worker_has_no_say_in_raft(made: Cluster, message: messages
 )
 async def test_t2_3_a_worker_cannot_make_the_calls_of_others(made: Cluster, method: str) -> None:
     assert await refusal(made, made.agents[4], method) == NOT_PERMITTED
+
+
+async def test_t2_11_a_worker_has_only_the_environments_of_its_own_tasks(made: Cluster) -> None:
+    voter, stolen, (task,) = made.agents[0], made.agents[4], made.tasks("bank.app")
+    eventually("the task has it", lambda: PLANTED in voter.cli("logs", "bank.app").stdout, WITHIN_S)
+    voter.request("PUT", "/v1/kv/planted-key", PLANTED)
+    assert stolen.get("/v1/kv?consistency=linearizable")["items"]
+
+    disk = b"".join(each.read_bytes() for each in stolen.data_directory.glob("raft.db*"))
+
+    assert b"WORD" in disk and PLANTED.encode() not in disk
+    assert await refusal(made, stolen, ENVIRONMENT, msgspec.msgpack.encode((0, task["id"]))) == "KeysRefused"
+
+
+@pytest.mark.parametrize("port", [AGENT_PORT, RELAY_PORT])
+async def test_t2_12_only_a_worker_that_runs_a_caller_reaches_a_service_with_allow_from(
+    made: Cluster, port: int
+) -> None:
+    (called, third), (task,) = map(id_of, made.agents[:2]), made.tasks("bank.db")
+    async with posing_as(made.agents[3], made, port) as caller, posing_as(made.agents[4], made, port) as thief:
+        for claims in ({}, {"client": "127.0.0.1", "caller": "bank.app"}):
+            header = encode_header(RelayHeader(task["id"], 8080, **claims))
+            detours = [(third, encode_onward(called, header))] if port == RELAY_PORT else []
+            for way in ((called, header), *detours):
+                await caller.open_relay(*way, asyncio.Protocol, WITHIN_S)
+                with pytest.raises(RemoteError, match="runs none of the callers"):
+                    await thief.open_relay(*way, asyncio.Protocol, WITHIN_S)
+
+
+async def test_t2_13_malformed_messages_do_not_fill_the_log(made: Cluster) -> None:
+    leader, count = made.leader(), 100
+    async with posing_as(made.agents[4], made) as thief:
+        for _ in range(count):
+            with pytest.raises(RemoteError):
+                await thief.call(id_of(leader), VIP_LEASE, b"\xc1", WITHIN_S)
+
+    assert 0 < leader.log_file.read_text().count("handler_failed") < count / 5
+
+
+async def test_t9_13_the_traffic_process_of_each_node_shows_a_key_for_relays_only(made: Cluster) -> None:
+    async with posing_as(made.agents[4], made, RELAY_PORT) as asking:
+        for agent in made.agents[:4]:
+            with pytest.raises(PeerUnavailable, match="good for relays only"):
+                await asking.call(id_of(agent), READ_INDEX, b"", WITHIN_S)
 
 
 def test_a_client_of_a_worker_wakes_a_sleeping_service(made: Cluster) -> None:
