@@ -43,7 +43,9 @@ def is_ip_address(host: str) -> bool:
         ip_address(host)
     except ValueError:
         return False
-    return re.fullmatch(r"[A-Za-z0-9_.-]{0,15}", host.partition("%")[2]) is not None
+    zone = host.partition("%")[2]
+    # For two dots in a row a connect raises `UnicodeError`, where everybody expects `OSError`.
+    return ".." not in zone and re.fullmatch(r"[A-Za-z0-9_.-]{0,15}", zone) is not None
 
 
 class Address(NamedTuple):

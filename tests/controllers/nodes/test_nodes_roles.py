@@ -1,5 +1,6 @@
 """Roles and removal of nodes, and what the leader believes of a worker."""
 
+import pytest
 from controllers_builders import APP, FakeCluster, a_service, a_stack, facts, refused
 from msgspec.structs import replace
 

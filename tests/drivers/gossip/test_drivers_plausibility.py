@@ -1,17 +1,22 @@
 """What a node says of itself, with values that would harm others. See the threats in docs/security/gossip.md."""
 
+import asyncio
+from contextlib import suppress
 from math import inf, nan
 from pathlib import Path
 
 import msgpack
 import pytest
+import uvloop
 from drivers_builders import nodes, until
 
 from swarmlet.drivers.gossip.memberlist import FAULTS_MAX
 from swarmlet.drivers.gossip.plausibility import implausible_field
 from swarmlet.model import observed as records
 from swarmlet.model.frozen import Frozen
+from swarmlet.model.ids import Address, is_ip_address
 from swarmlet.model.releases.reading import Reading, read
+from swarmlet.transport.sockets import takes_connections
 
 STATUS = records.TaskStatus(task="t", service="web.app", revision="r", phase=records.Phase.RUNNING, address="10.2.1.5")
 FACTS = records.NodeFacts(name="a", version="1", runtime="podman", cpus=2, memory_bytes=1 << 30)
@@ -56,3 +61,10 @@ async def test_t3_12_a_record_with_such_a_value_counts_as_absent(tmp_path: Path)
 
         assert node.membership.observed().status(node.id, STATUS.task) is None
         assert node.membership.undecodable == 1
+
+
+@pytest.mark.parametrize("zone", ["a..b", "..", ".", "eth0.7", "-", "a" * 15])
+def test_t3_12_no_address_of_a_silent_node_ends_the_voter_that_probes_it(zone: str) -> None:
+    if is_ip_address(host := f"::1%{zone}"):
+        with suppress(OSError), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(takes_connections(Address(host, 1), 0.1))
