@@ -14,7 +14,7 @@ from swarmlet.model.spec import ServiceSpec, TaskTemplate
 
 MEANS_NOTHING_THERE = {
     ServiceSpec: ["optional_dependencies", "has_dns_round_robin"],
-    TaskTemplate: ["scraped_ports", "ingress_ports", "bound_to", "salt", "former_revisions", "sealed_environment"],
+    TaskTemplate: ["sealed_environment", "scraped_ports", "ingress_ports", "bound_to", "salt", "former_revisions"],
     ContainerOptions: [],
 }
 """What the cluster needs for itself; and pods start in any order, and all names are DNS round robin."""

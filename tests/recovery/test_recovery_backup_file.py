@@ -90,12 +90,12 @@ def test_another_file_is_no_backup(read: Callable[[bytes], Read]) -> None:
 
 
 def test_a_backup_of_a_newer_format_is_refused_with_what_to_do(read: Callable[[bytes], Read]) -> None:
-    content = b"".join(parts()).replace(b'"format": 1', b'"format": 2')
+    content = b"".join(parts()).replace(b'"format": 1', b'"format": 3')
     kind, length, _ = FRAME.unpack_from(content, len(MAGIC))
     frame = content[len(MAGIC) + FRAME.size :][:length]
     checksum = zlib.crc32(frame, zlib.crc32(bytes((kind,))))
 
-    with pytest.raises(BadBackup, match="it is of format 2, this version reads 1"):
+    with pytest.raises(BadBackup, match="it is of format 3, this version reads 2"):
         read(MAGIC + FRAME.pack(kind, length, checksum) + frame)
 
 

@@ -49,6 +49,7 @@ class Voter:
     async def adopt(self) -> None:
         own = NodeIdentity(node=NODE, name="node1", role=NodeRole.VOTER, keys=KEY.public)
         await self.write(Trust(stage=TrustStage.CERTIFICATES), own, OTHER)
+        await self.consensus.submit(self.vault.sealing(self.state)[0])
 
     async def deploy(self, word: str = VALUE, root: str = "/v1") -> Any:
         answer = await self.api.put(f"{root}/stacks/shop", json={"compose": COMPOSE, "variables": {"WORD": word}})
