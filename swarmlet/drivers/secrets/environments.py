@@ -49,9 +49,10 @@ async def key_to_write_with(consensus: Consensus, vault: Vault) -> StateKey | No
 def sealed_fields(
     state: ClusterState, vault: Vault, key: StateKey, service: ServiceId, environment: Mapping[str, str]
 ) -> dict[str, object]:
-    """Of a `TaskTemplate`."""
+    """Of a `TaskTemplate`. An empty variable stays so, since that is a common cause of failures."""
     text = state_keys.encrypt(state, vault, key, SERVICES + service, msgpack.encode(environment, order="sorted"))
-    return {"environment": dict.fromkeys(environment, SEALED), "sealed_environment": b64encode(text).decode()}
+    names = {name: SEALED if value else "" for name, value in environment.items()}
+    return {"environment": names, "sealed_environment": b64encode(text).decode()}
 
 
 def environment_of(state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate) -> dict[str, str]:
