@@ -10,6 +10,7 @@ from swarmlet.config import Config
 from swarmlet.controllers.alerts.readings import SAMPLE_EVERY_S
 from swarmlet.drivers.alerts.dispatcher import VerdictOf
 from swarmlet.drivers.alerts.gauges import NodeGauges
+from swarmlet.drivers.alerts.receiver_file import ReceiverFile
 from swarmlet.drivers.alerts.watch import AlertWatch
 from swarmlet.drivers.leadership import INTERRUPTED
 from swarmlet.drivers.voter_clocks import VoterClocks
@@ -24,15 +25,19 @@ log = structlog.get_logger()
 
 class AlertParts:
     def __init__(self, config: Config, node: NodeParts, clocks: VoterClocks, vault: Vault, verdict: VerdictOf) -> None:
-        self._consensus = consensus = node.consensus
+        consensus = node.consensus
+        self._file = ReceiverFile(node.data.path, consensus)
         disks, grace_s = (node.data.path, *config.alerts.disks), config.scheduling.agent_grace
         self._gauges = NodeGauges(consensus, clocks, node.runtime, disks, config.alerts.disk_hours * 3600)
-        self._watch = AlertWatch(consensus, node.membership, clocks, vault, verdict, config.cluster, grace_s)
+        self._watch = AlertWatch(
+            consensus, self._file.state, node.membership, clocks, vault, verdict, config.cluster, grace_s
+        )
         self._failures: dict[str, str] = {}
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._repeat("measuring", SAMPLE_EVERY_S, self._gauges.look))
+            group.create_task(self._repeat("saving receivers", SAMPLE_EVERY_S, self._file.save, also_off=True))
             await self._repeat("evaluating", RULES_EVERY_S, lambda: self._watch.look(group))
 
     def readings(self) -> NodeReadings:
@@ -43,13 +48,15 @@ class AlertParts:
 
     @property
     def _is_on(self) -> bool:
-        return bool(self._consensus.replica.state.tables[RECEIVERS].objects)
+        return bool(self._file.state().tables[RECEIVERS].objects)
 
-    async def _repeat(self, what: str, interval_s: float, look: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat(
+        self, what: str, interval_s: float, look: Callable[[], Awaitable[None]], *, also_off: bool = False
+    ) -> None:
         while True:
             await next_multiple_of(interval_s)
             try:
-                if self._is_on:
+                if also_off or self._is_on:
                     await look()
                 self._failures.pop(what, None)
             except INTERRUPTED as error:

@@ -49,11 +49,13 @@ def test_an_incident_is_told_once_whatever_becomes_of_receiver_and_leader() -> N
 
         made.leader().kill()
         eventually("the next leader tells of the last", lambda: webhook.of("node-lost"), WITHIN_S)
-        made.leader().kill()
-        eventually("the last voter tells", lambda: webhook.of("quorum-lost"), WITHIN_S)
+        for agent in made.alive():
+            agent.kill()
+        first.start(made.addresses)
+        eventually("the one voter that comes back tells", lambda: webhook.of("quorum-lost"), WITHIN_S)
 
         assert webhook.of("crash-loop") == attempts
         made.alive()[0].kill()
         for agent in made.agents:
-            written = [agent.log_file, *agent.data_directory.glob("raft*"), *agent.data_directory.glob("audit/*")]
+            written = [agent.log_file, *agent.data_directory.glob("r*"), *agent.data_directory.glob("audit/*")]
             assert not [each for each in written if each.is_file() and PATH.encode() in each.read_bytes()]

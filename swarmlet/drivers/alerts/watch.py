@@ -1,6 +1,7 @@
 """Evaluates the alert rules: all of them while this node leads, and `quorum-lost` while it votes and nobody leads."""
 
 import asyncio
+from collections.abc import Callable
 
 from swarmlet.controllers.alerts.cluster_rules import AlertFacts, cluster_conditions, quorum_lost
 from swarmlet.controllers.alerts.deliveries import delivery_problems
@@ -10,6 +11,7 @@ from swarmlet.drivers.alerts.dispatcher import AlertDispatcher, VerdictOf
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.voter_clocks import VoterClocks
+from swarmlet.model.state import ClusterState
 from swarmlet.security.vault import Vault
 
 
@@ -17,6 +19,7 @@ class AlertWatch:
     def __init__(
         self,
         consensus: Consensus,
+        state: Callable[[], ClusterState],
         membership: Memberlist,
         clocks: VoterClocks,
         vault: Vault,
@@ -25,11 +28,10 @@ class AlertWatch:
         agent_grace_s: float,
     ) -> None:
         self._consensus, self._membership, self._clocks = consensus, membership, clocks
-        self._agent_grace_s, self._term = agent_grace_s, 0
+        self._state, self._agent_grace_s, self._term = state, agent_grace_s, 0
         self._stored, self._local = StoredIncidents(consensus), LocalIncidents()
         self._as_leader, self._as_voter = (
-            AlertDispatcher(book, lambda: consensus.replica.state, vault, cluster, verdict)
-            for book in (self._stored, self._local)
+            AlertDispatcher(book, state, vault, cluster, verdict) for book in (self._stored, self._local)
         )
 
     async def look(self, senders: asyncio.TaskGroup) -> None:
@@ -51,13 +53,13 @@ class AlertWatch:
             await self._as_leader.look([*cluster_conditions(facts), *service_conditions(facts)], facts.now, senders)
 
     def problems(self) -> list[str]:
-        return list(delivery_problems(self._consensus.replica.state, [*self._stored.all(), *self._local.all()]))
+        return list(delivery_problems(self._state(), [*self._stored.all(), *self._local.all()]))
 
     def _facts(self) -> AlertFacts:
         consensus = self._consensus
         silent = {node for node, each in consensus.raft.progress().items() if not each.recently_active}
         return AlertFacts(
-            consensus.replica.state,
+            self._state(),
             self._membership.observed(),
             consensus.node_id,
             self._clocks.now(),
