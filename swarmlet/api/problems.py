@@ -78,6 +78,8 @@ TOLD_BY_A_PEER: Mapping[str, type[SwarmletError]] = {
     StoreFull.__name__: StoreFull,
     TooManyWrites.__name__: TooManyWrites,
     BUSY: TooManyWrites,
+    UnknownTask.__name__: UnknownTask,
+    NoContainerYet.__name__: NoContainerYet,
     NothingToRetry.__name__: NothingToRetry,
 }
 """By the code that a peer gives instead of an answer."""

@@ -34,7 +34,7 @@ PANELS = {
         "diagnose.diagnose",
         "status.status", "services.services", "services.tasks", "logs.logs", "explain.inspect", "explain.explain",
         "explain.trace", "services.top", "services.networks", "ingress.ingress_app", "nodes.proxy", "status.events",
-        "stacks.stacks",
+        "stacks.stacks", "deaths.deaths",
     ),
     "Who is told": ("alerts.alerts", "alerts.receiver_app", "alerts.silence_app"),
     "Where it runs": ("nodes.nodes", "nodes.node_app", "nodes.rebalance", "nodes.voters"),

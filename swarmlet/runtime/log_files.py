@@ -62,7 +62,8 @@ class _LineParser:
     """Joins the parts of lines. A line has the time of its last part, so that times rise across both streams."""
 
     def __init__(self) -> None:
-        self._parts: dict[Stream, tuple[float, bytes]] = {}
+        self._parts: dict[Stream, bytes] = {}
+        self._at = 0.0
 
     def parse(self, records: list[bytes]) -> Iterator[LogLine]:
         for found in filter(None, map(_RECORD.match, records)):
@@ -71,15 +72,15 @@ class _LineParser:
             except ValueError:
                 continue  # torn by a full disk
             stream: Stream = "stdout" if (found[2] or found[4]) == b"o" else "stderr"
-            text = self._parts.pop(stream, (at, b""))[1] + found[6]
+            text = self._parts.pop(stream, b"") + found[6]
+            self._at = at
             if found[5] == b"P" and len(text) <= LOG_LINE_CHARS_MAX:
-                self._parts[stream] = at, text
+                self._parts[stream] = text
             else:
                 yield LogLine(at, stream, text.decode(errors="replace"))
 
     def unfinished(self) -> list[LogLine]:
-        lines = (LogLine(at, stream, text.decode(errors="replace")) for stream, (at, text) in self._parts.items())
-        return sorted(lines, key=lambda line: line.at)
+        return [LogLine(self._at, stream, text.decode(errors="replace")) for stream, text in self._parts.items()]
 
 
 def _batches(path: Path, tail: int | None, parser: _LineParser) -> Iterator[list[LogLine]]:

@@ -11,8 +11,8 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import EventView, StatusView
 from swarmlet.api.schema.services import LogLineView
 from swarmlet.cli.commands import status
-from swarmlet.cli.commands.logs import LogOptions, read_back
 from swarmlet.cli.commands.status import follow_events
+from swarmlet.cli.log_streams.reading import LogOptions, read_back
 from swarmlet.client import ApiClient, ApiError, BrokenOff, NoPeer, NotAPeer
 from swarmlet.client.calls import JSON_LINES, TIMEOUT_S, ApiRequest, CallStream, get
 from swarmlet.errors import Failed, SwarmletError

@@ -1,10 +1,15 @@
 """Records of deaths, and logs, of real containers on three hosts."""
 
 import json
+import os
+import subprocess
+from pathlib import Path
 
 import pytest
 
 from lab.cluster import Cluster, eventually
+from lab.hosts import NamespaceHost
+from lab.workspace import run
 from swarmlet.api.schema.deaths import DeathsView, SnapshotView
 from swarmlet.model.evidence import EndedBy, RefusalReason, TaskSnapshot
 
@@ -117,6 +122,17 @@ def test_a_living_task_gives_the_same_facts(shop: Cluster) -> None:
     assert now.memory_history and any("No space left" in each.text for each in now.lines)
 
 
+def test_the_commands_show_the_record_and_the_whole_previous_run(shop: Cluster) -> None:
+    agent, task = shop.agents[2], first_death(shop, "web").task
+
+    shown, previous = agent.cli("deaths", task).stdout, agent.cli("logs", task, "--previous").stdout
+
+    assert "to shop.empty:81: no tasks" in shown and PASSWORD not in shown
+    assert "\n1\n2\n3\n" in previous
+    assert task in agent.cli("deaths", "shop").stdout
+    assert eventually("it is gossiped", lambda: agent.get(f"/v1/tasks/{task}")["last_death"])["exit_code"] == 3
+
+
 def test_records_outlast_their_containers_and_their_agent(shop: Cluster) -> None:
     before = first_death(shop, "web")
     keeper = next(each for each in shop.agents if each.name == before.node)
@@ -129,3 +145,65 @@ def test_records_outlast_their_containers_and_their_agent(shop: Cluster) -> None
 
     assert first_death(shop, "web") == before
     assert stopped is not None and stopped.by is EndedBy.STOP and stopped.ignored_stop_signal
+    previous = keeper.cli("logs", "shop.web", "--previous")
+    assert len(previous.stdout.splitlines()) == 100 and "only the last lines of this run" in previous.stderr
+
+
+REPLICAS, ROLLOUTS = 4, 5
+COUNTER = (
+    "n=0; say() { seq $((n + 1)) $1; n=$1; }; trap 'say 210' USR1; trap 'say 450; exit' TERM; say 200;"
+    "while :; do sleep 600 & wait; done"
+)
+"""Its last 250 lines are one write, in the midst of which a log of 16 KiB is rotated."""
+
+
+def test_a_followed_log_has_each_line_once_through_20_replacements_and_rotations_and_a_lost_peer(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    entry, output = three_hosts.agents[0], tmp_path / "output"
+
+    def deploy(number: int) -> None:
+        service = a_service(
+            f"{COUNTER} # {number}",
+            stop_grace_period="60s",
+            logging={"options": {"max-size": "16k"}},
+            deploy={"replicas": REPLICAS, "update_config": {"parallelism": REPLICAS, "monitor": "0s"}},
+        )
+        three_hosts.deploy("count", json.dumps({"services": {"er": service}}))
+
+    def printed() -> dict[str, list[int]]:
+        found: dict[str, list[int]] = {}
+        for line in map(json.loads, output.read_text().split("\n")[:-1]):
+            if line["stream"] == "stdout":
+                found.setdefault(line["task"], []).append(int(line["text"]))
+        return found
+
+    def wait_for(line: int, tasks: int) -> None:
+        what = f"{tasks} tasks have counted to {line}"
+        eventually(what, lambda: sum(line in each for each in printed().values()) >= tasks, PATIENCE_S, 0.2)
+
+    deploy(0)
+    command = [str(entry.release.program), "logs", "-f", "-o", "json", "count.er"]
+    peers = {**os.environ, "SWARMLET_ADDR": ",".join(f"unix://{each.socket}" for each in three_hosts.agents)}
+    with output.open("w") as file, subprocess.Popen(command, stdout=file, env=peers) as follower:
+        try:
+            wait_for(200, REPLICAS)
+            for number in range(1, ROLLOUTS + 1):
+                deploy(number)
+                wait_for(200, REPLICAS * (number + 1))
+                wait_for(450, REPLICAS * number)
+            rotated = entry.cli("logs", "--all", "count.er").stderr
+            entry.kill()
+            for agent in three_hosts.agents:
+                assert isinstance(agent.host, NamespaceHost)
+                for container in run(*agent.host.podman(), "ps", "-q", "--filter", "name=count.er").split():
+                    run(*agent.host.podman(), "kill", "--signal", "USR1", container, check=False)
+            wait_for(210, REPLICAS * ROLLOUTS + 1)
+            entry.start(three_hosts.addresses)
+            wait_for(210, REPLICAS * (ROLLOUTS + 1))
+        finally:
+            follower.kill()
+
+    assert all(lines == list(range(1, len(lines) + 1)) for lines in printed().values())
+    assert "was rotated" not in output.read_text()
+    assert "was rotated" in rotated, "whoever comes late is told"

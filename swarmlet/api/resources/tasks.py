@@ -12,7 +12,7 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, flag, read, seconds, streamed, whole_number
 from swarmlet.api.resources.nodes import nodes_called
 from swarmlet.api.schema import WriteReply
-from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
+from swarmlet.api.schema.services import GAP, LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import Desired, Task
@@ -143,19 +143,21 @@ def task_views(moment: Moment, tasks: Iterable[Task]) -> list[TaskView]:
 @needs(Right.READ, Scope.STACK, by_voter=_runs_elsewhere)
 async def stream_logs(request: web.Request) -> web.StreamResponse:
     """`tail=N`: only the last N lines so far; `since=T`: only those after this wall time; `follow=1`: go on with what
-    comes."""
+    comes; `gaps=1`: with a line of the stream `gap` where some are missing."""
     peer = request.app[PEER]
     task = named_task(request, peer.consensus.replica.state)
     node = peer.moment().node_name(task.node)
     text = request.query.get("tail")
     tail = None if text is None else whole_number(text, "tail")
     since = seconds(request.query.get("since", "0"), "since")
+    with_gaps, has_begun = flag(request.query, "gaps"), False
     async with aclosing(peer.logs(task, tail, flag(request.query, "follow"))) as lines:
         # The first line is awaited before the answer begins, so that a refusal is a problem document, not half a body.
         line = await anext(lines, None)
         async with streamed(request, {"Content-Type": LOG_LINES_TYPE}) as response:
             while line is not None:
-                if line.at > since and line.stream != "gap":
+                has_begun |= line.at > since  # for good: the node's clock may be set back
+                if has_begun and (with_gaps or line.stream != GAP):
                     await response.write(_encode(task.id, node, line))
                 line = await anext(lines, None)
     return response

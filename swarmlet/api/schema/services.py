@@ -169,7 +169,19 @@ class ScaleRequest(Request):
     replicas: int = Field(ge=0)
 
 
+GAP = "gap"
+"""The stream of a log line that no task wrote: it says what is missing."""
 LOG_LINES_TYPE = "application/x-ndjson"
+
+
+class LastDeathView(Schema):
+    """A task's last failure in short; `/v1/deaths` has the record."""
+
+    at: float
+    by: str
+    exit_code: int | None = None
+    ran_s: float = 0.0
+    memory_peak_bytes: int | None = None
 
 
 class TaskView(Schema):
@@ -192,6 +204,7 @@ class TaskView(Schema):
     parked: bool = False
     """It has failed so often that it is tried again only seldom."""
     exit_code: int | None = None
+    last_death: LastDeathView | None = None
     stop_grace_s: float = 0.0
     """So long it may take to end once it is told to."""
     created_at: float

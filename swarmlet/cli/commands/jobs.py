@@ -6,10 +6,12 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema.services import JobView, RunDetailView, RunReply, RunView
-from swarmlet.cli.commands.logs import LogOptions, follow_tasks, printer, read_back
+from swarmlet.cli.commands.logs import printer
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.log_streams.following import follow_tasks
+from swarmlet.cli.log_streams.reading import LogOptions, read_back
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import (
     ProgressLines,

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from swarmlet.client.resources.access import AccessApi, AuditApi, OidcApi
     from swarmlet.client.resources.alerts import AlertsApi
     from swarmlet.client.resources.cluster import ClusterApi, KeyringApi, NodesApi, VotersApi
+    from swarmlet.client.resources.deaths import DeathsApi
     from swarmlet.client.resources.diagnose import DiagnosisApi
     from swarmlet.client.resources.identity import CaApi, JoinTokensApi
     from swarmlet.client.resources.ingress import CertificatesApi, IngressApi
@@ -74,6 +75,12 @@ class ApiResources(Generic[ModeT]):
         from swarmlet.client.resources.diagnose import DiagnosisApi
 
         return DiagnosisApi(self)
+
+    @property
+    def deaths(self) -> "DeathsApi[ModeT]":
+        from swarmlet.client.resources.deaths import DeathsApi
+
+        return DeathsApi(self)
 
     @property
     def ingress(self) -> "IngressApi[ModeT]":

@@ -17,6 +17,7 @@ from swarmlet.client.calls import (
     json_lines,
     path_to,
     stream,
+    wall_time,
 )
 
 LOG_SILENCE_S_MAX = 60.0
@@ -105,12 +106,27 @@ class TasksApi(Calls[ModeT]):
 
     @stream
     def logs(
-        self, task: str, *, follow: bool = False, tail: int | None = None, since: float | None = None
+        self,
+        task: str,
+        *,
+        follow: bool = False,
+        tail: int | None = None,
+        since: float | None = None,
+        gaps: bool = False,
     ) -> CallStream[schema.LogLineView]:
-        """`since` is a wall time. A followed log ends with the task's present run."""
-        silence_s, after = None if follow else LOG_SILENCE_S_MAX, None if since is None else repr(since)
+        """`since` is a wall time. A followed log ends with the task's present run.
+
+        `gaps`: a line of the stream `gap` stands where lines are missing.
+        """
+        silence_s, after = None if follow else LOG_SILENCE_S_MAX, wall_time(since)
         return json_lines(
-            path_to("tasks", task, "logs"), schema.LogLineView, silence_s, tail=tail, follow=follow, since=after
+            path_to("tasks", task, "logs"),
+            schema.LogLineView,
+            silence_s,
+            tail=tail,
+            follow=follow,
+            since=after,
+            gaps=gaps,
         )
 
 

@@ -14,7 +14,9 @@ from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView
 from swarmlet.api.server import LOCAL_CONNECTIONS_MAX
 from swarmlet.cli.commands import logs
-from swarmlet.cli.commands.logs import LogOptions, follow_tasks
+from swarmlet.cli.log_streams import following
+from swarmlet.cli.log_streams.following import follow_tasks
+from swarmlet.cli.log_streams.reading import TASKS_MAX, LogOptions
 from swarmlet.cli.main import app
 from swarmlet.client import ApiClient
 
@@ -45,7 +47,9 @@ class Answers(JsonAnswers):
                 self.server.runs -= 1
                 self.server.lines[task].append(max(self.server.lines[task]) + 1)
                 phase = "backoff" if self.server.runs else "exited"
-                self.reply(a_task(task, phase=phase).model_dump_json())
+                self.reply(a_task(task, phase=phase, restarts=9 - self.server.runs).model_dump_json())
+            case ["tasks", task] if self.server.tasks:
+                self.reply(a_task(task, phase="exited").model_dump_json())
             case ["tasks", task, "logs"] if task in self.server.lines:
                 since = float(parse_qs(asked.query).get("since", ["0"])[0])
                 tail = int(parse_qs(asked.query).get("tail", ["0"])[0])
@@ -68,8 +72,8 @@ class Answers(JsonAnswers):
 @pytest.fixture
 def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Logs]:
     server = Logs()
-    monkeypatch.setattr(logs, "NEW_TASKS_EVERY_S", 0.01)
-    monkeypatch.setattr(logs, "RECONNECT_S", 0.01)
+    monkeypatch.setattr(following, "NEW_TASKS_EVERY_S", 0.01)
+    monkeypatch.setattr(following, "RECONNECT_S", 0.01)
     with asked_by_the_command(server, monkeypatch):
         before = set(threading.enumerate())
         yield server
@@ -121,7 +125,7 @@ def test_a_log_that_ended_with_its_task_is_no_failure_and_one_of_a_task_that_is_
 
 
 def test_as_many_logs_as_are_read_at_once_leave_room_for_other_commands_on_the_host() -> None:
-    assert logs.TASKS_MAX < LOCAL_CONNECTIONS_MAX
+    assert TASKS_MAX < LOCAL_CONNECTIONS_MAX
 
 
 def test_tasks_that_begin_later_are_followed_too(peer: Logs) -> None:
@@ -147,11 +151,12 @@ def test_tasks_that_begin_later_are_followed_too(peer: Logs) -> None:
 
 def test_a_log_goes_on_behind_its_last_line_when_the_node_of_its_task_is_back(peer: Logs) -> None:
     peer.tasks, peer.lines, peer.restarts = [a_task("t1")], {"t1": [1, 2, 3]}, 2
-    seen: list[float] = []
+    seen: list[LogLineView] = []
 
-    follow_tasks(ApiClient.from_environment(), peer.tasks, LogOptions(follow=True), lambda line: seen.append(line.at))
+    follow_tasks(ApiClient.from_environment(), peer.tasks, LogOptions(follow=True), seen.append)
 
-    assert seen == [1, 2, 3]
+    assert [line.at for line in seen if line.stream == "stdout"] == [1, 2, 3]
+    assert [line.text[:15] for line in seen if line.stream == "gap"] == ["its log is inte", "its log goes on"]
 
 
 def test_a_task_that_is_started_again_is_followed_through_all_its_runs(peer: Logs) -> None:
@@ -162,24 +167,30 @@ def test_a_task_that_is_started_again_is_followed_through_all_its_runs(peer: Log
         ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), lambda line: seen.append(line.at)
     )
 
-    assert seen == [1, 2, 3]
+    assert seen == [1, 2, 3, 4], "also the last run, which came and went between two questions"
 
 
-def test_a_log_that_failed_is_begun_again_behind_its_last_line(peer: Logs, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The others of its service are followed meanwhile."""
-    monkeypatch.setattr(logs, "REFUSALS_MAX", 0)
+def test_the_loss_of_a_logs_rest_is_said(peer: Logs) -> None:
     peer.lines, peer.restarts = {"t1": [1, 2]}, 1
-    seen: list[float] = []
+    seen: list[LogLineView] = []
 
-    class Enough(Exception):
-        pass
+    follow_tasks(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), seen.append)
 
-    def say(line: LogLineView) -> None:
-        seen.append(line.at)
-        if len(seen) == 2:
-            raise Enough
+    assert [line.text for line in seen] == ["at 1", "the rest of its log is missing: the task is gone"]
 
-    with pytest.raises(Enough):
-        follow_tasks(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), say, lambda: [a_task("t1")])
 
-    assert seen == [1, 2]
+def test_a_tail_counts_the_lines_that_match_and_are_in_time(peer: Logs) -> None:
+    peer.tasks, peer.lines = [a_task("t1")], {"t1": [1, 2, 3, 4, 5, 6, 7]}
+
+    shown = CliRunner().invoke(app, ["logs", "shop", "-n2", "--grep", "[1357]", "--until", "1970-01-01T00:00:06+00:00"])
+
+    assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["3", "5"]
+
+
+def test_each_task_has_a_colour_and_only_a_programs_colours_pass(capsys: pytest.CaptureFixture[str]) -> None:
+    say = logs.printer(False, {"t1": "a", "t2": "b"}, color=True)
+
+    for task, text in (("t1", "\x1b]52;c;eA==\x07\x1b[2Jx"), ("t2", "\x1b[31mred")):
+        say(LogLineView(task=task, node="n", at=1, stream="stdout", text=text))
+
+    assert capsys.readouterr().out == "\x1b[36ma@n\x1b[0m  x\n\x1b[32mb@n\x1b[0m  \x1b[31mred\x1b[0m\n"

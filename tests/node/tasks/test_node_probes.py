@@ -181,3 +181,10 @@ async def test_another_program_on_the_port_of_a_task_in_the_hosts_network_does_n
         answer = await _probe(TcpProbe(port=80), endpoint, runtime=runtime)
 
     assert answer == (ProbeVerdict.FAILED, "port 80 is another program's on this host")
+
+
+async def test_a_failed_answer_is_kept_word_for_word_without_its_headers() -> None:
+    async with a_server(b"HTTP/1.1 503 Busy\r\nSet-Cookie: a=b\r\n\r\nno database") as (endpoint, _):
+        answer = await run_probe(RunProbe(7, HttpProbe(port=80), ContainerId("c"), endpoint, 5.0), FakeRuntime(), 1.0)
+
+    assert (answer.message, answer.output) == ("GET / answered 503 Busy", "HTTP/1.1 503 Busy\nno database")

@@ -1,0 +1,179 @@
+"""Follows the logs of tasks through restarts, replacements and lost peers: a thread for each task.
+
+Rules:
+- A stream ends with each run. It is opened again when the task has run again, and once more when it has ended for good.
+- A stream that breaks off, here or between the peers, goes on behind its last line, through any peer.
+- An interruption is said once, and so is its end. A task is given up only when the cluster has forgotten it, or when
+  it was told to stop and its node stays away.
+"""
+
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+
+from swarmlet.api.schema.services import LogLineView, TaskView
+from swarmlet.cli.log_streams.order import HOLD_S, LineMerger, LogCursor
+from swarmlet.cli.log_streams.reading import TASKS_MAX, LogOptions, Say, check_number, gap, has_no_log_yet
+from swarmlet.cli.waiting import ENDED
+from swarmlet.client import ApiClient, ApiError, may_pass
+from swarmlet.errors import SwarmletError
+
+RECONNECT_S = 0.5
+NEW_TASKS_EVERY_S = 0.5
+FAILURES_MAX = 120
+"""In a row, of a task that was told to stop."""
+LINES_WAITING_MAX = 10_000
+"""Read ahead of the terminal, over all tasks; the readers wait beyond that."""
+LATE_S = 2.0
+"""How long after `until` lines from before it may arrive."""
+NOT_NOW = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.TOO_MANY_REQUESTS)
+
+Arrival = LogLineView | list[TaskView] | Exception | None
+"""A line, new tasks, what ends the command, or the end of one thread."""
+
+
+def follow_tasks(
+    client: ApiClient,
+    tasks: Sequence[TaskView],
+    wanted: LogOptions,
+    say: Say,
+    others: Callable[[], Sequence[TaskView]] | None = None,
+) -> None:
+    """Until all have ended; for ever where `others` tells which tasks there are by now."""
+    check_number(tasks)
+    threads, merger = _ReaderThreads(), LineMerger()
+    for task in tasks:
+        threads.start(_FollowedLog(client, task, LogCursor(wanted.tail, wanted.since), threads.over).lines())
+    if others is not None:
+        threads.start(_new_tasks(others, tasks, threads.over))
+    try:
+        while threads.running and time.time() < wanted.until + LATE_S:
+            arrived = threads.take()
+            if isinstance(arrived, LogLineView) and wanted.shows(arrived):
+                merger.add(arrived, time.monotonic())
+            for task in arrived if isinstance(arrived, list) else ():
+                if threads.running > TASKS_MAX:
+                    say(gap(task, f"it is not followed: {TASKS_MAX} logs are open already"))
+                else:
+                    threads.start(_FollowedLog(client, task, LogCursor(None, wanted.since), threads.over).lines())
+            for line in merger.due(time.monotonic()):
+                say(line)
+    finally:
+        threads.over.set()
+        for line in merger.due(float("inf")):
+            say(line)
+
+
+class _ReaderThreads:
+    def __init__(self) -> None:
+        self.running, self.over = 0, threading.Event()
+        self._arriving: queue.Queue[Arrival] = queue.Queue(LINES_WAITING_MAX)
+
+    def start(self, source: Iterator[Arrival]) -> None:
+        self.running += 1
+        threading.Thread(target=self._pass_on, args=(source,), daemon=True).start()
+
+    def take(self) -> LogLineView | list[TaskView] | None:
+        """Waits for a moment at most. Raises what a thread has raised."""
+        with suppress(queue.Empty):
+            arrived = self._arriving.get(timeout=HOLD_S / 3)
+            if isinstance(arrived, Exception):
+                raise arrived
+            self.running -= arrived is None
+            return arrived
+        return None
+
+    def _pass_on(self, source: Iterator[Arrival]) -> None:
+        try:
+            for each in source:
+                self._arriving.put(each)
+        except Exception as error:  # noqa: BLE001 - `take` raises it
+            self._arriving.put(error)
+        self._arriving.put(None)
+
+
+def _new_tasks(
+    listed: Callable[[], Sequence[TaskView]], first: Sequence[TaskView], over: threading.Event
+) -> Iterator[list[TaskView]]:
+    known = {(each.id, each.created_at) for each in first}
+    while not over.wait(NEW_TASKS_EVERY_S):
+        try:
+            new = [each for each in listed() if (each.id, each.created_at) not in known]
+        except SwarmletError as error:
+            if not may_pass(error) and _status(error) != HTTPStatus.TOO_MANY_REQUESTS:
+                raise
+        else:
+            known |= {(each.id, each.created_at) for each in new}
+            yield new
+
+
+class _FollowedLog:
+    def __init__(self, client: ApiClient, task: TaskView, cursor: LogCursor, over: threading.Event) -> None:
+        self._client, self._task, self._cursor, self._over = client, task, cursor, over
+        self._began_at = time.time()
+        self._failures = 0
+        self._is_interrupted = False
+
+    def lines(self) -> Iterator[LogLineView]:
+        read: TaskView | None = None  # the task as it was before its log was last read to its end
+        while True:
+            task = self._task
+            is_idle = read is not None and task.phase == read.phase == "backoff" and task.restarts == read.restarts
+            try:
+                if not is_idle:
+                    yield from self._one_stream()
+                read, self._failures = task, 0
+                if task.phase in ENDED:
+                    return
+            except SwarmletError as error:
+                read = None
+                yield from self._failed(error)
+            if self._over.wait(RECONNECT_S):
+                return
+            if not self._is_still_known() or (self._failures > FAILURES_MAX and task.desired != "run"):
+                if read is None:
+                    yield gap(task, "the rest of its log is missing: the task is gone")
+                return
+
+    def _one_stream(self) -> Iterator[LogLineView]:
+        cursor = self._cursor
+        lines = self._client.tasks.logs(self._task.id, follow=True, tail=cursor.tail, since=cursor.since, gaps=True)
+        if cursor.tail == 0:
+            cursor.tail, cursor.since = None, self._began_at
+        try:
+            for line in cursor.unseen(lines):
+                if self._is_interrupted:
+                    yield gap(self._task, "its log goes on").model_copy(update={"at": line.at})
+                self._failures, self._is_interrupted = 0, False
+                yield line
+        except ApiError as error:
+            if not has_no_log_yet(error) or cursor.at is not None:
+                raise
+        cursor.tail = None
+
+    def _failed(self, error: SwarmletError) -> Iterator[LogLineView]:
+        if not may_pass(error) and _status(error) not in NOT_NOW:
+            raise error
+        self._failures += 1
+        is_news_to_its_node = _status(error) == HTTPStatus.NOT_FOUND and self._task.phase == "pending"
+        if self._failures > 1 and not self._is_interrupted and not is_news_to_its_node:
+            self._is_interrupted = True
+            yield gap(self._task, f"its log is interrupted, and is asked for again: {error}")
+
+    def _is_still_known(self) -> bool:
+        """A peer that has just restarted knows of no task: only a leader's word counts for that."""
+        for client in (self._client, self._client.latest):
+            try:
+                self._task = client.tasks.get(self._task.id)
+            except SwarmletError as error:
+                if _status(error) == HTTPStatus.NOT_FOUND:
+                    continue
+            return True
+        return False
+
+
+def _status(error: SwarmletError) -> int | None:
+    return error.problem.status if isinstance(error, ApiError) else None

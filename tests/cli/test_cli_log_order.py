@@ -1,0 +1,45 @@
+"""Each line once and in order, wherever a stream breaks off."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmlet.api.schema.services import LogLineView
+from swarmlet.cli.log_streams.order import HOLD_S, LineMerger, LogCursor
+
+
+def a_line(at: float, text: str = "", task: str = "t1", stream: str = "stdout") -> LogLineView:
+    return LogLineView(task=task, node="n", at=at, stream=stream, text=text)
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from("ab"))), st.lists(st.integers(0, 8)))
+def test_equal_lines_of_one_write_come_once_each(written: list[tuple[int, str]], breaks: list[int]) -> None:
+    log = sorted((a_line(1.8e9 + at / 1e6, text) for at, text in written), key=lambda line: line.at)
+    cursor, seen = LogCursor(None, None), list[LogLineView]()
+
+    for length in (*breaks, len(log)):
+        seen += cursor.unseen([line for line in log if line.at > (cursor.since or 0)][:length])
+
+    assert seen == log
+
+
+def test_what_a_tail_left_out_does_not_come_later() -> None:
+    log, cursor = [a_line(1, text) for text in "abcd"], LogCursor(2, None)
+    list(cursor.unseen(log[2:3]))
+
+    assert list(cursor.unseen(log)) == log[3:]
+
+
+def test_a_rotation_behind_the_cursor_is_no_gap() -> None:
+    log, cursor = [a_line(1, text) for text in "abc"], LogCursor(None, None)
+    list(cursor.unseen(log[:2]))
+
+    assert list(cursor.unseen([a_line(1, stream="gap"), *log[1:]])) == log[2:]
+
+
+def test_lines_that_arrive_together_are_merged_and_each_task_keeps_its_order() -> None:
+    merger = LineMerger()
+    for line in (a_line(5), a_line(2), a_line(3, task="t2")):  # the first task's clock was set back
+        merger.add(line, now=0)
+
+    assert not list(merger.due(HOLD_S / 2))
+    assert [line.at for line in merger.due(HOLD_S)] == [3, 5, 2]
