@@ -68,7 +68,7 @@ class EndedBy(StrEnum):
 
 class TaskEnd(_Evidence):
     by: EndedBy
-    exit_code: int | None = None
+    exit_code: Annotated[int, Field(ge=-255, le=255)] | None = None
     signal: Text = ""
     """Like 'SIGKILL', where the exit code is 128 + its number."""
     reason: Text = ""

@@ -13,6 +13,7 @@ import ctypes
 import os
 import re
 import struct
+import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import datetime
@@ -24,7 +25,7 @@ from swarmlet.runtime.interface import LOG_LINE_CHARS_MAX, ContainerFailed, LogL
 POLL_S = 0.1
 """How late a followed line may be: there is no file notification in the standard library."""
 READ_BYTES = 128 * 1024
-FILE_TICK_S = 0.01
+FILE_TICK_S = time.clock_getres(5)  # CLOCK_REALTIME_COARSE
 """The times of files are up to one tick of the kernel behind the clock."""
 ROTATED = "earlier lines are missing: the log reached its size limit and was rotated"
 

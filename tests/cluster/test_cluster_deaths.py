@@ -26,7 +26,7 @@ def a_service(script: str, **others: object) -> dict[str, object]:
 
 
 WAIT = "until [ -e /tmp/go ]; do sleep 0.2; done"
-SEEN = {"test": ["CMD", "touch", "/tmp/go"], "interval": "60s"}
+SEEN = {"test": "echo > /tmp/go", "interval": "60s"}
 """Together: the program goes on once its agent has seen it run."""
 SERVICES = {
     "hog": a_service(

@@ -63,7 +63,7 @@ class RunJournal:
             self._probes.append((answer, at, 1))
 
     def memory_history(self) -> tuple[MemorySample, ...]:
-        return tuple(MemorySample(at=at, memory_bytes=size) for at, size in self._memory)
+        return tuple(MemorySample(at=at, memory_bytes=size) for at, size in self._memory.copy())
 
     def probes(self, mask: Mask) -> tuple[ProbeResult, ...]:
         return tuple(
@@ -75,7 +75,7 @@ class RunJournal:
                 message=mask(answer.message),
                 output=mask(answer.output),
             )
-            for answer, at, count in self._probes
+            for answer, at, count in self._probes.copy()  # a thread reads them while the run goes on
         )
 
     def end(self, ended: RunEnd, mask: Mask) -> TaskEnd:

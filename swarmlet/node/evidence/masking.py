@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 
 from swarmlet.model.evidence import TEXT_CHARS_MAX, printable
 
-SECRET_CHARS_MIN = 4
-VALUES_MAX = 2_000
+SECRET_CHARS_MIN, NAME_CHARS_MAX = 4, 64
+VALUES_MAX = 500
 """A task with more has no lines quoted."""
 
 _SENSITIVE = re.compile(r"PASS|PWD|SECRET|TOKEN|KEY|CREDENTIAL|AUTH|PRIVATE|SALT|PIN\b", re.IGNORECASE)
@@ -27,18 +27,26 @@ class Mask:
         named = [*environment.items(), *(("secret", each.decode(errors="replace")) for each in secrets or ())]
         found: dict[str, str] = {}
         for name, value in named:
-            lines = [printable(line).strip() for line in value.splitlines()[: VALUES_MAX + 1]]
-            hidden = [line for line in lines if _SENSITIVE.search(name) or not _ORDINARY.fullmatch(line)]
+            lines = [printable(line).strip() for line in value.splitlines()]
+            hidden = lines if _SENSITIVE.search(name) else [line for line in lines if not _ORDINARY.fullmatch(line)]
             for each in (*hidden, *_PASSWORD_IN_URL.findall(value)):
                 if len(each) >= SECRET_CHARS_MIN:
-                    found[each] = f"${{{name}}}"
+                    found[each] = f"${{{name[:NAME_CHARS_MAX]}}}"
         self.is_complete = secrets is not None and len(found) <= VALUES_MAX
-        self._values = sorted(found.items(), key=lambda each: -len(each[0]))[:VALUES_MAX]
+        self._values = list(found.items())[:VALUES_MAX]
+        self._longest = max((len(value) for value, _ in self._values), default=0)
 
-    def __call__(self, text: str) -> str:
-        """Before the text is cut to its size: a cut would leave a part of a value."""
-        longest = len(self._values[0][0]) if self._values else 0
-        text = printable(text[: 4 * TEXT_CHARS_MAX + longest])
-        for value, name in self._values:
-            text = text.replace(value, name)
-        return text
+    def __call__(self, text: str, *, is_lower_case: bool = False) -> str:
+        """Also cuts the text to its size: a cut beforehand would leave a part of a value."""
+        text, spans = printable(text[: 4 * TEXT_CHARS_MAX + self._longest]), []
+        for written, name in self._values:
+            value, end = written.lower() if is_lower_case else written, 0
+            while (start := text.find(value, end, TEXT_CHARS_MAX + len(value))) >= 0:
+                end = start + len(value)
+                spans.append((start, end, name))
+        parts, done = [], 0
+        for start, end, name in sorted(spans, key=lambda span: (span[0], -span[1])):
+            if start >= done:
+                parts += [text[done:start], name]
+            done = max(done, end)
+        return "".join((*parts, text[done:TEXT_CHARS_MAX]))[:TEXT_CHARS_MAX]

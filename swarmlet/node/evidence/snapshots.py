@@ -15,7 +15,15 @@ from typing import Any
 from msgspec import Struct, field
 
 from swarmlet.errors import SwarmletError
-from swarmlet.model.evidence import ITEMS_MAX, LINES_MAX, DependencyState, OutputLine, TaskSnapshot
+from swarmlet.model.evidence import (
+    ITEMS_MAX,
+    LINES_MAX,
+    DependencyState,
+    NameLookup,
+    OutputLine,
+    RefusedCall,
+    TaskSnapshot,
+)
 from swarmlet.model.objects import Task
 from swarmlet.model.spec import MountKind
 from swarmlet.node.evidence.host import DiskMeter, node_pressure
@@ -69,6 +77,7 @@ class SnapshotTaker:
         self._is_unseen = has_run and journal.asked_at is None and journal.sample_at is None
         self._vitals = RunVitals(started_at=journal.asked_at if has_run else None)
         self._lines: list[LogLine] = []
+        self._notes: Notes = (), ()
         self._missing = [UNSEEN] if self._is_unseen else []
         self._found: dict[str, Any] = {
             "restarts": known.restarts.count,
@@ -91,10 +100,12 @@ class SnapshotTaker:
         await asyncio.gather(ask("memory, processes and files", self._read_vitals), ask("its lines", self._read_lines))
         if not self._is_unseen:
             await asyncio.gather(ask("disks", self._read_host), ask("names and connections", self._read_calls))
+        return await asyncio.to_thread(self._snapshot)
+
+    def _mask(self) -> Mask:
         given = dict(each.partition("=")[::2] for each in self._vitals.environment)  # the template's may be sealed
         values = {name: given.get(name, value) for name, value in self._task.template.environment.items()}
-        mask = await asyncio.to_thread(Mask, values, self._secrets if given or not values else None)
-        return self._snapshot(mask, await asyncio.to_thread(self._quoted, mask))
+        return Mask(values, self._secrets if given or not values else None)
 
     @property
     def _since(self) -> float:
@@ -129,7 +140,7 @@ class SnapshotTaker:
         elif (notes := await self._sources.notes(self._journal.address, self._since)) is None:
             self._missing.append("names and connections: the traffic process does not run")
         else:
-            self._found["lookups"], self._found["refused"] = notes
+            self._notes = notes
 
     def _quoted(self, mask: Mask) -> tuple[OutputLine, ...]:
         own = [each for each in self._lines if each.at >= self._since and (not self._end or each.at <= self._at)]
@@ -143,7 +154,8 @@ class SnapshotTaker:
             if each.stream != "gap"
         )
 
-    def _snapshot(self, mask: Mask, lines: tuple[OutputLine, ...]) -> TaskSnapshot:
+    def _snapshot(self) -> TaskSnapshot:
+        mask, (lookups, refused) = self._mask(), self._notes
         template, journal, vitals = self._task.template, self._journal, self._vitals
         limits = {
             "memory_limit_bytes": journal.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
@@ -159,7 +171,9 @@ class SnapshotTaker:
             gauges=journal.gauges.model_copy(update=limits),
             memory_history=journal.memory_history(),
             listening_ports=journal.listening_ports,
-            lines=lines,
+            lines=self._quoted(mask),
+            lookups=tuple(NameLookup(**each | {"name": mask(each["name"], is_lower_case=True)}) for each in lookups),
+            refused=tuple(RefusedCall(**each) for each in refused),
             probes=journal.probes(mask),
             missing=tuple(self._missing),
             **self._found,

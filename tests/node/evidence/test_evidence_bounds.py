@@ -87,3 +87,17 @@ def test_values_are_taken_out_of_quoted_text(printed: str, quoted: str) -> None:
     environment = {"HOST": "database", "PORT": "5432", "URL": "pg://me:s3cret@db/x", "API_KEY": "open"}
 
     assert Mask(environment, [b"first line\nsecond line\n"])(printed) == quoted
+
+
+def test_a_name_that_stands_for_a_value_is_not_replaced_again() -> None:
+    mask = Mask({"KEY_" + "b" * 1000: "aaaa", "KEY_" + "c" * 1000: "bbbb"}, [])
+
+    assert mask("aaaa") == "${KEY_" + "b" * 60 + "}"
+
+
+def test_neither_an_overlap_nor_the_cut_nor_a_resolver_leaves_a_part_of_a_secret() -> None:
+    mask = Mask({}, [b"ABCDEF", b"DEFGHI"])
+
+    assert mask("<ABCDEFGHI>") == "<${secret}>"
+    assert "A" not in mask("." * 997 + "ABCDEF")
+    assert mask("abcdef@db", is_lower_case=True) == "${secret}@db"
