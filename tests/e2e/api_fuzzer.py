@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import requests
 import schemathesis
+from api_valid_requests import Valid, ValidRequests, provider_in_a_thread
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis.errors import Unsatisfiable
 from hypothesis.internal.conjecture import providers
@@ -49,6 +50,7 @@ services:
   once: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: replicated-job}}
 """
 """`idle` is the one that gets scaled: it starts no process."""
+OF_SHARED_KEY = ("/v1/keyring", "/v1/ca/adopt")
 OWN, FOREIGN = "shop", "bank"
 KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT stacks/{stack}": {"body": {"compose": COMPOSE}},
@@ -69,12 +71,15 @@ class Asker(NamedTuple):
 
 
 class Target:
-    def __init__(self, made: Cluster) -> None:
+    def __init__(self, made: Cluster, provider: Valid) -> None:
+        self.valid = ValidRequests(made, provider)
         self.made, self.agent, self.session = made, made.agents[0], requests.Session()
         self.session.trust_env = False
         self.document = self.agent.request("GET", "/v1/openapi.json", timeout_s=60)
         self.askers = [Asker("nobody", False, ""), Asker("nobody", False, "a.b.c")]
         self.askers += [self._asker(role, stacks) for role in ROLES[1:] for stacks in (["sh*p"], [])]
+        for each in made.agents[1:]:  # they are there to be removed
+            self.agent.request("PATCH", f"/v1/nodes/{each.name}", {"cordoned": True})
         self.names = {stack: self._deployed(stack) for stack in (FOREIGN, OWN)}
         self.agent.request("PUT", "/v1/kv/a", "a value")
         self.faults: dict[tuple[str, str], str] = {}
@@ -96,6 +101,8 @@ class Target:
         return own | {"task": task["id"], "run": runs[0]["id"], "node": self.agent.name, "kind": "tasks"}
 
     def try_operation(self, operation: Any) -> None:
+        if (valid := self.valid.prepared(short_label(operation))) is not None:
+            self._send(operation.Case(**valid), OWN)
         cases = [case for mode in schemathesis.GenerationMode for case in examples(operation, mode)]
         parts = re.findall(r"{(\w+)}", operation.path)
         if (known := KNOWN_GOOD.get(short_label(operation))) is not None:
@@ -177,12 +184,17 @@ def main() -> None:
     if not EXAMPLES:
         # Hypothesis mixes in literals of all loaded modules, so any change of the code would change the examples.
         providers._get_local_constants = providers.Constants
-    with cluster(1, "process") as made:
-        made.agents[0].environment["https_proxy"] = "http://127.0.0.1:1"  # made-up URLs must reach nobody
+    with cluster(3, "process", workers=2) as made, provider_in_a_thread(made.workspace.path) as provider:
+        # Made-up URLs must reach nobody.
+        made.agents[0].environment |= {"https_proxy": "http://127.0.0.1:1", "no_proxy": "127.0.0.1"}
         made.start("--set", "api.requests_per_s=0")
-        with (found := Target(made)).session:
+        with (found := Target(made, provider)).session:
             check_document(found)
             check_operations(found)
+    with cluster(1, "process", shared_key=True) as made:
+        made.start("--set", "api.requests_per_s=0", "--set", "bootstrap_expect=1")
+        with (found := Target(made, {})).session:
+            check_operations(found, has_shared_key=True)
 
 
 def check_document(target: Target) -> None:
@@ -194,13 +206,15 @@ def check_document(target: Target) -> None:
     )
 
 
-def check_operations(target: Target) -> None:
+def check_operations(target: Target, has_shared_key: bool = False) -> None:
     operations = [each.ok() for each in schemathesis.openapi.from_dict(target.document).get_all_operations()]
+    operations = [each for each in operations if each.path.startswith(OF_SHARED_KEY) is has_shared_key]
 
     # What takes away the objects that others need comes last.
     for operation in sorted(
         operations,
         key=lambda each: (
+            each.path == "/v1/ca/adopt" or short_label(each) == "DELETE nodes/{node}",
             each.method != "get" and "dry-run" not in each.path,
             each.method == "delete",
             each.path.startswith(("/v1/nodes", "/v1/policies", "/v1/ca/")),
@@ -210,7 +224,7 @@ def check_operations(target: Target) -> None:
 
     print(target.sent, "requests; never a success:", sorted({each.label for each in operations} - target.succeeded))  # noqa: T201
     assert not target.faults, "\n".join(f"{where}: {told}" for where, told in target.faults.items())
-    assert len(target.succeeded) > len(operations) * 0.6, "the requests get past the checks of names and bodies"
+    assert len(target.succeeded) > len(operations) * 0.75, "the requests get past the checks of names and bodies"
 
 
 if __name__ == "__main__":

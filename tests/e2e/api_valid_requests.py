@@ -1,0 +1,137 @@
+"""Requests that succeed where made-up ones never do, for lack of a key, a provider, or a certain state.
+
+Only beside a success does a refusal of the same request prove that the right is checked.
+"""
+
+import asyncio
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from lab.cluster import Cluster, eventually
+from lab.openid import CLIENT_ID, an_openid_provider
+from lab.signing import KEY, public_pem
+from swarmlet.security.host_certificates import key_pem, signing_request
+from swarmlet.security.identity.authority import ClusterCa
+
+WITHIN_S = 60
+HOST = "shop.example"
+CSR = x509.load_der_x509_csr(signing_request([HOST], KEY)).public_bytes(Encoding.PEM).decode()
+CHAIN = ClusterCa.generate().sign_server(KEY.public_key(), [HOST], time.time())
+Valid = dict[str, Any]
+"""The arguments of a schemathesis case."""
+
+
+def at(body: object = None, **path: str) -> Valid:
+    return {"path_parameters": path, **({} if body is None else {"body": body})}
+
+
+OBJECTS = {
+    "policies/{scope}/rules/{name}": at({"expression": "true"}, scope="spare", name="a"),
+    "policies/{scope}/signers/{name}": at({"public_key": public_pem()}, scope="spare", name="a"),
+    "policies/{scope}/exceptions/{rule}": at({"owner": "ada", "duration_s": 600}, scope="spare", rule="devices"),
+    "certificates/{host}": at({"certificate": CHAIN, "key": key_pem(KEY).decode()}, host=HOST),
+    "oidc/mappings/{mapping}": at({"claim": "sub", "value": "a", "grant": {"role": "viewer"}}, mapping="a"),
+}
+"""What `PUT` makes and `DELETE` removes."""
+FIXED = {
+    **{f"PUT {path}": valid for path, valid in OBJECTS.items()},
+    "POST access/certificates": at({"name": "ada", "role": "viewer", "csr": CSR}),
+    "DELETE access/credentials/{name}": at(name="ada"),
+    "GET configs/{name}/value": {**at(name="shop"), "query": {"for": "CQ" + "A" * 41 + "="}},
+    **{f"POST {kind}/{{name}}": at({"value": "AAAA"}, name="new") for kind in ("secrets", "configs")},
+    **{f"POST {kind}/{{name}}/rotate": at({"value": "BBBB"}, name="shop") for kind in ("secrets", "configs")},
+    "PUT voters": at({"voters": None}),
+    "PUT nodes/{node}/role": at({"role": "node"}, node="node3"),
+    "POST nodes/{node}/remove": at(node="node2"),
+}
+
+
+class ValidRequests:
+    def __init__(self, made: Cluster, provider: Valid) -> None:
+        self._made, self._agent, self._provider = made, made.agents[0], provider
+
+    def prepared(self, label: str) -> Valid | None:
+        """Brings about the state that the request needs."""
+        (method, _, path), ask = label.partition(" "), self._agent.request
+        if path.startswith(("oidc", "login")):
+            ask("PUT", "/v1/oidc", self._provider)
+        if method == "DELETE" and (made := OBJECTS.get(path)):
+            ask("PUT", "/v1/" + path.format(**made["path_parameters"]), made["body"])
+            return at(**made["path_parameters"])
+        return FIXED.get(label) or self._by_state(label, path)
+
+    def _by_state(self, label: str, path: str) -> Valid | None:
+        valid, ask = None, self._agent.request
+        match label:
+            case "PUT oidc":
+                valid = at(self._provider)
+            case "DELETE join-tokens/{id}":
+                valid = at(id=ask("POST", "/v1/join-tokens", {})["id"])
+            case "DELETE silences/{silence}":
+                valid = at(silence=ask("POST", "/v1/silences", {"duration_s": 600})["id"])
+            case "POST jobs/{job}/runs":
+                valid = at({}, job=self._deployed("command: [counter], x-swarmlet: {job: {schedule: '@yearly'}}"))
+            case "PUT keyring/primary":
+                valid = at({"key": ask("GET", "/v1/keyring")["keys"][0]})
+            case "DELETE keyring/keys/{key}":
+                valid = at(key=ask("GET", "/v1/keyring")["keys"][-1])
+            case "GET certificate-authority":
+                self._deployed("scale: 0, x-swarmlet: {ingress: {host: a.example, port: 80}}")
+                eventually("it has an authority", lambda: self._agent.get(f"/v1/{path}"), WITHIN_S)
+            case "POST services/{service}/rollback" | "POST services/{service}/rollout":
+                valid = at({"action": "pause"} if path.endswith("rollout") else {"to": 1}, service=self._rolling_out())
+            case "POST tasks/{task}/retry":
+                valid = at(task=self._failing())
+            case "DELETE nodes/{node}":
+                valid = at(node=self._lost())
+        return valid
+
+    def _deployed(self, keys: str, service: str = "") -> str:
+        stack = service.partition(".")[0] or f"sh{secrets.token_hex(4)}p"
+        self._made.deploy(stack, f"services: {{web: {{image: swarmlet-demo:latest, {keys}}}}}", self._agent)
+        return f"{stack}.web"
+
+    def _rolling_out(self) -> str:
+        service = self._deployed("scale: 0")
+        history = f"/v1/services/{service}/history"
+        eventually("it has a revision", lambda: self._agent.get(history)["items"], WITHIN_S)
+        self._deployed("command: [a], deploy: {placement: {constraints: [node.hostname == none]}}", service)
+        eventually("it has another", lambda: self._agent.get(history)["items"][1:], WITHIN_S)
+        return service
+
+    def _failing(self) -> str:
+        service = self._deployed("command: [none], deploy: {placement: {constraints: [node.hostname == node1]}}")
+        return eventually(
+            "it fails", lambda: next(t["id"] for t in self._made.tasks(service) if t["message"]), WITHIN_S
+        )
+
+    def _lost(self) -> str:
+        last = self._made.agents[-1]
+        if last in self._made.alive():
+            last.lose_host()
+        eventually("it is down", lambda: self._agent.request("DELETE", f"/v1/dry-run/nodes/{last.name}"), WITHIN_S)
+        return last.name
+
+
+@contextmanager
+def provider_in_a_thread(folder: Path) -> Iterator[Valid]:
+    """The body that names it."""
+    with asyncio.Runner() as runner:
+        serving, ended = AsyncExitStack(), asyncio.Event()
+        provider = runner.run(serving.enter_async_context(an_openid_provider(folder)))
+        thread = Thread(target=runner.run, args=(ended.wait(),))
+        thread.start()
+        try:
+            yield {"client": {"issuer": provider.issuer, "client_id": CLIENT_ID, "ca": provider.ca}}
+        finally:
+            runner.get_loop().call_soon_threadsafe(ended.set)
+            thread.join()
+            runner.run(serving.aclose())
