@@ -71,7 +71,8 @@ class AlertFacts(Struct, frozen=True):
     def quorum_risk(self, node: NodeId) -> str:
         """To be appended to a summary about the node; mostly empty."""
         failing = self.failing_voters()
-        working = len(self.voters) - len(failing)
+        # There is a leader, so a majority works: a disk is reported as failed for some seconds after it is well.
+        working = max(len(self.voters) - len(failing), majority(len(self.voters)))
         if node not in failing or working > majority(len(self.voters)):
             return ""
         return f"; {working} of {len(self.voters)} voters work, and one more failure stops all changes"

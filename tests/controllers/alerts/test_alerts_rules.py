@@ -228,6 +228,10 @@ def test_a_voters_full_disk_is_one_incident(world: World) -> None:
 
     assert world.after(40) == ["disk-filling n2"]
 
+    world.fill_disks("n2", "n3")
+    world.after(1)
+    assert "2 of 3 voters work" in world.last.summary
+
 
 def test_certificates_are_old_when_their_renewal_is_overdue(world: World) -> None:
     for name, source, life, left in (("a", "imported", 90, 13), ("b", "acme", 6, 3), ("c", "acme", 90, 13)):
