@@ -23,7 +23,7 @@ def a_service(script: str, **keys: Any) -> dict[str, Any]:
 
 def test_a_chain_is_followed_to_its_root_from_any_peer(three_hosts: Cluster, tmp_path: Path) -> None:
     db = a_service("cat /dev/zero > /data/wal", tmpfs=["/data:size=1m"], environment={"MOTTO": "hunter2"})
-    three_hosts.deploy("shop", json.dumps({"services": {"db": db, "web": a_service("wget -T 2 -O- http://db/")}}))
+    three_hosts.deploy("shop", json.dumps({"services": {"db": db, "web": a_service("wget -O- http://db/")}}))
     file = tmp_path / "bundle.json"
 
     def is_found() -> bool:
