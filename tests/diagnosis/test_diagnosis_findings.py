@@ -3,6 +3,9 @@
 import pytest
 from diagnosis_builders import NOW, a_service, causes, diagnosed, dying, failed_probe, refused, serving
 
+from swarmlet.diagnosis.facts import DiagnosisFacts
+from swarmlet.diagnosis.remarks import remarks_of
+
 FULL_DB = a_service("db", dying("No space left on device"))
 API = a_service("api", dying("connection refused", refused=refused("db")))
 
@@ -100,3 +103,15 @@ def test_what_a_node_gossips_cannot_steer_a_terminal() -> None:
     (found,) = diagnosed(problems=["a\x1b[2J\nb"])
 
     assert found.evidence == ("a b",)
+
+
+def test_a_throttled_service_is_a_remark_with_the_change_of_its_limit() -> None:
+    change = "deploy.resources.limits.cpus 1.0 -> 0.02"
+    second = {"number": 2, "revision": "r1", "begun_at": NOW, "changes": [change]}
+    db = a_service("db", serving(gauges={"cpu_periods": 100, "cpu_periods_throttled": 90}), revisions=[second])
+    services = {"shop.db": db, "shop.web": a_service("web", serving())}
+
+    remarks = remarks_of(DiagnosisFacts(at=NOW, scope={"services": ["shop.web"]}, services=services))
+
+    assert remarks == [f"shop.db: its CPU limit throttled it 90% of the time; revision 2 changed {change}"]
+    assert causes(db) == []

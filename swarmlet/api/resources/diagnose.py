@@ -28,17 +28,17 @@ routes = ApiRoutes()
 @needs(Right.READ, Scope.FILTERED, by_voter=True)
 async def diagnose(request: web.Request) -> web.Response:
     """`target`: a stack, STACK.SERVICE, a task or a node. Without it: all that the caller may read."""
-    revision, facts, findings = await _diagnosed(request)
-    return answer(DiagnosisView(findings=findings, missing=list(facts.missing)), revision)
+    revision, _, found = await _diagnosed(request)
+    return answer(DiagnosisView.of(found), revision)
 
 
 @routes.get("/v1/diagnose/bundle")
 @needs(Right.READ, Scope.FILTERED, by_voter=True)
 async def diagnose_with_facts(request: web.Request) -> web.Response:
     """The diagnosis of `target` with all its facts, among them the tasks' last lines."""
-    revision, facts, findings = await _diagnosed(request)
+    revision, facts, found = await _diagnosed(request)
     plain = await asyncio.to_thread(facts.model_dump, mode="json", exclude_defaults=True)
-    bundle = DiagnosisBundle(findings=findings, missing=list(facts.missing), version=swarmlet.__version__, facts=plain)
+    bundle = DiagnosisBundle.of(found, version=swarmlet.__version__, facts=plain)
     return answer(bundle, revision)
 
 
@@ -53,15 +53,17 @@ async def verdict_of(peer: Peer, service: ServiceId) -> str:
     return next((each.summary for each in await asyncio.to_thread(findings_of, facts) if each.cause != "unknown"), "")
 
 
-async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, list[CauseView]]":
+async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, DiagnosisView]":
     from swarmlet.api.diagnosing.asking import gather_facts
     from swarmlet.diagnosis.findings import findings_of
+    from swarmlet.diagnosis.remarks import remarks_of
 
     async with request.app[DIAGNOSES]:
         moment, principal = await read(request), principal_of(request)
         revision, scope = moment.state.revision, _scope(moment, principal, request.query.get("target", ""))
         facts = await gather_facts(request.app[PEER], moment, scope, principal)
-        return revision, facts, [CauseView.of(each) for each in await asyncio.to_thread(findings_of, facts)]
+        findings = [CauseView.of(each) for each in await asyncio.to_thread(findings_of, facts)]
+    return revision, facts, DiagnosisView(findings=findings, remarks=remarks_of(facts), missing=list(facts.missing))
 
 
 def _scope(moment: Moment, principal: Principal, target: str) -> "DiagnosisScope":

@@ -26,6 +26,8 @@ class CauseView(Schema):
 class DiagnosisView(Schema):
     findings: list[CauseView]
     """The gravest first; empty where all is well."""
+    remarks: list[str]
+    """No faults, but reasons for slowness: limits that tasks are held at, and busy nodes."""
     missing: list[str]
     """What could not be examined, and why."""
 

@@ -51,6 +51,7 @@ def _lines(found: DiagnosisView, target: str | None) -> Iterator[str]:
     else:
         where = "what could be examined" if found.missing else target or "any service or node"
         yield f"no fault found in {where}; if something is slow, 'swarmlet top' shows the load"
+    yield from (f"note: {each}" for each in found.remarks)
     yield from (f"incomplete: {each}" for each in found.missing)
 
 

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from swarmlet.diagnosis.cases import BY_PROBE, Symptom, TaskCase, quoted
 from swarmlet.diagnosis.hypotheses import Grounds, Hypothesis, RootCause, span_in_words
+from swarmlet.diagnosis.rules.resources import throttling
 from swarmlet.diagnosis.rules.rule import TaskRule
 from swarmlet.model.evidence import EndedBy
 
@@ -87,7 +88,9 @@ class FailingProbeRule(TaskRule):
         output = f"{BY_PROBE}: {quoted(probe.output)}" if probe and probe.output.strip() else ""
         if mistake := _mistake_of_probe(case):
             return replace(self.offer(case, Grounds.SAID, f"fails its probe, which {mistake}", output), quote=answer)
-        return replace(self.offer(case, Grounds.SYMPTOM, "fails its probe", output, _starvation(case)), quote=answer)
+        return replace(
+            self.offer(case, Grounds.SYMPTOM, "fails its probe", output, throttling(case.run.gauges)), quote=answer
+        )
 
 
 class ProbeTooEarlyRule(TaskRule):
@@ -99,7 +102,7 @@ class ProbeTooEarlyRule(TaskRule):
             return None
         period = f"its start period is {case.task.template.start_period_s:g} s"
         summary = "is ended by its health check before it has started"
-        return self.offer(case, Grounds.SYMPTOM + 5, summary, sign, period, _starvation(case))
+        return self.offer(case, Grounds.SYMPTOM + 5, summary, sign, period, throttling(case.run.gauges))
 
 
 class SlowStartRule(TaskRule):
@@ -114,7 +117,7 @@ class SlowStartRule(TaskRule):
         if not (sign := _sign_of_starting(case) or period):
             return None
         summary = f"is still starting after {span_in_words(case.ran_s)}"
-        return self.offer(case, Grounds.SYMPTOM + 5, summary, sign, _starvation(case))
+        return self.offer(case, Grounds.SYMPTOM + 5, summary, sign, throttling(case.run.gauges))
 
 
 class UnknownCauseRule(TaskRule):
@@ -175,10 +178,3 @@ def _sign_of_starting(case: TaskCase) -> str:
         return f"its last line was: {quoted(run.lines[-1].text)}"
     is_closed = _CLOSED.search(probe.message) if probe else case.task.template.probed_port
     return "it has not begun to listen" if is_closed else ""
-
-
-def _starvation(case: TaskCase) -> str:
-    periods, throttled = case.run.gauges.cpu_periods, case.run.gauges.cpu_periods_throttled
-    if periods and throttled and 2 * throttled > periods:
-        return f"its CPU limit throttled it {throttled / periods:.0%} of the time"
-    return ""

@@ -8,13 +8,14 @@ from msgspec.structs import replace
 from swarmlet.diagnosis.cases import Clue, TaskCase
 from swarmlet.diagnosis.hypotheses import Grounds, Hypothesis, RootCause, size_in_words, span_in_words
 from swarmlet.diagnosis.rules.rule import PhraseRule, TaskRule, score_of
-from swarmlet.model.evidence import DiskSpace, EndedBy
+from swarmlet.model.evidence import DiskSpace, EndedBy, TaskGauges
 
 LEAK_S_MIN = 4.0
 """What fills its memory faster needs that memory to start."""
 LIVING_LEAK_S_MIN = 30.0
 """Caches grow, too, at first."""
 NEARLY_ALL = 0.9
+THROTTLED_SHARE = 0.25
 FULL_BYTES = 4 * 2**20
 
 
@@ -92,7 +93,7 @@ class PidsLimitRule(ExhaustionRule):
         found, gauges = super().examine(case), case.run.gauges
         if found is None or not gauges.forks_refused:
             return found
-        if _is_near(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues:  # as .NET calls it
+        if is_near(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues:  # as .NET calls it
             return replace(found, score=Grounds.CONFIRMED, is_latent=False)
         return found
 
@@ -104,7 +105,7 @@ class OpenFilesLimitRule(ExhaustionRule):
 
     def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
         used, limit = case.run.gauges.open_files, case.run.gauges.open_files_limit
-        return f"it had {used} of {limit} files open" if _is_near(used, limit) else ""
+        return f"it had {used} of {limit} files open" if is_near(used, limit) else ""
 
 
 class DiskFullRule(ExhaustionRule):
@@ -126,5 +127,11 @@ def fullness(disk: DiskSpace) -> str:
     return f"{name} has no free inodes" if disk.free_inodes == 0 else ""
 
 
-def _is_near(used: int | None, limit: int | None) -> bool:
+def is_near(used: int | None, limit: int | None) -> bool:
     return bool(used and limit and used >= NEARLY_ALL * limit)
+
+
+def throttling(gauges: TaskGauges) -> str:
+    """Empty where its CPU limit seldom holds a task back."""
+    share = (gauges.cpu_periods_throttled or 0) / (gauges.cpu_periods or 1)
+    return f"its CPU limit throttled it {share:.0%} of the time" if share >= THROTTLED_SHARE else ""
