@@ -29,7 +29,7 @@ def test_an_incident_is_told_once_whatever_becomes_of_receiver_and_leader() -> N
         assert "ops" in (listed := first.cli("receiver", "list").stdout)
         assert PATH not in listed
 
-        first.cli("silence", "add", "shop", "--for", "2h")
+        assert "is called 'shop' now" in first.cli("silence", "add", "shop", "--for", "2h").stderr
         made.deploy("shop", json.dumps({"services": {"web": CRASHING}}))
         assert eventually("it is an incident", lambda: crash_loop(first), WITHIN_S)["state"] == "silenced"
         webhook.status = 503

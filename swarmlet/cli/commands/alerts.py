@@ -131,13 +131,17 @@ def add_silence(
         ),
     ] = "",
     duration: Annotated[str, typer.Option("--for", metavar="DURATION", help="How long, like 30m, 2h or 7d.")] = "1h",
-    rule: Annotated[AlertRule | None, typer.Option(help="Only this rule's alerts.")] = None,
+    rule: Annotated[
+        AlertRule | None, typer.Option("--rule", metavar="RULE", help=f"Only this one of: {', '.join(AlertRule)}.")
+    ] = None,
     reason: Annotated[str, typer.Option(help="Why, for your colleagues.")] = "",
     _dry_run: DryRunOption = False,
 ) -> None:
     """Hold notifications back. An incident that outlasts the silence is told then."""
     with _checked("silence add"):
         wanted = SilenceRequest(subject=subject, rule=rule, duration_s=duration_s(duration), reason=reason)
+    if subject and subject not in _subjects():
+        print(f"warning: no stack, service, node or certificate is called {subject!r} now", file=sys.stderr)
     made = connect().alerts.add_silence(wanted)
     what = f"{rule or 'all'} alerts of {subject or 'the whole cluster'}"
     report(made, f"{what} are silenced until {_until(made)}, or until 'swarmlet silence remove {made.id}'")
@@ -166,6 +170,14 @@ def remove_silence(
     """End a silence now."""
     confirm(f"End the silence {silence}, and send the alerts that it holds back?", yes)
     report(connect().alerts.remove_silence(silence), f"the silence {silence} has ended")
+
+
+def _subjects() -> Iterator[str]:
+    client = connect()
+    yield "cluster"
+    yield from (name for each in client.services.list() for name in (each.stack, each.id))
+    yield from (each.name for each in client.nodes.list())
+    yield from (each.host for each in client.certificates.list())
 
 
 def _until(silence: SilenceView) -> str:
