@@ -4,7 +4,8 @@ Rules:
 - A task has recovered when it is ready and has clearly outlived the runs that failed. Programs that crash until their
   database is up are common, and nothing is wrong with them afterwards.
 - A line counts the more, the nearer it is to the end. A line after which the program went on working does not count.
-- Healthy programs print errors, too. In a task that serves, only an error that still repeats is a clue.
+- Healthy programs print errors, too. In a task that serves, only an error that still repeats is a clue, or a recent
+  shortage: a server may say that once, and refuse its clients from then on.
 - Ages are differences of times of one node, so a wrong clock does not change them.
 """
 
@@ -15,7 +16,7 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from swarmlet.diagnosis.facts import DiagnosisFacts, HostFacts, ServiceFacts, TaskFacts
+from swarmlet.diagnosis.facts import DiagnosisFacts, HostFacts, RevisionFacts, ServiceFacts, TaskFacts
 from swarmlet.diagnosis.hypotheses import Grounds, RootCause
 from swarmlet.diagnosis.phrases import meanings
 from swarmlet.model.evidence import EndedBy, OutputLine, ProbeResult, TaskEnd, TaskSnapshot
@@ -31,6 +32,7 @@ LAST_WORDS_S = 5.0
 REPEATS_MIN = 3
 RECENT_S = 60.0
 QUOTE_CHARS_MAX = 240
+SHORTAGES = (RootCause.DISK_FULL, RootCause.OUT_OF_MEMORY, RootCause.OPEN_FILES_LIMIT, RootCause.READ_ONLY_PATH)
 BY_PROBE = "its probe answered"
 
 _HARMLESS = re.compile(r"(?i)\b(ignor(ed|ing)|continuing|skipping|falling back|using (the )?defaults?|optional)\b")
@@ -75,6 +77,10 @@ class TaskCase(Struct, frozen=True, dict=True):
     @property
     def host(self) -> HostFacts:
         return self.facts.hosts.get(self.task.node) or HostFacts(name=self.task.node)
+
+    @property
+    def revision(self) -> RevisionFacts | None:
+        return next((each for each in self.service.revisions if each.revision == self.task.revision), None)
 
     @property
     def fails(self) -> bool:
@@ -144,6 +150,8 @@ class TaskCase(Struct, frozen=True, dict=True):
                 since = sum(line.at >= first.at for line, _ in read)
                 is_dominant = 2 * len(lines) + 1 >= since and not _MINOR.search(last.text[:60])
                 yield Clue(cause, last.text, f"it printed {len(lines)} lines like", Grounds.SAID - 10, is_dominant)
+            elif cause in SHORTAGES and not is_over:
+                yield Clue(cause, last.text, "it printed", Grounds.SAID - 15, is_dominant=False)
 
 
 def case_of(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskCase | None:

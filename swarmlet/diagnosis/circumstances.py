@@ -3,15 +3,22 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from swarmlet.diagnosis.cases import Symptom, TaskCase, failed_runs, quoted
-from swarmlet.diagnosis.facts import RevisionFacts, TaskFacts
-from swarmlet.diagnosis.hypotheses import span_in_words
+from swarmlet.diagnosis.facts import TaskFacts
+from swarmlet.diagnosis.hypotheses import RootCause, span_in_words
 
 COINCIDENCE_S = 120.0
 PRESSURE_PERCENT = 50.0
 NAMED_MAX = 5
+MAY_BE_STARVATION = (
+    RootCause.FAILING_PROBE,
+    RootCause.PROBE_TOO_EARLY,
+    RootCause.SLOW_START,
+    RootCause.UPSTREAM_TIMEOUT,
+    RootCause.UNKNOWN,
+)
 
 
-def circumstances(cases: Sequence[TaskCase]) -> Iterator[str]:
+def circumstances(cases: Sequence[TaskCase], cause: RootCause) -> Iterator[str]:
     """`cases`: of one service and one cause, the clearest first."""
     first = cases[0]
     ran = f" after {span_in_words(first.ran_s)}" if first.ran_s else ""
@@ -25,7 +32,7 @@ def circumstances(cases: Sequence[TaskCase]) -> Iterator[str]:
         yield f"it began {span_in_words(first.facts.at - began_at)} ago"
         if events := list(_coincidences(first, began_at)):
             yield f"shortly before: {_some(events)}"
-    for resource, percent in first.run.pressure:
+    for resource, percent in first.run.pressure if cause in MAY_BE_STARVATION else ():
         if percent is not None and percent >= PRESSURE_PERCENT:
             yield f"processes on {first.task.node} waited for {resource} {percent:.0f}% of the time"
 
@@ -43,14 +50,10 @@ def onset(cases: Iterable[TaskCase]) -> float | None:
 
 def rollback_command(case: TaskCase) -> str:
     """Where the present revision has never worked and an earlier one has."""
-    revision = _revision(case)
+    revision = case.revision
     if revision is None or revision.was_healthy or revision.healthy_before is None:
         return ""
     return f"swarmlet rollback {case.service.id}" if revision.revision == case.service.revision else ""
-
-
-def _revision(case: TaskCase) -> RevisionFacts | None:
-    return next((each for each in case.service.revisions if each.revision == case.task.revision), None)
 
 
 def _is_well(task: TaskFacts) -> bool:
@@ -76,13 +79,13 @@ def _spread(cases: Sequence[TaskCase]) -> Iterator[str]:
 
 
 def _changes(case: TaskCase) -> Iterator[str]:
-    if (revision := _revision(case)) is None:
+    if (revision := case.revision) is None:
         return
     if revision.healthy_before is None:
         yield f"revision {revision.number} {'was ready at first' if revision.was_healthy else 'has never been healthy'}"
         return
     age = span_in_words(case.facts.at - revision.begun_at)
-    changes = "; ".join(revision.changes) or "nothing that is declared"
+    changes = "; ".join(revision.changes) or "at most the value of a variable"
     yield f"revision {revision.number} ({age} old) differs from healthy revision {revision.healthy_before}: {changes}"
     before = {task.node for task in case.service.tasks if task.revision != revision.revision}
     if before and case.task.node not in before:
@@ -90,7 +93,7 @@ def _changes(case: TaskCase) -> Iterator[str]:
 
 
 def _coincidences(case: TaskCase, began_at: float) -> Iterator[str]:
-    own = _revision(case)
+    own = case.revision
     for service in case.facts.services.values():
         if service.id != case.service.id and not service.networks.keys().isdisjoint(case.service.networks):
             for each in service.revisions[:1]:

@@ -144,7 +144,7 @@ def _finding(facts: DiagnosisFacts, chains: list[list[_Trouble]]) -> CauseFindin
     is_undone = root.is_over and root.cases[0].fails and root.cases[0].service.failure
     summary = f"{root.subject}{' was rolled back: its new revision' if is_undone and not found.lies_in else ''}"
     summary += f" {found.summary}"
-    evidence = [*found.evidence, *(circumstances(root.cases) if root.cases else ())]
+    evidence = [*found.evidence, *(circumstances(root.cases, found.cause) if root.cases else ())]
     if root.cases and root.owner != root.subject:
         evidence = [f"{root.owner}: {line}" for line in evidence]
     victims = [each for each in members.values() if each.owner != root.owner and each.hypothesis != found]

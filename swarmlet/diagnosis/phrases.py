@@ -24,8 +24,12 @@ _ABSENT = "no such file|not found|does not exist|doesn't exist|missing|enoent|fi
 _UNREADABLE = (
     "can't open|cannot open|could not open|can't read|cannot read|could not read|unable to read|failed to read"
 )
-_MALFORMED = "invalid|syntax|pars|malformed|unknown|unexpected|unrecognized|bad |error in|errors|failed to load"
+_MALFORMED = (
+    "invalid|syntax|pars|malformed|unknown|unexpected|unrecognized|bad |error in|contains errors|failed to load"
+)
 _CONFIGS = "config|.conf|.cnf|.cfg|.yaml|.yml|.toml|.ini |.ini:|.properties|settings"
+_SECRET_FILES = "/secrets/|password_file}|secret_file}|token_file}|key_file}"
+"""A record shows the value of a variable as `${NAME}`."""
 _UNSET = "not set|unset|missing|required|must be|not defined|undefined|empty|not found|not specified|not provided"
 
 _TABLE = (
@@ -40,9 +44,9 @@ _TABLE = (
     (RootCause.DISK_FULL, """no space left on device|enospc|disk quota exceeded|disk is full|disk full|errcode: 28
         |not enough space on|out of disk space|no space left"""),
     (RootCause.DEPENDENCY_FULL, """too many clients|too many connections|remaining connection slots|max_user_connections
-        |max number of clients|oom command not allowed|no more connections allowed|worker_connections are not enough
+        |max number of clients|misconf redis|no more connections allowed|worker_connections are not enough
         |connection limit…exceeded|connection limit…reached|max…connections…reached|too many requests|queue is full
-        |queue full|pool exhausted|reached pm.max_children"""),
+        |queue full|pool exhausted|reached pm.max_children|command not allowed when used memory"""),
     (RootCause.OUT_OF_MEMORY, """out of memory|outofmemory|memoryerror|cannot allocate memory|bad_alloc|enomem
         |allowed memory size of|memory allocation of…failed"""),
     (RootCause.READ_ONLY_PATH, "read-only file system|read-only filesystem|erofs|readonly database"),
@@ -65,7 +69,7 @@ _TABLE = (
         |authentication failed|access_refused|invalid password|invalid credentials|401 unauthorized"""),
     (RootCause.PERMISSION_DENIED, """permission denied|eacces|eperm|operation not permitted|accessdeniedexception
         |has wrong ownership|has invalid permissions|is not writable"""),
-    (RootCause.MISSING_SECRET, "its secrets and configs (|" + _together("/secrets/", f"{_ABSENT}|{_UNREADABLE}")),
+    (RootCause.MISSING_SECRET, "its secrets and configs (|" + _together(_SECRET_FILES, f"{_ABSENT}|{_UNREADABLE}")),
     (RootCause.MISSING_VARIABLE, """unbound variable|parameter not set|parameter null or not set|you must specify…_
         |could not resolve placeholder|password is not specified|password option is not specified|required key…missing
         |set the…environment variable|""" + _together("environment variable|env var|env ", _UNSET)),
@@ -104,6 +108,8 @@ _UNSET_VARIABLE = re.compile(
     rf"(?:{_UNSET.replace('must be', 'must be (?:set|def|prov|spec)')})"
     rf"|(?i:missing|keyerror|key not found|please set|undefined)\b.{{1,30}}{VARIABLE.pattern}"
 )
+_DEMANDED = re.compile(r"\S{1,200}: (line )?\d{1,5}: (?!ERROR|FATAL|WARN|INFO|DEBUG)[A-Z][A-Z0-9_]{1,60}: ")
+"""How shells report `${NAME:?any words}`."""
 _STACK_FRAME = re.compile(r'\s+(at |File "|from |/\S+\.go:)')
 _REQUEST = re.compile(r'"(GET|HEAD|POST|PUT|PATCH|DELETE) [^"]{1,400}"')
 """In an access log. Anybody on the internet can write there."""
@@ -120,6 +126,8 @@ def meanings(lines: Sequence[str]) -> list[RootCause | None]:
 def _meaning(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCause | None:
     text = line.lower()
     found = next((cause for cause, parts in candidates if _has(text, parts)), None)
+    if found is None and _DEMANDED.match(line):
+        return RootCause.MISSING_VARIABLE
     is_vague = found in (None, RootCause.BAD_CONFIGURATION) or (found is RootCause.MISSING_SECRET and "/" not in line)
     return RootCause.MISSING_VARIABLE if is_vague and "_" in line and _UNSET_VARIABLE.search(line) else found
 

@@ -115,3 +115,25 @@ def test_a_throttled_service_is_a_remark_with_the_change_of_its_limit() -> None:
 
     assert remarks == [f"shop.db: its CPU limit throttled it 90% of the time; revision 2 changed {change}"]
     assert causes(db) == []
+
+
+def test_one_line_of_a_server_about_a_shortage_counts_only_when_its_client_fails() -> None:
+    db = a_service("db", serving("No space left on device", "saving failed"))
+
+    assert causes(db) == []
+    assert causes(a_service("api", dying("query failed"), depends_on=["shop.db"]), db) == ["shop.db disk-full"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "line", "cause"),
+    [
+        (["environment.REGION removed"], "panic", "missing-variable"),
+        (["files./run/secrets/key removed"], "panic", "missing-secret"),
+        (["environment.REGION removed", "image a -> b"], "panic", "crash-at-start"),
+        (["environment.REGION removed"], "permission denied", "permission-denied"),
+    ],
+)
+def test_what_the_same_program_has_lost_explains_a_bare_crash(changes: list[str], line: str, cause: str) -> None:
+    second = {"number": 2, "revision": "r1", "begun_at": NOW, "healthy_before": 1, "changes": changes}
+
+    assert causes(a_service("web", dying(line), revisions=[second])) == [f"shop.web {cause}"]

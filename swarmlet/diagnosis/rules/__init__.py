@@ -15,7 +15,7 @@ TASK_RULES = (
     resources.OpenFilesLimitRule(),
     setup.MissingLibraryRule(), setup.MissingSecretRule(), setup.MissingVariableRule(), setup.WrongCommandRule(),
     setup.ReadOnlyPathRule(), setup.PermissionDeniedRule(), setup.PortClashRule(), setup.BadCredentialsRule(),
-    setup.CertificateExpiredRule(), setup.BadConfigurationRule(),
+    setup.CertificateExpiredRule(), setup.BadConfigurationRule(), setup.LostSecretRule(), setup.LostVariableRule(),
     network.ForbiddenCallRule(), network.DependencyFullRule(), network.DependencyAbsentRule(), network.WrongNameRule(),
     network.UpstreamTimeoutRule(), setup.ClockOffRule(),
     lifecycle.SignalRule(), lifecycle.ExitZeroLoopRule(), lifecycle.ProbeTooEarlyRule(), lifecycle.SlowStartRule(),

@@ -50,7 +50,7 @@ class ForbiddenCallRule(TaskRule):
 
 
 class WrongNameRule(TaskRule):
-    cause, command = RootCause.WRONG_NAME, "swarmlet inspect {service}"
+    cause = RootCause.WRONG_NAME
     advice = "correct the name, or deploy that service; one of another stack is called SERVICE.STACK"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:

@@ -2,10 +2,11 @@
 
 from msgspec.structs import replace
 
-from swarmlet.diagnosis.cases import BY_PROBE, Clue, Symptom, TaskCase, quoted
+from swarmlet.diagnosis.cases import BY_PROBE, LOOP_RUN_S_MAX, Clue, Symptom, TaskCase, quoted
 from swarmlet.diagnosis.hypotheses import Grounds, Hypothesis, RootCause, span_in_words
 from swarmlet.diagnosis.phrases import VARIABLE
 from swarmlet.diagnosis.rules.rule import PhraseRule, TaskRule, score_of
+from swarmlet.model.evidence import EndedBy
 
 INSPECT = "swarmlet inspect {service}"
 NOT_FOUND, EX_CONFIG = 127, 78
@@ -77,6 +78,28 @@ class MissingSecretRule(PhraseRule):
         if "/run/secrets/" not in clue.text or any(path in clue.text for path in mounted):
             return ""
         return f"the service mounts only {', '.join(mounted)}" if mounted else "the service mounts no secret"
+
+
+class LostVariableRule(TaskRule):
+    """The same program worked before, has lost something, and now ends early without saying why."""
+
+    cause, advice = RootCause.MISSING_VARIABLE, "give it back what the last deploy removed"
+    prefix, what = "environment.", "variable"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        changes = case.revision.changes if case.revision else ()
+        lost = [each.split()[0] for each in changes if each.startswith(self.prefix) and each.endswith(" removed")]
+        is_another_program = any(each.startswith(("image", "command", "entrypoint")) for each in changes)
+        if not lost or is_another_program or case.ended_by is not EndedBy.ITSELF or case.ran_s > LOOP_RUN_S_MAX:
+            return None
+        names = " and ".join(each.removeprefix(self.prefix) for each in lost)
+        last = [f"its last line was: {quoted(line.text)}" for line in case.run.lines[-1:]]
+        return self.offer(case, Grounds.SYMPTOM + 10, f"crashes, and has lost its {self.what} {names}", *last)
+
+
+class LostSecretRule(LostVariableRule):
+    cause = RootCause.MISSING_SECRET
+    prefix, what = "files./run/secrets/", "secret"
 
 
 class BadConfigurationRule(PhraseRule):
