@@ -88,7 +88,8 @@ class SnapshotTaker:
         }
 
     async def take(self, within_s: float) -> TaskSnapshot:
-        deadline = asyncio.get_running_loop().time() + within_s
+        end = asyncio.get_running_loop().time() + within_s
+        deadline = end - within_s / 4  # the second round needs the first one's paths and times
 
         async def ask(what: str, source: Callable[[], Awaitable[None]]) -> None:
             try:
@@ -98,6 +99,7 @@ class SnapshotTaker:
                 self._missing.append(f"{what}: {str(error) or 'no answer in time'}")
 
         await asyncio.gather(ask("memory, processes and files", self._read_vitals), ask("its lines", self._read_lines))
+        deadline = end
         if not self._is_unseen:
             await asyncio.gather(ask("disks", self._read_host), ask("names and connections", self._read_calls))
         return await asyncio.to_thread(self._snapshot)
