@@ -28,6 +28,8 @@ from swarmlet.transport.task_scope import TaskScope
 
 RECORDED_WITHIN_S, ANSWERED_WITHIN_S = 5.0, 1.2
 REST_S = 0.1
+PORTS_REST_S = 2.0
+"""Listing a task's ports costs the kernel far more than all else in a sample."""
 EXPIRE_EVERY_S = 3600.0
 ANSWER_BYTES_MAX = 4 << 20
 
@@ -124,6 +126,7 @@ class DeathRecorder:
             self._recorded(evidence)
 
     async def _keep_sampling(self) -> None:
+        ports_at = 0.0
         while True:
             self._run_began.clear()
             planned = ((each.journal.sample_at, id_) for id_, each in self._watched.items() if each.journal.sample_at)
@@ -137,8 +140,10 @@ class DeathRecorder:
             known, journal = watched.known, watched.journal
             journal.plan_sample(time.monotonic())
             if known.task is not None and known.container is not None:
+                if with_ports := not watched.is_ready and time.monotonic() >= ports_at:
+                    ports_at = time.monotonic() + PORTS_REST_S
                 with faults_logged("task_not_sampled"):
-                    await sample(self._sources, known.task, known.container, journal, with_ports=not watched.is_ready)
+                    await sample(self._sources, known.task, known.container, journal, with_ports=with_ports)
             await asyncio.sleep(REST_S)
 
     # What others ask
