@@ -1,5 +1,6 @@
 """`swarmlet doctor`: this process examines the host, and a voter the cluster."""
 
+import os
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -17,6 +18,8 @@ from swarmlet.cli.entry import FAILURE_STATUS
 from swarmlet.cli.options import CONTEXT
 from swarmlet.cli.output import counted, report
 from swarmlet.client import ApiClient, ApiError, NoPeer
+from swarmlet.client.contexts import LOCAL, chosen_context
+from swarmlet.client.errors import ADDRESS_VARIABLE
 from swarmlet.errors import SwarmletError, one_line
 
 if TYPE_CHECKING:
@@ -40,6 +43,10 @@ def doctor(
 ) -> None:
     """Check this host and the cluster, and say how to fix each flaw. The host needs no agent for it."""
     results: list[CheckResultView] = []
+    if not (only or config or settings) and _is_only_a_client():
+        only, fix = DoctorScope.CLUSTER, "run `swarmlet doctor host` on a node, or on a host that is to become one"
+        told = "it has no node's configuration"
+        results.append(CheckResultView(scope="host", check="host", grade="skipped", message=told, fix=fix))
     own = _config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
     if own and only is not DoctorScope.CLUSTER:
         from swarmlet.doctor.host.examination import examine_host
@@ -56,6 +63,14 @@ def doctor(
     report(results, _lines(results))
     if any(each.grade == "failure" for each in results):
         raise SystemExit(FAILURE_STATUS)
+
+
+def _is_only_a_client() -> bool:
+    """As an operator's own machine is, which needs no Podman."""
+    from swarmlet.install.config_file import usual_path
+
+    names_a_cluster = bool(os.environ.get(ADDRESS_VARIABLE)) or chosen_context(CONTEXT.get()) not in (None, LOCAL)
+    return names_a_cluster and not usual_path().exists()
 
 
 def _config(file: Path | None, settings: list[str]) -> "Config":
