@@ -37,7 +37,7 @@ while :; do sleep 600 & wait; done
 ANSWERS = (
     "status", "stacks", "services", "tasks?all=1", "nodes", "secrets", "configs", "audit", "services/shop.app/declared",
     "services/shop.app/history", "stacks/shop/export/kubernetes", "objects/files", "objects/templates",
-    "objects/secret_values",
+    "objects/secret_values", "deaths?all=1", "diagnose", "diagnose/bundle?target=shop", "alerts?all=1", "doctor",
 )  # fmt: skip
 
 
@@ -80,6 +80,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         "command": ["/start"],
         "secrets": list(declared),
         "configs": [{"source": "start", "mode": "0555"}],
+        "healthcheck": {"test": ["CMD", "cat", "/run/secrets/s3"]},  # records quote what it prints
         "stop_grace_period": "0s",
         "deploy": {"placement": {"constraints": ["node.hostname == node3"]}},
         "x-swarmlet": {"ingress": {"host": HOST, "port": 8080}},
@@ -134,7 +135,12 @@ def test_t6_3_twenty_planted_secrets_are_found_nowhere_but_where_their_task_runs
     shop.cli("inspect", "shop")
     assert voter.cli("secret", "reveal", "shop:s3").stdout == shop.planted.values[3]
     assert isinstance(runner.host, NamespaceHost)
-    told = {path: json.dumps(voter.get(f"/v1/{path}")).encode() for path in ANSWERS}
+    snapshot = f"tasks/{task.task}/snapshot"
+    eventually("the probe is quoted", lambda: "${secret}" in str(voter.get(f"/v1/{snapshot}")), WITHIN_S, 0.5)
+    told = {
+        path: json.dumps(voter.request("GET", f"/v1/{path}", timeout_s=WITHIN_S)).encode()
+        for path in (*ANSWERS, snapshot)
+    }
     told |= {
         "commands": "".join(shop.said).encode(),
         "events": events_of(voter, shop.begun),
