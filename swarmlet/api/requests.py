@@ -7,6 +7,7 @@
 """
 
 import asyncio
+import random
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -24,6 +25,7 @@ from swarmlet.admission.refusals import known_stack
 from swarmlet.api.access.rights import Right, check_right, principal_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.schema import DRY_RUNS, REVISION_HEADER, ROOT, Listing, WriteReply
+from swarmlet.backoff import Backoff
 from swarmlet.controllers.nodes.feature_level import behind
 from swarmlet.drivers.raft.leader_calls import NoLeader
 from swarmlet.drivers.waiting import listening, wait_at_most
@@ -45,7 +47,8 @@ COMMITTED = re.compile(
     "|voters|recipients|oidc|silences|receivers/[^/]+$)"
 )
 """The beginnings of the paths that are written by `commit`."""
-CONFLICT_ATTEMPTS_MAX = 5
+CONFLICT_ATTEMPTS_MAX, AFTER_CONFLICT = 20, Backoff(0.01, 0.5)
+"""Of simultaneous deploys one wins each round, whatever their stacks. The others wait a random part of the delay."""
 """How often a write is made anew when somebody else wrote in between, before the user is told."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
 View = TypeVar("View", bound=Callable[[Moment, web.Request], BaseModel | Sequence[BaseModel]])
@@ -135,7 +138,7 @@ async def commit(
     peer = request.app[PEER]
     await level_settled(peer)
     is_latest = False
-    for _ in range(CONFLICT_ATTEMPTS_MAX):
+    for attempt in range(1, CONFLICT_ATTEMPTS_MAX + 1):
         transaction = await _made(peer, make)
         if is_dry_run(request):
             from swarmlet.api.resources.plan import foretold
@@ -146,6 +149,7 @@ async def commit(
             result = await peer.consensus.submit(transaction)
             if result.succeeded:
                 return result.revision, transaction
+            await asyncio.sleep(random.uniform(0, AFTER_CONFLICT.delay_s(attempt)))  # nosec B311 # no secret
         elif is_latest:
             return peer.consensus.store.revision, transaction
         # This replica was behind what the transaction met, or may be where all is so already: catch up.

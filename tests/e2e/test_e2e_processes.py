@@ -6,7 +6,9 @@ import json
 import os
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from itertools import cycle, repeat
 from pathlib import Path
 from typing import Any
 
@@ -393,3 +395,15 @@ def test_a_write_is_judged_by_all_that_other_peers_have_taken(hello: Cluster) ->
             assert answered(other, "PATCH", service, {"replicas": 0}) == 200
             assert answered(other, "DELETE", stack) == 200
             assert answered(one, "PATCH", service, {"replicas": 0}) == 404
+
+
+def test_many_stacks_that_are_deployed_at_once_all_get_their_turn(hello: Cluster) -> None:
+    compose = "services: {one: {image: sleep, command: [sleep, '60'], deploy: {replicas: 0}}}"
+    stacks = [f"rush{number}" for number in range(15)]
+
+    with ThreadPoolExecutor(len(stacks)) as threads:
+        replies = list(threads.map(hello.deploy, stacks, repeat(compose), cycle(hello.agents)))
+
+    assert len({each["revision"] for each in replies}) == len(stacks)
+    for stack in stacks:
+        hello.agents[0].request("DELETE", f"/v1/stacks/{stack}")
