@@ -113,7 +113,9 @@ def known_job(state: ClusterState, service: ServiceId) -> Versioned[Service]:
 def known_run(state: ClusterState, run: RunId) -> Versioned[JobRun]:
     found = state.job_runs.get(run)
     if found is None:
-        message = f"no run has the id '{run}', or it is forgotten by now; see 'swarmlet job show'"
+        message = (
+            f"no run has the id '{run}', or it is forgotten by now; a job is written STACK.JOB: see 'swarmlet job list'"
+        )
         raise Refused(AdmissionRefusal("unknown-run", JOB_RUNS + run, message, RefusalKind.UNKNOWN))
     return found
 

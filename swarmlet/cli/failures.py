@@ -69,6 +69,7 @@ def usage_errors_in_one_line(root: Any) -> Iterator[None]:
         words = context.command_path.removeprefix(root.command_path) if context else root.invoked_subcommand or ""
         command = " ".join(["swarmlet", *words.split()])
         cause = " ".join(error.format_message().split()).replace("Value error, ", "").removesuffix(".")
+        cause = cause.removeprefix("Invalid value: ")  # of no parameter: the text says what is missing
         joint = " See" if cause.endswith("?") else ": see"
         say_failure(Failed("Usage", f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"))
         raise typer.Exit(USAGE_STATUS) from error

@@ -78,6 +78,9 @@ HINTS = {
     "stop": "`swarmlet scale STACK.SERVICE 0`",
     **dict.fromkeys(("down", "rm", "delete"), "`swarmlet remove STACK`"),
     "exec": "`podman exec` on the task's node, which 'swarmlet tasks' shows",
+    **dict.fromkeys(("update", "edit"), "`swarmlet deploy STACK compose.yaml` with the changed file"),
+    "get": "`swarmlet services`, `swarmlet tasks` or `swarmlet nodes`",
+    "stats": "`swarmlet top`",
     "describe": "`swarmlet inspect`",
     "info": "`swarmlet status`",
     "drain": "`swarmlet node drain NODE`",
@@ -92,7 +95,7 @@ def _loaded(name: str) -> Any:
     alone = typer.Typer(callback=_options)
     if name in HINTS:
         anything = {"ignore_unknown_options": True, "allow_extra_args": True}
-        alone.command(name, hidden=True, context_settings=anything)(_hint)
+        alone.command(name, hidden=True, add_help_option=False, context_settings=anything)(_hint)
         return typer.main.get_group(alone).commands[name]
     panel, found = PLACES[name][0], _found(name)
     if isinstance(found, typer.Typer):

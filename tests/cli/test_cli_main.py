@@ -123,3 +123,17 @@ def test_a_command_that_ran_without_the_parser_ends_with_its_own_status(monkeypa
     monkeypatch.setattr(host, "version", failing)
     with pytest.raises(SystemExit, match="3"):
         main.main()
+
+
+@pytest.mark.parametrize(
+    ("typed", "told"),
+    [
+        ("ps --help", "use `swarmlet tasks`"),
+        ("update shop.web --limit-cpu 1", "use `swarmlet deploy"),
+        ("compose check", "swarmlet: give a Compose file"),
+    ],
+)
+def test_a_wrong_guess_is_told_what_to_type(typed: str, told: str) -> None:
+    result = CliRunner().invoke(main.app, typed)
+
+    assert result.exit_code == 2 and told in result.stderr

@@ -23,7 +23,7 @@ from swarmlet.controllers.dependencies import deployed_run
 from swarmlet.controllers.services import revision_history
 from swarmlet.controllers.services.rollout import is_stuck
 from swarmlet.controllers.stacks import commands as stacks
-from swarmlet.controllers.stacks.differences import HIDDEN, declared
+from swarmlet.controllers.stacks.differences import HIDDEN, declared, field_changes
 from swarmlet.controllers.view.task import slot_key
 from swarmlet.drivers.secrets.environments import opened_spec
 from swarmlet.model.ids import ServiceId, StackName
@@ -35,6 +35,7 @@ from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import Mode, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.security.vault import Vault
 
 SALT_BYTES = 8
 """Nobody tries so many to guess what is in a revision."""
@@ -93,15 +94,15 @@ async def restart_service(request: web.Request) -> web.Response:
 @routes.shows("/v1/services/{service}/history")
 @needs(Right.READ, Scope.STACK)
 def service_history(moment: Moment, request: web.Request) -> list[RevisionView]:
-    return revision_views(moment.state, named_service(request, moment.state).id)
+    return revision_views(moment.state, request.app[PEER].vault, named_service(request, moment.state).id)
 
 
-@routes.shows("/v1/stacks/{stack}/history")
+@routes.shows("/v1/stacks/{stack}/history", takes_long=True)
 @needs(Right.READ, Scope.STACK)
 def stack_history(moment: Moment, request: web.Request) -> list[RevisionView]:
     stack = known_stack(moment.state, StackName(request.match_info["stack"])).value.name
     services = sorted(stacks.services_of(moment.state, stack))
-    return [view for service in services for view in revision_views(moment.state, service)]
+    return [view for service in services for view in revision_views(moment.state, request.app[PEER].vault, service)]
 
 
 @routes.post("/v1/services/{service}/rollback")
@@ -166,6 +167,9 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         state, problem = ServiceState.CONVERGED, ""
     else:
         state = ServiceState.STUCK if problem and _is_failing(moment, current, placement) else ServiceState.PROGRESSING
+    looping = sum(status.crash_looping for status in map(moment.status, current) if status)
+    if looping and not job and state is ServiceState.CONVERGED:
+        problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
     template = service.spec.template
     told = (
         differences(moment.observed, service, current, moment.http_ports),
@@ -182,6 +186,7 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         updated=updated,
         outdated=outdated,
         asleep=moment.state.is_asleep(service.id),
+        crash_looping=looping,
         stopping=sum(task.desired is Desired.STOP and _still_runs(moment, task) for task in tasks),
         ports=port_views(template),
         state=state,
@@ -291,10 +296,12 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
     )
 
 
-def revision_views(state: ClusterState, service: ServiceId) -> list[RevisionView]:
+def revision_views(state: ClusterState, vault: Vault, service: ServiceId) -> list[RevisionView]:
     """The youngest first."""
     stored = state.rollouts.get(service)
     current = stored.value.number if stored else 0
+    history = revision_history.history_of(state, service)
+    specs = {number: opened_spec(state, vault, service, each.value.spec) for number, each in history.items()}
     return [
         RevisionView.of(
             each.value,
@@ -304,8 +311,9 @@ def revision_views(state: ClusterState, service: ServiceId) -> list[RevisionView
             replicas=each.value.spec.replicas,
             mode=each.value.spec.mode,
             current=number == current,
+            changed=[change.key for change in field_changes(specs.get(number - 1, specs[number]), specs[number])],
         )
-        for number, each in sorted(revision_history.history_of(state, service).items(), reverse=True)
+        for number, each in sorted(history.items(), reverse=True)
     ]
 
 

@@ -33,12 +33,13 @@ def status(moment: Moment, request: web.Request) -> StatusView:
     nodes = [node for id_, node in moment.observed.nodes.items() if moment.is_member(id_)]
     others = [view for view in node_views(moment) if view.id != peer.node_id]
     of_others = [f"{view.name}: {problem}" for view in others for problem in view.problems]
-    # Of a service that is as declared only its ports may have a problem, and that stands with the nodes.
+    # A service that is as declared may be in a crash loop; a problem of its ports stands with the nodes.
     # A job with a schedule always is, and may yet be kept from its runs.
     with_problems = [
         view
         for view in services
-        if view.problem and (view.state is not ServiceState.CONVERGED or view.mode.endswith("-job"))
+        if view.problem
+        and (view.state is not ServiceState.CONVERGED or view.crash_looping or view.mode.endswith("-job"))
     ]
     of_services = [f"{view.id}: {view.problem}" for view in with_problems]
     for stack in filter(principal.sees, sorted(moment.state.stacks)):

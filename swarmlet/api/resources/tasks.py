@@ -131,6 +131,8 @@ def task_view(moment: Moment, task: Task) -> TaskView:
         stop_grace_s=task.template.stops_within_s,
         cpus_used=usage.cpu_milli / 1000 if usage else None,
         memory_used_bytes=usage.memory_bytes if usage else None,
+        cpus_limit=task.template.limits.cpus or None,
+        memory_limit_bytes=task.template.limits.memory_bytes or None,
     )
 
 

@@ -45,6 +45,8 @@ class RevisionView(Schema):
     reason: str = ""
     current: bool
     """The service is so now, or is becoming so."""
+    changed: list[str] = Field(default_factory=list)
+    """The keys that differ from the revision before, if that is on record. No values: they may be secret."""
 
 
 class RestartRequest(Request):
@@ -144,6 +146,8 @@ class ServiceView(Schema):
     """Tasks of an earlier revision that are still to run."""
     asleep: bool = False
     """It has no tasks since nobody uses it; the next client wakes it."""
+    crash_looping: int = 0
+    """Tasks that keep ending. They may be ready in between."""
     stopping: int = 0
     """Tasks that were told to stop and have not ended yet: what they hold (a port, a volume) will be free."""
     revision: str
@@ -212,6 +216,9 @@ class TaskView(Schema):
     cpus_used: float | None = None
     """On average over the last seconds; null while its node has not measured it."""
     memory_used_bytes: int | None = None
+    cpus_limit: float | None = None
+    """As declared; null without a limit."""
+    memory_limit_bytes: int | None = None
     devices: dict[str, list[str]] = Field(default_factory=dict)
     """Ids of those of its node's devices that are its own, by kind."""
 

@@ -17,7 +17,7 @@ from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import age, counted, megabytes, print_document, report
-from swarmlet.cli.words import TASK_ID, some_tasks
+from swarmlet.cli.words import NUMBERED, TASK_ID, some_tasks, the_task
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import Failed
 
@@ -166,6 +166,8 @@ def inspect(
     client = connect()
     if TASK_ID.fullmatch(target):
         found = NamedObjects(task=client.tasks.get(target))
+    elif NUMBERED.fullmatch(target) and _if_there(client.services.get, target) is None:
+        found = NamedObjects(task=the_task(client, target))
     elif "." in target:
         service = client.services.get(target)
         found = NamedObjects(service=service, declared=_declared(client, [service]))

@@ -28,6 +28,7 @@ from swarmlet.cli.output import (
 from swarmlet.cli.waiting import TIMEOUT_S, AtCanaryStep, DetachOption, TimeoutOption, wait_converged, wait_scaled_down
 from swarmlet.cli.words import tasks_of, the_task
 
+KEYS_SHOWN_MAX = 3
 STOP_STATUSES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
 
 rollout_app = typer.Typer(no_args_is_help=True, help="The present rollout of a service: look at it, and steer it.")
@@ -58,7 +59,7 @@ TASK_COLUMNS: dict[str, Any] = {
 def services(
     stack: Annotated[str | None, typer.Argument(help="Only this stack's.", autocompletion=names_of("stacks"))] = None,
 ) -> None:
-    """The declared services, and how far each is."""
+    """List the services, with their ready tasks and their problems."""
     show_table(
         connect().services.list(stack),
         "service=id state ready mode image ports problem | updated outdated revision",
@@ -165,10 +166,13 @@ def history(
     client = connect()
     show_table(
         client.services.history(target) if "." in target else client.stacks.history(target),
-        "service revision=number image outcome begun=begun_at reason | *number replicas mode",
+        "service revision=number image outcome begun=begun_at changed reason | *number replicas mode",
         empty=f"no rollout of {target} has begun yet",
         revision=lambda item: f"{item.number}{' *' if item.current else ''}",
         begun=lambda item: age(item.begun_at),
+        changed=lambda item: (
+            ", ".join(item.changed[:KEYS_SHOWN_MAX]) + (", …" if item.changed[KEYS_SHOWN_MAX:] else "")
+        ),
     )
 
 
@@ -181,7 +185,7 @@ def rollback(
     timeout: TimeoutOption = TIMEOUT_S,
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Make a service what it was as an earlier revision, all of it, and wait until it is."""
+    """Roll a service back to an earlier revision, with all its settings, and wait until it is ready."""
     _follow(service, connect().services.rollback(service, to), "goes back", timeout_s=None if detach else timeout)
 
 
@@ -211,7 +215,7 @@ def status(service: ServiceArgument) -> None:
 
 @rollout_app.command()
 def pause(service: ServiceArgument, _dry_run: DryRunOption = False) -> None:
-    """Begin nothing new. What is in transition is brought to its end; nothing is judged meanwhile."""
+    """Pause a rollout. Replacements under way finish; no others begin, and nothing is rolled back."""
     _follow(service, connect().services.rollout(service, schema.RolloutAction.PAUSE), "the rollout is paused")
 
 
@@ -272,10 +276,11 @@ def _exit_text(task: schema.TaskView) -> str:
 @listing
 def top(target: TargetArgument = None, node: NodeOption = None) -> None:
     """What tasks use of processors and memory, the busiest first. On a terminal it is a live full screen."""
+    from swarmlet.cli.top.rows import filter_for, limits_in_reach
+
     found = tasks_of(connect(), target, node=node)
     if wants_full_screen():
         from swarmlet.cli.top.app import TopApp
-        from swarmlet.cli.top.rows import filter_for
 
         screen = TopApp(CONTEXT.get(), filter_for(target, node, found))
         screen.run()
@@ -284,7 +289,8 @@ def top(target: TargetArgument = None, node: NodeOption = None) -> None:
     measured.sort(key=lambda task: (-(task.cpus_used or 0), -(task.memory_used_bytes or 0), task.id))
     show_table(
         measured,
-        "cpu=cpus_used memory=memory_used_bytes service node *task=id | restarts image",
+        "cpu=cpus_used memory=memory_used_bytes service node *task=id problem | restarts image",
+        problem=limits_in_reach,
         empty="no task is measured yet: see 'swarmlet tasks'",
         **TASK_COLUMNS,
     )
@@ -298,7 +304,7 @@ def retry(
         ),
     ],
 ) -> None:
-    """Try a task again at once that has failed so often that its node waits long between two attempts."""
+    """Start a failing task again now, without waiting for its back-off."""
     client = connect()
     reply = client.tasks.retry(the_task(client, task).id)
     report(reply, f"{task}: tried again; see 'swarmlet tasks'")

@@ -61,7 +61,7 @@ def deploy(
     timeout: TimeoutOption = TIMEOUT_S,
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Make a stack as its Compose files say, and wait until it is. A redeploy changes only what differs."""
+    """Create or update a stack from Compose files, and wait until it is ready. Only what differs is changed."""
     client = connect()
     given = read_compose_files(chosen_files(compose, files), profile or [], unbuilt, stack=stack)
     request = sealed_request(client, stack, given)

@@ -22,7 +22,7 @@ MISSED = (
 
 
 def status() -> None:
-    """How the cluster is, as the peer that answers sees it."""
+    """Show the cluster's health: leader, nodes, tasks and problems. `swarmlet doctor cluster` checks more."""
     view = connect().cluster.status()
     if told_programs(view):
         return
@@ -61,6 +61,8 @@ def events(
             at = time.strftime("%H:%M:%S", time.localtime(event.at))
             print(f"{at}  {event.revision:>6}  {event.kind:<6}  {event.key}  {event.message}", flush=True)
 
+    if since is None and sys.stdout.isatty() and not is_for_programs():
+        print("waiting for new events, until Ctrl-C; 'swarmlet audit' shows earlier changes", file=sys.stderr)
     follow_events(connect(), since, say)
 
 

@@ -11,6 +11,8 @@ from swarmlet.api.schema.services import ServiceView, TaskView
 from swarmlet.cli.output import megabytes
 from swarmlet.cli.selection import CONDITION, RowFilter, RowSelection, TableColumn
 
+NEAR_LIMIT = 0.8
+"""Of a limit. A throttled task averages a little less than all of it."""
 KINDS = TASKS, SERVICES, NODES = "tasks", "services", "nodes"
 
 
@@ -48,8 +50,19 @@ COLUMNS = {
 def task_rows(tasks: Sequence[TaskView]) -> Iterator[TopRow]:
     for task in tasks:
         name, state = f"{task.service}.{task.slot}", task.health if task.health == "unhealthy" else task.phase
-        row = TopRow(id=task.id, name=name, state=state, problem=task.message, service=task.service, node=task.node)
+        problem = "; ".join(filter(None, (task.verdict, task.message, limits_in_reach(task))))
+        row = TopRow(id=task.id, name=name, state=state, problem=problem, service=task.service, node=task.node)
         yield _with_usage(row, [task])
+
+
+def limits_in_reach(task: TaskView) -> str:
+    """A small figure looks idle, though it may be all that the task is allowed."""
+    near = []
+    if task.cpus_limit and (task.cpus_used or 0) >= NEAR_LIMIT * task.cpus_limit:
+        near.append(f"near its CPU limit of {task.cpus_limit:g}")
+    if task.memory_limit_bytes and (task.memory_used_bytes or 0) >= NEAR_LIMIT * task.memory_limit_bytes:
+        near.append(f"near its memory limit of {megabytes(task.memory_limit_bytes)}")
+    return "; ".join(near)
 
 
 def service_rows(services: Sequence[ServiceView], tasks: Sequence[TaskView]) -> Iterator[TopRow]:

@@ -1,15 +1,19 @@
 """Rollouts over HTTP: history, pause and resume, going back; and what a service says of its rollout."""
 
+import asyncio
+import json
 from collections.abc import Iterable
 from pathlib import Path
 
 from aiohttp.test_utils import TestClient
-from api_builders import a_peer, an_api
+from api_builders import a_peer, an_api, cli_environment
+from typer.testing import CliRunner
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import RevisionView, ServiceView
 from swarmlet.api.schema.stacks import DeployReply
+from swarmlet.cli.main import app
 from swarmlet.controllers import Situation, reconcile
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Desired, Task
@@ -120,3 +124,19 @@ async def test_what_is_not_there_is_said(tmp_path: Path) -> None:
         assert nothing.status == number.status == abort.status == 422
         assert "no other healthy revision" in (await nothing.json())["detail"]
         assert "no revision 7 on record; there is 1" in (await number.json())["detail"]
+
+
+async def test_an_operator_finds_the_revision_that_lowered_a_limit_and_sees_no_value(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as client:
+        for cpus in (1, 0.5):
+            text = f"services: {{web: {{image: web, cpus: {cpus}, environment: [SAME=1, MODE=hush{cpus}]}}}}"
+            await client.put("/v1/stacks/shop", data=text, headers=YAML)
+            await all_is_rolled_out(peer)
+
+        history = await asyncio.to_thread(CliRunner().invoke, app, "history shop", env=cli_environment(client))
+        task = await asyncio.to_thread(CliRunner().invoke, app, "inspect shop.web.1", env=cli_environment(client))
+
+    _, second, first = history.stdout.splitlines()
+    assert "limits.cpus" in second and "environment.MODE" in second and "limits" not in first
+    assert "SAME" not in second and "hush" not in second
+    assert json.loads(task.stdout)["task"]["cpus_limit"] == 0.5

@@ -303,3 +303,12 @@ def test_networks_are_listed_with_whom_they_join_and_by_which_names() -> None:
         ("hello_default", "hello.db", "", ["db"]),
         ("hello_default", "hello.web", "10.211.0.5", ["web"]),
     ]
+
+
+def test_a_crash_loop_is_a_problem_also_while_the_task_is_ready() -> None:
+    task = a_task(1)
+
+    (view,) = service_views(a_moment([task], [a_status(task, crash_looping=True)], replicas=1))
+
+    assert (view.state, view.crash_looping) == (ServiceState.CONVERGED, 1)
+    assert "crash loop: see 'swarmlet diagnose hello.web'" in view.problem

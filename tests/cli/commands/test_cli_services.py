@@ -55,3 +55,17 @@ def test_retry_of_a_service_with_several_tasks_says_how_to_name_one(
     refusal = CliRunner().invoke(app, ["retry", "shop.web"]).exception
 
     assert str(refusal) == "'shop.web' has 2 tasks: name one, such as shop.web.1 or t1"
+
+
+def test_top_says_which_tasks_are_near_a_limit(table: Table) -> None:
+    tasks = [
+        a_task("t1", cpus_used=0.5, cpus_limit=1, memory_used_bytes=2**30),
+        a_task("t2", cpus_used=0.018, cpus_limit=0.02),
+        a_task("t3", cpus_used=0, memory_used_bytes=60 * 2**20, memory_limit_bytes=64 * 2**20),
+    ]
+
+    free, throttled, full = map(" ".join, table("top", Listing[TaskView](revision=3, items=tasks)))
+
+    assert "limit" not in free
+    assert "near its CPU limit of 0.02" in throttled
+    assert "near its memory limit of 64" in full
