@@ -128,6 +128,7 @@ def test_one_line_of_a_server_about_a_shortage_counts_only_when_its_client_fails
     ("changes", "line", "cause"),
     [
         (["environment.REGION removed"], "panic", "missing-variable"),
+        (["files./etc/app.conf changed"], "aborting", "bad-configuration"),
         (["files./run/secrets/key removed"], "panic", "missing-secret"),
         (["environment.REGION removed", "image a -> b"], "panic", "crash-at-start"),
         (["environment.REGION removed"], "permission denied", "permission-denied"),

@@ -16,6 +16,7 @@ TASK_RULES = (
     setup.MissingLibraryRule(), setup.MissingSecretRule(), setup.MissingVariableRule(), setup.WrongCommandRule(),
     setup.ReadOnlyPathRule(), setup.PermissionDeniedRule(), setup.PortClashRule(), setup.BadCredentialsRule(),
     setup.CertificateExpiredRule(), setup.BadConfigurationRule(), setup.LostSecretRule(), setup.LostVariableRule(),
+    setup.ChangedFileRule(),
     network.ForbiddenCallRule(), network.DependencyFullRule(), network.DependencyAbsentRule(), network.WrongNameRule(),
     network.UpstreamTimeoutRule(), setup.ClockOffRule(),
     lifecycle.SignalRule(), lifecycle.ExitZeroLoopRule(), lifecycle.ProbeTooEarlyRule(), lifecycle.SlowStartRule(),

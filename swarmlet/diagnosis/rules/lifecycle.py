@@ -14,7 +14,7 @@ AT_START_S = 3.0
 FAULTS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGSYS")
 """The kernel sends these for what the program did. A program that aborts has usually said why."""
 _STARTING = re.compile(r"(?i)\b(starting|loading|initiali[sz]ing|warm(ing|-?up)|migrati|booting|recovering|replaying)")
-_ERROR = re.compile(r"(?i)error|exception|fatal|panic|fail|assert")
+_ERROR = re.compile(r"(?i)^(?!.{0,60}warn).*(error|exception|fatal|panic|fail|assert|abort)")
 _CLOSED = re.compile(r"(?i)refused|connect call failed|(can't|couldn't|failed to) connect")
 
 

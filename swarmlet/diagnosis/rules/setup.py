@@ -81,25 +81,30 @@ class MissingSecretRule(PhraseRule):
 
 
 class LostVariableRule(TaskRule):
-    """The same program worked before, has lost something, and now ends early without saying why."""
+    """The same program worked before, was given something else, and now ends early without saying why."""
 
-    cause, advice = RootCause.MISSING_VARIABLE, "give it back what the last deploy removed"
-    prefix, what = "environment.", "variable"
+    cause, advice = RootCause.MISSING_VARIABLE, "undo that change, or adapt the program to it"
+    prefix, change, what = "environment.", " removed", "has lost its variable"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
         changes = case.revision.changes if case.revision else ()
-        lost = [each.split()[0] for each in changes if each.startswith(self.prefix) and each.endswith(" removed")]
+        lost = [each.split()[0] for each in changes if each.startswith(self.prefix) and each.endswith(self.change)]
         is_another_program = any(each.startswith(("image", "command", "entrypoint")) for each in changes)
         if not lost or is_another_program or case.ended_by is not EndedBy.ITSELF or case.ran_s > LOOP_RUN_S_MAX:
             return None
         names = " and ".join(each.removeprefix(self.prefix) for each in lost)
         last = [f"its last line was: {quoted(line.text)}" for line in case.run.lines[-1:]]
-        return self.offer(case, Grounds.SYMPTOM + 10, f"crashes, and has lost its {self.what} {names}", *last)
+        return self.offer(case, Grounds.SYMPTOM + 10, f"crashes, and {self.what} {names}", *last)
 
 
 class LostSecretRule(LostVariableRule):
     cause = RootCause.MISSING_SECRET
-    prefix, what = "files./run/secrets/", "secret"
+    prefix, what = "files./run/secrets/", "has lost its secret"
+
+
+class ChangedFileRule(LostVariableRule):
+    cause = RootCause.BAD_CONFIGURATION
+    prefix, change, what = "files.", " changed", "has a new version of"
 
 
 class BadConfigurationRule(PhraseRule):
