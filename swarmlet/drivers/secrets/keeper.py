@@ -116,11 +116,21 @@ def _with_template(stored: Versioned[Any], template: TaskTemplate) -> Transactio
 
 
 def _templates(state: ClusterState) -> Iterator[tuple[Versioned[Any], ServiceId, TaskTemplate]]:
-    """Services come last, so that their values end up as the current ones."""
+    """Services come after tasks and former revisions, so that their values end up as the current ones.
+
+    A service's present revision comes after the service: the leader copies the service into it, also one in clear.
+    """
+    present = []
     for id_, revisions in state.history.items():
-        yield from ((each, id_, each.value.spec.template) for each in revisions.values())
+        service = state.services.get(id_)
+        for each in revisions.values():
+            if service is not None and each.value.revision == service.value.revision:
+                present.append((each, id_, each.value.spec.template))
+            else:
+                yield each, id_, each.value.spec.template
     yield from ((each, each.value.service, each.value.template) for each in state.tasks.values())
     yield from ((each, id_, each.value.spec.template) for id_, each in state.services.items())
+    yield from present
 
 
 def _sealed(writes: SecretWrites, service: ServiceId, template: TaskTemplate) -> TaskTemplate:
