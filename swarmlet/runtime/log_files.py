@@ -3,6 +3,7 @@
 Rules:
 - Both writers rotate by putting a new file at the path. A reader finishes the old file by its descriptor first.
 - Where lines were rotated away before they were read, a line of the stream `gap` stands in their place.
+- A reader that does not follow stops where the file ended: a task may write faster than anybody reads.
 - A reader holds one block in memory. For a tail it counts lines backwards from the end, and parses only those.
 
 Formats: `TIME o|e TEXT` (`process.supervisor`); `TIME stdout|stderr F|P TEXT` (Kubernetes' CRI, which conmon writes).
@@ -17,6 +18,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import datetime
+from math import inf
 from pathlib import Path
 from typing import BinaryIO
 
@@ -42,7 +44,7 @@ async def read_lines(
 ) -> AsyncGenerator[LogLine, None]:
     """All that is kept or the last `tail` lines, then what comes while the container runs."""
     parser = _LineParser()
-    batches = _batches(path, tail, parser)
+    batches = _batches(path, tail, follow, parser)
     while True:
         # Asked before reading: what was written before the end is read after it.
         is_last_round = not follow or not running()
@@ -84,7 +86,7 @@ class _LineParser:
         return [LogLine(self._at, stream, text.decode(errors="replace")) for stream, text in self._parts.items()]
 
 
-def _batches(path: Path, tail: int | None, parser: _LineParser) -> Iterator[list[LogLine]]:
+def _batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) -> Iterator[list[LogLine]]:
     """Never ends. An empty one: there are no more lines now."""
     older = path.with_name(path.name + ".1")  # only a supervisor keeps one
     left: os.stat_result | None = None
@@ -97,12 +99,15 @@ def _batches(path: Path, tail: int | None, parser: _LineParser) -> Iterator[list
             is_whole = tail is None or not _seek_tail(files, tail)
             tail = None
             for file in files:
-                for lines in _until_rotated(path, file, parser):
+                end = inf if follow else os.fstat(file.fileno()).st_size
+                for lines in _until_rotated(path, file, end, parser):
                     if lines and is_whole and _follows_gap(file, lines[0], left, len(files)):
                         yield [LogLine(lines[0].at, "gap", ROTATED)]
                     is_whole = is_whole and not lines
                     yield lines
                 left = os.fstat(file.fileno())
+        if not follow:
+            yield []
 
 
 def _unread(paths: tuple[Path, Path], left: os.stat_result | None, stack: ExitStack) -> list[BinaryIO]:
@@ -147,9 +152,9 @@ def _backwards(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
             end -= len(record) + 1
 
 
-def _until_rotated(path: Path, file: BinaryIO, parser: _LineParser) -> Iterator[list[LogLine]]:
+def _until_rotated(path: Path, file: BinaryIO, end: float, parser: _LineParser) -> Iterator[list[LogLine]]:
     unfinished = b""
-    while True:
+    while file.tell() < end:
         # Asked before reading: what was written before is read after it.
         has_successor = _has_successor(path, file)
         data = file.read(READ_BYTES)

@@ -80,3 +80,14 @@ async def test_a_rotation_is_told_only_to_a_reader_who_wants_more_than_is_left(l
 
     assert await texts(log) == await texts(log, 3) == [ROTATED, "8", "9"]
     assert await texts(log, 2) == ["8", "9"]
+
+
+async def test_a_reader_that_does_not_follow_ends_although_the_task_writes_faster(log: Path) -> None:
+    write(log, "stdout F 1")
+    async with aclosing(read_lines(log, 1, False, lambda: True)) as lines:
+        await anext(lines)
+
+        write(log, "stdout F 2")
+        rotate(log, "stdout F 3")
+
+        assert [line.text async for line in lines] == []
