@@ -20,6 +20,7 @@ from swarmlet.model.access import Principal, Right
 from swarmlet.model.evidence import ITEMS_MAX, EvidenceQuery, NodeEvidence, TaskEvidence, TaskSnapshot, printable
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Liveness
+from swarmlet.security.vault import Vault
 
 ANSWER_WITHIN_S = 1.6
 """A node gives what it has after 1.2 s, and the whole diagnosis may take 2 s."""
@@ -36,7 +37,7 @@ class _NodeAnswer(Struct, frozen=True):
 
 async def gather_facts(peer: Peer, moment: Moment, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
     moment = replace(moment, state=moment.state.copy())  # the replica goes on changing meanwhile
-    facts = await asyncio.to_thread(known_facts, moment, scope, asker)
+    facts = await asyncio.to_thread(known_facts, moment, peer.vault, scope, asker)
     questions, missing = _questions(moment, facts)
     asked = (_ask(peer, moment, node, tasks) for node, tasks in questions.items())
     answers = {}
@@ -47,7 +48,7 @@ async def gather_facts(peer: Peer, moment: Moment, scope: DiagnosisScope, asker:
         answers[node] = answer
         if answer.evidence.left_out:
             missing.append(f"{moment.node_name(node)} left out {answer.evidence.left_out} tasks: name a service")
-    return await asyncio.to_thread(_completed, moment, facts, answers, missing, asker)
+    return await asyncio.to_thread(_completed, moment, peer.vault, facts, answers, missing, asker)
 
 
 def _questions(moment: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list[TaskId]], list[str]]:
@@ -85,7 +86,12 @@ async def _ask(peer: Peer, moment: Moment, node: NodeId, tasks: list[TaskId]) ->
 
 
 def _completed(
-    moment: Moment, facts: DiagnosisFacts, answers: Mapping[NodeId, _NodeAnswer], missing: list[str], asker: Principal
+    moment: Moment,
+    vault: Vault,
+    facts: DiagnosisFacts,
+    answers: Mapping[NodeId, _NodeAnswer],
+    missing: list[str],
+    asker: Principal,
 ) -> DiagnosisFacts:
     clocks = [answer.ahead_s for node, answer in answers.items() if node in moment.voters]
     right_s = median_low(clocks) if len(clocks) > 2 else 0.0
@@ -106,7 +112,7 @@ def _completed(
     names = (lookup.name.split(".") for _, run in runs for lookup in run.lookups)
     for id_ in {ServiceId(f"{labels[1]}.{labels[0]}") for labels in names if len(labels) > 1}:
         if id_ not in services and id_ in moment.state.services and asker.sees(id_):  # called, but in no common network
-            services[id_] = service_facts(moment, moment.state.services[id_].value, facts.scope)
+            services[id_] = service_facts(moment, vault, moment.state.services[id_].value, facts.scope)
     gaps = sorted(
         {
             f"{node}: {' '.join(gap.split())}"

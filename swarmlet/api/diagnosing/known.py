@@ -1,7 +1,8 @@
 """The facts that a peer has in memory. They hold only what a viewer of those stacks may see."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 
 from swarmlet.api.peer import Moment
 from swarmlet.api.resources.services import SHOWN_TO_VIEWERS, closed_ports
@@ -15,13 +16,15 @@ from swarmlet.diagnosis.facts import (
     ServiceFacts,
     TaskFacts,
 )
+from swarmlet.drivers.secrets.environments import opened_spec
 from swarmlet.model.access import Principal, Right
 from swarmlet.model.ids import NodeId, service_id
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.revisions import Revision, RevisionOutcome
 from swarmlet.model.service.job import RunState
-from swarmlet.model.spec import Mode
+from swarmlet.model.spec import Mode, ServiceSpec
+from swarmlet.security.vault import Vault
 
 SERVICES_MAX = 200
 TASKS_OF_A_SERVICE_MAX = 50
@@ -29,9 +32,11 @@ REVISIONS_MAX = 3
 CHANGES_MAX = 12
 OVER_AFTER_S = 900.0
 """A rollback, or a task that was killed at its stop, is worth a finding for so long."""
+SpecOpener = Callable[[ServiceSpec], ServiceSpec]
+"""Sealed values all look alike, so specs are opened before they are compared."""
 
 
-def known_facts(moment: Moment, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
+def known_facts(moment: Moment, vault: Vault, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
     """Of the services of the scope and their neighbours: those of the same stacks and networks."""
     visible = [each.value for id_, each in sorted(moment.state.services.items()) if asker.sees(id_)]
     asked = frozenset(scope.services)
@@ -40,7 +45,7 @@ def known_facts(moment: Moment, scope: DiagnosisScope, asker: Principal) -> Diag
     chosen = [each for each in visible if not networks.isdisjoint(each.networks)]
     chosen.sort(key=lambda each: (each.id not in asked, _seems_well(moment, each)))
     published = tuple(port.published for each in visible for port in each.spec.template.ports if port.published)
-    services = {each.id: service_facts(moment, each, scope) for each in chosen[:SERVICES_MAX]}
+    services = {each.id: service_facts(moment, vault, each, scope) for each in chosen[:SERVICES_MAX]}
     hosts = sorted((_host(moment, node, asker) for node in moment.state.nodes), key=lambda host: host.is_alive)
     left_out = len(chosen) - len(services)
     return DiagnosisFacts(
@@ -53,7 +58,7 @@ def known_facts(moment: Moment, scope: DiagnosisScope, asker: Principal) -> Diag
     )
 
 
-def service_facts(moment: Moment, service: Service, scope: DiagnosisScope) -> ServiceFacts:
+def service_facts(moment: Moment, vault: Vault, service: Service, scope: DiagnosisScope) -> ServiceFacts:
     state, spec, problem = moment.state, service.spec, moment.problem(service.id)
     failure, attempt = _failed_attempt(moment, service)
     tasks = [
@@ -64,6 +69,7 @@ def service_facts(moment: Moment, service: Service, scope: DiagnosisScope) -> Se
     named = frozenset(scope.tasks or ())
     tasks = sorted(_mixed(tasks), key=lambda task: task.id not in named)
     history = [each.value for _, each in sorted(state.history.get(service.id, {}).items(), reverse=True)]
+    opened = partial(opened_spec, state, vault, service.id)
     is_counted = spec.mode is Mode.REPLICATED and spec.job is None and not state.is_asleep(service.id)
     return ServiceFacts(
         id=service.id,
@@ -81,7 +87,7 @@ def service_facts(moment: Moment, service: Service, scope: DiagnosisScope) -> Se
         per_node=problem.per_node,
         closed_ports=tuple(closed_ports(moment.observed, service, moment.http_ports)),
         failure=failure,
-        revisions=tuple(_revision(each, history[at + 1 :]) for at, each in enumerate(history[:REVISIONS_MAX])),
+        revisions=tuple(_revision(each, history[at + 1 :], opened) for at, each in enumerate(history[:REVISIONS_MAX])),
         tasks=tuple(tasks[:TASKS_OF_A_SERVICE_MAX]),
     )
 
@@ -127,7 +133,7 @@ def _failed_attempt(moment: Moment, service: Service) -> tuple[str, str]:
     return "", ""
 
 
-def _revision(revision: Revision, earlier: list[Revision]) -> RevisionFacts:
+def _revision(revision: Revision, earlier: list[Revision], opened: SpecOpener) -> RevisionFacts:
     healthy = next((each for each in earlier if each.outcome is RevisionOutcome.HEALTHY), None)
     return RevisionFacts(
         number=revision.number,
@@ -135,15 +141,15 @@ def _revision(revision: Revision, earlier: list[Revision]) -> RevisionFacts:
         begun_at=revision.begun_at,
         was_healthy=revision.outcome is RevisionOutcome.HEALTHY,
         healthy_before=healthy.number if healthy else None,
-        changes=tuple(_changes(healthy, revision))[:CHANGES_MAX] if healthy else (),
+        changes=tuple(_changes(healthy, revision, opened))[:CHANGES_MAX] if healthy else (),
     )
 
 
-def _changes(old: Revision, new: Revision) -> Iterator[str]:
+def _changes(old: Revision, new: Revision, opened: SpecOpener) -> Iterator[str]:
     for architecture, digest in new.image_digests.items():
         if (before := old.image_digests.get(architecture, digest)) != digest:
             yield f"image digest {before[:19]} -> {digest[:19]}"
-    for each in field_changes(old.spec, new.spec):
+    for each in field_changes(opened(old.spec), opened(new.spec)):
         if each.key.startswith(SHOWN_TO_VIEWERS):
             yield f"{each.key} {each.before or 'unset'} -> {each.after or 'unset'}"
         else:

@@ -22,6 +22,7 @@ from swarmlet.model.frozen import Stored
 from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
+from swarmlet.model.revisions import Revision
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
@@ -178,3 +179,15 @@ async def test_a_node_can_make_an_adopted_container_again_without_a_voter(voter:
         running.cancel()
     with pytest.raises(HostLacks, match=r"its environment \(no voter"):
         await EnvironmentDelivery(answer_once).provide(task)
+
+
+async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(voter: Voter) -> None:
+    await voter.adopt()
+    for number, word in enumerate(("before", VALUE), start=1):
+        await voter.deploy(word)
+        spec = voter.state.services[WEB].value.spec
+        await voter.write(Revision(service=WEB, number=number, revision="r", spec=spec, begun_at=0, outcome="healthy"))
+
+    bundle = await voter.read(f"diagnose/bundle?target={WEB}")
+
+    assert "environment.WORD changed" in bundle and VALUE not in bundle
