@@ -19,6 +19,7 @@ from typing import Self
 import structlog
 from msgspec import Struct
 
+from swarmlet.channel import Channel
 from swarmlet.connection_budget import ConnectionBudget
 from swarmlet.model.ids import Address, KeyId, NodeId
 from swarmlet.mux import Urgency
@@ -163,6 +164,9 @@ class PeerNetwork:
     def on_stream(self, method: str, handler: handlers.StreamHandler) -> None:
         self._handlers.stream[method] = handler
 
+    def on_duplex(self, method: str, handler: handlers.DuplexHandler) -> None:
+        self._handlers.duplex[method] = handler
+
     def on_relay(self, handler: handlers.RelayHandler) -> None:
         self._handlers.relay = handler
 
@@ -217,6 +221,13 @@ class PeerNetwork:
         async with aclosing(source) as items:
             async for item in items:
                 yield item
+
+    async def duplex(self, target: Target, method: str, body: bytes, near: Channel) -> None:
+        """Has the peer's handler serve this channel, until it returns. Raises what `stream` raises."""
+        if target == self.node_id:
+            await self._handlers.run_duplex(self.node_id, method, body, near)
+        else:
+            await self._link(target).client().duplex(method, body, near)
 
     async def open_relay(
         self, target: NodeId, header: bytes, protocol_factory: ProtocolFactory, timeout_s: float

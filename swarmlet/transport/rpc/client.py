@@ -8,32 +8,19 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 
-from msgspec import Struct, field
-
+from swarmlet.channel import Channel
 from swarmlet.model.releases.versions import BUNDLED_CALLS
 from swarmlet.mux import Agreed, Ended, Event, Reason, Received, Reset, Stream, Urgency
-from swarmlet.mux.stream import Messages, MessageTooLarge
+from swarmlet.mux.stream import MessageTooLarge
 from swarmlet.transport.errors import BUSY, PeerBusy, PeerUnavailable, RemoteError, Target
 from swarmlet.transport.rpc.bundles import BODY_BYTES_MAX, Bundler
+from swarmlet.transport.rpc.duplex import DuplexStream
 from swarmlet.transport.rpc.requests import MESSAGE_BYTES_MAX, Form, decode_refusal, encode_request
 from swarmlet.transport.rpc.session import Session
 
 TOO_MUCH = "this peer has too much to do"
 OPEN_REQUESTS_MAX = 4096
 """Calls and streams of one connection that wait for an answer; a caller above it is refused."""
-
-
-class Answers(Struct):
-    """What has arrived of an answer and was not yet read; the stream's window bounds it."""
-
-    messages: Messages = field(default_factory=partial(Messages, MESSAGE_BYTES_MAX))
-    arrived: asyncio.Event = field(default_factory=asyncio.Event)
-    error: Exception | None = None
-    """Set once nothing more comes; `StopAsyncIteration` for the regular end."""
-
-    def end(self, error: Exception) -> None:
-        self.error = error
-        self.arrived.set()
 
 
 class RpcClient(Session):
@@ -43,7 +30,7 @@ class RpcClient(Session):
         super().__init__(has_dialled=True)
         self._target, self._on_lost = target, on_lost
         self._calls: dict[Stream, asyncio.Future[bytes]] = {}
-        self._items: dict[Stream, Answers] = {}
+        self._items: dict[Stream, DuplexStream] = {}
         self._notifications: dict[tuple[str, Urgency], Stream] = {}
         self._bundler: Bundler | None = None
         """From when the peer has said that it takes bundles."""
@@ -110,24 +97,26 @@ class RpcClient(Session):
 
     async def stream(self, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
         stream = self._ask(Form.ITEMS, method, body)
-        items = self._items[stream] = Answers()
+        items = self._items[stream] = DuplexStream(self, stream, MESSAGE_BYTES_MAX)
         try:
             while True:
-                while items.messages:
-                    item, cost_bytes = items.messages.take()
-                    yield item
-                    self._consumed(stream, cost_bytes)
-                if items.error is not None:
-                    break
-                items.arrived.clear()
-                await items.arrived.wait()
-            if not isinstance(items.error, StopAsyncIteration):
-                raise items.error
+                yield await items.receive()
+        except StopAsyncIteration:
+            return
         finally:
             self._items.pop(stream, None)
             self._forget(stream)
 
-    def _ask(self, form: Form, method: str, body: bytes) -> Stream:
+    async def duplex(self, method: str, body: bytes, near: Channel) -> None:
+        stream = self._ask(Form.ITEMS, method, body, ends=False)
+        far = self._items[stream] = DuplexStream(self, stream)
+        try:
+            await far.join(near)
+        finally:
+            self._items.pop(stream, None)
+            self._forget(stream)
+
+    def _ask(self, form: Form, method: str, body: bytes, *, ends: bool = True) -> Stream:
         if self._ended is not None:
             raise self._ended
         if len(self._calls) + len(self._items) >= OPEN_REQUESTS_MAX:
@@ -136,7 +125,7 @@ class RpcClient(Session):
             raise PeerBusy(self._target, "its backlog is full")
         request = encode_request(form, method, body)
         stream = self.mux.open(Urgency.BULK if form is Form.ITEMS else Urgency.NORMAL)
-        self.mux.send(stream, request, ends_message=True, ends=True)
+        self.mux.send(stream, request, ends_message=True, ends=ends)
         self.write_out()
         return stream
 
@@ -148,11 +137,6 @@ class RpcClient(Session):
     def _forget(self, stream: Stream) -> None:
         if not stream.is_over:
             self.mux.reset(stream)
-            self.write_out()
-
-    def _consumed(self, stream: Stream, cost_bytes: int) -> None:
-        self.mux.consumed(stream, cost_bytes)
-        if self.mux.has_output:
             self.write_out()
 
     # What the peer says.
@@ -185,8 +169,7 @@ class RpcClient(Session):
                 if not waiting.done():
                     waiting.set_result(answer)
         elif (items := self._items.get(stream)) is not None:
-            self._consumed(stream, items.messages.add(received))
-            items.arrived.set()
+            items.add(received)
 
     def _fail(self, stream: Stream, error: Exception) -> None:
         """Nothing more comes of it. A call that had its answer is not open any more."""
@@ -194,5 +177,5 @@ class RpcClient(Session):
         if answer is not None and not answer.done():
             is_end = isinstance(error, StopAsyncIteration)
             answer.set_exception(PeerUnavailable(self._target, "it gave no answer") if is_end else error)
-        if items is not None and items.error is None:
+        if items is not None:
             items.end(error)

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import structlog
 from msgspec import Struct, field
 
+from swarmlet.channel import Channel, alongside
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.mux import ProtocolViolation
@@ -20,6 +21,7 @@ CallHandler = Callable[[NodeId, bytes], Answer]
 """A coroutine mostly. One that gives a future only begins the work, and must not block: for what is asked thousands of
 times a second, where a task for each would cost more than the work."""
 StreamHandler = Callable[[NodeId, bytes], AsyncIterator[bytes]]
+DuplexHandler = Callable[[NodeId, bytes, Channel], Coroutine[Any, Any, None]]
 RelayHandler = Callable[[NodeId, bytes], Awaitable[asyncio.Protocol]]
 """Gets a relay's header; returns the protocol for its bytes, or raises `SwarmletError` to refuse it. It does so in less
 time than whoever asked waits."""
@@ -27,6 +29,7 @@ time than whoever asked waits."""
 UNKNOWN_METHOD = "UnknownMethod"
 INTERNAL_ERROR = "InternalError"
 FAULTS_LOGGED_EVERY_S = 10.0
+RECHECK_EVERY_S = 1.0
 
 log = structlog.get_logger()
 
@@ -59,6 +62,7 @@ class Handlers(Struct):
     notify: dict[str, NotifyHandler] = field(default_factory=dict)
     call: dict[str, CallHandler] = field(default_factory=dict)
     stream: dict[str, StreamHandler] = field(default_factory=dict)
+    duplex: dict[str, DuplexHandler] = field(default_factory=dict)
     relay: RelayHandler | None = None
     notifies_failed: int = 0
     """Notifications that their handler did not take: malformed, or a fault of ours."""
@@ -108,6 +112,19 @@ class Handlers(Struct):
         finally:
             if isinstance(items, AsyncGenerator):
                 await items.aclose()
+
+    async def run_duplex(self, sender: NodeId, method: str, body: bytes, channel: Channel) -> None:
+        """Raises `RemoteError` only (and cancellation). It ends when the asker loses the right to it."""
+
+        async def keep_checking() -> None:
+            while True:
+                await asyncio.sleep(RECHECK_EVERY_S)
+                self._found(self.duplex, sender, method)
+
+        try:
+            await alongside(self._found(self.duplex, sender, method)(sender, body, channel), keep_checking())
+        except Exception as error:
+            raise as_remote_error(error, method, sender) from error
 
 
 class ForTheRemoved(Handlers):

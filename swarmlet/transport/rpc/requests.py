@@ -4,7 +4,7 @@
 |---|---|
 | `CALL` | one message as the answer |
 | `BUNDLE` | as `CALL`, for several calls at once (`bundles`); only of a peer whose hello says that it takes them |
-| `ITEMS` | any number of messages, until the asker has enough or there are no more |
+| `ITEMS` | any number of messages, until the asker has enough or there are no more; also both ways (`duplex`) |
 | `RELAY` | an empty message once it is accepted, then bytes both ways; the body is the relay's header |
 | `NOTIFY` | each further message of the asker is a notification; nothing is answered |
 

@@ -16,6 +16,7 @@ from swarmlet.model.releases.versions import BUNDLED_CALLS
 from swarmlet.mux import Agreed, Ended, Event, MessageTooLarge, ProtocolViolation, Reason, Received, Reset, Stream
 from swarmlet.transport.errors import BUSY, FrameTooLarge, RemoteError
 from swarmlet.transport.rpc.bundles import answer_bundle, decode_bundle
+from swarmlet.transport.rpc.duplex import DuplexStream
 from swarmlet.transport.rpc.handlers import CallHandler, Handlers, as_remote_error
 from swarmlet.transport.rpc.requests import Form, checked, decode_request, encode_refusal
 from swarmlet.transport.rpc.session import Session
@@ -42,6 +43,7 @@ class RpcServer(Session):
         self.peer, self._handlers, self._scope = peer, handlers, scope
         self._on_hello, self._on_lost = on_hello, on_lost
         self._running: dict[Stream, asyncio.Future[Any]] = {}
+        self._duplex: dict[Stream, DuplexStream] = {}
         self._bundled = 0
         """Calls that run beside the first of their stream."""
         self._notified: dict[Stream, str] = {}
@@ -74,6 +76,12 @@ class RpcServer(Session):
         self._handlers.broke_protocol(self.peer, error)
 
     def _on_received(self, stream: Stream, received: Received) -> None:
+        if (duplex := self._duplex.get(stream)) is not None:
+            duplex.add(received)
+            return
+        if stream.has_ended_here and stream not in self._notified:
+            self.mux.consumed(stream, received.cost_bytes)  # it was under way when the handler returned
+            return
         try:
             message = self.whole(received)
         except MessageTooLarge:
@@ -97,6 +105,11 @@ class RpcServer(Session):
             self._fail(stream, method, RemoteError(BUSY, f"{RUNNING_MAX} requests of this peer are running already"))
         elif form in (Form.CALL, Form.BUNDLE):
             self._begin_call(stream, form, method, body)
+        elif form is Form.ITEMS and method in self._handlers.duplex:
+            duplex = self._duplex[stream] = DuplexStream(self, stream)
+            answering = self._handlers.run_duplex(self.peer, method, body, duplex)
+            task = self._running[stream] = self._scope.spawn(answering, is_heard=True)
+            task.add_done_callback(partial(self._duplex_ended, stream, method))
         elif form is Form.ITEMS:
             task = self._running[stream] = self._scope.spawn(self._answer_items(stream, method, body))
             task.add_done_callback(lambda _: self._running.pop(stream, None))
@@ -149,6 +162,16 @@ class RpcServer(Session):
             self._fail(stream, method, error)
             return
         self.mux.end(stream)
+        self.write_out()
+
+    def _duplex_ended(self, stream: Stream, method: str, task: asyncio.Task[None]) -> None:
+        del self._running[stream], self._duplex[stream]
+        if task.cancelled():
+            self.mux.reset(stream)
+        elif isinstance(error := task.exception(), Exception):
+            self._fail(stream, method, error)
+        else:
+            self.mux.end(stream)
         self.write_out()
 
     def _fail(self, stream: Stream, method: str, error: Exception) -> None:
