@@ -31,11 +31,13 @@ from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, Address, TaskStat
 from swarmlet.model.subnets import own_subnet
 from swarmlet.node.host_news import HostPortsLoop, ImageCacheLoop, given_ports
 from swarmlet.node.loop import NodeLoop
+from swarmlet.node.sessions import NodeSessions
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.unfenced import check_not_isolated, unfenced_services
 from swarmlet.node.usage.loop import UsageLoop
 from swarmlet.runtime.interface import ENGINES_CHOICE, ContainerNetwork, Runtime
 from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
+from swarmlet.sessions.orders import SESSION
 from swarmlet.storage import DataDirectory
 from swarmlet.traffic.egress.policy import EGRESS_SINCE
 from swarmlet.traffic.feeder import Traffic
@@ -82,6 +84,8 @@ class NodeParts:
             provide_environment=secrets.environments.provide,
             stepped=self.evidence.recorder.stepped,
         )
+        self.sessions = NodeSessions(self.loop, runtime, data.path / "sessions")
+        network.on_duplex(SESSION, self.sessions.serve)
         self.facts = Facts(config, consensus, membership)
         self.image_cache = ImageCacheLoop(runtime, lambda: self.loop.changes, self.facts.take_cache)
         self.usage = UsageLoop(
@@ -104,6 +108,7 @@ class NodeParts:
             self.loop.run(),
             self.evidence.run(traffic.notes),
             self.exclusive.run(),
+            self.sessions.sweep(),
             self.usage.run(),
             self.image_cache.run(),
             self._feed_loop(traffic),

@@ -10,7 +10,7 @@ from enum import Flag, auto
 
 from swarmlet.agent import peer_calls
 from swarmlet.agent.evidence_parts import EVIDENCE
-from swarmlet.api.access.forwarding import API_REQUEST
+from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION
 from swarmlet.doctor.cluster.survey import TRY_LINKS
 from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
 from swarmlet.drivers.audit import gathering
@@ -25,6 +25,7 @@ from swarmlet.drivers.waiting import listening
 from swarmlet.model.identity import NodeRole, TrustStage
 from swarmlet.model.ids import NodeId
 from swarmlet.security.peer_gate import PeerGate
+from swarmlet.sessions.orders import SESSION
 from swarmlet.traffic.vip.calls import VIP_LEASE
 from swarmlet.transport import PeerNetwork
 
@@ -54,12 +55,14 @@ RIGHTS = {
     VIP_LEASE: PeerKind.MEMBER,  # for itself
     sleepers.WAKE: PeerKind.MEMBER,
     API_REQUEST: PeerKind.MEMBER,  # with the rights of the token in it
+    API_SESSION: PeerKind.MEMBER,  # likewise
     API_CERTIFICATE: PeerKind.MEMBER,  # for its own address
     VALUE_KEYS: PeerKind.MEMBER,  # for its own tasks
     ENVIRONMENT: PeerKind.MEMBER,  # of its own tasks
     HTTPS_KEYS: PeerKind.MEMBER,  # where it may serve the ingress
     consensus.SUBMIT: PeerKind.VOTER,
     TRY_LINKS: PeerKind.VOTER,
+    SESSION: PeerKind.VOTER,
     death_quorum.GONE: PeerKind.VOTER,
     EVIDENCE: PeerKind.VOTER,
     peer_calls.LOGS: PeerKind.VOTER,

@@ -22,7 +22,7 @@ from pydantic import BaseModel
 
 from swarmlet.admission import Refused
 from swarmlet.admission.refusals import known_stack
-from swarmlet.api.access.rights import Right, check_right, principal_of
+from swarmlet.api.access.rights import Right, check_right, principal_of, requirement_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.schema import DRY_RUNS, REVISION_HEADER, ROOT, Listing, WriteReply
 from swarmlet.backoff import Backoff
@@ -190,6 +190,8 @@ def with_dry_runs(routes: Iterable[web.AbstractRouteDef]) -> Iterator[web.Abstra
     for each in routes:
         yield each
         if isinstance(each, web.RouteDef) and each.method != "GET" and COMMITTED.match(each.path):
+            if (needed := requirement_of(each.handler)) is not None and needed.right is Right.EXEC:
+                continue  # a session commits nothing
             yield web.RouteDef(each.method, DRY_RUNS + each.path.removeprefix(ROOT), each.handler, each.kwargs)
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from aiohttp import web
 
 from swarmlet.api.access.auditing import audit_middleware
-from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedCalls, forwarding_middleware
+from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION, NETWORK, ForwardedCalls, forwarding_middleware
 from swarmlet.api.access.gate import GATE, Gatekeeper
 from swarmlet.api.access.id_tokens import IdTokenBearer
 from swarmlet.api.access.middleware import access_middleware
@@ -48,6 +48,7 @@ from swarmlet.api.resources import (
     policies,
     secrets,
     services,
+    sessions,
     stacks,
     status,
     tasks,
@@ -67,7 +68,7 @@ RESOURCES = (
     certificates, events, explain, ingress, jobs, keyring, kv, networks, nodes, services, stacks, status, tasks, voters,
     deaths,
     access,
-    secrets,
+    secrets, sessions,
     policies,
 )  # fmt: skip
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -125,7 +126,8 @@ async def serve(
     assert runner.server is not None, "it is set up"
     shortcut = Shortcut(app[PEER], app[GATE], runner.server)
     if NETWORK in app:
-        app[NETWORK].on_stream(API_REQUEST, ForwardedCalls(app[PEER], runner.server))
+        app[NETWORK].on_stream(API_REQUEST, forwarded := ForwardedCalls(app[PEER], runner.server))
+        app[NETWORK].on_duplex(API_SESSION, forwarded.session)
     doors: list[ApiConnections] = []
 
     def open_doors() -> None:

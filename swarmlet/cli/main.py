@@ -37,6 +37,7 @@ PANELS = {
         "stacks.stacks", "deaths.deaths",
     ),
     "Who is told": ("alerts.alerts", "alerts.receiver_app", "alerts.silence_app"),
+    "Into a task": ("sessions.exec_", "sessions.attach", "sessions.debug", "sessions.cp", "sessions.port_forward"),
     "Where it runs": ("nodes.nodes", "nodes.node_app", "nodes.rebalance", "nodes.voters"),
     "Who may use it": (
         "login.login", "login.logout", "access.whoami", "audit.audit", "contexts.context_app", "access.access_app",
@@ -54,14 +55,15 @@ PANELS = {
 }  # fmt: skip
 """Where the commands are below `commands`, in groups for `swarmlet --help`, in the order in which people come to need
 them. A function is a command of its name, and `NAME_app` the commands below `swarmlet NAME`."""
-PLAIN = {"agent", "authority", "example", "get", "recover", "restore", "reveal"}
+SESSIONS = {"attach", "debug", "exec", "port-forward"}
+PLAIN = {*SESSIONS, "agent", "authority", "example", "get", "recover", "restore", "reveal"}
 """Commands that print the same for everybody. All others have `--output`."""
 ON_THIS_HOST = {"agent", "compose", "context", "init", "join", "keygen", "recover", "restore", "version"}
 """Commands that ask no cluster. All others have `--context`."""
 OUTPUTS = {(): Output.TABLE, ("-o", "json"): Output.JSON, ("--output", "json"): Output.JSON}
 INTERRUPTED_STATUS = 128 + signal.SIGINT
 PLACES = {
-    place.partition(".")[2].removesuffix("_app"): (panel, place)
+    place.partition(".")[2].removesuffix("_app").rstrip("_").replace("_", "-"): (panel, place)
     for is_group in (False, True)
     for panel, places in PANELS.items()
     for place in places
@@ -77,7 +79,6 @@ HINTS = {
     "start": "`swarmlet scale STACK.SERVICE 1`",
     "stop": "`swarmlet scale STACK.SERVICE 0`",
     **dict.fromkeys(("down", "rm", "delete"), "`swarmlet remove STACK`"),
-    "exec": "`podman exec` on the task's node, which 'swarmlet tasks' shows",
     **dict.fromkeys(("update", "edit"), "`swarmlet deploy STACK compose.yaml` with the changed file"),
     "get": "`swarmlet services`, `swarmlet tasks` or `swarmlet nodes`",
     "stats": "`swarmlet top`",
@@ -101,7 +102,8 @@ def _loaded(name: str) -> Any:
     if isinstance(found, typer.Typer):
         alone.add_typer(found, name=name, rich_help_panel=panel)
     else:
-        alone.command(name, rich_help_panel=panel)(found)
+        settings = {"allow_interspersed_args": name != "exec"}  # there, later options are the program's
+        alone.command(name, rich_help_panel=panel, context_settings=settings)(found)
     made: Any = typer.main.get_group(alone).commands[name]
     below = getattr(made, "commands", {})
     is_called = not below or made.invoke_without_command

@@ -10,9 +10,11 @@ from http import HTTPStatus
 import aiohttp
 from yarl import URL
 
+from swarmlet.client.blocking import ApiClient
 from swarmlet.client.calls import TIMEOUT_S, ApiRequest, Call, CallStream, StreamDecoder, T
 from swarmlet.client.peers import ApiAddress, ApiPeers, PeerAttempts, broken_off, notice_lost_host
 from swarmlet.client.resources import ApiResources
+from swarmlet.client.sessions.asynchronous import AsyncSessionsApi
 
 NOT_CONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
@@ -32,6 +34,12 @@ class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
                     yield item
             for item in decoder.end():
                 yield item
+
+    @property
+    def sessions(self) -> AsyncSessionsApi:
+        blocking = ApiClient.__new__(ApiClient)
+        vars(blocking).update(vars(self))  # the same peers and the same credential
+        return AsyncSessionsApi(blocking)
 
     @asynccontextmanager
     async def _open(self, request: ApiRequest) -> AsyncIterator[tuple[str, aiohttp.ClientResponse]]:

@@ -5,10 +5,15 @@ import socket
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
 
 from swarmlet.client.calls import TIMEOUT_S, ApiRequest, Call, CallStream, StreamDecoder, T
+from swarmlet.client.errors import NotAPeer
 from swarmlet.client.peers import ApiAddress, ApiPeers, PeerAttempts, broken_off, notice_lost_host
 from swarmlet.client.resources import ApiResources
+
+if TYPE_CHECKING:
+    from swarmlet.client.sessions.blocking import SessionsApi
 
 PART_BYTES = 256 * 1024
 
@@ -27,6 +32,20 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
                 yield from decoder.feed(part)
             yield from decoder.end()
 
+    @property
+    def sessions(self) -> "SessionsApi":
+        from swarmlet.client.sessions.blocking import SessionsApi
+
+        return SessionsApi(self)
+
+    @contextmanager
+    def upgrade(self, request: ApiRequest) -> Iterator[tuple[str, socket.socket]]:
+        """The peer's address, and the connection once it speaks the protocol of the request's `Upgrade` header."""
+        with self._open(request) as (address, response):
+            if response.status != HTTPStatus.SWITCHING_PROTOCOLS or not isinstance(response, _UpgradeResponse):
+                raise NotAPeer("it opens no session", address)
+            yield address, response.connected
+
     @contextmanager
     def _open(self, request: ApiRequest) -> Iterator[tuple[str, http.client.HTTPResponse]]:
         """The peer's address and its answer. Raises `ApiError`, `NoPeer`, `OutcomeUnknown`."""
@@ -36,6 +55,8 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
             with ExitStack() as opened:
                 try:
                     connection = opened.enter_context(closing(self._connection(address)))
+                    if "Upgrade" in request.headers:
+                        connection.response_class = _UpgradeResponse
                     connection.connect()
                     is_connected = True
                     connection.sock.settimeout(request.silence_s)
@@ -61,6 +82,15 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
             return http.client.HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)
         context = self._tls.context(address.host, address.port, TIMEOUT_S)
         return http.client.HTTPSConnection(address.host, address.port, timeout=TIMEOUT_S, context=context)
+
+
+class _UpgradeResponse(http.client.HTTPResponse):
+    """It does not read ahead: what follows its head is no HTTP."""
+
+    def __init__(self, connected: socket.socket, *args: Any, **kwargs: Any) -> None:
+        super().__init__(connected, *args, **kwargs)
+        self.fp.close()
+        self.fp, self.connected = connected.makefile("rb", buffering=1), connected
 
 
 class _UnixConnection(http.client.HTTPConnection):

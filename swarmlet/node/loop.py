@@ -31,6 +31,7 @@ from swarmlet.node.tasks.runner import RunnerContext, TaskRunner
 from swarmlet.runtime.interface import (
     ENGINES_CHOICE,
     ContainerEvent,
+    ContainerId,
     ContainerNetwork,
     ContainerRuntimeError,
     EventKind,
@@ -179,6 +180,10 @@ class NodeLoop:
             status = self._statuses.get(task)
             raise NoContainerYet(task, status.message if status else "")
         return self._runtime.logs(runner.known.container, tail, follow)
+
+    def container_of(self, task: TaskId) -> ContainerId | None:
+        runner = self._runners.get(task)
+        return runner.known.container if runner else None
 
     def check_network(self) -> None:
         """Somebody has changed this host's firewall rules: the engine's may be gone."""

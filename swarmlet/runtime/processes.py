@@ -16,7 +16,7 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -65,9 +65,9 @@ def processes(sessions: Container[int] | None = None) -> Iterator[Process]:
             )
 
 
-def end_marked(command: str, is_candidate: Callable[[int], bool] = lambda _: True) -> None:
-    """SIGKILL, until nothing is found any more. Blocks for up to half a second."""
-    known: set[int] = set()
+def end_marked(command: str, is_candidate: Callable[[int], bool] = lambda _: True, leaders: Iterable[int] = ()) -> None:
+    """SIGKILL, until nothing is found any more. Blocks for up to half a second. `leaders`: known to be its own."""
+    known = set(leaders)
     for scan in range(SCANS_MAX):
         candidates = [each for each in processes() if not each.is_dead and is_candidate(each.pid)]
         found = _of_command(candidates, f"{MARK}={command}".encode(), known)
@@ -83,7 +83,7 @@ def end_marked(command: str, is_candidate: Callable[[int], bool] = lambda _: Tru
 
 def _of_command(candidates: list[Process], mark: bytes, known: set[int]) -> set[int]:
     """Those that are marked, and those whose parent or session leader is, or was, one of them."""
-    found = {each.pid for each in candidates if _bears(each.pid, mark)}
+    found = {each.pid for each in candidates if each.pid in known or _bears(each.pid, mark)}
     while more := {each.pid for each in candidates if {each.parent, each.session} & (found | known)} - found:
         found |= more
     return found

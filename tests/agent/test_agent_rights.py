@@ -42,4 +42,4 @@ async def test_whoever_has_the_key_but_is_unknown_may_ask_what_a_new_node_has_to
         (record,) = (await agent.audit.find(AuditQuery(outcome="denied"))).records
         assert (record.who, record.action, record.target) == (f"node:{stranger}", "peer.call", SUBMIT)
         handlers = agent.network._handlers
-        assert {*handlers.notify, *handlers.call, *handlers.stream} == RIGHTS.keys()
+        assert {*handlers.notify, *handlers.call, *handlers.stream, *handlers.duplex} == RIGHTS.keys()

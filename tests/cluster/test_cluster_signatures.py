@@ -122,6 +122,10 @@ def test_t8_3_what_was_verified_runs_although_the_tag_has_moved(lab: SigningLab,
     agent.cli("scale", "shop.stripped", "1", "--detach")
     agent.cli("scale", "shop.moved", "1")
 
+    tools, debug = Repository(lab.address, root.read_bytes()), ("debug", "shop.moved", "/bin/echo", "hello", "--image")
+    assert "needs a signature" in agent.cli(*debug, f"{tools.name}:1", check=False).stderr
+    tools.sign()
+    assert agent.cli(*debug, f"{tools.name}:1").stdout == "hello\n"
     (task,) = lab.cluster.tasks("shop.moved")
     container = lab.podman("ps", "-q", "--filter", f"label=io.swarmlet.task={task['id']}").strip()
     assert "VERSION=1" in json.loads(lab.podman("inspect", container))[0]["Config"]["Env"]

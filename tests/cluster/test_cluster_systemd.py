@@ -28,6 +28,17 @@ configs:
 secrets:
   word: {environment: WORD}
 """
+SESSIONS = """
+    set -e; cd "$(mktemp -d)"
+    printf "hello world" >page; swarmlet cp page shop.web:/ >/dev/null; swarmlet cp shop.web:/page b >/dev/null; cat b
+    swarmlet debug shop.web --image swarmlet-demo:latest cat /proc/1/root/page
+    swarmlet port-forward shop.web 18080:8080 >/dev/null 2>&1 &
+    until busybox wget -Y off -qO- http://127.0.0.1:18080/ 2>/dev/null; do sleep 0.2; done; kill $!
+    swarmlet exec shop.web sh -c 'cat /page; exec sleep 900' >said &
+    until [ -s said ]; do sleep 0.2; done; kill $!; cat said
+    while swarmlet exec shop.web busybox pidof sleep >/dev/null; do sleep 0.2; done
+    while podman --remote ps --all | grep -q swarmlet-debug; do sleep 0.2; done
+"""
 ATTEMPTS = {
     "write a program": "open('/usr/bin/planted', 'w')",
     "add an account": "open('/etc/passwd', 'a')",
@@ -74,6 +85,7 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
     host.type("WORD=world swarmlet deploy shop /stack.yaml --timeout 60", user)
 
     assert eventually("the port answers", lambda: ask(host.address, port), 30) == "hello world"
+    assert host.type(SESSIONS, user) == "hello world" * 4
     containers = host.type("podman --remote ps -q", user)
     host.type(f"{systemctl} restart swarmlet", user)
     eventually("it has its task again", lambda: " healthy" in host.type("swarmlet tasks", user), 60, 0.5)

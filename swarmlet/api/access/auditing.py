@@ -20,6 +20,7 @@ from swarmlet.model.access import Principal
 
 READING = ("GET", "HEAD")
 DENIALS = (401, 403, 429)
+IS_RECORDED = web.RequestKey("its handler has made the records", bool)
 BACKUP = "/v1/backup"
 TOKEN_LIKE = re.compile(r"(?:swapi_|swjoin|eyJ)[^/]{16,}")
 """People paste a token where its name belongs."""
@@ -69,7 +70,7 @@ async def audit_middleware(request: web.Request, handler: Handler) -> web.Stream
     try:
         response = await handler(request)
     finally:
-        has_changed = _record(request, response)
+        has_changed = IS_RECORDED not in request and _record(request, response)
     if has_changed and not request.path.startswith(KV_TARGETS):
         await request.app[PEER].audit.flush()
     return response

@@ -11,6 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from http import HTTPStatus
 from typing import Annotated
 
 import msgspec
@@ -18,17 +19,23 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from msgspec import Meta, Struct
 
+from swarmlet.api.access.auditing import IS_RECORDED
 from swarmlet.api.access.callers import CALLER, ApiCaller
 from swarmlet.api.access.rights import catch_up, requirement_of
 from swarmlet.api.peer import Peer
+from swarmlet.api.problems import problem_response
 from swarmlet.api.requests import PEER, streamed
+from swarmlet.api.schema import Problem
+from swarmlet.api.sessions.upgrade import upgraded, wants_session
+from swarmlet.channel import Channel
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
-from swarmlet.transport import CallFailed, PeerNetwork
+from swarmlet.transport import CallFailed, PeerNetwork, RemoteError
 from swarmlet.transport.errors import NoConnection
+from swarmlet.transport.rpc.handlers import UNKNOWN_METHOD
 
-API_REQUEST = "api.request"
+API_REQUEST, API_SESSION = "api.request", "api.session"
 READS = ("GET", "HEAD")
 PASSED_HEADERS = ("Authorization", "Content-Type", "If-Match", "If-None-Match", "Last-Event-ID", "Swarmlet-Request")
 CHANGE_WITHIN_S = 60.0
@@ -72,6 +79,8 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
     why = "none is known"
     for voter in _voters(peer):
         try:
+            if wants_session(request):
+                return await _relay_session(request, voter, asked)
             async with aclosing(
                 request.app[NETWORK].stream(voter, API_REQUEST, msgspec.msgpack.encode(asked))
             ) as parts:
@@ -95,7 +104,20 @@ class ForwardedCalls:
         self._peer, self._server = peer, server
         self._open = Counter[NodeId]()
 
-    async def __call__(self, worker: NodeId, message: bytes) -> AsyncGenerator[bytes, None]:
+    async def session(self, worker: NodeId, message: bytes, channel: Channel) -> None:
+        """The route's handler serves the channel. Its refusal is raised, with the HTTP status as the code."""
+        async with aclosing(self(worker, message, channel)) as parts:
+            status, _ = msgspec.msgpack.decode(await anext(parts))
+            if status >= HTTPStatus.BAD_REQUEST:
+                told = b"".join([part async for part in parts])
+                try:
+                    raise RemoteError(str(status), Problem.model_validate_json(told).detail)
+                except ValueError:
+                    raise NotForwarded("the request is malformed") from None
+
+    async def __call__(
+        self, worker: NodeId, message: bytes, channel: Channel | None = None
+    ) -> AsyncGenerator[bytes, None]:
         # A cluster without workers does without the parser.
         from swarmlet.api.access.memory_connection import MemoryConnection
 
@@ -108,7 +130,7 @@ class ForwardedCalls:
         except (msgspec.DecodeError, UnicodeError) as error:
             raise NotForwarded("the request is malformed") from error
         caller = ApiCaller(f"{asked.source} via {self._peer.moment().node_name(worker)}", worker=worker)
-        connection = MemoryConnection(self._server(), caller)
+        connection = MemoryConnection(self._server(), caller, channel)
         self._open[worker] += 1
         try:
             async with aclosing(connection.exchange(asked.as_http())) as parts:
@@ -132,6 +154,24 @@ def _voters(peer: Peer) -> list[NodeId]:
     return sorted(
         others, key=lambda each: (moment.observed.liveness(each) is not Liveness.ALIVE, each != moment.leader)
     )
+
+
+async def _relay_session(request: web.Request, voter: NodeId, asked: ForwardedRequest) -> web.Response:
+    message = msgspec.msgpack.encode(asked)
+
+    async def converse(client: Channel) -> None:
+        request[IS_RECORDED] = True  # by the voter, which knows how the session ends
+        await request.app[NETWORK].duplex(voter, API_SESSION, message, client)
+
+    try:
+        return await upgraded(request, converse)
+    except RemoteError as error:
+        if error.code == UNKNOWN_METHOD:
+            raise NoConnection(voter, "it runs an older release, which has no sessions") from None
+        if not error.code.isdecimal():
+            raise
+        status = HTTPStatus(int(error.code))
+        return problem_response(Problem(title=status.phrase, status=status, detail=str(error)))
 
 
 async def _relay(request: web.Request, parts: AsyncGenerator[bytes, None]) -> web.StreamResponse:

@@ -12,6 +12,7 @@ import msgspec
 from httptools import HttpResponseParser
 
 from swarmlet.api.access.callers import ApiCaller
+from swarmlet.channel import Channel
 from swarmlet.errors import SwarmletError
 
 PART_BYTES = 256 * 1024
@@ -24,8 +25,9 @@ class AnswerCutShort(SwarmletError):
 
 
 class MemoryConnection(asyncio.Transport):
-    def __init__(self, server: asyncio.Protocol, caller: ApiCaller) -> None:
-        super().__init__({"caller": caller})
+    def __init__(self, server: asyncio.Protocol, caller: ApiCaller, channel: Channel | None = None) -> None:
+        """`channel`: to the client, where the request opens a session."""
+        super().__init__({"caller": caller, "channel": channel})
         self._server, self._parser = server, HttpResponseParser(self)
         self._headers: dict[str, str] = {}
         self._parts: deque[bytes] = deque()

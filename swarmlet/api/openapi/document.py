@@ -18,6 +18,7 @@ from swarmlet.api.resources import kv
 from swarmlet.api.schema import DRY_RUNS, PROBLEM_TYPE, Problem, WriteReply
 from swarmlet.api.schema.policies import PolicyReport
 from swarmlet.api.schema.stacks import PlanView
+from swarmlet.sessions.frames import UPGRADE
 
 Json = dict[str, Any]
 VALUES = kv.ROOT + "{key}"
@@ -88,6 +89,9 @@ def _operation(path: str, method: str, shape: HandlerShape, of: Callable[[type[B
             "default": {"description": "A problem (RFC 9457)", "content": {PROBLEM_TYPE: of(Problem)}},
         },
     }
+    if shape.is_session:
+        del operation["responses"]["200"]
+        operation["responses"]["101"] = {"description": f"A session, for a request with 'Upgrade: {UPGRADE}'"}
     if shape.body is not None:
         is_required = any(field.is_required() for field in shape.body.model_fields.values())
         operation["requestBody"] = {"required": is_required, "content": {kv.JSON: of(shape.body)}}

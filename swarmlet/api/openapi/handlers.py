@@ -7,6 +7,7 @@ These forms count, in the handler and in each function of the API to which it pa
     flag(query, "name")                     a parameter that is true or false
     answer(value, …), or a view's result    the answer, where a constructor or an annotation gives its type
     streamed(request, {"Content-Type": T})  an answer of that media type
+    upgraded(request, …)                    a session
 """
 
 import ast
@@ -21,6 +22,7 @@ from pydantic import BaseModel
 
 from swarmlet.api import requests
 from swarmlet.api.schema import Listing
+from swarmlet.api.sessions.upgrade import upgraded
 
 CONSISTENCY = {"type": "string", "enum": ["local", "linearizable"]}
 NUMBERS = {requests.whole_number: "integer", requests.seconds: "number"}
@@ -30,6 +32,7 @@ class HandlerShape(Struct):
     body: type[BaseModel] | None = None
     answer: type[BaseModel] | None = None
     stream: str | None = None
+    is_session: bool = False
     query: dict[str, dict[str, Any]] = {}
     """The JSON schema of each parameter."""
 
@@ -66,6 +69,8 @@ class _Source:
         match arguments:
             case [_, model] if called is requests.body:
                 shape.body = _model_of(self._value(model))
+            case _ if called is upgraded:
+                shape.is_session = True
             case [said, *_] if called is requests.answer:
                 shape.answer = shape.answer or _model_of(self._type(said))
             case [_, ast.Constant(str(name))] if called is requests.flag:

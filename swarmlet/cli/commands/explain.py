@@ -20,6 +20,7 @@ from swarmlet.cli.output import age, counted, megabytes, print_document, report
 from swarmlet.cli.words import NUMBERED, TASK_ID, some_tasks, the_task
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import Failed
+from swarmlet.model.evidence import TaskSnapshot
 
 CHANGES_SHOWN_MAX = 5
 ModelT = TypeVar("ModelT", bound=BaseModel)
@@ -148,6 +149,9 @@ class NamedObjects(BaseModel):
     stack: StackView | None = None
     service: schema.ServiceView | None = None
     task: schema.TaskView | None = None
+    on_its_node: TaskSnapshot | None = None
+    missing: str | None = None
+    """Why the task's node has told nothing."""
     declared: dict[str, dict[str, str]] = {}
     """By service: what was deployed, by the keys of a Compose file. Secrets are hidden."""
 
@@ -178,6 +182,11 @@ def inspect(
             told = f"no node, stack or task is called '{target}'; see 'swarmlet nodes', 'stacks' and 'tasks'"
             raise Failed("NothingCalledSo", told)
         found = NamedObjects(node=node, stack=stack, declared=_declared(client, stack.services if stack else []))
+    if found.task is not None:
+        try:
+            found.on_its_node = client.deaths.snapshot(found.task.id).record
+        except ApiError as error:
+            found.missing = str(error)
     print_document(found.model_dump(exclude_none=True))
 
 

@@ -180,6 +180,8 @@ class Made(EngineAnswer):
 
 class ExecEnded(EngineAnswer):
     exit_code: int
+    running: bool = False
+    pid: int = 0
 
 
 class Image(EngineAnswer):

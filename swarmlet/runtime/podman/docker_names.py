@@ -64,7 +64,7 @@ class DockerNames:
 
     def _lead(self, seen: Observation) -> None:
         try:
-            with _network_of(seen):
+            with network_of(seen):
                 Nftables().run(RULES.format(name_server=seen.name_server))
                 LOOPBACK_LEAVES.write_text("1")
         except FileNotFoundError:
@@ -76,7 +76,7 @@ class DockerNames:
 
 
 @contextmanager
-def _network_of(seen: Observation) -> Iterator[None]:
+def network_of(seen: Observation) -> Iterator[None]:
     """Takes this thread into it, and back. Raises `OSError`, and `FileNotFoundError` where it has ended."""
     with Path("/proc/thread-self/ns/net").open() as own, Path(f"/proc/{seen.pid}/ns/net").open() as theirs:
         if not is_process_of(seen.id, seen.pid):

@@ -89,7 +89,7 @@ def refusal(path: str, status: int, body: bytes) -> EngineRefused | NoSuchContai
 class Engine:
     def __init__(self, socket_url: str, workers: int) -> None:
         """`workers`: how many containers are made, started and removed at the same time."""
-        self._path = socket_url.removeprefix("http+").removeprefix("unix://")
+        self.socket_path = socket_url.removeprefix("http+").removeprefix("unix://")
         self._acting = asyncio.Semaphore(workers)
         self._asking = asyncio.Semaphore(ASKING_MAX)
         self._calls: set[asyncio.Task[Reply]] = set()
@@ -149,7 +149,7 @@ class Engine:
         try:
             with socket.socket(socket.AF_UNIX) as asking:
                 asking.settimeout(CALL_TIMEOUT_S)
-                asking.connect(self._path)
+                asking.connect(self.socket_path)
                 pid, _, _ = struct.unpack("3i", asking.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             return pid > 0 and Path(f"/proc/{pid}/ns/pid").samefile("/proc/self/ns/pid")
         except OSError:
@@ -187,7 +187,7 @@ class Engine:
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.UnixConnector(self._path, limit=CONNECTIONS_MAX, force_close=True),
+                connector=aiohttp.UnixConnector(self.socket_path, limit=CONNECTIONS_MAX, force_close=True),
                 read_bufsize=LINE_BYTES_MAX,
             )
         return self._session.request(
@@ -200,7 +200,9 @@ class Engine:
 
     def _unavailable(self, error: BaseException) -> RuntimeUnavailable:
         cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
-        return RuntimeUnavailable(RUNTIME_NAME, f"{self._path}: {' '.join(str(cause).split()) or type(cause).__name__}")
+        return RuntimeUnavailable(
+            RUNTIME_NAME, f"{self.socket_path}: {' '.join(str(cause).split()) or type(cause).__name__}"
+        )
 
 
 def _word(value: str | int | bool) -> str:

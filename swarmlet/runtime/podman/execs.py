@@ -61,6 +61,10 @@ class Execs:
             check_lacks(str(refused))
             raise NoSuchContainer(container_id) if refused.status == 404 else refused from None
 
+    def ended(self, session: str) -> None:
+        """Of a command that somebody else has run."""
+        self._monitors.ended(session)
+
     async def close(self) -> None:
         await self._monitors.close()
 

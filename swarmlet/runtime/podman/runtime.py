@@ -12,7 +12,7 @@ import signal
 from collections.abc import AsyncGenerator, Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import structlog
@@ -73,6 +73,9 @@ from swarmlet.runtime.podman.signed_images import SignedImages
 from swarmlet.runtime.podman.trust_files import TrustFiles, usual_folder
 from swarmlet.runtime.processes import is_process_of
 
+if TYPE_CHECKING:
+    from swarmlet.runtime.podman.sessions.serving import PodmanSessions
+
 log = structlog.get_logger()
 
 IMAGE_ID_DIGITS = 12
@@ -100,6 +103,7 @@ class PodmanRuntime:
         self._engine = Engine(socket_url, workers)
         self._signed = SignedImages(self._engine, TrustFiles(containers_dir or usual_folder()), state_dir / "signed")
         self._execs = Execs(self._engine)
+        self._sessions: PodmanSessions | None = None
         self._files = TaskFiles(state_dir / "files")
         self._paths = HostPaths(state_dir / "paths")
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
@@ -298,7 +302,7 @@ class PodmanRuntime:
 
     async def _delete(self, container_id: ContainerId) -> None:
         """One that went wrong (its monitor or its network is gone) may take two calls: the first one clears that up."""
-        params: Params = {"force": True, "timeout": 0, "volumes": True}
+        params: Params = {"force": True, "timeout": 0, "volumes": True, "depend": True}  # with debug containers
         try:
             await self._engine.call("DELETE", f"/containers/{container_id}", params)
         except ContainerFailed as refused:
@@ -333,6 +337,12 @@ class PodmanRuntime:
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
         return await self._execs.run(container_id, argv, timeout_s)
 
+    def sessions(self, folder: Path) -> "PodmanSessions":
+        from swarmlet.runtime.podman.sessions.serving import PodmanSessions
+
+        self._sessions = self._sessions or PodmanSessions(self, self._engine, self._observer, self._execs, folder)
+        return self._sessions
+
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         owner, target = self._forwards.get(port, (None, 0))
         if owner == container_id and (seen := self._observer.ledger.last(container_id)):
@@ -361,6 +371,8 @@ class PodmanRuntime:
         return [seen.address for seen in known if seen.running and seen.address not in ("", LOOPBACK)]
 
     async def close(self) -> None:
+        if self._sessions is not None:
+            await self._sessions.close()
         await self._execs.close()
         await self._observer.close()
         self._docker_names.close()

@@ -1,0 +1,63 @@
+"""Programs at a real terminal (a pty), and clients of a lab's agents that come over the network with a token."""
+
+import os
+import re
+import select
+import subprocess
+import termios
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from lab.cluster import Agent, NotInTime
+
+OPEN_API = ("--set", "api.listen=0.0.0.0:8420")
+
+
+class LabTerminal:
+    def __init__(self, keyboard: int, device: int, process: subprocess.Popen[bytes]) -> None:
+        self._keyboard, self.device, self.process = keyboard, device, process
+        self._unread = b""
+
+    def type(self, keys: str) -> None:
+        os.write(self._keyboard, keys.encode())
+
+    def resize(self, rows: int, columns: int) -> None:
+        termios.tcsetwinsize(self._keyboard, (rows, columns))
+
+    def expect(self, pattern: str, timeout_s: float = 60.0) -> str:
+        """Reads up to the first match, and gives that."""
+        deadline = time.monotonic() + timeout_s
+        while (found := re.search(pattern.encode(), self._unread)) is None:
+            if not select.select([self._keyboard], [], [], max(0.0, deadline - time.monotonic()))[0]:
+                raise NotInTime(f"the terminal does not show {pattern!r}, but {self._unread!r}")
+            self._unread += os.read(self._keyboard, 1 << 16)
+        self._unread = self._unread[found.end() :]
+        return found[0].decode()
+
+    @property
+    def is_raw(self) -> bool:
+        return not termios.tcgetattr(self.device)[3] & termios.ICANON
+
+
+@contextmanager
+def at_a_terminal(words: Sequence[str | Path], env: Mapping[str, str] | None = None) -> Iterator[LabTerminal]:
+    """It has 30 rows and 100 columns, and controls the program."""
+    keyboard, device = os.openpty()
+    termios.tcsetwinsize(keyboard, (30, 100))
+    process = subprocess.Popen(["setsid", "--ctty", *words], stdin=device, stdout=device, stderr=device, env=env)
+    try:
+        yield LabTerminal(keyboard, device, process)
+    finally:
+        process.kill()
+        process.wait()
+        os.close(keyboard)
+        os.close(device)
+
+
+def through(agent: Agent, token: str = "") -> dict[str, str]:
+    """The environment of a command: by TLS with a token (`OPEN_API`), else by the agent's socket."""
+    if not token:
+        return {**os.environ, "SWARMLET_ADDR": f"unix://{agent.socket}"}
+    return {**os.environ, "SWARMLET_ADDR": f"https://{agent.host.address}:8420", "SWARMLET_TOKEN": token}

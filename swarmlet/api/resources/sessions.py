@@ -1,0 +1,230 @@
+"""Sessions with tasks: exec, attach, debug, copying files, forwarding a port. Only a voter gets here.
+
+The audit log has a session before the task's node hears of it, and again when it ends. It names the program and never
+its arguments, environment or input: those may be secret.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+
+from aiohttp import web
+
+from swarmlet.admission.refusals import known_service
+from swarmlet.api.access.auditing import IS_RECORDED, record_request
+from swarmlet.api.access.callers import CALLER
+from swarmlet.api.access.forwarding import NETWORK
+from swarmlet.api.access.rights import Right, Scope, catch_up, check_right, needs, principal_of
+from swarmlet.api.requests import PEER, ApiRoutes, body
+from swarmlet.api.resources.tasks import named_task
+from swarmlet.api.sessions.policy import admit_debug, admit_user
+from swarmlet.api.sessions.upgrade import check_upgrade, upgraded
+from swarmlet.channel import Channel
+from swarmlet.drivers.audit.records import AuditOutcome
+from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.errors import SwarmletError, one_line
+from swarmlet.model.frozen import encode
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.objects import Desired, Task
+from swarmlet.sessions.frames import FrameType, SessionFailed
+from swarmlet.sessions.orders import SESSION, DebugOrder, SessionOrder
+from swarmlet.sessions.requests import (
+    IMAGE_WITHIN_S,
+    AttachRequest,
+    DebugRequest,
+    DownloadRequest,
+    ExecRequest,
+    ForwardRequest,
+    UploadRequest,
+)
+from swarmlet.transport import PeerTimeout, RemoteError
+from swarmlet.transport.rpc.handlers import UNKNOWN_METHOD
+
+ACCEPTED_WITHIN_S = 60.0
+FORWARDED_WITHIN_S, FORWARD_ATTEMPTS_MAX = 5.0, 3
+READY_WITHIN_S = 10.0
+"""A forwarded connection waits so long for a service that has no ready task, as during a rollout that stops first."""
+
+routes = ApiRoutes()
+
+
+class TaskSession:
+    """The client's channel on its way to a task's node."""
+
+    def __init__(self, request: web.Request, client: Channel) -> None:
+        self._request, self._client = request, client
+        self.accepted_by = ""
+        self.exit_code: int | None = None
+
+    async def run(self, task: Task, order: SessionOrder, within_s: float) -> None:
+        """`within_s`: for the node to accept."""
+        self._task, node = task, self._request.app[PEER].moment().node_name(task.node)
+        try:
+            async with asyncio.timeout(within_s) as self._deadline:
+                await self._request.app[NETWORK].duplex(task.node, SESSION, encode(order), self)
+        except TimeoutError:
+            raise PeerTimeout(task.node, "the request for a session", within_s) from None
+        except RemoteError as error:
+            if error.code == UNKNOWN_METHOD:
+                raise SessionFailed(f"{node} runs an older release, which has no sessions: upgrade it") from None
+            raise SessionFailed(f"{node}: {one_line(str(error))}") from None
+        if self.exit_code is None:
+            raise SessionFailed(f"{node} ended the session without an exit code")
+
+    async def accept(self) -> None:
+        self._deadline.reschedule(None)
+        self.accepted_by = self._task.id
+        await self._client.accept()
+        await self._client.send(FrameType.OPENED.frame(self._task.id.encode()))
+
+    async def send(self, message: bytes) -> None:
+        if len(message) == 2 and message[0] == FrameType.EXIT:
+            self.exit_code = message[1]
+        await self._client.send(message)
+
+    async def receive(self) -> bytes:
+        return await self._client.receive()
+
+
+@routes.post("/v1/tasks/{task}/exec")
+@needs(Right.EXEC, Scope.STACK)
+async def execute(request: web.Request) -> web.Response:
+    """Runs a command in the task's container. Another user must pass the stack's security policy."""
+    task, wanted = await _task(request), await body(request, ExecRequest)
+    if wanted.user:
+        await catch_up(request.app[PEER])
+        await admit_user(request.app[PEER].consensus.replica.state, task, wanted.user)
+    return await _with_task(request, task, SessionOrder(task=task.id, execute=wanted), _program(wanted))
+
+
+@routes.post("/v1/tasks/{task}/attach")
+@needs(Right.EXEC, Scope.STACK)
+async def attach(request: web.Request) -> web.Response:
+    """Joins the input and output of the task's first process."""
+    task, wanted = await _task(request), await body(request, AttachRequest)
+    options = task.template.options
+    if wanted.stdin and not options.stdin_open:
+        raise SessionFailed(f"{task.service} takes no input: leave out -i, or deploy it with 'stdin_open: true'")
+    if wanted.tty and not options.tty:
+        raise SessionFailed(f"{task.service} has no terminal: leave out -t, or deploy it with 'tty: true'")
+    if options.stdin_open and not options.tty and not wanted.stdin:
+        why = f"{task.service} has no terminal, so its input is closed when you leave"
+        raise SessionFailed(f"{why}: give -i if you mean that, or use 'swarmlet logs -f {task.id}'")
+    order = SessionOrder(task=task.id, attach=wanted.model_copy(update={"tty": options.tty}))
+    return await _with_task(request, task, order, "input and output" if wanted.stdin else "output")
+
+
+@routes.post("/v1/tasks/{task}/debug")
+@needs(Right.EXEC, Scope.STACK)
+async def debug(request: web.Request) -> web.Response:
+    """Runs a container in the task's network and pid namespaces. It also needs the right `deploy` in the stack."""
+    task, wanted = await _task(request), await body(request, DebugRequest)
+    check_right(principal_of(request), Right.DEPLOY, task.service.partition(".")[0])
+    await catch_up(request.app[PEER])
+    template = await admit_debug(request.app[PEER].consensus.replica.state, task, wanted)
+    terminal = AttachRequest(stdin=wanted.stdin, tty=wanted.tty, rows=wanted.rows, columns=wanted.columns)
+    order = SessionOrder(task=task.id, debug=DebugOrder(terminal=terminal, template=template))
+    return await _with_task(request, task, order, " ".join((template.image, *wanted.cap_add, _program(wanted))))
+
+
+@routes.post("/v1/tasks/{task}/download")
+@needs(Right.EXEC, Scope.STACK)
+async def download(request: web.Request) -> web.Response:
+    task, wanted = await _task(request), await body(request, DownloadRequest)
+    return await _with_task(request, task, SessionOrder(task=task.id, download=wanted), wanted.path)
+
+
+@routes.post("/v1/tasks/{task}/upload")
+@needs(Right.EXEC, Scope.STACK)
+async def upload(request: web.Request) -> web.Response:
+    task, wanted = await _task(request), await body(request, UploadRequest)
+    return await _with_task(request, task, SessionOrder(task=task.id, upload=wanted), wanted.path)
+
+
+@routes.post("/v1/tasks/{task}/forward")
+@needs(Right.EXEC, Scope.STACK)
+async def forward_to_task(request: web.Request) -> web.Response:
+    task, wanted = await _task(request), await body(request, ForwardRequest)
+    return await _with_task(request, task, SessionOrder(task=task.id, forward=wanted), f"port {wanted.port}")
+
+
+@routes.post("/v1/services/{service}/forward")
+@needs(Right.EXEC, Scope.STACK)
+async def forward_to_service(request: web.Request) -> web.Response:
+    """To a task that is ready. Where that does not take the connection, others are tried."""
+    check_upgrade(request)
+    peer, service = request.app[PEER], ServiceId(request.match_info["service"])
+    wanted = await body(request, ForwardRequest)
+    known_service(peer.consensus.replica.state, service)
+
+    async def to_a_ready_task(session: TaskSession) -> None:
+        failures: dict[str, SwarmletError] = {}
+        deadline = time.monotonic() + READY_WITHIN_S
+        while len(failures) < FORWARD_ATTEMPTS_MAX:
+            ready = [each for each in await _ready_tasks(request, service, deadline) if each.id not in failures]
+            if not ready:
+                break
+            task = max(ready, key=lambda each: (each.id == wanted.prefer, each.created_at))
+            try:
+                return await session.run(task, SessionOrder(task=task.id, forward=wanted), FORWARDED_WITHIN_S)
+            except SwarmletError as error:
+                if session.accepted_by:
+                    raise
+                failures[task.id] = error
+        none_ready = SessionFailed(f"{service} has no ready task: see 'swarmlet diagnose {service}'")
+        raise next(iter(failures.values()), none_ready)
+
+    return await _audited(request, f"port {wanted.port}", to_a_ready_task)
+
+
+async def _ready_tasks(request: web.Request, service: ServiceId, deadline: float) -> list[Task]:
+    peer = request.app[PEER]
+    with listening(peer.consensus.replica.changed, peer.membership.changed) as changed:
+        while True:
+            changed.clear()
+            moment = peer.moment()
+            tasks = (each.value for each in moment.state.tasks_of(service))
+            ready = [each for each in tasks if each.desired is Desired.RUN and moment.is_ready(each)]
+            if ready or time.monotonic() >= deadline:
+                return ready
+            await wait_at_most(changed, deadline - time.monotonic())
+
+
+async def _task(request: web.Request) -> Task:
+    check_upgrade(request)
+    peer = request.app[PEER]
+    if request.match_info["task"] not in peer.consensus.replica.state.tasks:
+        await catch_up(peer)
+    return named_task(request, peer.consensus.replica.state)
+
+
+def _program(wanted: ExecRequest) -> str:
+    """People quote a whole command line by mistake."""
+    return wanted.command[0].partition(" ")[0].partition("=")[0] + (f" as {wanted.user}" if wanted.user else "")
+
+
+async def _with_task(request: web.Request, task: Task, order: SessionOrder, what: str) -> web.Response:
+    within_s = ACCEPTED_WITHIN_S + (IMAGE_WITHIN_S if order.debug else 0)
+    return await _audited(request, f"{task.service}: {what}", lambda session: session.run(task, order, within_s))
+
+
+async def _audited(request: web.Request, what: str, run: Callable[[TaskSession], Awaitable[None]]) -> web.Response:
+    audit = request.app[PEER].audit
+
+    def record(outcome: AuditOutcome, reason: str) -> None:
+        source = request[CALLER].source
+        record_request(audit, principal_of(request), source, request.method, request.path, outcome, reason=reason)
+
+    async def converse(client: Channel) -> None:
+        session, began = TaskSession(request, client), time.monotonic()
+        record("done", f"session begins: {what}")
+        await audit.flush()
+        try:
+            await run(session)
+        finally:
+            if session.accepted_by:
+                request[IS_RECORDED] = True
+                end = "cut off" if session.exit_code is None else f"exit code {session.exit_code}"
+                record("done", f"session with {session.accepted_by} ends after {time.monotonic() - began:.0f} s: {end}")
+
+    return await upgraded(request, converse)

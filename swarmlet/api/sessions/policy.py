@@ -1,0 +1,83 @@
+"""What a stack's security policy says of `exec --user` and of debug containers. Decision record 0198.
+
+A debug container sees the task's processes, and through them its files and mounts. So it is judged as the task's whole
+service would be with the other image, user and capabilities: it may run where a deploy of that would be admitted.
+"""
+
+import asyncio
+import time
+from collections.abc import Mapping
+
+from swarmlet.admission import AdmissionContext, Refused
+from swarmlet.admission.policies.enforcement import PolicyChecker, PolicyFinding, effective_policy
+from swarmlet.admission.refusals import known_service
+from swarmlet.errors import shown
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.objects import Task
+from swarmlet.model.policy import POLICIES
+from swarmlet.model.service.container import ContainerOptions, Logging, PullPolicy
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.sessions.frames import SessionFailed
+from swarmlet.sessions.requests import DebugRequest
+
+KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
+
+
+async def admit_user(state: ClusterState, task: Task, user: str) -> None:
+    """What the task breaks already does not count. Raises `Refused`."""
+    before = await _findings(state, task, task.template, {})
+    after = await _findings(state, task, task.template.model_copy(update={"user": user}), {})
+    _refuse([each for each in after if each not in before or each.key == "user"])
+
+
+async def admit_debug(state: ClusterState, task: Task, wanted: DebugRequest) -> TaskTemplate:
+    """The debug container's template. Raises `Refused`."""
+    if ImageReference.parse(wanted.image) is None:
+        raise SessionFailed(f"{shown(wanted.image)} is no image of a registry; write REGISTRY/NAME:TAG")
+    own, policy = task.template, effective_policy(state, task.service.partition(".")[0])
+    added = [each.removeprefix("CAP_") for each in wanted.cap_add]  # as rules know them
+    changes = {
+        "image": wanted.image,
+        "signed_by": "",
+        "pull_policy": PullPolicy.MISSING,
+        "entrypoint": wanted.command,
+        "command": (),
+        "environment": own.environment | wanted.environment,
+        "user": wanted.user or own.user,
+        "cap_add": tuple(dict.fromkeys((*own.cap_add, *added))),
+        "cap_drop": tuple(each for each in own.cap_drop if each not in added),
+    }
+    unverified: Mapping[str, str] = {}
+    if policy.signers:
+        from swarmlet.security.images.verifier import verify_images
+
+        pins, unverified = await verify_images({wanted.image}, policy)
+        changes.update(pins.get(wanted.image, {}))
+    judged = own.model_copy(update=changes)
+    _refuse(await _findings(state, task, judged, unverified))
+    options = ContainerOptions(
+        security=own.options.security,
+        group_add=own.options.group_add,
+        tty=wanted.tty,
+        stdin_open=wanted.stdin,
+        logging=Logging(driver="none"),
+    )
+    kept = {name: getattr(judged, name) for name in KEPT_FIELDS}
+    return TaskTemplate(**kept, environment=wanted.environment, working_dir=wanted.working_dir or "", options=options)
+
+
+async def _findings(
+    state: ClusterState, task: Task, template: TaskTemplate, unverified: Mapping[str, str]
+) -> list[PolicyFinding]:
+    if any(key.startswith(POLICIES) for key in state.unreadable):
+        raise SessionFailed("a newer release wrote a security policy: upgrade this node, or ask another one")
+    spec = known_service(state, task.service).value.spec.model_copy(update={"template": template})
+    # CEL rules take time, and the replica goes on changing.
+    checker = PolicyChecker(state.copy(), AdmissionContext(unverified=unverified))
+    return await asyncio.to_thread(lambda: list(checker.findings(task.service, spec)))
+
+
+def _refuse(findings: list[PolicyFinding]) -> None:
+    if refusals := [each.refusal() for each in findings if not each.is_allowed(time.time())]:
+        raise Refused(*refusals)

@@ -1,0 +1,1 @@
+"""Sessions with tasks, as `client.sessions`: exec, attach, debug, copying and port forwarding."""

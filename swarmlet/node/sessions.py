@@ -1,0 +1,129 @@
+"""A node's side of sessions with its tasks. A voter has authorized each; the runtime does all but port forwarding.
+
+A forwarded connection goes to the task and nowhere else. A task on its host's network is reached only at ports that it
+declares and listens on itself: the others are the host's.
+"""
+
+import asyncio
+import socket
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from swarmlet.channel import Channel, alongside
+from swarmlet.model.frozen import decode
+from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.node.loop import NodeLoop
+from swarmlet.runtime.interface import LOOPBACK, ContainerId, Runtime
+from swarmlet.sessions.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
+from swarmlet.sessions.orders import SessionOrder
+from swarmlet.transport.errors import in_words
+from swarmlet.transport.sockets import tune_peer_socket
+
+if TYPE_CHECKING:
+    from swarmlet.runtime.podman.sessions.serving import PodmanSessions
+
+SESSIONS_MAX, STACK_SESSIONS_MAX = 160, 40
+CONNECT_WITHIN_S = 2.0
+LOOPBACKS = {socket.AF_INET: LOOPBACK, socket.AF_INET6: "::1"}
+
+
+class NodeSessions:
+    def __init__(self, node_loop: NodeLoop, runtime: Runtime, folder: Path) -> None:
+        self._node_loop, self._runtime, self._folder = node_loop, runtime, folder
+        self._engine: Callable[[Path], PodmanSessions] | None = getattr(runtime, "sessions", None)
+        self._open = Counter[str]()
+        self._is_swept = asyncio.Event()
+
+    async def sweep(self) -> None:
+        """Ends what the sessions of the agent before this one have left."""
+        has_leftovers = await asyncio.to_thread(lambda: any(self._folder.glob("*")))
+        if self._engine and has_leftovers:
+            await self._engine(self._folder).leftovers.end_earlier()
+        self._is_swept.set()
+
+    async def serve(self, _voter: NodeId, body: bytes, channel: Channel) -> None:
+        await self._is_swept.wait()
+        order = decode(SessionOrder, body)
+        status = self._node_loop.statuses().get(order.task)
+        stack = status.service.partition(".")[0] if status else ""
+        if self._open.total() >= SESSIONS_MAX or self._open[stack] >= STACK_SESSIONS_MAX:
+            limits = f"{STACK_SESSIONS_MAX} sessions and forwarded connections on a node, and all stacks {SESSIONS_MAX}"
+            raise SessionFailed(f"a stack may have {limits}: end some")
+        self._open[stack] += 1
+        try:
+            exit_code = await self._serve(order, channel)
+        except TimeoutError:
+            raise SessionFailed("the session made no progress for too long, and was ended") from None
+        finally:
+            self._open -= Counter([stack])
+        if not 0 <= exit_code <= 255:
+            raise SessionFailed("the program has ended, and the engine does not know its exit code")
+        await channel.send(FrameType.EXIT.frame(bytes((exit_code,))))
+
+    async def _serve(self, order: SessionOrder, channel: Channel) -> int:
+        container = self._node_loop.container_of(order.task)
+        if container is None:
+            raise SessionFailed(f"task {order.task} has no container now: see 'swarmlet diagnose {order.task}'")
+        if order.forward:
+            try:
+                with await self._connect(order.task, container, order.forward.port) as connected:
+                    await _carry(connected, channel)
+            except OSError as error:
+                raise SessionFailed(f"port {order.forward.port} of task {order.task}: {in_words(error)}") from None
+            return 0
+        if self._engine is None:
+            raise SessionFailed(f"task {order.task} is a plain process, which has no container: log in to its host")
+        return await self._engine(self._folder).serve(container, order, channel)
+
+    async def _connect(self, task: TaskId, container: ContainerId, port: int) -> socket.socket:
+        """Raises `OSError`."""
+        status = self._node_loop.statuses().get(task)
+        if status is not None and status.address:
+            for family, host in LOOPBACKS.items() if self._engine else ():
+                with suppress(OSError):  # it may listen on its own address alone
+                    assert self._engine
+                    inside = await self._engine(self._folder).socket_inside(container, family)
+                    return await _connected(inside, host, port)
+            return await _connected(socket.socket(), status.address, port)
+        for each in status.endpoints if status else ():
+            if each.target_port == port and await self._runtime.listens(container, each.port):
+                return await _connected(socket.socket(), each.host, each.port)
+        raise SessionFailed(
+            f"task {task} has no address of its own now, so it must be ready, and name port {port} in 'ports'"
+        )
+
+
+async def _connected(made: socket.socket, host: str, port: int) -> socket.socket:
+    try:
+        made.setblocking(False)
+        async with asyncio.timeout(CONNECT_WITHIN_S):
+            await asyncio.get_running_loop().sock_connect(made, (host, port))
+        tune_peer_socket(made, is_rpc=False)
+    except BaseException:
+        made.close()
+        raise
+    return made
+
+
+async def _carry(connected: socket.socket, channel: Channel) -> None:
+    """Until both directions have ended."""
+    loop, input_ended = asyncio.get_running_loop(), asyncio.Event()
+
+    async def to_task() -> None:
+        with suppress(OSError):  # the task takes no more, and its answer still counts
+            while (frame := SessionFrame.parse(await channel.receive())).type is FrameType.INPUT:
+                await loop.sock_sendall(connected, frame.payload)
+            connected.shutdown(socket.SHUT_WR)
+        input_ended.set()
+
+    async def to_client() -> None:
+        while data := await loop.sock_recv(connected, PAYLOAD_BYTES_MAX):
+            await channel.send(FrameType.OUTPUT.frame(data))
+        await channel.send(FrameType.EOF.frame())
+        await input_ended.wait()
+
+    await channel.accept()
+    await alongside(to_client(), to_task())
