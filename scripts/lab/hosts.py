@@ -236,19 +236,22 @@ class NamespaceHost(Host):
         self._wait_for(mounted, self._mounts, "mounts.log")
         self.start_engine()
 
-    def start_engine(self) -> None:
+    def local_podman(self) -> list[str]:
+        """As somebody on this host calls it, without its service."""
         assert self._mounts is not None
-        conf = self.directory / "containers.conf"
-        conf.write_text(CONTAINERS_CONF)
-        self.socket.unlink(missing_ok=True)
         where = self.directory
         podman = (
             f"podman --root {where}/root --runroot {where}/run --tmpdir {where}/tmp --network-config-dir {where}/net "
             f"{f'--storage-opt overlay.imagestore={self._images} ' if self._images else ''}"
-            f"system service --time=0 unix://{self.socket}"
         )
+        return ["nsenter", "--mount", f"--target={self._mounts.pid}", *podman.split()]
+
+    def start_engine(self) -> None:
+        conf = self.directory / "containers.conf"
+        conf.write_text(CONTAINERS_CONF)
+        self.socket.unlink(missing_ok=True)
         self._service = self.start(
-            ["nsenter", "--mount", f"--target={self._mounts.pid}", *podman.split()],
+            [*self.local_podman(), "system", "service", "--time=0", f"unix://{self.socket}"],
             "podman.log",
             env={**os.environ, "CONTAINERS_CONF": str(conf), **self.engine_environment},
             engine=True,
