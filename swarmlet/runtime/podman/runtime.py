@@ -302,12 +302,13 @@ class PodmanRuntime:
 
     async def _delete(self, container_id: ContainerId) -> None:
         """One that went wrong (its monitor or its network is gone) may take two calls: the first one clears that up."""
-        params: Params = {"force": True, "timeout": 0, "volumes": True, "depend": True}  # with debug containers
+        params: Params = {"force": True, "timeout": 0, "volumes": True}
         try:
             await self._engine.call("DELETE", f"/containers/{container_id}", params)
         except ContainerFailed as refused:
             log.info("podman.removal_refused", container=container_id, reason=str(refused))
-            await self._engine.call("DELETE", f"/containers/{container_id}", params)
+            with_debug_containers = {**params, "depend": True}
+            await self._engine.call("DELETE", f"/containers/{container_id}", with_debug_containers)
 
     async def list(self) -> list[Container]:
         try:
