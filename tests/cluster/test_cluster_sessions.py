@@ -175,7 +175,7 @@ def test_a_short_command_that_ignores_its_input_loses_no_output_unsaid(lab: Sess
 
 
 def test_inspect_adds_what_the_tasks_node_knows(lab: SessionLab) -> None:
-    found = json.loads(lab.cli("inspect", lab.sessions.task_of(APP)).stdout)
+    found = json.loads(lab.cli("inspect", lab.sessions.task_of(f"{APP}.1")).stdout)
 
     assert found["task"]["node"] == lab.node.name and '["web"]' in json.dumps(found["on_its_node"])
 

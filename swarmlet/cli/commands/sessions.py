@@ -32,12 +32,12 @@ Target = Annotated[
     str,
     typer.Argument(
         metavar="TASK|STACK.SERVICE",
-        help="A task's id, or a service for one of its ready tasks.",
+        help="A task's id, STACK.SERVICE.SLOT, or a service for one of its ready tasks.",
         autocompletion=names_of("services", "tasks"),
     ),
 ]
 Command = Annotated[
-    list[str] | None, typer.Argument(metavar="[COMMAND]...", help="The program and its arguments. Without one: sh.")
+    list[str] | None, typer.Argument(metavar="COMMAND", help="The program and its arguments. Without one: sh.")
 ]
 Interactive = Annotated[bool, typer.Option("--interactive", "-i", help="Pass your input on.")]
 Terminal = Annotated[bool, typer.Option("--tty", "-t", help="Use a terminal.")]
@@ -140,7 +140,8 @@ def port_forward(
     When its task ends, the next connection gets another one that is ready.
     """
     client, pairs = connect(), [_port_pair(each) for each in ports]
-    _ = client.services.get(target) if "." in target else client.tasks.get(target)  # a wrong name fails at once
+    # A wrong name fails at once. A service may be without a task for the moment.
+    _ = client.services.get(target) if target.count(".") == 1 else client.tasks.get(_task(client, target))
     with ExitStack() as listening:
         for local, port in pairs:
             forwarder = listening.enter_context(client.sessions.forward(target, port, (address, local), _say))

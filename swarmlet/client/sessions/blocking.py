@@ -2,6 +2,7 @@
 
 import os
 import posixpath
+import re
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
@@ -32,6 +33,8 @@ from swarmlet.sessions.requests import (
 OPENED_WITHIN_S = 75.0
 """Longer than a peer waits for the task's node."""
 RUN_OUTPUT_BYTES_MAX = 64 << 20
+SLOT_NAME = re.compile(r"([^.]+\.[^.]+)\.([0-9]{1,9})")
+"""`shop.web.2`, as listings name a task."""
 ANY_LOCAL_PORT = ("127.0.0.1", 0)
 HEADERS = {**JSON_HEADERS, "Connection": "Upgrade", "Upgrade": UPGRADE}
 
@@ -72,6 +75,7 @@ class SessionsApi:
 
     def connect(self, target: str, port: int, prefer: str = "") -> OpenSession:
         """One TCP connection to a port of the target."""
+        target = self.task_of(target) if SLOT_NAME.fullmatch(target) else target
         path = path_to("services" if "." in target else "tasks", target, "forward")
         return self._open(path, ForwardRequest(port=port, prefer=prefer))
 
@@ -115,8 +119,9 @@ class SessionsApi:
         """Of a service: the ready task of the lowest slot, or else one that runs, or else any."""
         if "." not in target:
             return target
-        if not (tasks := self._client.tasks.list(service=target)):
-            raise Failed("NoTask", f"{target} has no task: see 'swarmlet explain {target}'")
+        service, slot = (found[1], int(found[2])) if (found := SLOT_NAME.fullmatch(target)) else (target, None)
+        if not (tasks := [each for each in self._client.tasks.list(service=service) if slot in (None, each.slot)]):
+            raise Failed("NoTask", f"{target} has no task: see 'swarmlet explain {service}'")
         return min(tasks, key=lambda each: (not each.ready, each.phase != "running", each.slot)).id
 
     def abort(self) -> None:
