@@ -48,7 +48,7 @@ COMMITTED = re.compile(
 )
 """The beginnings of the paths that are written by `commit`."""
 CONFLICT_ATTEMPTS_MAX, AFTER_CONFLICT = 20, Backoff(0.01, 0.5)
-"""Of simultaneous deploys one wins each round, whatever their stacks. The others wait a random part of the delay."""
+"""All deploys that seal something write the data key, so one wins each round. The others wait a random while."""
 """How often a write is made anew when somebody else wrote in between, before the user is told."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
 View = TypeVar("View", bound=Callable[[Moment, web.Request], BaseModel | Sequence[BaseModel]])

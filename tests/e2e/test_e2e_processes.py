@@ -397,8 +397,8 @@ def test_a_write_is_judged_by_all_that_other_peers_have_taken(hello: Cluster) ->
             assert answered(one, "PATCH", service, {"replicas": 0}) == 404
 
 
-def test_many_stacks_that_are_deployed_at_once_all_get_their_turn(hello: Cluster) -> None:
-    compose = "services: {one: {image: sleep, command: [sleep, '60'], deploy: {replicas: 0}}}"
+def test_many_stacks_with_configs_that_are_deployed_at_once_all_get_their_turn(hello: Cluster) -> None:
+    compose = "services: {one: {image: sleep, configs: [note], deploy: {replicas: 0}}}\nconfigs: {note: {content: hi}}"
     stacks = [f"rush{number}" for number in range(15)]
 
     with ThreadPoolExecutor(len(stacks)) as threads:
