@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from api_builders import NODE, a_peer, an_api
 from msgspec.structs import replace
 
 from swarmlet.api.peer import Peer
+from swarmlet.config import Config
 from swarmlet.controllers.changes.garbage_collection import collected
 from swarmlet.drivers.secrets.calls import KeysRefused
 from swarmlet.drivers.secrets.environments import EnvironmentDelivery, environment_of
@@ -26,10 +28,14 @@ from swarmlet.model.revisions import Revision
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
+from swarmlet.recovery.recover import restore
+from swarmlet.recovery.sealed import state_of
 from swarmlet.runtime.interface import HostLacks
 from swarmlet.security import state_keys
 from swarmlet.security.node_key import NodeKey
 from swarmlet.security.vault import NoDataKey, SecretLost, Vault
+from swarmlet.storage.log_database import LogDatabase
+from swarmlet.store import Store
 
 COMPOSE = """services:
   web: {image: web:1, environment: {Z: z, WORD: $WORD}, depends_on: {init: {condition: service_completed_successfully}}}
@@ -191,3 +197,22 @@ async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(vot
     bundle = await voter.read(f"diagnose/bundle?target={WEB}")
 
     assert "environment.WORD changed" in bundle and VALUE not in bundle
+
+
+async def test_a_restore_opens_what_was_sealed_before_and_after_a_voter_left(voter: Voter, tmp_path: Path) -> None:
+    await voter.adopt()
+    await voter.deploy()
+    await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
+    await voter.tidy()
+    await voter.api.put("/v1/kv/later", data=VALUE)
+    (backup := tmp_path / "backup").write_bytes(await (await voter.api.get("/v1/backup")).read())
+    (file := tmp_path / "new.toml").write_text(f'name = "new"\naddress = "127.0.0.9:8421"\ndata_dir = "{tmp_path}/new"')
+
+    head = restore(config := Config.load(file), backup, other_cluster=True)
+
+    with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
+        store = Store.restore(database.load().snapshot.data)
+    state, vault = state_of(store), Vault(lambda: None, NodeKey.load_or_make(config.data_dir))
+    assert len(head.state_keys) == 2 and vault.is_ready(state)
+    assert environment_of(state, vault, WEB, state.services[WEB].value.spec.template)["WORD"] == VALUE
+    assert state_keys.decrypt(state, vault, "kv/later", store.get("kv/later").value).endswith(VALUE.encode())
