@@ -21,6 +21,7 @@ from swarmlet.model.evidence import ITEMS_MAX, EvidenceQuery, NodeEvidence, Task
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Liveness
 from swarmlet.security.vault import Vault
+from swarmlet.side_threads import to_side_thread
 
 ANSWER_WITHIN_S = 1.6
 """A node gives what it has after 1.2 s, and the whole diagnosis may take 2 s."""
@@ -37,7 +38,7 @@ class _NodeAnswer(Struct, frozen=True):
 
 async def gather_facts(peer: Peer, moment: Moment, scope: DiagnosisScope, asker: Principal) -> DiagnosisFacts:
     moment = replace(moment, state=moment.state.copy())  # the replica goes on changing meanwhile
-    facts = await asyncio.to_thread(known_facts, moment, peer.vault, scope, asker)
+    facts = await to_side_thread(known_facts, moment, peer.vault, scope, asker)
     questions, missing = _questions(moment, facts)
     asked = (_ask(peer, moment, node, tasks) for node, tasks in questions.items())
     answers = {}
@@ -48,7 +49,7 @@ async def gather_facts(peer: Peer, moment: Moment, scope: DiagnosisScope, asker:
         answers[node] = answer
         if answer.evidence.left_out:
             missing.append(f"{moment.node_name(node)} left out {answer.evidence.left_out} tasks: name a service")
-    return await asyncio.to_thread(_completed, moment, peer.vault, facts, answers, missing, asker)
+    return await to_side_thread(_completed, moment, peer.vault, facts, answers, missing, asker)
 
 
 def _questions(moment: Moment, facts: DiagnosisFacts) -> tuple[dict[NodeId, list[TaskId]], list[str]]:

@@ -14,6 +14,7 @@ from swarmlet.api.schema.diagnose import CauseView, DiagnosisBundle, DiagnosisVi
 from swarmlet.errors import shown
 from swarmlet.model.access import AccessGrant, AccessRole, Principal
 from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.side_threads import to_side_thread
 
 if TYPE_CHECKING:
     from swarmlet.diagnosis.facts import DiagnosisFacts, DiagnosisScope
@@ -37,7 +38,7 @@ async def diagnose(request: web.Request) -> web.Response:
 async def diagnose_with_facts(request: web.Request) -> web.Response:
     """The diagnosis of `target` with all its facts, among them the tasks' last lines."""
     revision, facts, found = await _diagnosed(request)
-    plain = await asyncio.to_thread(facts.model_dump, mode="json", exclude_defaults=True)
+    plain = await to_side_thread(facts.model_dump, mode="json", exclude_defaults=True)
     bundle = DiagnosisBundle.of(found, version=swarmlet.__version__, facts=plain)
     return answer(bundle, revision)
 
@@ -50,7 +51,7 @@ async def verdict_of(peer: Peer, service: ServiceId) -> str:
 
     viewer = Principal("diagnosis", (AccessGrant(role=AccessRole.VIEWER, stacks=(service.partition(".")[0],)),))
     facts = await gather_facts(peer, peer.moment(), DiagnosisScope(services=(service,)), viewer)
-    return next((each.summary for each in await asyncio.to_thread(findings_of, facts) if each.cause != "unknown"), "")
+    return next((each.summary for each in await to_side_thread(findings_of, facts) if each.cause != "unknown"), "")
 
 
 async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, DiagnosisView]":
@@ -62,7 +63,7 @@ async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, Diagno
         moment, principal = await read(request), principal_of(request)
         revision, scope = moment.state.revision, _scope(moment, principal, request.query.get("target", ""))
         facts = await gather_facts(request.app[PEER], moment, scope, principal)
-        findings = [CauseView.of(each) for each in await asyncio.to_thread(findings_of, facts)]
+        findings = [CauseView.of(each) for each in await to_side_thread(findings_of, facts)]
     return revision, facts, DiagnosisView(findings=findings, remarks=remarks_of(facts), missing=list(facts.missing))
 
 

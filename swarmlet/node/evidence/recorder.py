@@ -24,6 +24,7 @@ from swarmlet.node.evidence.snapshots import EvidenceSources, SnapshotTaker, sam
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
 from swarmlet.runtime.interface import ContainerState, faults_logged
+from swarmlet.side_threads import to_side_thread
 from swarmlet.transport.task_scope import TaskScope
 
 RECORDED_WITHIN_S, ANSWERED_WITHIN_S = 5.0, 1.2
@@ -55,12 +56,12 @@ class DeathRecorder:
         self._loaded, self._run_began = asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
-        await asyncio.to_thread(self._archive.load)
+        await to_side_thread(self._archive.load)
         self._loaded.set()
         self._scope.spawn(self._keep_sampling())
         try:
             while True:
-                await asyncio.to_thread(self._archive.expire, time.time())
+                await to_side_thread(self._archive.expire, time.time())
                 await asyncio.sleep(EXPIRE_EVERY_S)
         finally:
             await self._scope.close()
@@ -110,7 +111,7 @@ class DeathRecorder:
 
     async def _recall(self, watched: _WatchedTask, task: Task) -> None:
         await self._loaded.wait()
-        await self._tell(watched, task, await asyncio.to_thread(self._archive.of, task))
+        await self._tell(watched, task, await to_side_thread(self._archive.of, task))
 
     async def _record(
         self, watched: _WatchedTask, task: Task, taker: SnapshotTaker, before: asyncio.Task[None] | None
@@ -118,11 +119,11 @@ class DeathRecorder:
         death = await taker.take(RECORDED_WITHIN_S)
         if before is not None:
             await asyncio.wait([before])
-        await self._tell(watched, task, await asyncio.to_thread(self._archive.add, task, death))
+        await self._tell(watched, task, await to_side_thread(self._archive.add, task, death))
 
     async def _tell(self, watched: _WatchedTask, task: Task, evidence: TaskEvidence) -> None:
         if evidence.deaths:
-            watched.last_death = await asyncio.to_thread(_in_short, task, evidence)
+            watched.last_death = await to_side_thread(_in_short, task, evidence)
             self._recorded(evidence)
 
     async def _keep_sampling(self) -> None:
@@ -155,7 +156,7 @@ class DeathRecorder:
             asyncio.gather(*(self._evidence(task, query) for task in chosen[:ITEMS_MAX])),
             self._sources.disks.measure({"": self._sources.data_dir}),
         )
-        tasks = await asyncio.to_thread(_fitting, [each for each in found if each is not None])
+        tasks = await to_side_thread(_fitting, [each for each in found if each is not None])
         return NodeEvidence(
             at=time.time(),
             pressure=node_pressure(),
@@ -178,14 +179,14 @@ class DeathRecorder:
     async def _evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:
         watched, now = self._watched.get(task_id), None
         if watched is None or (task := watched.known.task) is None:
-            kept = await asyncio.to_thread(self._archive.read, task_id)
+            kept = await to_side_thread(self._archive.read, task_id)
         else:
             deadline = time.monotonic() + ANSWERED_WITHIN_S
             if query.with_present:
                 now = await SnapshotTaker(self._sources, watched.known, watched.journal, None).take(ANSWERED_WITHIN_S)
             if watched.recording is not None:
                 await asyncio.wait([watched.recording], timeout=deadline - time.monotonic())
-            kept = await asyncio.to_thread(self._archive.of, task)
+            kept = await to_side_thread(self._archive.of, task)
         if kept is None:
             return None
         deaths = tuple(each for each in kept.deaths if each.is_failure or not query.only_failures)

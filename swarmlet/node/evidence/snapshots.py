@@ -32,6 +32,7 @@ from swarmlet.node.evidence.masking import Mask
 from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
 from swarmlet.runtime.gauges import listening_ports
 from swarmlet.runtime.interface import ContainerId, LogLine, Runtime, RunVitals
+from swarmlet.side_threads import to_side_thread
 from swarmlet.traffic.call_notes import Notes
 
 LINES_OF_THE_NEXT_RUN_MAX = 200
@@ -63,7 +64,7 @@ async def sample(
         inside = {target: f"/proc/{vitals.pid}/root{target}" for target in targets}
         journal.tmpfs = await sources.disks.measure(inside) or journal.tmpfs
         if with_ports and journal.address:
-            journal.listening_ports = await asyncio.to_thread(listening_ports, vitals.pid)
+            journal.listening_ports = await to_side_thread(listening_ports, vitals.pid)
     return vitals
 
 
@@ -102,7 +103,7 @@ class SnapshotTaker:
         deadline = end
         if not self._is_unseen:
             await asyncio.gather(ask("disks", self._read_host), ask("names and connections", self._read_calls))
-        return await asyncio.to_thread(self._snapshot)
+        return await to_side_thread(self._snapshot)
 
     def _mask(self) -> Mask:
         given = dict(each.partition("=")[::2] for each in self._vitals.environment)  # the template's may be sealed
