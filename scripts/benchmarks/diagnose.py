@@ -25,6 +25,8 @@ from planted.planting import planted, three_hosts
 
 BARS = {"fault": (28, 30), "chain": (12, 15), "healthy": (20, 20), "busy": (10, 10)}
 """So many right answers of so many cases, or the same share of more."""
+HELD_OUT = "held_out"
+"""The file whose answers are counted in rows of their own, without a bar."""
 ANSWER_S_MAX = 2.0
 DEADLINE_S = 30.0
 
@@ -68,9 +70,12 @@ def tried(made: Cluster, given: argparse.Namespace, case: Case) -> Outcome:
 def rows(outcomes: list[Outcome]) -> list[Row]:
     found = []
     for kind, (needed, of) in BARS.items():
-        right = [each.is_right for each in outcomes if each.case.kind == kind]
+        right = [each.is_right for each in outcomes if each.case.kind == kind and each.case.file != HELD_OUT]
         met = len(right) >= of and sum(right) * of >= needed * len(right)
         found.append(Row(f"{kind}: right, of {len(right)}", sum(right), "", bar=f"≥ {needed} of {of}", met=met))
+    for kind in BARS:
+        if right := [each.is_right for each in outcomes if each.case.kind == kind and each.case.file == HELD_OUT]:
+            found.append(Row(f"held-out {kind}: right, of {len(right)}", sum(right), ""))
     times_s = [each.took_s for each in outcomes if each.took_s is not None]
     found.append(never("cases without effect or without answer", len(outcomes) - len(times_s)))
     return [*found, slowest("slowest diagnosis", times_s, ANSWER_S_MAX)] if times_s else found
