@@ -73,9 +73,9 @@ def rows(outcomes: list[Outcome]) -> list[Row]:
         right = [each.is_right for each in outcomes if each.case.kind == kind and each.case.file != HELD_OUT]
         met = len(right) >= of and sum(right) * of >= needed * len(right)
         found.append(Row(f"{kind}: right, of {len(right)}", sum(right), "", bar=f"≥ {needed} of {of}", met=met))
-    for kind in BARS:
-        if right := [each.is_right for each in outcomes if each.case.kind == kind and each.case.file == HELD_OUT]:
-            found.append(Row(f"held-out {kind}: right, of {len(right)}", sum(right), ""))
+    for kind in ("fault", "chain"):
+        right = [each.is_right for each in outcomes if each.case.kind == kind and each.case.file == HELD_OUT]
+        found.append(Row(f"held-out {kind}: right, of {len(right)}", sum(right), ""))
     times_s = [each.took_s for each in outcomes if each.took_s is not None]
     found.append(never("cases without effect or without answer", len(outcomes) - len(times_s)))
     return [*found, slowest("slowest diagnosis", times_s, ANSWER_S_MAX)] if times_s else found
