@@ -102,6 +102,7 @@ class PodmanRuntime:
         self._node_id = node_id
         self._engine = Engine(socket_url, workers)
         self._signed = SignedImages(self._engine, TrustFiles(containers_dir or usual_folder()), state_dir / "signed")
+        self._full_names = short_names.RecentFullNames(self._engine)
         self._execs = Execs(self._engine)
         self._sessions: PodmanSessions | None = None
         self._files = TaskFiles(state_dir / "files")
@@ -128,14 +129,16 @@ class PodmanRuntime:
             await reader.read()
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
-        return await images.ensure(self._engine, image, policy)
+        digest = await images.ensure(self._engine, image, policy)
+        await self._full_names.look_up(image)
+        return digest
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
         await self._signed.ensure(image, key_pem)
 
     async def image_check(self, image: str) -> HealthCheck | None:
         try:
-            return images.health_check_of(await images.details(self._engine, image))
+            return images.health_check_of(await images.details(self._engine, await self._full_names.of(image)))
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
 
@@ -168,7 +171,7 @@ class PodmanRuntime:
             spec = replace(spec, template=with_defaults(spec.template, host.limits))
             network = await self._networks.name_of(spec.network.subnet)
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
-            payload["image"] = await short_names.exact(self._engine, spec.template.image)
+            payload["image"] = await self._full_names.of(spec.template.image)
             payload = rootless.with_forwards(payload, spec) if host.is_rootless else payload
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {**self._networks.sysctls(network), **payload.get("sysctl", {})}

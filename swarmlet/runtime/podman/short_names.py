@@ -12,6 +12,7 @@ Source: containers-registries.conf(5). Decision record 0205.
 
 import asyncio
 import re
+import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -20,6 +21,7 @@ from swarmlet.runtime.interface import ImageUnavailable
 from swarmlet.runtime.podman.engine import Engine
 
 LOCAL = "localhost/"
+REMEMBERED_S = 5.0
 _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{12,64}")
 
 
@@ -64,3 +66,21 @@ async def cached(engine: Engine, image: str) -> str | None:
 async def exact(engine: Engine, image: str) -> str:
     """A name by which the engine finds the right image or none. Raises as `cached` does."""
     return (await cached(engine, image) or LOCAL + image) if is_short(image) else image
+
+
+class RecentFullNames:
+    """Lets replicas that start together share one look-up. The methods raise as `cached` does."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._found: dict[str, tuple[str, float]] = {}
+        """With the time until which each counts."""
+
+    async def look_up(self, image: str) -> None:
+        name, now = await exact(self._engine, image), time.monotonic()
+        self._found = {short: found for short, found in self._found.items() if now < found[1]}
+        self._found[image] = name, now + REMEMBERED_S
+
+    async def of(self, image: str) -> str:
+        name, until = self._found.get(image, ("", 0.0))
+        return name if time.monotonic() < until else await exact(self._engine, image)
