@@ -59,16 +59,27 @@ def failed_call(case: TaskCase, *causes: RootCause) -> Clue | None:
 
 
 def refusal(case: TaskCase, *reasons: RefusalReason) -> RefusedCall | None:
-    """The latest one, if it is recent. A task that serves must have met it several times."""
+    """The latest one, if it is recent. A task that serves must have met it several times.
+
+    Once is enough while none of the callee's tasks is ready: such a call waits, so it repeats slowly.
+    """
     found = (
         each
         for each in case.run.refused
         if each.reason in reasons
         and each.to != case.service.id
-        and case.run.at - each.at <= STILL_REFUSED_S
-        and (case.fails or each.count >= REPEATS_MIN)
+        and (_is_current(case, each) or (not case.fails and _is_down(case, each.to)))
     )
     return max(found, key=lambda each: each.at, default=None)
+
+
+def _is_current(case: TaskCase, refused: RefusedCall) -> bool:
+    return case.run.at - refused.at <= STILL_REFUSED_S and (case.fails or refused.count >= REPEATS_MIN)
+
+
+def _is_down(case: TaskCase, callee: str) -> bool:
+    service = case.facts.services.get(callee)
+    return service is not None and bool(service.problem) and not any(task.is_ready for task in service.tasks)
 
 
 def unresolved(case: TaskCase) -> list[NameLookup]:

@@ -64,7 +64,7 @@ _TABLE = (
         |cannot open shared object|symbol lookup error|glibc…not found|modulenotfounderror|no module named|importerror
         |cannot find module|cannot find package|err_module_not_found|noclassdeffounderror|classnotfoundexception
         |unsatisfiedlinkerror|cannot load such file|can't locate…in @inc|could not load file or assembly
-        |can't load library"""),
+        |can't load library|uncaught error: class…not found|call to undefined function|could not find driver"""),
     (RootCause.BAD_CREDENTIALS, """password authentication failed|access denied for user|wrongpass|noauth
         |authentication failed|access_refused|invalid password|invalid credentials|401 unauthorized"""),
     (RootCause.PERMISSION_DENIED, """permission denied|eacces|eperm|operation not permitted|accessdeniedexception
@@ -95,7 +95,7 @@ _TABLE = (
         |unknown command|unknown option|unrecognized option|unrecognized arguments|invalid option|illegal option
         |bad option|flag provided but not defined|could not find or load main class|unable to access jarfile
         |missing script|python…can't open file|sh: can't open '|needs a command|no command or entrypoint
-        |can't be run: no such file"""),
+        |can't be run: no such file|unknown long flag|unknown short…flag|no such option|no such command"""),
 )  # fmt: skip
 _PHRASES = [
     (cause, phrase.split("…")) for cause, phrases in _TABLE for phrase in re.sub(r"\n *", "", phrases).split("|")

@@ -42,6 +42,14 @@ def test_a_full_server_is_named_though_only_its_client_says_so() -> None:
     assert causes(api, a_service("db", serving())) == ["shop.db dependency-full"]
 
 
+def test_one_refused_call_leads_from_a_running_client_to_a_server_that_is_still_down() -> None:
+    worker = a_service("worker", serving(refused=[{**refused("db")[0], "count": 1, "at": NOW - 12}]))
+    down = a_service("db", dying("No space left on device"), problem="1 new task of 1 failed")
+
+    assert causes(worker, down, ask="shop.worker") == ["shop.db disk-full"]
+    assert causes(worker, a_service("db", serving()), ask="shop.worker") == []
+
+
 def test_a_service_without_tasks_matters_only_when_it_is_called() -> None:
     db = a_service("db", replicas=0)
 
