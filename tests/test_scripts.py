@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -128,7 +129,7 @@ def test_the_sbom_has_each_locked_package_with_its_hashes_and_who_needs_it() -> 
     text = subprocess.run([sys.executable, ROOT / "scripts/sbom"], capture_output=True, text=True, check=True).stdout
 
     components, dependencies = (json.loads(text)[each] for each in ("components", "dependencies"))
-    pins = [line.split()[0] for line in lock.splitlines() if not line.startswith(" ")]
+    pins = [re.sub(r"\[.*\]", "", line.split()[0]) for line in lock.splitlines() if not line.startswith(" ")]
     assert [f"{each['name']}=={each['version']}" for each in components] == pins
     assert text.count('"SHA-256"') == lock.count("--hash=")
     assert {name for each in dependencies for name in each["dependsOn"]} == {each["name"] for each in components}
