@@ -5,6 +5,7 @@ Programs that asked for JSON or YAML get one line of JSON, which is both.
 """
 
 import json
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -70,6 +71,11 @@ def usage_errors_in_one_line(root: Any) -> Iterator[None]:
         command = " ".join(["swarmlet", *words.split()])
         cause = " ".join(error.format_message().split()).replace("Value error, ", "").removesuffix(".")
         cause = cause.removeprefix("Invalid value: ")  # of no parameter: the text says what is missing
+        cause = re.sub(r"Input should be (?:a valid (integer|number),.*)?", _expected, cause)
         joint = " See" if cause.endswith("?") else ": see"
         say_failure(Failed("Usage", f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"))
         raise typer.Exit(USAGE_STATUS) from error
+
+
+def _expected(of_pydantic: re.Match[str]) -> str:
+    return {"integer": "write a whole number", "number": "write a number"}.get(of_pydantic[1], "it must be ")

@@ -44,6 +44,19 @@ async def test_a_file_from_standard_input_is_deployed_and_shown_without_its_secr
     assert "hush-hush" not in shown.stdout
 
 
+async def test_inspect_shows_a_long_command_whole_and_as_a_list(api: Api) -> None:
+    web = {"image": "web:1", "command": ["serve", "x" * 300], "environment": {"PORTS": "[80]"}}
+    await typed(api, "deploy", "shop", "-", "--detach", given=json.dumps({"services": {"web": web}}))
+
+    declared = json.loads((await typed(api, "inspect", "shop")).stdout)["declared"]["shop.web"]
+
+    assert (declared["command"], declared["environment.PORTS"]) == (web["command"], "[80]")
+
+
+async def test_a_word_in_the_place_of_a_number_is_told_plainly(api: Api) -> None:
+    assert "'REPLICAS': write a whole number" in (await typed(api, "scale", "shop.web", "x")).stderr
+
+
 async def test_nobody_can_guess_a_password_by_deploying_until_the_revision_is_the_same(api: Api) -> None:
     revisions = set()
     for _ in range(2):

@@ -86,4 +86,7 @@ def _scope(moment: Moment, principal: Principal, target: str) -> "DiagnosisScope
         return DiagnosisScope(services=services, tasks=tuple(each.id for each in tasks), hosts=(nodes[meant[0]],))
     if target in state.services:
         return DiagnosisScope(services=(target,))
+    service, _, slot = target.rpartition(".")
+    if in_slot := tuple(each.value.id for each in state.tasks_of(ServiceId(service)) if str(each.value.slot) == slot):
+        return DiagnosisScope(services=(service,), tasks=in_slot)
     raise NotFound(f"no stack, service, task or node is called {shown(target)}: see 'swarmlet services'")

@@ -25,7 +25,7 @@ def list_certificates() -> None:
     show_table(
         found,
         "host from valid_until renewal=renewal_at problem | source",
-        empty="no host has a certificate, since no service has an ingress: see docs/ingress.md",
+        empty="no host has a certificate: give a service 'x-swarmlet: {ingress: shop.example.org}'",
         from_=_issuer,
         valid_until=lambda each: _day(each.valid_until),
         renewal=lambda each: _day(each.renewal_at),

@@ -3,8 +3,10 @@
 `swarmlet inspect`: all that is known of one thing, as JSON, whatever it is.
 """
 
+import json
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Annotated, TypeVar
 
@@ -152,7 +154,7 @@ class NamedObjects(BaseModel):
     on_its_node: TaskSnapshot | None = None
     missing: str | None = None
     """Why the task's node has told nothing."""
-    declared: dict[str, dict[str, str]] = {}
+    declared: dict[str, dict[str, object]] = {}
     """By service: what was deployed, by the keys of a Compose file. Secrets are hidden."""
 
 
@@ -202,6 +204,14 @@ def _if_there(get: Callable[[str], ModelT], name: str, is_optional: bool = False
         raise
 
 
-def _declared(client: ApiClient, services: list[schema.ServiceView]) -> dict[str, dict[str, str]]:
+def _declared(client: ApiClient, services: list[schema.ServiceView]) -> dict[str, dict[str, object]]:
     found = (client.services.declared(each.id) for each in services)
-    return {each.id: each.fields for each in found}
+    return {each.id: {key: _unquoted(key, text) for key, text in each.fields.items()} for each in found}
+
+
+def _unquoted(key: str, text: str) -> object:
+    """The API gives lists and mappings as JSON in a text. What users wrote as a text stays one."""
+    if text.startswith(("[", "{")) and not key.startswith(("environment.", "labels.", "annotations.")):
+        with suppress(ValueError, RecursionError):
+            return json.loads(text)
+    return text

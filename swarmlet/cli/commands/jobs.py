@@ -70,7 +70,7 @@ def list_jobs(
     show_table(
         connect().jobs.list(stack),
         "job=id mode schedule next=next_at last state done missed skipped problem | active image",
-        empty="no job is declared: see docs/jobs.md",
+        empty="no job is declared: give a service 'deploy: {mode: replicated-job}'",
         schedule=lambda job: f"{job.schedule} {job.time_zone}" if job.schedule else "-",
         next=lambda job: _at(job.next_at),
         last=lambda job: job.last.id if job.last else "-",

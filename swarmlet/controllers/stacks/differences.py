@@ -26,7 +26,7 @@ HIDDEN = "(hidden)"
 NO_IMAGE = "-"
 """Every service names one."""
 TEXT_CHARS_MAX = 200
-"""Of one value: who needs more has the file."""
+"""Of one value in a change: `declared` has all of it."""
 _SOUNDS_SECRET = re.compile(r"(?i)pass|pwd|secret|token|credential|private|api_?key|_key$|^key$|auth")
 _URL_PASSWORD = re.compile(r"(://[^/\s:@]*:)[^/\s@]+@")
 _USERS = re.compile(r"ingress\..*\.users\..*")
@@ -98,7 +98,15 @@ def declared(spec: ServiceSpec) -> dict[str, str]:
 
 
 def field_changes(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange, ...]:
-    return tuple(_differing("", _plain(old), _plain(new)))
+    return tuple(map(_in_short, _differing("", _plain(old), _plain(new))))
+
+
+def _in_short(change: FieldChange) -> FieldChange:
+    old, new = (
+        text if text is None or len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…"
+        for text in (change.before, change.after)
+    )
+    return FieldChange(change.key, old, f"{new}, another" if old == new else new)
 
 
 def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[Service] | None) -> ServiceChange:
@@ -135,8 +143,7 @@ def _differing(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
         for key in (*before, *(key for key in after if key not in before)):
             yield from _differing(f"{path}.{key}".lstrip("."), before.get(key), after.get(key))
         return
-    old, new = _shown(path, before), _shown(path, after)
-    yield FieldChange(_name(path), old, f"{new}, another" if old == new else new)
+    yield FieldChange(_name(path), _shown(path, before), _shown(path, after))
 
 
 def _identity(before: list[Any], after: list[Any]) -> str:
@@ -171,8 +178,7 @@ def _shown(path: str, value: Any) -> str | None:
         if path.startswith(mapping) and _SOUNDS_SECRET.search(path.removeprefix(mapping)):
             return HIDDEN
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    text = _URL_PASSWORD.sub(rf"\1{HIDDEN}@", text)
-    return text if len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…"
+    return _URL_PASSWORD.sub(rf"\1{HIDDEN}@", text)
 
 
 def _file(value: Mapping[str, Any]) -> str:

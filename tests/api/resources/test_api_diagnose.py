@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.diagnosing import asking
 from swarmlet.api.peer import Moment, Peer
+from swarmlet.api.resources.diagnose import _scope
 from swarmlet.api.resources.services import service_views
 from swarmlet.api.schema.cluster import RaftRole
 from swarmlet.diagnosis.facts import DiagnosisScope
@@ -70,6 +71,10 @@ def a_moment(*nodes: str) -> Moment:
     }
     state = ClusterState.of(((each.key, encode(each), 1) for each in stored), 1)
     return Moment(state, ObservedState(seen), dict.fromkeys(nodes, RaftRole.VOTER), None, 10)
+
+
+def test_a_task_may_be_named_as_listings_print_it() -> None:
+    assert _scope(a_moment("one"), VIEWER, "shop.web.1") == DiagnosisScope(services=("shop.web",), tasks=("one",))
 
 
 async def test_a_silent_node_is_named_and_the_others_tell_the_cause(
