@@ -11,7 +11,7 @@ import shutil
 import socket
 import subprocess
 from contextlib import suppress
-from threading import RLock
+from threading import Lock, RLock
 
 from swarmlet.errors import SwarmletError
 from swarmlet.traffic.names.conntrack import NETLINK_NETFILTER
@@ -22,6 +22,8 @@ FD_SETSIZE = 1024
 PROGRAM_TIMEOUT_S = 30.0
 WITH_HANDLES, TERSE = 1 << 3, 1 << 11
 """NFT_CTX_OUTPUT_HANDLE and _TERSE: libnftables(3)"""
+_IN_THE_LIBRARY = Lock()
+"""All contexts share its list of interfaces, and each command frees that list."""
 
 
 class CannotProgram(SwarmletError):
@@ -62,7 +64,7 @@ class _ByLibrary(Nftables):
         library.nft_ctx_buffer_error(self._context)
 
     def run(self, commands: str) -> str:
-        with self.one_at_a_time:
+        with self.one_at_a_time, _IN_THE_LIBRARY:
             status = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
             output = self._library.nft_ctx_get_output_buffer(self._context)
             problem = self._library.nft_ctx_get_error_buffer(self._context)

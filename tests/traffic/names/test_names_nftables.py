@@ -79,3 +79,18 @@ rules.check_firewall()
 print(rules.firewall_problem)
 """
     assert said_in_own_network(BEGINNING + program).endswith("is not known: nft is missing: install nftables\n")
+
+
+def test_threads_may_use_their_own_contexts_at_the_same_time() -> None:
+    """After each command the library frees its list of interfaces, which all contexts share."""
+    program = """
+from concurrent.futures import ThreadPoolExecutor
+
+def list_often(nftables):
+    return all(nftables.run("list table ip shared").count('iif "lo"') == 50 for _ in range(1_500))
+
+Nftables().run("table ip shared { chain rules { " + "iif lo accept; " * 50 + "}; }")
+with ThreadPoolExecutor(4) as threads:
+    print(all(threads.map(list_often, [quickest_nftables() for _ in range(4)])))
+"""
+    assert said_in_own_network(BEGINNING + program) == "True\n"
