@@ -22,3 +22,10 @@ def test_an_incident_may_be_told_again_only_after_its_resolution() -> None:
         judge.take(Posted(1e12, "/", {"Idempotency-Key": str(number)}, body))
 
     assert judge.finish() == 1
+
+
+def test_only_cuts_at_both_of_its_peers_explain_the_loss_of_a_healthy_node() -> None:
+    cuts = [FaultSpan(node, "cut_one_way", 0) for node in ("node1", "node3")]
+
+    assert explanation("node-lost", "node2", 5, cuts)
+    assert not explanation("node-lost", "node2", 5, cuts[:1])

@@ -43,12 +43,16 @@ class FaultSpan(Struct):
 
 def explanation(rule: str, subject: str, at: float, spans: Iterable[FaultSpan]) -> str:
     """The faults that explain an alert; empty where none does."""
-    return ", ".join(
-        f"{each.fault} on {each.node}"
-        for each in spans
-        if each.began <= at <= each.ended + LATE_S
-        and (each.fault in OF_ANY.get(rule, ()) or (each.node == subject and each.fault in OF_NODE.get(rule, ())))
-    )
+    recent = [each for each in spans if each.began <= at <= each.ended + LATE_S]
+    found = [
+        each
+        for each in recent
+        if each.fault in OF_ANY.get(rule, ()) or (each.node == subject and each.fault in OF_NODE.get(rule, ()))
+    ]
+    cuts = [each for each in recent if each.fault == "cut_one_way"]
+    if rule == "node-lost" and not found and len({each.node for each in cuts}) > 1:
+        found = cuts  # a node that neither of its peers can send to is lost, without a fault of its own
+    return ", ".join(f"{each.fault} on {each.node}" for each in found)
 
 
 class AlertJudge:
