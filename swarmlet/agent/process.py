@@ -16,6 +16,7 @@ from swarmlet.doctor.host.basics import examine_basics
 from swarmlet.drivers.raft.log_filter import LogSuperseded
 from swarmlet.errors import SwarmletError
 from swarmlet.logging import configure_logging
+from swarmlet.side_threads import start_side_threads
 from swarmlet.storage import DataDirectory, LogProgress, set_log_aside
 
 log = structlog.get_logger()
@@ -31,6 +32,7 @@ def run_agent(config: Config) -> int:
     os.umask(0o077)
     interpreter.forbid_core_dumps()
     interpreter.tune()
+    start_side_threads()
     status = 0
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
