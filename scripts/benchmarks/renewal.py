@@ -24,7 +24,9 @@ from swarmlet.security.identity.authority import DAY_S, LIFE_S, RENEW_AFTER_S
 
 SPAN_S = 3 * LIFE_S
 WEB_PORT, ECHO_PORT = 8080, 7000
-TICK_S, PAUSE_S, PATIENCE_S = 0.05, 0.1, 30.0
+TICK_S, PATIENCE_S = 0.05, 30.0
+PAUSE_S_MIN, FAST_PAUSE_S = 0.1, 1000.0
+"""Between the calls of one client, in real time and by the fast clock."""
 BARS_SPEED = 1000
 
 
@@ -52,7 +54,7 @@ class FastTime:
             except (OSError, ApiFailure, http.client.HTTPException) as error:
                 print(f"  day {self.passed_s / DAY_S:.1f}: {error!r}", flush=True)
                 outcomes.append(False)
-            time.sleep(PAUSE_S)
+            time.sleep(max(PAUSE_S_MIN, FAST_PAUSE_S / self._speed))
         return outcomes
 
 
