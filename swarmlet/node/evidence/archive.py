@@ -6,13 +6,14 @@ Rules:
   an ordinary end before a failure: neither a rollout nor a job that fails each minute displaces a rare crash.
 - Files are not synced, so they never delay the Raft log. A file that a power cut has torn is dropped.
 - A full disk is a cause of deaths. Records that can't be written stay in memory, `UNWRITTEN_MAX` at most.
+- So they do while the task's file can't be read, as without descriptors: writing it would lose the earlier ones.
 
 The methods block, and any thread may call them.
 """
 
 import threading
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
@@ -46,7 +47,7 @@ class DeathArchive:
         self.index: Mapping[TaskId, ArchiveEntry] = {}
         """Replaced at each change, so the event loop may read it."""
         self._folder, self._lock = folder, threading.Lock()
-        self._unwritten: dict[TaskId, bytes] = {}
+        self._unwritten: dict[TaskId, TaskEvidence] = {}
 
     def load(self) -> None:
         found = {}
@@ -56,41 +57,35 @@ class DeathArchive:
                     with path.open("rb") as file:
                         entry = msgspec.json.decode(file.readline(), type=ArchiveEntry)
                     found[entry.task] = entry
-                except (OSError, msgspec.DecodeError) as error:
+                except OSError as error:
+                    log.warning("death_record_unreadable", file=path.name, problem=error.strerror)
+                except msgspec.DecodeError as error:
                     log.warning("death_record_dropped", file=path.name, problem=str(error))
                     path.unlink()
         self.index = found
 
     def read(self, task: TaskId) -> TaskEvidence | None:
-        if task not in self.index:
-            return None
-        try:
-            body = self._unwritten.get(task) or self._path(task).read_bytes().partition(b"\n")[2]
-            return TaskEvidence.model_validate_json(body)
-        except (OSError, ValueError) as error:
-            log.warning("death_record_unreadable", task=task, problem=type(error).__name__)
-            return None
+        return self._recalled(self.index.get(task))[0]
 
     def of(self, task: Task) -> TaskEvidence:
         """Also of one that has never died."""
-        entry = self.index.get(task.id)
-        kept = self.read(task.id) if entry is not None and entry.created_at == task.created_at else None
-        return kept or TaskEvidence(task=task.id, service=task.service, revision=task.revision, slot=task.slot)
+        return self._recalled(self._entry_of(task))[0] or _without_deaths(task)
 
     def add(self, task: Task, death: TaskSnapshot) -> TaskEvidence:
         """An agent that starts meets ended containers again: a run that has its record keeps that."""
         with self._lock:
-            kept = self.of(task)
+            kept, is_whole = self._recalled(before := self._entry_of(task))
+            kept = kept or _without_deaths(task)
             if death.started_at is not None and any(each.started_at == death.started_at for each in kept.deaths):
                 return kept
-            deaths = [death, *kept.deaths]
-            del deaths[DEATHS_OF_A_TASK_MAX - 1 : -1]
-            kept = kept.model_copy(update={"deaths": tuple(deaths)})
+            self._unwritten[task.id] = kept = _with_later(kept, [death])
             body = kept.model_dump_json(exclude_defaults=True).encode()
-            has_failed = any(each.is_failure for each in deaths)
+            has_failed_unread = not is_whole and before is not None and before.has_failed
+            has_failed = has_failed_unread or any(each.is_failure for each in kept.deaths)
             entry = ArchiveEntry(task.id, task.service, task.created_at, death.at, has_failed, len(body))
-            self._write(entry, body)
             self.index = {**self.index, task.id: entry}
+            if is_whole:
+                self._write(entry, body)
             self._make_room(task.id)
             return kept
 
@@ -99,6 +94,26 @@ class DeathArchive:
             for entry in self.index.values():
                 if entry.died_at < now - KEPT_S:
                     self._drop(entry.task)
+
+    def _entry_of(self, task: Task) -> ArchiveEntry | None:
+        entry = self.index.get(task.id)
+        return entry if entry is not None and entry.created_at == task.created_at else None
+
+    def _recalled(self, entry: ArchiveEntry | None) -> tuple[TaskEvidence | None, bool]:
+        """What memory and the file have of a task, and whether that is all there is."""
+        if entry is None:
+            return None, True
+        unwritten = self._unwritten.get(entry.task)
+        try:
+            head, _, body = self._path(entry.task).read_bytes().partition(b"\n")
+            if msgspec.json.decode(head, type=ArchiveEntry).created_at != entry.created_at:
+                return unwritten, True
+            return _with_later(TaskEvidence.model_validate_json(body), unwritten.deaths if unwritten else ()), True
+        except FileNotFoundError:  # it was never written
+            return unwritten, True
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            log.warning("death_record_unreadable", task=entry.task, problem=type(error).__name__)
+            return unwritten, not isinstance(error, OSError)
 
     def _write(self, entry: ArchiveEntry, body: bytes) -> None:
         beside = self._folder / "new"
@@ -110,11 +125,10 @@ class DeathArchive:
             self._unwritten.pop(entry.task, None)
         except OSError as error:
             log.warning("death_record_not_written", task=entry.task, problem=error.strerror)
-            self._unwritten[entry.task] = body
-            if len(self._unwritten) > UNWRITTEN_MAX:
-                self._drop(next(iter(self._unwritten)))
 
     def _make_room(self, newest: TaskId) -> None:
+        if len(self._unwritten) > UNWRITTEN_MAX:
+            self._drop(next(iter(self._unwritten)))
         while len(self.index) > TASKS_MAX or sum(each.size_bytes for each in self.index.values()) > BYTES_MAX:
             others = [each for each in self.index.values() if each.task != newest]
             tasks = Counter(each.service for each in others)
@@ -128,3 +142,14 @@ class DeathArchive:
 
     def _path(self, task: TaskId) -> Path:
         return self._folder / f"{quote(task, safe='')}.json"
+
+
+def _without_deaths(task: Task) -> TaskEvidence:
+    return TaskEvidence(task=task.id, service=task.service, revision=task.revision, slot=task.slot)
+
+
+def _with_later(kept: TaskEvidence, later: Sequence[TaskSnapshot]) -> TaskEvidence:
+    """`later`: newest first; it may repeat some that are kept."""
+    deaths = [*(each for each in later if each not in kept.deaths), *kept.deaths]
+    del deaths[DEATHS_OF_A_TASK_MAX - 1 : -1]
+    return kept.model_copy(update={"deaths": tuple(deaths)})

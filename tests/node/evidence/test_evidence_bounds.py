@@ -1,5 +1,8 @@
 """What the archive and a run's journal keep, and what quoted text loses."""
 
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
 
@@ -48,6 +51,41 @@ def test_a_record_that_the_disk_does_not_take_can_be_read() -> None:
     kept.add(a_task(), a_death())
 
     assert kept.of(a_task()).deaths == (a_death(),)
+
+
+@contextmanager
+def without_descriptors() -> Iterator[None]:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_deaths_while_the_agent_has_no_descriptors_cost_no_earlier_record(tmp_path: Path) -> None:
+    kept, task = DeathArchive(tmp_path), a_task()
+    kept.add(task, a_death(1))
+
+    with without_descriptors():
+        for at in range(2, 8):
+            kept.add(task, a_death(at, EndedBy.STOP))
+
+    assert [each.at for each in kept.of(task).deaths] == [7, 6, 5, 4, 1] and kept.index[task.id].has_failed
+    kept.add(task, a_death(8))
+    restarted = DeathArchive(tmp_path)
+    restarted.load()
+    assert [each.at for each in restarted.of(task).deaths] == [8, 7, 6, 5, 1]
+
+
+def test_an_unwritten_record_is_not_joined_to_the_file_of_an_old_task_with_its_id(tmp_path: Path) -> None:
+    kept, new = DeathArchive(tmp_path), a_task().model_copy(update={"created_at": 12_345.0})
+    kept.add(a_task(), a_death(1))
+
+    with without_descriptors():
+        kept.add(new, a_death(2))
+
+    assert kept.of(new).deaths == (a_death(2),)
 
 
 def test_a_new_task_does_not_inherit_the_deaths_of_an_old_one_with_its_id(tmp_path: Path) -> None:
