@@ -227,7 +227,7 @@ class TaskSnapshot(_Evidence):
 
 
 class TaskEvidence(_Evidence):
-    task: Annotated[TaskId, Field(pattern=r"^[\w.-]{1,128}$")]
+    task: Annotated[TaskId, Field(pattern=r"^[A-Za-z0-9_.-]{1,128}$")]
     service: Text
     revision: Text = ""
     slot: Count = 0

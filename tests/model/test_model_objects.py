@@ -1,9 +1,13 @@
 """Objects survive their way through the log and the records."""
 
+import re
+from pathlib import Path
+
 import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
+import swarmlet
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId, service_id
 from swarmlet.model.objects import Desired, Service, Task
@@ -125,3 +129,11 @@ def test_a_jobs_runs_are_those_that_are_on_record_for_it_the_oldest_first(change
         for service in ("web.one", "web.two"):
             own = [each for each in found.job_runs.values() if each.value.service == service]
             assert found.runs_of(ServiceId(service)) == sorted(own, key=lambda run: (run.value.number, run.value.id))
+
+
+def test_no_pattern_of_a_field_counts_unicode_letters() -> None:
+    """Pydantic compiles a copy of the class for each count, and no other thread runs meanwhile: 0.1 s for 128."""
+    counted = re.compile(r"(?i:pattern) ?= ?.*\\[wWpP][^\]\n]*\]?\{[0-9]*,?[0-9]{2}.*")
+    sources = Path(swarmlet.__file__).parent.rglob("*.py")
+
+    assert [found for each in sources for found in counted.findall(each.read_text())] == []
