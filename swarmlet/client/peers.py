@@ -24,7 +24,7 @@ from swarmlet.api.schema import Problem
 from swarmlet.client.calls import ApiRequest
 from swarmlet.client.contexts import LOCAL, chosen_context
 from swarmlet.client.errors import ADDRESS_VARIABLE, ApiError, BrokenOff, NoPeer, OutcomeUnknown
-from swarmlet.client.tls import ClientTls, TlsFiles, explained
+from swarmlet.client.tls import ClientTls, PinMismatch, TlsFiles, explained
 from swarmlet.errors import Failed, SwarmletError
 
 if TYPE_CHECKING:
@@ -134,11 +134,13 @@ class PeerAttempts:
         self._shown_by = request.shown_by
         self._failures = list(ruled_out)
         self._unavailable: ApiError | None = None
+        self._was_distrusted = False
 
     def unanswered(self, address: str, error: BaseException, was_connected: bool) -> None:
         if was_connected and self._shown_by is not None:
             raise OutcomeUnknown(address, _why(error), self._shown_by) from error
         self._failures.append(f"{address}: {_why(error)}")
+        self._was_distrusted |= isinstance(error, (ssl.SSLCertVerificationError, PinMismatch))
 
     def refused(self, address: str, status: int, reason: str, body: bytes) -> None:
         problem = _problem(address, status, reason, body.decode(errors="replace"))
@@ -150,7 +152,7 @@ class PeerAttempts:
         self._unavailable = ApiError(problem)
 
     def exhausted(self) -> SwarmletError:
-        return self._unavailable or NoPeer(self._failures)
+        return self._unavailable or NoPeer(self._failures, was_distrusted=self._was_distrusted)
 
 
 def broken_off(request: ApiRequest, address: str, error: Exception) -> SwarmletError:

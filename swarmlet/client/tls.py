@@ -21,6 +21,10 @@ ISSUED_TOKEN = re.compile(r"swapi_(?:[^_]+_(?P<pin>[0-9a-f]+)|.*)|[\w-]+\.[\w-]+
 ROOTS_BYTES_MAX = 64 * 1024
 
 
+class PinMismatch(ConnectionError):
+    """The peer lacks the root that the token names."""
+
+
 class TlsFiles(NamedTuple):
     """In PEM."""
 
@@ -32,6 +36,25 @@ class TlsFiles(NamedTuple):
     @classmethod
     def from_environment(cls) -> "TlsFiles":
         return cls(*(Path(found) if (found := os.environ.get(name)) else None for name in VARIABLES))
+
+    def loaded(self, root: bytes | None = None) -> ssl.SSLContext:
+        """`root`: one more to trust, in DER. Raises `Failed`."""
+        try:
+            context = ssl.create_default_context(cafile=self.ca, cadata=root)
+        except OSError as error:
+            why = "it has no whole certificate in PEM" if isinstance(error, ssl.SSLError) else error.strerror
+            raise Failed("BadTlsFiles", f"{self.ca}: {why}: give what 'swarmlet access roots' prints") from error
+        try:
+            if self.certificate is not None:
+                context.load_cert_chain(self.certificate, self.key)
+        except OSError as error:
+            named = ", ".join(str(each) for each in (self.certificate, self.key) if each)
+            why = "that is no certificate with its key in PEM" if isinstance(error, ssl.SSLError) else error.strerror
+            remedy = "give what 'swarmlet access certificate' prints, and the key of its signing request"
+            raise Failed("BadTlsFiles", f"{named}: {why}: {remedy}") from error
+        # The common name of a node's certificate is a name that the node chose itself.
+        context.hostname_checks_common_name = False
+        return context
 
 
 class ClientTls:
@@ -50,20 +73,8 @@ class ClientTls:
         """It may block. Raises `Failed` for files that can't be used, `OSError` and `HTTPException` for the peer."""
         if self._context is None:
             pin = self._issued["pin"] if self._issued and self._files.ca is None else None
-            self._context = self._made(_pinned_root(host, port, pin, timeout_s) if pin else None)
+            self._context = self._files.loaded(_pinned_root(host, port, pin, timeout_s) if pin else None)
         return self._context
-
-    def _made(self, root: bytes | None) -> ssl.SSLContext:
-        try:
-            context = ssl.create_default_context(cafile=self._files.ca, cadata=root)
-            if self._files.certificate is not None:
-                context.load_cert_chain(self._files.certificate, self._files.key)
-        except OSError as error:
-            named = ", ".join(str(each) for each in self._files if each)
-            raise Failed("BadTlsFiles", f"{named}: {error}: name files in PEM in {', '.join(VARIABLES)}") from error
-        # The common name of a node's certificate is a name that the node chose itself.
-        context.hostname_checks_common_name = False
-        return context
 
 
 def explained(error: ssl.SSLError) -> str:
@@ -94,4 +105,4 @@ def _pinned_root(host: str, port: int, pin: str, timeout_s: float) -> bytes:
     for root in roots:
         if hashlib.sha256(root).hexdigest() == pin:
             return root
-    raise ConnectionError("it is not of the cluster that issued the token, so the token was not sent")
+    raise PinMismatch("it is not of the cluster that issued the token, so the token was not sent")

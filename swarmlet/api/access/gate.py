@@ -139,7 +139,8 @@ class Gatekeeper:
             await catch_up(self._peer)
             found = self._find(digest)
         if found is None or found.kind is not kind:
-            raise Unauthenticated(f"this {kind} is unknown or revoked: an admin makes one by 'swarmlet access {kind}'")
+            remedy = f"an admin makes one by 'swarmlet access {kind}'"
+            raise Unauthenticated(f"this {kind} is expired, unknown or revoked: {remedy}")
         return found.principal
 
     def _find(self, digest: str) -> Credential | None:

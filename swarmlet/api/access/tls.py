@@ -24,7 +24,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.access import CREDENTIALS
 from swarmlet.model.state import ClusterState
 from swarmlet.security.host_certificates import key_pem, read_key
-from swarmlet.security.identity.authority import RENEW_AFTER_S, ClusterCa
+from swarmlet.security.identity.authority import RENEW_AFTER_S, ClusterCa, leads_to
 from swarmlet.security.identity.roots import AuthorityRefused, roots_of
 from swarmlet.security.node_key import CURVE
 from swarmlet.security.peer_tls import load_chain
@@ -39,6 +39,17 @@ log = structlog.get_logger()
 def roots_in_use(state: ClusterState) -> set[str]:
     """The present ones, and those under which credentials were issued."""
     return {*(each.value.certificate for each in roots_of(state)), *state.tables[CREDENTIALS].by["root"]} - {""}
+
+
+def outdated_credentials(state: ClusterState) -> set[str]:
+    """The names of those whose root is so many rotations ago that it no longer verifies the API's certificate."""
+    return {
+        name
+        for signing in (each.value for each in roots_of(state)[:1])
+        for root, issued in state.tables[CREDENTIALS].by["root"].items()
+        if root not in ("", signing.certificate) and not leads_to(root, signing.cross_signed)
+        for name in issued
+    }
 
 
 class ApiTls:

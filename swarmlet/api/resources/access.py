@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from swarmlet.admission import AdmissionRefusal, RefusalKind, Refused, unknown
 from swarmlet.api.access.gate import GATE, digest_of
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
-from swarmlet.api.access.tls import roots_in_use
+from swarmlet.api.access.tls import outdated_credentials, roots_in_use
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, write
 from swarmlet.api.schema.access import (
@@ -61,7 +61,8 @@ async def show_roots(request: web.Request) -> web.Response:
 def list_credentials(moment: Moment, _request: web.Request) -> list[CredentialView]:
     """Tokens and client certificates, without their digests."""
     found = sorted(moment.state.tables[CREDENTIALS].objects.items())
-    return [CredentialView.of(each.value, each.value.grant) for _, each in found]
+    outdated = outdated_credentials(moment.state)
+    return [CredentialView.of(each.value, each.value.grant, is_outdated=name in outdated) for name, each in found]
 
 
 @routes.post("/v1/access/tokens")

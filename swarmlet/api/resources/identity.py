@@ -1,10 +1,12 @@
 """Join tokens, and the cluster's certificate authority."""
 
 import time
+from collections.abc import Iterable
 
 from aiohttp import web
 
 from swarmlet.api.access.rights import Right, needs
+from swarmlet.api.access.tls import outdated_credentials
 from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body
 from swarmlet.api.schema import Listing, WriteReply
@@ -81,7 +83,7 @@ async def show_ca(request: web.Request) -> web.Response:
 async def rotate_ca(request: web.Request) -> web.Response:
     """Make a new root. The old one retires after the overlap."""
     await request.app[PEER].authority.rotate((await body(request, RotationRequest)).overlap_s)
-    return _ca(request)
+    return _ca(request, outdated_credentials(request.app[PEER].consensus.replica.state))
 
 
 @routes.post("/v1/ca/adopt")
@@ -92,7 +94,7 @@ async def adopt_ca(request: web.Request) -> web.Response:
     return _ca(request)
 
 
-def _ca(request: web.Request) -> web.Response:
+def _ca(request: web.Request, outdated: Iterable[str] = ()) -> web.Response:
     state = request.app[PEER].consensus.replica.state
     trusted = TrustedNodes.of(state)
     in_use = {node: each.value for node, each in state.tables[NODE_CERTIFICATES].objects.items()}
@@ -103,5 +105,6 @@ def _ca(request: web.Request) -> web.Response:
         nodes=[NodeCertificateView.of(each, in_use.get(each.node)) for each in members],
         is_open_to_cluster_key=any(each.value.is_under_cluster_key for each in roots_of(state)),
         waiting_for=without_certificate(state) if trusted.stage is TrustStage.CHANGING else [],
+        outdated_credentials=sorted(outdated),
     )
     return answer(view, state.revision)

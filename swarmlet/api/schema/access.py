@@ -42,6 +42,8 @@ class CredentialView(GrantView):
     created_by: str
     created_at: float
     expires_at: float
+    is_outdated: bool = False
+    """Its root no longer verifies the API. It still works for a client that has the present root."""
 
 
 class IssuedCredential(CredentialView):

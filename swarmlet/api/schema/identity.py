@@ -66,3 +66,5 @@ class CaView(Schema):
     """Whoever has the shared key and the log can sign with a root that still counts."""
     waiting_for: list[str]
     """The nodes that have yet to get their first certificate before the cluster key ends."""
+    outdated_credentials: list[str] = Field(default_factory=list)
+    """Only in the answer to a rotation: see `CredentialView.is_outdated`."""

@@ -222,3 +222,9 @@ def _root_id(name: x509.Name) -> str:
 
 def _pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(Encoding.PEM).decode()
+
+
+def leads_to(root: str, cross_signed: Sequence[str]) -> bool:
+    """Whether a client that trusts only this earlier root can verify a chain that ends with these."""
+    subject = x509.load_pem_x509_certificate(root.encode()).subject
+    return any(x509.load_pem_x509_certificate(each.encode()).issuer == subject for each in cross_signed)

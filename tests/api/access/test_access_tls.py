@@ -23,7 +23,7 @@ from swarmlet.drivers.identity.api_certificates import API_CERTIFICATE
 from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.security.host_certificates import key_pem, new_key, signing_request
-from swarmlet.security.identity.authority import ClusterCa
+from swarmlet.security.identity.authority import CROSS_SIGNED_MAX, ClusterCa
 from swarmlet.security.node_key import NodeKey
 from swarmlet.security.peer_certificates import PeerCredentials
 from swarmlet.security.trust import TrustedNodes
@@ -79,6 +79,22 @@ async def test_tokens_and_client_certificates_work_by_tls_also_after_rotations(a
         assert await whoami(api, None, files) == "certificate:ada"
         await api.rotate()
     assert await whoami(api, await api.issue("admin")) == "token:admin"
+
+
+async def test_a_token_is_called_outdated_from_the_rotation_on_that_cuts_it_off(api: GuardedApi) -> None:
+    token = await api.issue("viewer")
+
+    async def outdated() -> list[str]:
+        listed = await AsyncApiClient(f"http://127.0.0.1:{api.address.port}", TOKEN).access.list()
+        return [each.name for each in listed if each.is_outdated]
+
+    for _ in range(CROSS_SIGNED_MAX + 1):
+        assert await whoami(api, token) == "token:viewer" and await outdated() == []
+        await api.rotate()
+
+    with pytest.raises(NoPeer, match="is the credential of this cluster"):
+        await whoami(api, token)
+    assert await outdated() == ["viewer"]
 
 
 async def test_a_certificate_is_renewed_after_a_third_of_its_life(
