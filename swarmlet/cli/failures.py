@@ -19,7 +19,6 @@ from swarmlet.cli.output import CHOSEN, Output
 from swarmlet.errors import Failed, SwarmletError, one_line
 
 NEXT_STEPS: dict[int | str, str] = {
-    "BadCredential": "see the command's --help",
     "BadOption": "see the command's --help",
     "CommandFailed": "try that command by itself",
     "DrainEnded": "'swarmlet audit' shows who",

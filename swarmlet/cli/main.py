@@ -202,6 +202,7 @@ def main() -> None:
     except OSError as error:
         # Whoever read our output may have seen enough, as `head` does. Else a disk is full, say.
         if not isinstance(error, BrokenPipeError):
-            print(f"swarmlet: {error}", file=sys.stderr)
+            told = f"{error.filename}: {error.strerror}" if error.filename else error
+            print(f"swarmlet: {told}", file=sys.stderr)
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
         sys.exit(FAILURE_STATUS)

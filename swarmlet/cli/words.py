@@ -1,8 +1,11 @@
 """What people mean by a word on the command line: a stack, service, replica or task; a duration, a moment."""
 
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import datetime
+
+from pydantic import ValidationError
 
 from swarmlet.api.schema.services import TaskView
 from swarmlet.client import ApiClient, ApiError
@@ -12,6 +15,19 @@ from swarmlet.model.quantities import duration_s as parse_duration
 
 TASK_ID = re.compile(r"[0-9a-f]{12}")
 NUMBERED = re.compile(r"(?P<service>[^.]+\..+)\.(?P<number>[0-9]+)")
+OPTIONS = {
+    "cap_add": "--cap-add", "client_id": "--client-id", "csr": "--csr", "duration_s": "--for (seconds)",
+    "labels": "--label", "overlap_s": "--overlap (seconds)", "password": "--password-file", "rights": "--allow",
+    "scopes": "--scope", "sender": "--from", "stacks": "--stack", "to": "--to", "ttl_s": "--ttl (seconds)",
+    "user": "--user", "uses": "--uses",
+}  # fmt: skip
+"""By the fields of requests that they fill."""
+FORMS = {
+    "issuer": "write a URL that begins with https://",
+    "name": "write lower-case letters, digits and '-'",
+    "stacks": "write one name or pattern, like 'shop-*', and repeat the option for more",
+}
+"""Said in the place of a field's regular expression."""
 
 
 def no_such_tasks(target: str) -> Failed:
@@ -77,7 +93,7 @@ def duration_s(word: str) -> float:
             return parse_duration(f"{int(word[:-1]) * 24}h")
         return parse_duration(f"{word}s" if word[-1:].isdecimal() else word)
     except BadQuantity as error:
-        raise BadWord(word, "a duration like 90s, 5m or 1h") from error
+        raise BadWord(word, "a duration like 90s, 5m or 1h, of 365d at most") from error
 
 
 def moment(word: str, now: float) -> float:
@@ -88,3 +104,18 @@ def moment(word: str, now: float) -> float:
         return now - duration_s(word)
     except BadWord as error:
         raise BadWord(word, "how long ago, like 90s, 5m or 1h, or a time like 2026-01-31T12:00") from error
+
+
+@contextmanager
+def checked_options() -> Iterator[None]:
+    """Around the making of a request. Raises `Failed` with the option that is wrong, but not with its value."""
+    try:
+        yield
+    except ValidationError as error:
+        fault = error.errors()[0]
+        path = [each for each in fault["loc"] if isinstance(each, str)]
+        field = next((each for each in path if each in OPTIONS), path[-1] if path else "")
+        why = fault["msg"].removeprefix("Value error, ").replace("Input should be", "it must be")
+        if fault["type"] == "string_pattern_mismatch":
+            why = FORMS.get(field, "it is malformed")
+        raise Failed("BadOption", f"{OPTIONS.get(field, field)}: {why}" if field else why) from None

@@ -128,9 +128,11 @@ def _findings(
         f"epoch {lineage.epoch}; it knew of term {restored.hard_state.term}",
         f"entries up to {certain} are certainly committed; the later ones are kept too",
         f"the voters were: {', '.join(sorted(voters.values())) or 'none'}",
-        f"LOST is whatever {', '.join(others) or 'nobody'} agreed on after entry {last_index}, if anything: "
+        f"LOST is whatever {', '.join(others)} agreed on after entry {last_index}, if anything: "
         "compare `swarmlet recover --survivor` without --yes on the other survivors, and take the one whose last "
-        "entry has the highest term, and of those the highest number",
+        "entry has the highest term, and of those the highest number"
+        if others
+        else "nothing is lost: there was no other voter",
         "this node will be the only voter; other survivors put their logs aside when they hear of it, and join "
         "again by themselves. Nodes taken for dead do so too when they come back",
     ]

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
 
+from swarmlet.errors import Failed
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.pieces import joined
 from swarmlet.model.secrets import DATA_KEYS, SECRETS, STATE_KEYS, SecretValue, StateKey
@@ -98,6 +99,8 @@ def vault_of(state: ClusterState, key_file: Path) -> Vault:
         for id_, stored in state.tables[DATA_KEYS].objects.items():
             if (key := unwrap_by_person(text, stored.value.for_people)) is not None:
                 vault.learn(id_, key)
+    elif text.lstrip().startswith("age1") and "=" not in text:  # a cluster key ends with padding
+        raise Failed("PublicKey", f"{key_file} has a public key: give the file with the line {IDENTITY_PREFIX}…")
     elif key_file.name == NODE_KEY_FILE:
         vault = Vault(lambda: None, NodeKey.load_or_make(key_file.parent))
     else:
@@ -105,5 +108,6 @@ def vault_of(state: ClusterState, key_file: Path) -> Vault:
         vault = Vault(lambda: ring)
     if {vault.is_lost(state, each.sealed) for each in all_sealed(state)} == {True}:
         recipients = ", ".join(recipients_of(state)) or "none"
-        raise BadBackup(f"{key_file} opens nothing of what is sealed in it (its recipients: {recipients})")
+        remedy = f"give a voter's {NODE_KEY_FILE}, the cluster key, or a recipient's age key"
+        raise BadBackup(f"{key_file} opens nothing of what is sealed in it (its recipients: {recipients}); {remedy}")
     return vault

@@ -46,6 +46,13 @@ async def https_request(
                 if len(body) > ANSWER_BYTES_MAX:
                     raise HttpsFailed(url, f"its answer is longer than {ANSWER_BYTES_MAX} bytes")
             return answer.status, bytes(body)
+    except aiohttp.ClientConnectorCertificateError as error:
+        why = getattr(error.certificate_error, "verify_message", error.certificate_error)
+        raise HttpsFailed(
+            url, f"its certificate is not trusted ({why}); a private authority needs its CA file"
+        ) from error
+    except aiohttp.ClientConnectorError as error:
+        raise HttpsFailed(url, f"it can't be reached ({error.strerror or type(error.os_error).__name__})") from error
     except (aiohttp.ClientError, OSError, ValueError) as error:
         raise HttpsFailed(url, str(error) or f"no answer within {ANSWER_WITHIN_S:.0f} s") from error
 

@@ -47,7 +47,9 @@ class SecretLost(SwarmletError):
     """It was sealed when the cluster had other keys."""
 
     def __init__(self) -> None:
-        super().__init__("it is sealed with a key that is not here")
+        super().__init__(
+            "it is sealed with a key that is not here, as after `restore --without-secrets`: give it again"
+        )
 
 
 class NoDataKey(SwarmletError):

@@ -34,7 +34,7 @@ class StorageFailed(SwarmletError):
 
 class DirectoryInUse(SwarmletError):
     def __init__(self, path: Path) -> None:
-        super().__init__(f"data directory {path} is in use by another agent: end it first, or give this one its own")
+        super().__init__(f"data directory {path} is in use by another agent: end it first; each agent needs its own")
 
 
 class DirectoryOwned(SwarmletError):

@@ -36,13 +36,15 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         for key in (former, worker.data_directory / "node.key"):
             with pytest.raises(BadBackup, match="opens nothing"):
                 verified(backup, key)
+        former.write_text(an_age_key(former))
+        assert "has a public key" in voter.cli("backup", "verify", str(backup), "-i", str(former), check=False).stderr
 
         for agent in two.agents:
             agent.lose_host()
         shutil.rmtree(voter.data_directory)
         restore = ("restore", str(backup), "-c", str(voter.release.configs / "node1.toml"), *voter.settings([]))
         assert "give --identity" in voter.cli(*restore, check=False).stderr
-        voter.cli(*restore, "--identity", str(ada))
+        assert "issue them again" in voter.cli(*restore, "--identity", str(ada)).stderr
         voter.start([])
 
         eventually("it leads", lambda: voter.get("/v1/status")["leader"], 60)

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from pydantic import ValidationError
 
 from swarmlet.api.schema import access as schema
 from swarmlet.cli.completion import names_of
@@ -13,7 +12,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import report
-from swarmlet.cli.words import duration_s
+from swarmlet.cli.words import checked_options, duration_s
 from swarmlet.client.calls import ModelT
 from swarmlet.errors import Failed
 from swarmlet.model.access import AccessGrant, AccessRole
@@ -31,7 +30,9 @@ StacksOption = Annotated[
 RightsOption = Annotated[
     list[str] | None, typer.Option("--allow", metavar="RIGHT", help="Besides the role: exec, read-secrets.")
 ]
-TtlOption = Annotated[str, typer.Option("--ttl", metavar="DURATION", help="How long it is valid; 8760h at most.")]
+TtlOption = Annotated[
+    str, typer.Option("--ttl", metavar="DURATION", help="How long it is valid, like 12h or 30d; 365d at most.")
+]
 
 
 def whoami() -> None:
@@ -81,9 +82,10 @@ def list_credentials() -> None:
     """All tokens and client certificates."""
     show_table(
         connect().access.list(),
-        "name kind role stacks valid_until=expires_at created_by | created=created_at",
+        "name kind role stacks valid_until=expires_at created_by note | created=created_at",
         empty="no credential is issued: 'swarmlet access token NAME --role ROLE' makes one",
         created=lambda each: _minute(each.created_at),
+        note=lambda each: "its root is outdated: issue it again" if each.is_outdated else "",
         role=lambda each: " + ".join((each.role, *each.rights)),
         stacks=lambda each: ", ".join(each.stacks) or "(the cluster)",
         valid_until=lambda each: _minute(each.expires_at),
@@ -114,11 +116,8 @@ def roots() -> None:
 
 
 def _wanted(kind: type[ModelT], **fields: Any) -> ModelT:
-    try:
+    with checked_options():
         return kind(**{name: value for name, value in fields.items() if value is not None})
-    except ValidationError as error:
-        fault = error.errors()[0]
-        raise Failed("BadCredential", f"{fault['loc'][0]}: {fault['msg']}") from error
 
 
 def _minute(at: float) -> str:

@@ -2,13 +2,11 @@
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated
 
 import typer
-from pydantic import ValidationError
 
 from swarmlet.api.schema.alerts import ReceiverRequest, SilenceRequest, SilenceView
 from swarmlet.cli.completion import names_of
@@ -16,9 +14,8 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import age, report
-from swarmlet.cli.words import duration_s
+from swarmlet.cli.words import checked_options, duration_s
 from swarmlet.client import ApiError
-from swarmlet.errors import Failed
 from swarmlet.model.alerts import AlertRule, ReceiverAddress, ReceiverKind
 
 receiver_app = typer.Typer(no_args_is_help=True, help="Where alerts go: webhooks, ntfy and mail.")
@@ -28,8 +25,6 @@ ReceiverArgument = Annotated[
     str, typer.Argument(metavar="NAME", help="The receiver's name, like oncall.", autocompletion=names_of("receivers"))
 ]
 OFF = "alerts are off, since there is no receiver: add one with 'swarmlet receiver set'"
-OPTIONS = {"sender": "--from", "to": "--to", "password": "--password-file", "duration_s": "--for (seconds)"}
-"""By the fields that they fill."""
 
 
 @listing
@@ -80,7 +75,7 @@ def set_receiver(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Add a receiver of alerts, or replace it. Its URL and password are sealed, and never shown again."""
-    with _checked("receiver set"):
+    with checked_options():
         address = ReceiverAddress(
             kind=kind,
             url=sys.stdin.readline().strip() if url == "-" else url,
@@ -138,7 +133,7 @@ def add_silence(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Hold notifications back. An incident that outlasts the silence is told then."""
-    with _checked("silence add"):
+    with checked_options():
         wanted = SilenceRequest(subject=subject, rule=rule, duration_s=duration_s(duration), reason=reason)
     if subject and subject not in _subjects():
         print(f"warning: no stack, service, node or certificate is called {subject!r} now", file=sys.stderr)
@@ -182,16 +177,3 @@ def _subjects() -> Iterator[str]:
 
 def _until(silence: SilenceView) -> str:
     return datetime.fromtimestamp(silence.ends_at).astimezone().strftime("%Y-%m-%d %H:%M")
-
-
-@contextmanager
-def _checked(command: str) -> Iterator[None]:
-    try:
-        yield
-    except ValidationError as error:
-        fault = error.errors()[0]
-        why = "it is malformed" if fault["type"] == "string_pattern_mismatch" else fault["msg"]
-        place = "".join(f"{OPTIONS.get(str(each), each)}: " for each in fault["loc"][:1])
-        raise Failed(
-            "BadOption", f"{place}{why.removeprefix('Value error, ')}; see 'swarmlet {command} --help'"
-        ) from None

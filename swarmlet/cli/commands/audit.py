@@ -47,7 +47,7 @@ def audit(
     show_table(
         view.items,
         "time=at node who source action *target outcome revision reason | sequence",
-        empty="no record matches",
+        empty="no record matches" + (f": try --who '*:{who}'" if who and ":" not in who else ""),
         whole=view,
         time=lambda each: time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(each.at)),
         who=lambda each: each.who or None,

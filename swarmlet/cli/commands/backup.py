@@ -15,9 +15,20 @@ from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import Failed
 from swarmlet.recovery import backup_file
 
+NO_FILES = {
+    "-": "a backup is not written to standard output",
+    "help": "see 'swarmlet backup --help'",
+    "list": "the cluster keeps no backups, they are your files",
+    "ls": "the cluster keeps no backups, they are your files",
+    "restore": "write 'swarmlet restore FILE'",
+}
+"""Words that people try after `swarmlet backup`. They must not leave a backup of that name behind."""
+
 
 class _SavesByDefault(TyperGroup):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if args and (word := args[0]) in NO_FILES:
+            raise Failed("Usage", f"{NO_FILES[word]}; to save a backup as '{word}', write ./{word}")
         is_named = not args or args[0] in (*self.commands, "--help")
         return super().parse_args(ctx, args if is_named else ["save", *args])
 
@@ -97,3 +108,5 @@ def recipients(
         client.backups.set_recipients(keys or [])
     view = client.latest.backups.recipients()
     report(view, view.recipients or "none")
+    if none and view.are_needed:
+        print("warning: only a voter's node.key opens the secrets in future backups", file=sys.stderr)

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema import Schema
+from swarmlet.api.schema.access import TOKEN_PREFIX
 from swarmlet.cli.completion import context_names
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import YesOption, confirm
@@ -15,6 +16,7 @@ from swarmlet.cli.output import report
 from swarmlet.client import ApiClient
 from swarmlet.client.contexts import LOCAL
 from swarmlet.client.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
+from swarmlet.client.tls import TlsFiles
 from swarmlet.errors import Failed
 
 context_app = typer.Typer(no_args_is_help=True, help="Work with several clusters: their addresses and credentials.")
@@ -35,7 +37,7 @@ class ContextView(Schema):
 @context_app.command()
 def add(
     name: NameArgument,
-    addresses: Annotated[list[str], typer.Argument(help="Of its peers. Without a scheme: https://.")],
+    addresses: Annotated[list[str], typer.Argument(help="Of its peers' APIs: https:// and port 8420 unless given.")],
     ca_file: Annotated[
         Path | None, typer.Option(exists=True, help="What 'swarmlet access roots' prints; a token needs none.")
     ] = None,
@@ -46,6 +48,7 @@ def add(
     """Remember a cluster."""
     if not re.fullmatch(r"[\w.@-]{1,63}", name, re.ASCII):
         raise Failed("BadContext", f"{name!r} is no name for a context: write letters, digits, '.', '_' and '-'")
+    addresses = [part for each in addresses for part in each.split(",")]  # as in SWARMLET_ADDR
     context = SavedContext(
         addresses=tuple(each if "://" in each or each.startswith("unix:") else f"https://{each}" for each in addresses),
         ca_file=ca_file and ca_file.absolute(),
@@ -53,8 +56,9 @@ def add(
         key_file=key_file and key_file.absolute(),
         token=sys.stdin.read().strip() if token_stdin else None,
     )
-    if context.token is not None and not re.fullmatch(r"[!-~]+", context.token):
-        raise Failed("BadToken", "standard input holds no token: give the one word that 'swarmlet access token' prints")
+    if context.token is not None and (problem := _problem_of(context.token)):
+        raise Failed("BadToken", f"standard input holds {problem}: give the word that 'swarmlet access token' prints")
+    TlsFiles(context.ca_file, context.cert_file, context.key_file).loaded()
     ApiClient.of_context(name, context)  # refuses what is no address
     with changing_contexts() as saved:
         if name == LOCAL or name in saved.contexts:
@@ -88,6 +92,8 @@ def list_contexts() -> None:
 @context_app.command()
 def remove(name: NameArgument, yes: YesOption = False) -> None:
     """Forget a cluster and the credential for it. If it is in use, commands fail until you choose another."""
+    if name == LOCAL:
+        raise Failed("BadContext", f"{LOCAL!r} stands for the agent on this host, and can't be removed")
     confirm(f"Forget the context {name} and its credential?", yes, in_cluster=False)
     with changing_contexts() as saved:
         if saved.named(name).login is not None:
@@ -103,3 +109,12 @@ def context_view(saved: SavedContexts, name: str) -> ContextView:
     context = saved.named(name)
     kind = "login" if context.login else "token" if context.token else "certificate" if context.cert_file else None
     return ContextView(name=name, current=name == saved.current, addresses=context.addresses, credential=kind)
+
+
+def _problem_of(token: str) -> str:
+    """That of `api.token_file` may be any word."""
+    if token.startswith("swjoin"):
+        return "a join token, which is for hosts"
+    if token.startswith(TOKEN_PREFIX) and not re.fullmatch(TOKEN_PREFIX + "[0-9a-f]{64}(_[0-9a-f]{64})?", token):
+        return "a token that is cut or changed"
+    return "" if re.fullmatch(r"[!-~]+", token) else "no token"

@@ -83,7 +83,7 @@ def restore(
     ] = False,
     identity: IdentityOption = None,
     without_secrets: Annotated[
-        bool, typer.Option("--without-secrets", help="Also if no key opens its secrets: they have to be given again.")
+        bool, typer.Option("--without-secrets", help="Also if no key opens it: all that is sealed is lost.")
     ] = False,
 ) -> None:
     """Make this node, which has no state yet, the first of a new cluster that holds a backup. Then start its agent."""
@@ -96,6 +96,10 @@ def restore(
         f"{loaded.data_dir}: node '{loaded.name}' holds cluster '{head.cluster}' as of store revision {head.revision}; "
         "start its agent, then join the others with empty data directories (and new tokens: `swarmlet token create`)"
     )
+    print("tokens and client certificates of the API are not restored: issue them again", file=sys.stderr)
+    if without_secrets:
+        lost = "secrets, configs, environments and kv values that no key here opens are lost"
+        print(f"warning: {lost}: rotate, deploy and put them again", file=sys.stderr)
 
 
 def recover(

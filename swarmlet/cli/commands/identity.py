@@ -1,10 +1,10 @@
 """`swarmlet token` and `swarmlet ca`: join tokens, and the cluster's certificate authority."""
 
+import sys
 import time
 from typing import Annotated
 
 import typer
-from pydantic import ValidationError
 
 from swarmlet.api.schema.identity import CaView, JoinTokenRequest, RotationRequest
 from swarmlet.cli.commands.host import ConfigOption, SettingsOption
@@ -12,7 +12,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import is_for_programs, report
-from swarmlet.cli.words import duration_s
+from swarmlet.cli.words import checked_options, duration_s
 from swarmlet.errors import Failed
 from swarmlet.model.identity import NodeRole, TrustStage
 
@@ -27,7 +27,8 @@ def create(
     ttl: Annotated[str, typer.Option(metavar="DURATION", help="How long it is valid.")] = "1h",
     uses: Annotated[int, typer.Option(help="How many hosts can join with it.")] = 1,
     role: Annotated[
-        NodeRole, typer.Option(help="A node runs tasks. A voter also decides, and can read all secrets.")
+        NodeRole,
+        typer.Option(help="A node is a worker: it runs tasks. A voter also decides, and can read all secrets."),
     ] = NodeRole.NODE,
     label: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="For the hosts that join.")] = None,
 ) -> None:
@@ -35,10 +36,8 @@ def create(
     if any("=" not in each for each in label or ()):
         raise Failed("BadOption", "--label: write KEY=VALUE")
     labels = dict(each.split("=", 1) for each in label or ())
-    try:
+    with checked_options():
         wanted = JoinTokenRequest(role=role, ttl_s=duration_s(ttl), uses=uses, labels=labels)
-    except ValidationError as error:
-        raise _bad_option(error) from error
     made = connect().join_tokens.create(wanted)
     report(made, f"swarmlet join {made.token} {' '.join(made.addresses)}")
 
@@ -101,14 +100,14 @@ def rotate(
     ] = "24h",
     yes: YesOption = False,
 ) -> None:
-    """Replace the root. Nodes renew at once; join tokens and client certificates end with the old root."""
-    try:
+    """Replace the root. Nodes renew at once; join tokens end with the old root, credentials of the API stay."""
+    with checked_options():
         wanted = RotationRequest(overlap_s=duration_s(overlap))
-    except ValidationError as error:
-        raise _bad_option(error) from error
-    confirm(f"Replace the root, and end all join tokens and client certificates after {overlap}?", yes)
+    confirm(f"Replace the root, and end all join tokens after {overlap}?", yes)
     view = connect().ca.rotate(wanted)
     report(view, f"root {view.roots[0].id} signs from now on: `swarmlet ca status` shows the nodes follow")
+    if outdated := ", ".join(view.outdated_credentials):
+        print(f"warning: clients can't verify the cluster by the root of {outdated}: issue them again", file=sys.stderr)
 
 
 @ca_app.command()
@@ -122,7 +121,7 @@ def adopt(yes: YesOption = False) -> None:
             raise Failed("NotAdopted", f"{_still_counts(view)}. The change goes on by itself: `swarmlet ca status`")
         time.sleep(POLL_S)
         view = client.ca.get()
-    report(view, "every node has its certificate: remove key_file from the configurations, and delete the key's files")
+    report(view, "every node has its certificate: where a configuration has key_file, remove it and its file")
 
 
 @ca_app.command()
@@ -138,11 +137,6 @@ def recover(config: ConfigOption, settings: SettingsOption = None) -> None:
 def _still_counts(view: CaView) -> str:
     awaited = f": start or remove {', '.join(view.waiting_for)}" if view.waiting_for else ""
     return f"the cluster key still counts{awaited}"
-
-
-def _bad_option(error: ValidationError) -> Failed:
-    first = error.errors()[0]
-    return Failed("BadOption", f"{first['loc'][0]}: {first['msg']}")
 
 
 def _moment(at: float | None) -> str | None:

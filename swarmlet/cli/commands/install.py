@@ -63,7 +63,7 @@ def init(
 
 def join(
     token: Annotated[str, typer.Argument(metavar="TOKEN", help="A join token; - reads it from standard input.")],
-    addresses: Annotated[list[str], typer.Argument(metavar="ADDRESS", help="Of any nodes of the cluster.")],
+    addresses: Annotated[list[str], typer.Argument(metavar="ADDRESS", help="Of any nodes; port 8421 unless given.")],
     name: NameOption = "",
     address: AddressOption = "",
     config: FileOption = None,
@@ -100,6 +100,7 @@ def _settings(settings: list[str] | None, **given: str) -> list[str]:
 
 
 def _finish(config: "Config", start: bool, done: str, **fields: str) -> None:
+    from swarmlet.client.peers import SYSTEM_SOCKET, USER_SOCKETS
     from swarmlet.install.service import start_agent
 
     _warn_of_flaws(config)
@@ -115,6 +116,8 @@ def _finish(config: "Config", start: bool, done: str, **fields: str) -> None:
         print_record({"name": config.name, "config": str(config.file), "pid": pid, **fields})
     else:
         print(f"{done}. Its configuration is {config.file}.\n{runs}")
+        if (socket := config.api.unix) is not None and str(socket) != SYSTEM_SOCKET and not socket.match(USER_SOCKETS):
+            print(f"Commands find it with SWARMLET_ADDR=unix://{socket}")
 
 
 def _warn_of_flaws(config: "Config") -> None:

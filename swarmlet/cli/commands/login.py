@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from pydantic import ValidationError
 
 from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest
 from swarmlet.cli.commands.access import RightsOption, RoleOption, StacksOption
@@ -16,6 +15,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import is_for_programs, report
+from swarmlet.cli.words import checked_options
 from swarmlet.client import ApiClient
 from swarmlet.client.calls import ModelT
 from swarmlet.client.contexts import LOCAL, chosen_context
@@ -87,6 +87,8 @@ def set_provider(
         client["ca"] = ca_file.read_text(errors="replace")
         if "PRIVATE KEY" in str(client["ca"]):
             raise Failed("BadOption", f"{ca_file} has a private key, and would be public: give the certificate alone")
+        if "BEGIN CERTIFICATE" not in str(client["ca"]):
+            raise Failed("BadOption", f"{ca_file} has no certificate: give the provider's authority in PEM")
     if scopes:
         client["scopes"] = list(dict.fromkeys(["openid", *scopes]))
     wanted = _checked(ProviderRequest, client=client, username_claim=username_claim)
@@ -124,7 +126,7 @@ def set_mapping(
     """Give a role to everybody whose token has this claim."""
     key, _, value = claim.partition("=")
     if not value:
-        raise Failed("BadOption", f"{claim!r} has no value: write CLAIM=VALUE, like groups={key}")
+        raise Failed("BadOption", f"{claim!r} has no value: write CLAIM=VALUE, like groups=shop")
     grant = {"role": role, "stacks": stacks or (), "rights": rights or ()}
     wanted = _checked(MappingRequest, claim=key, value=value, grant=grant)
     reply = connect().oidc.map(name, wanted)
@@ -152,8 +154,5 @@ def _show_code(code: "DeviceCode") -> None:
 
 
 def _checked(kind: type[ModelT], **fields: Any) -> ModelT:
-    try:
+    with checked_options():
         return kind(**fields)
-    except ValidationError as error:
-        fault = error.errors()[0]
-        raise Failed("BadOption", f"{'.'.join(map(str, fault['loc']))}: {fault['msg']}") from error

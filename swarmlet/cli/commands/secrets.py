@@ -15,6 +15,7 @@ import typer
 
 from swarmlet.api.schema.secrets import (
     SealedValue,
+    SecretGrant,
     SecretView,
 )
 from swarmlet.cli.commands.host import config_app as config_app
@@ -24,6 +25,7 @@ from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressLines, age, report
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged
+from swarmlet.cli.words import checked_options
 from swarmlet.client import ApiClient
 from swarmlet.client.resources.secrets import SecretsApi
 from swarmlet.errors import Failed
@@ -40,6 +42,14 @@ def _names(context: typer.Context, incomplete: str) -> list[str]:
     return names_of(f"{_kind(context)}s")(context, incomplete)
 
 
+def _patterns(context: typer.Context, stacks: list[str]) -> list[str]:
+    """They are checked before the value is asked for."""
+    if context.resilient_parsing:  # the shell completes a line that is half written
+        return stacks
+    with checked_options():
+        return SecretGrant(stacks=stacks).stacks
+
+
 NameArgument = Annotated[
     str, typer.Argument(metavar="NAME", help="STACK:NAME for one from a Compose file.", autocompletion=_names)
 ]
@@ -52,6 +62,7 @@ StacksOption = Annotated[
     typer.Option(
         "--stack",
         metavar="STACK",
+        callback=_patterns,
         help="A stack that may mount it; * stands for any text.",
         autocompletion=names_of("stacks"),
     ),

@@ -10,13 +10,12 @@ from contextlib import ExitStack
 from typing import Annotated, Any, TypeVar
 
 import typer
-from pydantic import ValidationError
 
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import counted, report
 from swarmlet.cli.terminal import STDIN, converse, terminal_size
-from swarmlet.cli.words import TASK_ID
+from swarmlet.cli.words import TASK_ID, checked_options
 from swarmlet.client import ApiClient
 from swarmlet.client.peers import PORT_MAX
 from swarmlet.errors import Failed, one_line, shown
@@ -176,11 +175,8 @@ def _request(kind: type[RequestT], stdin: bool, tty: bool, **more: Any) -> Reque
     if stdin and tty and not os.isatty(STDIN):
         raise Failed("NoTerminal", "your input is no terminal: leave out -t")
     rows, columns = terminal_size()
-    try:
+    with checked_options():
         return kind(stdin=stdin, tty=tty, rows=rows, columns=columns, **more)
-    except ValidationError as error:
-        fault = error.errors()[0]
-        raise Failed("BadArgument", f"{fault['loc'][0]}: {fault['msg']}: see --help") from None
 
 
 def _task(client: ApiClient, target: str) -> str:
