@@ -9,6 +9,7 @@ from pydantic import ValidationError
 
 from swarmlet.api.schema.services import TaskView
 from swarmlet.client import ApiClient, ApiError
+from swarmlet.client.calls import ModelT
 from swarmlet.errors import Failed, SwarmletError
 from swarmlet.model.quantities import BadQuantity
 from swarmlet.model.quantities import duration_s as parse_duration
@@ -119,3 +120,9 @@ def checked_options() -> Iterator[None]:
         if fault["type"] == "string_pattern_mismatch":
             why = FORMS.get(field, "it is malformed")
         raise Failed("BadOption", f"{OPTIONS.get(field, field)}: {why}" if field else why) from None
+
+
+def checked_request(kind: type[ModelT], **fields: object) -> ModelT:
+    """An option that is None keeps the request's default. Raises `Failed`."""
+    with checked_options():
+        return kind(**{name: value for name, value in fields.items() if value is not None})

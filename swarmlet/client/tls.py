@@ -14,10 +14,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmlet.errors import Failed
+from swarmlet.model.token_forms import ISSUED_TOKEN
 
 VARIABLES = ("SWARMLET_CA_FILE", "SWARMLET_CERT_FILE", "SWARMLET_KEY_FILE")
-ISSUED_TOKEN = re.compile(r"swapi_(?:[^_]+_(?P<pin>[0-9a-f]+)|.*)|[\w-]+\.[\w-]+\.[\w-]+")
-"""By the cluster (`api.schema.access`), or by an identity provider."""
 ROOTS_BYTES_MAX = 64 * 1024
 
 

@@ -24,6 +24,7 @@ from pydantic.fields import FieldInfo
 
 from swarmlet.config.values import toml_text
 from swarmlet.errors import SwarmletError
+from swarmlet.model.token_forms import JOIN_TOKEN_PREFIX
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -33,7 +34,7 @@ SIZE_BYTES_MAX = 1024 * 1024
 """No configuration is longer; a wrong file (a disk image, a log) should be refused before it is read."""
 VALUE_SHOWN_MAX = 60
 """Characters of a value in a message: the whole error has to stay one line."""
-SECRET_VALUE = "swjoin"
+SECRET_VALUE = JOIN_TOKEN_PREFIX
 """A join token is shown in no error, also not under a misspelt key."""
 ON_COMMAND_LINE = Path("--set")
 """Stands for the file in an error about a key that was set so."""

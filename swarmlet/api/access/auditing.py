@@ -17,12 +17,13 @@ from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem
 from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.audit.records import KV_TARGETS, AuditOutcome
 from swarmlet.model.access import Principal
+from swarmlet.model.token_forms import API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX
 
 READING = ("GET", "HEAD")
 DENIALS = (401, 403, 429)
 IS_RECORDED = web.RequestKey("its handler has made the records", bool)
 BACKUP = "/v1/backup"
-TOKEN_LIKE = re.compile(r"(?:swapi_|swjoin|eyJ)[^/]{16,}")
+TOKEN_LIKE = re.compile(f"(?:{API_TOKEN_PREFIX}|{JOIN_TOKEN_PREFIX}|eyJ)[^/]{{16,}}")
 """People paste a token where its name belongs."""
 
 

@@ -22,8 +22,8 @@ from swarmlet.api.access.limits import ConnectionOwners, RequestRates
 from swarmlet.api.access.rights import catch_up
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.peer import Peer
-from swarmlet.api.schema.access import TOKEN_PREFIX
 from swarmlet.model.access import CREDENTIALS, AccessGrant, AccessRole, Credential, CredentialKind, Principal, Right
+from swarmlet.model.token_forms import API_TOKEN_PREFIX
 
 FAILURES_PART = 0.1
 """Of the rate of requests: so many of one address may fail to authenticate."""
@@ -125,7 +125,7 @@ class Gatekeeper:
             digest = digest_of(token.encode())
             if hmac.compare_digest(digest, self._file_digest):
                 return OF_TOKEN_FILE
-            if token.startswith(TOKEN_PREFIX):
+            if token.startswith(API_TOKEN_PREFIX):
                 return await self._issued(caller, CredentialKind.TOKEN, digest)
             for bearer in self.bearers:
                 if (principal := await bearer(token)) is not None:

@@ -16,7 +16,6 @@ from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, write
 from swarmlet.api.schema.access import (
     ROOTS_PATH,
-    TOKEN_PREFIX,
     ApiRootsView,
     ClientCertificateRequest,
     CredentialRequest,
@@ -26,6 +25,7 @@ from swarmlet.api.schema.access import (
 )
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential, CredentialKind
 from swarmlet.model.state import ClusterState
+from swarmlet.model.token_forms import API_TOKEN_PREFIX
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.transaction import write as written
 from swarmlet.security.identity.authority import fingerprint
@@ -70,7 +70,7 @@ def list_credentials(moment: Moment, _request: web.Request) -> list[CredentialVi
 async def issue_token(request: web.Request) -> web.Response:
     """Make a token. Only this answer has it."""
     wanted, root = await body(request, CredentialRequest), request.app[GATE].tls.vouching_root
-    token = TOKEN_PREFIX + secrets.token_hex(SECRET_BYTES) + (f"_{fingerprint(root).hex()}" if root else "")
+    token = API_TOKEN_PREFIX + secrets.token_hex(SECRET_BYTES) + (f"_{fingerprint(root).hex()}" if root else "")
     made, revision = await _store(request, wanted, CredentialKind.TOKEN, digest_of(token.encode()), root)
     return answer(IssuedCredential.of(made, made.grant, credential=token), revision)
 

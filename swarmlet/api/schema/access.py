@@ -11,7 +11,6 @@ from pydantic import Field
 from swarmlet.api.schema import Request, Schema
 from swarmlet.model.access import STACK_PATTERNS_MAX, AccessRole, CredentialKind, Right, StackPattern
 
-TOKEN_PREFIX = "swapi_"
 ROOTS_PATH = "/v1/access/roots"
 TTL_S, TTL_S_MAX = 30 * 86_400, 365 * 86_400
 

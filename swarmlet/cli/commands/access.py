@@ -2,7 +2,7 @@
 
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -12,8 +12,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import report
-from swarmlet.cli.words import checked_options, duration_s
-from swarmlet.client.calls import ModelT
+from swarmlet.cli.words import checked_request, duration_s
 from swarmlet.errors import Failed
 from swarmlet.model.access import AccessGrant, AccessRole
 
@@ -52,7 +51,7 @@ def token(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Make a token for SWARMLET_TOKEN. It is printed only this once."""
-    wanted = _wanted(
+    wanted = checked_request(
         schema.CredentialRequest, name=name, role=role, stacks=stacks, rights=rights, ttl_s=duration_s(ttl)
     )
     issued = connect().access.issue_token(wanted)
@@ -71,7 +70,7 @@ def certificate(
 ) -> None:
     """Sign a client certificate for SWARMLET_CERT_FILE, and print it."""
     terms = {"name": name, "role": role, "stacks": stacks, "rights": rights, "ttl_s": duration_s(ttl)}
-    wanted = _wanted(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
+    wanted = checked_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
     issued = connect().access.issue_certificate(wanted)
     report(issued, issued.credential.splitlines())
 
@@ -113,11 +112,6 @@ def roots() -> None:
     if not view.certificates:
         raise Failed("NoAuthority", "this cluster has no certificate authority: run 'swarmlet ca adopt'")
     report(view, "".join(view.certificates).splitlines())
-
-
-def _wanted(kind: type[ModelT], **fields: Any) -> ModelT:
-    with checked_options():
-        return kind(**{name: value for name, value in fields.items() if value is not None})
 
 
 def _minute(at: float) -> str:

@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema import Schema
-from swarmlet.api.schema.access import TOKEN_PREFIX
 from swarmlet.cli.completion import context_names
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import YesOption, confirm
@@ -18,6 +17,7 @@ from swarmlet.client.contexts import LOCAL
 from swarmlet.client.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
 from swarmlet.client.tls import TlsFiles
 from swarmlet.errors import Failed
+from swarmlet.model.token_forms import mistaken_for_api_token
 
 context_app = typer.Typer(no_args_is_help=True, help="Work with several clusters: their addresses and credentials.")
 
@@ -56,7 +56,7 @@ def add(
         key_file=key_file and key_file.absolute(),
         token=sys.stdin.read().strip() if token_stdin else None,
     )
-    if context.token is not None and (problem := _problem_of(context.token)):
+    if context.token is not None and (problem := mistaken_for_api_token(context.token)):
         raise Failed("BadToken", f"standard input holds {problem}: give the word that 'swarmlet access token' prints")
     TlsFiles(context.ca_file, context.cert_file, context.key_file).loaded()
     ApiClient.of_context(name, context)  # refuses what is no address
@@ -109,12 +109,3 @@ def context_view(saved: SavedContexts, name: str) -> ContextView:
     context = saved.named(name)
     kind = "login" if context.login else "token" if context.token else "certificate" if context.cert_file else None
     return ContextView(name=name, current=name == saved.current, addresses=context.addresses, credential=kind)
-
-
-def _problem_of(token: str) -> str:
-    """That of `api.token_file` may be any word."""
-    if token.startswith("swjoin"):
-        return "a join token, which is for hosts"
-    if token.startswith(TOKEN_PREFIX) and not re.fullmatch(TOKEN_PREFIX + "[0-9a-f]{64}(_[0-9a-f]{64})?", token):
-        return "a token that is cut or changed"
-    return "" if re.fullmatch(r"[!-~]+", token) else "no token"

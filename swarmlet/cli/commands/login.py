@@ -4,7 +4,7 @@ import asyncio
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,9 +15,8 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import is_for_programs, report
-from swarmlet.cli.words import checked_options
+from swarmlet.cli.words import checked_request
 from swarmlet.client import ApiClient
-from swarmlet.client.calls import ModelT
 from swarmlet.client.contexts import LOCAL, chosen_context
 from swarmlet.client.contexts.file import SavedLogin, changing_contexts, read_contexts
 from swarmlet.errors import Failed, SwarmletError, one_line
@@ -91,7 +90,7 @@ def set_provider(
             raise Failed("BadOption", f"{ca_file} has no certificate: give the provider's authority in PEM")
     if scopes:
         client["scopes"] = list(dict.fromkeys(["openid", *scopes]))
-    wanted = _checked(ProviderRequest, client=client, username_claim=username_claim)
+    wanted = checked_request(ProviderRequest, client=client, username_claim=username_claim)
     report(connect().oidc.set(wanted), f"people log in at {issuer}")
 
 
@@ -128,7 +127,7 @@ def set_mapping(
     if not value:
         raise Failed("BadOption", f"{claim!r} has no value: write CLAIM=VALUE, like groups=shop")
     grant = {"role": role, "stacks": stacks or (), "rights": rights or ()}
-    wanted = _checked(MappingRequest, claim=key, value=value, grant=grant)
+    wanted = checked_request(MappingRequest, claim=key, value=value, grant=grant)
     reply = connect().oidc.map(name, wanted)
     report(reply, f"people with {claim} are {wanted.grant}")
 
@@ -151,8 +150,3 @@ def _context_name() -> str:
 def _show_code(code: "DeviceCode") -> None:
     told = f"open {code.verification_uri_complete or code.verification_uri} and confirm the code {code.user_code}"
     print(one_line(told), file=sys.stderr, flush=True)
-
-
-def _checked(kind: type[ModelT], **fields: Any) -> ModelT:
-    with checked_options():
-        return kind(**fields)

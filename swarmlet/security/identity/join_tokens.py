@@ -15,12 +15,13 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import JOIN_TOKENS, ROOTS, JoinToken
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.state import ClusterState
+from swarmlet.model.token_forms import JOIN_TOKEN_PREFIX
 from swarmlet.model.transaction import Versioned
 from swarmlet.security.identity.authority import fingerprint
 from swarmlet.security.identity.roots import AuthorityRefused, signing_root
 from swarmlet.security.trust import TrustedNodes
 
-PREFIX = "swjoin1"
+PREFIX = JOIN_TOKEN_PREFIX + "1"
 SECRET_BYTES, ID_DIGITS = 16, 12
 TOKENS_MAX = 1_000
 
