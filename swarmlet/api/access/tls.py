@@ -24,7 +24,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.access import CREDENTIALS
 from swarmlet.model.state import ClusterState
 from swarmlet.security.host_certificates import key_pem, read_key
-from swarmlet.security.identity.authority import RENEW_AFTER_S, ClusterCa, leads_to
+from swarmlet.security.identity.authority import RENEW_AFTER_S, ClusterCa, roots_out_of_reach
 from swarmlet.security.identity.roots import AuthorityRefused, roots_of
 from swarmlet.security.node_key import CURVE
 from swarmlet.security.peer_tls import load_chain
@@ -43,13 +43,11 @@ def roots_in_use(state: ClusterState) -> set[str]:
 
 def outdated_credentials(state: ClusterState) -> set[str]:
     """The names of those whose root is so many rotations ago that it no longer verifies the API's certificate."""
-    return {
-        name
-        for signing in (each.value for each in roots_of(state)[:1])
-        for root, issued in state.tables[CREDENTIALS].by["root"].items()
-        if root not in ("", signing.certificate) and not leads_to(root, signing.cross_signed)
-        for name in issued
-    }
+    if not (roots := roots_of(state)):
+        return set()
+    signing, issued = roots[0].value, state.tables[CREDENTIALS].by["root"]
+    earlier = issued.keys() - {"", signing.certificate}
+    return {name for root in roots_out_of_reach(earlier, signing.cross_signed) for name in issued[root]}
 
 
 class ApiTls:

@@ -11,7 +11,7 @@ Decision record 0165.
 """
 
 import datetime
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Self
 
 from cryptography import x509
@@ -224,7 +224,7 @@ def _pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(Encoding.PEM).decode()
 
 
-def leads_to(root: str, cross_signed: Sequence[str]) -> bool:
-    """Whether a client that trusts only this earlier root can verify a chain that ends with these."""
-    subject = x509.load_pem_x509_certificate(root.encode()).subject
-    return any(x509.load_pem_x509_certificate(each.encode()).issuer == subject for each in cross_signed)
+def roots_out_of_reach(roots: Iterable[str], cross_signed: Sequence[str]) -> list[str]:
+    """The earlier roots by which a client can't verify a chain that ends with `cross_signed`."""
+    issuers = {x509.load_pem_x509_certificate(each.encode()).issuer for each in cross_signed}
+    return [each for each in roots if x509.load_pem_x509_certificate(each.encode()).subject not in issuers]
