@@ -107,3 +107,10 @@ def test_the_dry_run_of_a_rotation_shows_all_stacks_and_confirms_no_guess(addres
     plan = json.loads(typed(address, "secret rotate db --dry-run -o json", "value"))
 
     assert plan["changes"] and {each["id"] for each in plan["services"]} >= {"shop.web", "bank.web"}
+
+
+def test_a_new_token_is_alone_on_standard_output_and_its_end_is_told_beside_it(address: str) -> None:
+    done = CliRunner().invoke(main.app, "access token ada --role viewer", env={"SWARMLET_ADDR": address})
+
+    assert done.stdout.startswith("swapi_") and len(done.stdout.split()) == 1
+    assert done.stderr.split(" expires at ")[1].strip() in typed(address, "access list --filter name=ada")

@@ -1,5 +1,6 @@
 """`swarmlet access`: tokens and client certificates for the API; and `swarmlet whoami`."""
 
+import sys
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated
@@ -11,7 +12,7 @@ from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import report
+from swarmlet.cli.output import is_for_programs, report
 from swarmlet.cli.words import checked_request, duration_s
 from swarmlet.errors import Failed
 from swarmlet.model.access import AccessGrant, AccessRole
@@ -56,6 +57,8 @@ def token(
     )
     issued = connect().access.issue_token(wanted)
     report(issued, issued.credential)
+    if not is_for_programs():
+        print(f"the token of {name} expires at {_minute(issued.expires_at)}", file=sys.stderr)
 
 
 @access_app.command()
