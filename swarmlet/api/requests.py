@@ -25,6 +25,7 @@ from swarmlet.admission.refusals import known_stack
 from swarmlet.api.access.rights import Right, check_right, principal_of, requirement_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.schema import DRY_RUNS, REVISION_HEADER, ROOT, Listing, WriteReply
+from swarmlet.api.schema.stacks import PlanView
 from swarmlet.backoff import Backoff
 from swarmlet.controllers.nodes.feature_level import behind
 from swarmlet.drivers.raft.leader_calls import NoLeader
@@ -47,6 +48,8 @@ COMMITTED = re.compile(
     "|voters|recipients|oidc|silences|receivers/[^/]+$)"
 )
 """The beginnings of the paths that are written by `commit`."""
+CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/|keyring/)")
+"""Those of other changes with a dry run: their handlers stop after the checks, and answer by `would`."""
 CONFLICT_ATTEMPTS_MAX, AFTER_CONFLICT = 20, Backoff(0.01, 0.5)
 """All deploys that seal something write the data key, so one wins each round. The others wait a random while."""
 """How often a write is made anew when somebody else wrote in between, before the user is told."""
@@ -158,6 +161,24 @@ async def commit(
     raise Contended
 
 
+def would(request: web.Request, summary: str, *, changes: bool = True, warnings: Iterable[str] = ()) -> web.Response:
+    """The answer to the dry run of a change that places no task."""
+    revision = request.app[PEER].consensus.store.revision
+    view = PlanView(
+        stack="",
+        revision=revision,
+        changes=changes,
+        summary=summary,
+        settled=True,
+        services=[],
+        tasks=[],
+        elsewhere=[],
+        images=[],
+        warnings=list(warnings),
+    )
+    return answer(view, revision)
+
+
 def is_dry_run(request: web.Request) -> bool:
     resource = request.match_info.route.resource
     return resource is not None and resource.canonical.startswith((DRY_RUNS, PLAN))
@@ -186,10 +207,12 @@ async def _made(peer: Peer, make: Callable[[ClusterState], Transaction | Awaitab
 
 
 def with_dry_runs(routes: Iterable[web.AbstractRouteDef]) -> Iterator[web.AbstractRouteDef]:
-    """And the dry runs of all that goes through `commit`."""
+    """And the dry runs of those that have one."""
     for each in routes:
         yield each
-        if isinstance(each, web.RouteDef) and each.method != "GET" and COMMITTED.match(each.path):
+        if isinstance(each, web.RouteDef) and each.method != "GET":
+            if not (COMMITTED.match(each.path) or CHECKED_BY_HANDLER.match(each.path)):
+                continue
             if (needed := requirement_of(each.handler)) is not None and needed.right is Right.EXEC:
                 continue  # a session commits nothing
             yield web.RouteDef(each.method, DRY_RUNS + each.path.removeprefix(ROOT), each.handler, each.kwargs)

@@ -188,14 +188,14 @@ class KeyRotation:
         self._need_cluster_key()
         return await self._asked(STATE, b"")
 
-    async def install(self) -> tuple[KeyId, list[NodeKeys]]:
+    async def install(self, *, dry_run: bool = False) -> tuple[KeyId, list[NodeKeys]]:
         """A new key for every live node's ring. Raises `RingRefused`."""
         self._need_cluster_key()
         async with self._changing:
             key = ClusterKey.parse(generate_key())
-            return key.id, await self._spread(self._keyring.ring.with_key(key))
+            return key.id, await self._spread(self._keyring.ring.with_key(key), dry_run)
 
-    async def use(self, key: str) -> list[NodeKeys]:
+    async def use(self, key: str, *, dry_run: bool = False) -> list[NodeKeys]:
         """Seal with this key from now on. Raises `RingRefused`, naming the nodes that aren't ready."""
         self._need_cluster_key()
         async with self._changing:
@@ -203,9 +203,9 @@ class KeyRotation:
             here, _ = await self._here_and_away()
             lacking = [node for node in here if key not in node.keys]
             _refuse_for(lacking, "has not got this key: install another one, or try again in a moment")
-            return await self._spread(ring)
+            return await self._spread(ring, dry_run)
 
-    async def remove(self, key: str, force: bool) -> list[NodeKeys]:
+    async def remove(self, key: str, force: bool, *, dry_run: bool = False) -> list[NodeKeys]:
         """Accept this key no longer. Raises `RingRefused`, naming the nodes that aren't ready."""
         self._need_cluster_key()
         async with self._changing:
@@ -220,7 +220,7 @@ class KeyRotation:
                     "is away, and could be locked out: it would need the key file of another node to come back; "
                     "repeat with --force if that is fine",
                 )
-            return await self._spread(ring)
+            return await self._spread(ring, dry_run)
 
     def _need_cluster_key(self) -> None:
         if self._keyring.stage() is not TrustStage.CLUSTER_KEY:
@@ -242,7 +242,10 @@ class KeyRotation:
         _refuse_for([node for node in here if node.problem], "did not answer: try again")
         return here, away
 
-    async def _spread(self, ring: KeyRing) -> list[NodeKeys]:
+    async def _spread(self, ring: KeyRing, dry_run: bool) -> list[NodeKeys]:
+        """A dry run gives the rings as they are."""
+        if dry_run:
+            return await self.look()
         if ring != self._keyring.ring:
             # Here first: if it can't be kept here, nobody gets it.
             await self._keyring.take(ring)

@@ -50,6 +50,7 @@ from swarmlet.security.trust import TrustedNodes
 from swarmlet.security.vault import Vault, recipients_of
 from swarmlet.storage import DataDirectory, Lineage, finish_setting_aside, new_lineage, set_log_aside
 from swarmlet.storage.errors import REJOIN
+from swarmlet.storage.identity import check_owner
 from swarmlet.storage.log_database import LogDatabase, last_known_progress
 from swarmlet.store import Store, decode_transaction, encode_transaction
 
@@ -172,7 +173,13 @@ def recover_discard(config: Config, confirmed: Confirmed) -> Path | None:
 
 
 def restore(
-    config: Config, file: Path, other_cluster: bool = False, key_file: Path | None = None, without_secrets: bool = False
+    config: Config,
+    file: Path,
+    other_cluster: bool = False,
+    key_file: Path | None = None,
+    without_secrets: bool = False,
+    *,
+    dry_run: bool = False,
 ) -> BackupHead:
     """Make an empty data directory the first node of a new cluster that holds a backup's state.
 
@@ -194,18 +201,16 @@ def restore(
             "the backup has sealed values: give --identity with a recipient's age key or a voter's "
             "node.key, or give --without-secrets and bring them again afterwards"
         )
+    if dry_run:
+        _check_restorable(config)
+        return head
     index = head.index + 1
     of_old_nodes = (found.key for kind in KINDS.values() if kind.of_nodes for found in store.scan(kind.prefix))
     store.apply(index, Transaction((), tuple(map(Delete, of_old_nodes)), reason="restored from a backup"))
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_setting_aside(directory.raft_log)
         with closing(LogDatabase.open(directory.raft_log)) as database:
-            database.load()
-            if not database.is_empty():
-                raise RecoveryRefused(
-                    f"data directory {config.data_dir} holds a cluster's state already: a backup is restored into an "
-                    "empty one; give this node another `data_dir`, or move this one away"
-                )
+            _check_empty(config, database)
             if vault and (handed := vault.handed_to(state, (NodeKey.load_or_make(directory.path).public,))):
                 index += 1
                 store.apply(index, handed)
@@ -221,6 +226,25 @@ def restore(
             snapshot = Snapshot(index, head.term, membership, joined(store.view().pieces()))
             database.initialize(RestoredState(HardState(head.term, None), snapshot, ()), new_lineage())
     return head
+
+
+def _check_restorable(config: Config) -> None:
+    """It makes neither a directory, nor an identity, nor a log."""
+    if check_owner(config.data_dir, config.cluster, config.name) is None:
+        return
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        if directory.raft_log.exists():
+            with closing(LogDatabase.open(directory.raft_log)) as database:
+                _check_empty(config, database)
+
+
+def _check_empty(config: Config, database: LogDatabase) -> None:
+    database.load()
+    if not database.is_empty():
+        raise RecoveryRefused(
+            f"data directory {config.data_dir} holds a cluster's state already: a backup is restored into an "
+            "empty one; give this node another `data_dir`, or move this one away"
+        )
 
 
 def recover_certificates(config: Config, now: float) -> float:

@@ -127,7 +127,6 @@ async def test_a_dry_run_writes_nothing_and_is_refused_like_the_change(
 
 async def test_what_is_no_agreed_change_has_no_dry_run(api: Api) -> None:
     assert (await api.put("/v1/dry-run/kv/key", data=b"value")).status == 404
-    assert (await api.post("/v1/dry-run/tasks/some/retry")).status == 404
 
 
 async def test_a_drain_is_tried_and_shows_who_would_find_no_place(

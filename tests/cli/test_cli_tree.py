@@ -29,12 +29,9 @@ ONLY_READ = {
 }  # fmt: skip
 """Besides the listings."""
 WITHOUT_DRY_RUN = {
-    "it only ends a wait": {"retry"},
     "only the container knows what would happen": {"exec", "attach", "debug", "cp", "port-forward"},
     "it is a trial itself": {"receiver test"},
-    "it makes a key": {"token create", "ca rotate", "keyring install"},
-    "it takes steps on each node": {"ca adopt", "keyring use", "keyring remove"},
-    "it sets up this host": {"init", "join", "agent", "restore", "ca recover"},
+    "it sets up this host": {"init", "join", "agent", "ca recover"},
     "without --yes it only tells": {"recover"},
     "it changes the user's own files": {
         "context add",

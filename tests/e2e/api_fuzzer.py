@@ -51,7 +51,7 @@ services:
   once: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: replicated-job}}
 """
 """`idle` is the one that gets scaled: it starts no process."""
-OF_SHARED_KEY = ("/v1/keyring", "/v1/ca/adopt")
+OF_SHARED_KEY = ("/v1/keyring", "/v1/ca/adopt", "/v1/dry-run/keyring", "/v1/dry-run/ca/adopt")
 OWN, FOREIGN = "shop", "bank"
 KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT stacks/{stack}": {"body": {"compose": COMPOSE}},

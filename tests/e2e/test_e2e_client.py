@@ -86,7 +86,7 @@ def test_a_filter_applies_to_the_rows_inside_a_view(address: str) -> None:
         "secret create new --stack shop", "secret allow db --stack shop --stack bank", "config rotate c",
         "config remove c", "access token new --role admin", "access revoke t", "backup recipients --none",
         "kv put a 22", "kv delete a", "voters --set node1", "token revoke {token}", "silence add shop",
-        "receiver set oncall webhook https://127.0.0.1:1/",
+        "receiver set oncall webhook https://127.0.0.1:1/", "token create --role voter", "ca rotate", "ca adopt",
     ],
 )  # fmt: skip
 def test_a_dry_run_says_what_it_would_do_and_does_not_do_it(address: str, words: str) -> None:
@@ -95,7 +95,8 @@ def test_a_dry_run_says_what_it_would_do_and_does_not_do_it(address: str, words:
     def state() -> list[object]:
         listed = (client.secrets, client.configs, client.access, client.join_tokens)
         assert not client.alerts.receivers() and not client.alerts.silences()
-        return [*(each.list() for each in listed), client.kv.list().items, client.voters.get().automatic]
+        others = (client.kv.list().items, client.voters.get().automatic, client.ca.get().roots)
+        return [*(each.list() for each in listed), *others]
 
     before = state()
 

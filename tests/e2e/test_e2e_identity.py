@@ -159,6 +159,8 @@ def test_t1_5_an_adoption_waits_for_every_node_and_ends_the_shared_key() -> None
         one, two, away = made.agents
         eventually("the level is agreed", lambda: one.get("/v1/status")["feature_level"] >= 8, WITHIN_S)
         away.stop()
+        eventually("it warns", lambda: "node3 is away" in str(one.request("POST", "/v1/dry-run/ca/adopt")), WITHIN_S)
+        assert one.get("/v1/ca")["roots"] == []
         (first,) = one.request("POST", "/v1/ca/adopt")["roots"]
         told(two, "waits for node3")
         away.start(made.addresses)

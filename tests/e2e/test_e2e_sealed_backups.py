@@ -44,7 +44,11 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         shutil.rmtree(voter.data_directory)
         restore = ("restore", str(backup), "-c", str(voter.release.configs / "node1.toml"), *voter.settings([]))
         assert "give --identity" in voter.cli(*restore, check=False).stderr
+        assert "give --identity" in voter.cli(*restore, "--dry-run", check=False).stderr
+        assert "would hold" in voter.cli(*restore, "-i", str(ada), "--dry-run").stdout
+        assert not voter.data_directory.exists()
         assert "issue them again" in voter.cli(*restore, "--identity", str(ada)).stderr
+        assert "state already" in voter.cli(*restore, "-i", str(ada), "--dry-run", check=False).stderr
         voter.start([])
 
         eventually("it leads", lambda: voter.get("/v1/status")["leader"], 60)

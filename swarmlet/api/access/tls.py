@@ -24,7 +24,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.access import CREDENTIALS
 from swarmlet.model.state import ClusterState
 from swarmlet.security.host_certificates import key_pem, read_key
-from swarmlet.security.identity.authority import RENEW_AFTER_S, ClusterCa, roots_out_of_reach
+from swarmlet.security.identity.authority import CROSS_SIGNED_MAX, RENEW_AFTER_S, ClusterCa, roots_out_of_reach
 from swarmlet.security.identity.roots import AuthorityRefused, roots_of
 from swarmlet.security.node_key import CURVE
 from swarmlet.security.peer_tls import load_chain
@@ -41,13 +41,14 @@ def roots_in_use(state: ClusterState) -> set[str]:
     return {*(each.value.certificate for each in roots_of(state)), *state.tables[CREDENTIALS].by["root"]} - {""}
 
 
-def outdated_credentials(state: ClusterState) -> set[str]:
+def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -> set[str]:
     """The names of those whose root is so many rotations ago that it no longer verifies the API's certificate."""
     if not (roots := roots_of(state)):
         return set()
     signing, issued = roots[0].value, state.tables[CREDENTIALS].by["root"]
     earlier = issued.keys() - {"", signing.certificate}
-    return {name for root in roots_out_of_reach(earlier, signing.cross_signed) for name in issued[root]}
+    chain = signing.cross_signed[: CROSS_SIGNED_MAX - 1] if after_rotation else signing.cross_signed
+    return {name for root in roots_out_of_reach(earlier, chain) for name in issued[root]}
 
 
 class ApiTls:

@@ -1,6 +1,6 @@
 """What a handler takes and answers, read from its source: a route says each thing once, in its code (decision 176).
 
-These forms count, in the handler and in each function of the API to which it passes its request or query:
+These forms count, in the handler and in each function of the API but `would` to which it passes its request or query:
 
     body(request, Model)                    the body
     query.get("name"), query["name"]        a parameter; within `whole_number(…)` or `seconds(…)` a number
@@ -61,7 +61,7 @@ class _Source:
             if isinstance(node, ast.Call) and inspect.isfunction(called := self._value(node.func)):
                 self._read_call(called, node.args, shape)
                 is_passed = any(ast.unparse(each) in ("request", "query", "request.query") for each in node.args)
-                if is_passed and called.__module__.startswith("swarmlet.api."):
+                if is_passed and called is not requests.would and called.__module__.startswith("swarmlet.api."):
                     further.append(inspect.unwrap(called))
         return further
 

@@ -2,13 +2,14 @@
 
 import time
 from collections.abc import Iterable
+from datetime import timedelta
 
 from aiohttp import web
 
 from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.access.tls import outdated_credentials
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, would
 from swarmlet.api.schema import Listing, WriteReply
 from swarmlet.api.schema.identity import (
     CaView,
@@ -24,7 +25,7 @@ from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import Liveness
 from swarmlet.security.identity.join_tokens import TokenTerms, why_invalid
 from swarmlet.security.identity.lifecycle import without_certificate
-from swarmlet.security.identity.roots import roots_of
+from swarmlet.security.identity.roots import roots_of, signing_root
 from swarmlet.security.trust import TrustedNodes
 
 routes = ApiRoutes()
@@ -53,7 +54,13 @@ async def list_join_tokens(request: web.Request) -> web.Response:
 async def create_join_token(request: web.Request) -> web.Response:
     """Make a token with which hosts join."""
     peer, wanted = request.app[PEER], await body(request, JoinTokenRequest)
-    text, stored = await peer.authority.create_token(TokenTerms(wanted.role, wanted.ttl_s, wanted.uses, wanted.labels))
+    terms = TokenTerms(wanted.role, wanted.ttl_s, wanted.uses, wanted.labels)
+    text, stored = await peer.authority.create_token(terms, dry_run=is_dry_run(request))
+    if is_dry_run(request):
+        hosts = "1 host" if terms.uses == 1 else f"{terms.uses} hosts"
+        return would(
+            request, f"make a token that joins {hosts} as {terms.role} within {timedelta(seconds=terms.ttl_s)}"
+        )
     moment = peer.moment()
     voters = (node for node in moment.voters if moment.observed.liveness(node) is Liveness.ALIVE)
     addresses = sorted(str(moment.observed.nodes[node].address) for node in voters)
@@ -82,16 +89,31 @@ async def show_ca(request: web.Request) -> web.Response:
 @needs(Right.ADMINISTER)
 async def rotate_ca(request: web.Request) -> web.Response:
     """Make a new root. The old one retires after the overlap."""
-    await request.app[PEER].authority.rotate((await body(request, RotationRequest)).overlap_s)
-    return _ca(request, outdated_credentials(request.app[PEER].consensus.replica.state))
+    peer, wanted = request.app[PEER], await body(request, RotationRequest)
+    await peer.authority.rotate(wanted.overlap_s, dry_run=is_dry_run(request))
+    state = peer.consensus.replica.state
+    if is_dry_run(request):
+        old, overlap = signing_root(state).id, timedelta(seconds=wanted.overlap_s)
+        names = ", ".join(sorted(outdated_credentials(state, after_rotation=True)))
+        warnings = [f"clients could not verify the cluster by the root of {names}"] if names else []
+        return would(request, f"replace root {old}, which ends with its join tokens after {overlap}", warnings=warnings)
+    return _ca(request, outdated_credentials(state))
 
 
 @routes.post("/v1/ca/adopt")
 @needs(Right.ADMINISTER)
 async def adopt_ca(request: web.Request) -> web.Response:
     """Begin to replace the shared cluster key by certificates."""
-    await request.app[PEER].authority.adopt()
-    return _ca(request)
+    is_new = await request.app[PEER].authority.adopt(dry_run=is_dry_run(request))
+    if not is_dry_run(request):
+        return _ca(request)
+    moment = request.app[PEER].moment()
+    if moment.state.has_certificates:
+        return would(request, "this cluster has certificates already", changes=False)
+    away = {moment.node_name(id_) for id_ in moment.state.nodes if moment.observed.liveness(id_) is not Liveness.ALIVE}
+    awaited = sorted(away.intersection(without_certificate(moment.state)))
+    warnings = [f"{name} is away: the shared key would count until you start or remove it" for name in awaited]
+    return would(request, "give each node a certificate in place of the shared key", changes=is_new, warnings=warnings)
 
 
 def _ca(request: web.Request, outdated: Iterable[str] = ()) -> web.Response:

@@ -5,7 +5,7 @@ from collections import Counter
 from aiohttp import web
 
 from swarmlet.api.access.rights import Right, needs
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, flag
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, flag, is_dry_run, would
 from swarmlet.api.schema.cluster import KeyringView, KeyUse, NodeKeysView
 from swarmlet.drivers.keyring import NodeKeys
 
@@ -21,7 +21,9 @@ async def list_keys(request: web.Request) -> web.Response:
 @routes.post("/v1/keyring/keys")
 @needs(Right.ADMINISTER)
 async def install_key(request: web.Request) -> web.Response:
-    key, found = await request.app[PEER].rotation.install()
+    key, found = await request.app[PEER].rotation.install(dry_run=is_dry_run(request))
+    if is_dry_run(request):
+        return _foretold(request, "install a new key", found)
     return _answer(request, found, key)
 
 
@@ -29,7 +31,11 @@ async def install_key(request: web.Request) -> web.Response:
 @needs(Right.ADMINISTER)
 async def use_key(request: web.Request) -> web.Response:
     wanted = await body(request, KeyUse)
-    return _answer(request, await request.app[PEER].rotation.use(wanted.key), wanted.key)
+    found = await request.app[PEER].rotation.use(wanted.key, dry_run=is_dry_run(request))
+    if is_dry_run(request):
+        changes = any(node.keys[0] != wanted.key for node in found if node.keys)
+        return _foretold(request, f"seal with key {wanted.key}", found, changes)
+    return _answer(request, found, wanted.key)
 
 
 @routes.delete("/v1/keyring/keys/{key}")
@@ -37,7 +43,16 @@ async def use_key(request: web.Request) -> web.Response:
 async def remove_key(request: web.Request) -> web.Response:
     """`force=1`: also when a node is away and could be locked out."""
     key, force = request.match_info["key"], flag(request.query, "force")
-    return _answer(request, await request.app[PEER].rotation.remove(key, force), key)
+    found = await request.app[PEER].rotation.remove(key, force, dry_run=is_dry_run(request))
+    if is_dry_run(request):
+        return _foretold(request, f"remove key {key}", found)
+    return _answer(request, found, key)
+
+
+def _foretold(request: web.Request, step: str, found: list[NodeKeys], changes: bool = True) -> web.Response:
+    missed = [f"{node.name} would not be told ({node.problem})" for node in found if node.problem]
+    summary = f"{step} on {len(found) - len(missed)} of {len(found)} nodes"
+    return would(request, summary, changes=changes, warnings=missed)
 
 
 def _answer(request: web.Request, found: list[NodeKeys], key: str = "") -> web.Response:

@@ -9,7 +9,19 @@ from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, flag, read, seconds, streamed, whole_number
+from swarmlet.api.requests import (
+    PEER,
+    ApiRoutes,
+    answer,
+    aside,
+    flag,
+    is_dry_run,
+    read,
+    seconds,
+    streamed,
+    whole_number,
+    would,
+)
 from swarmlet.api.resources.nodes import nodes_called
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.services import GAP, LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
@@ -18,9 +30,11 @@ from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.state import ClusterState
+from swarmlet.node.loop import WAITING, NothingToRetry, UnknownTask
 from swarmlet.runtime.interface import LogLine
 from swarmlet.traffic.loopback.tracing import runs_processes, trace_process
 from swarmlet.traffic.tracing import Destination, trace
+from swarmlet.transport import PeerUnavailable
 
 routes = ApiRoutes()
 
@@ -101,8 +115,23 @@ async def retry_task(request: web.Request) -> web.Response:
     """Whoever has mended the cause of a task's failures need not wait until its node tries again by itself."""
     peer = request.app[PEER]
     state = peer.consensus.replica.state
-    await peer.retry(named_task(request, state))
+    task = named_task(request, state)
+    if is_dry_run(request):
+        moment = peer.moment()
+        _check_waiting(moment, task)
+        return would(request, f"try task {task.id} of {task.service} again now, on {moment.node_name(task.node)}")
+    await peer.retry(task)
     return answer(WriteReply(revision=state.revision), state.revision)
+
+
+def _check_waiting(moment: Moment, task: Task) -> None:
+    """Raises what a retry would, by the last report of the task's node."""
+    if moment.observed.liveness(task.node) not in (Liveness.ALIVE, Liveness.SUSPECT):
+        raise PeerUnavailable(task.node, "it is down")
+    if (status := moment.status(task)) is None:
+        raise UnknownTask(task.id)
+    if status.phase not in WAITING:
+        raise NothingToRetry(task.id, status.phase.value)
 
 
 def named_task(request: web.Request, state: ClusterState) -> Task:

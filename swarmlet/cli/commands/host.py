@@ -12,6 +12,7 @@ import typer
 
 import swarmlet
 from swarmlet.cli.entry import run
+from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import is_for_programs, print_record
 from swarmlet.errors import Failed
 
@@ -85,21 +86,32 @@ def restore(
     without_secrets: Annotated[
         bool, typer.Option("--without-secrets", help="Also if no key opens it: all that is sealed is lost.")
     ] = False,
+    dry_run: DryRunOption = False,
 ) -> None:
     """Make this node, which has no state yet, the first of a new cluster that holds a backup. Then start its agent."""
     from swarmlet.config import Config
     from swarmlet.recovery.recover import restore
 
     loaded = Config.load(config, settings or [])
-    head = restore(loaded, file, other_cluster, identity, without_secrets)
-    print(
-        f"{loaded.data_dir}: node '{loaded.name}' holds cluster '{head.cluster}' as of store revision {head.revision}; "
-        "start its agent, then join the others with empty data directories (and new tokens: `swarmlet token create`)"
+    head = restore(loaded, file, other_cluster, identity, without_secrets, dry_run=dry_run)
+    node, held = (
+        f"{loaded.data_dir}: node '{loaded.name}'",
+        f"cluster '{head.cluster}' as of store revision {head.revision}",
     )
+    if dry_run:
+        print(f"dry run: {node} would hold {held}")
+    else:
+        print(
+            f"{node} holds {held}; start its agent, then join the others with empty data directories "
+            "(and new tokens: `swarmlet token create`)"
+        )
     print("tokens and client certificates of the API are not restored: issue them again", file=sys.stderr)
     if without_secrets:
-        lost = "secrets, configs, environments and kv values that no key here opens are lost"
-        print(f"warning: {lost}: rotate, deploy and put them again", file=sys.stderr)
+        lost = "secrets, configs, environments and kv values that no key here opens"
+        print(
+            f"warning: {lost} {'would be' if dry_run else 'are'} lost: rotate, deploy and put them again",
+            file=sys.stderr,
+        )
 
 
 def recover(

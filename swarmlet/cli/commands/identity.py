@@ -31,6 +31,7 @@ def create(
         typer.Option(help="A node is a worker: it runs tasks. A voter also decides, and can read all secrets."),
     ] = NodeRole.NODE,
     label: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="For the hosts that join.")] = None,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Print the line that joins a host. The token is shown this once."""
     if any("=" not in each for each in label or ()):
@@ -99,6 +100,7 @@ def rotate(
         str, typer.Option(metavar="DURATION", help="How long the old root still counts; 0s if its key has leaked.")
     ] = "24h",
     yes: YesOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Replace the root. Nodes renew at once; join tokens end with the old root, credentials of the API stay."""
     with checked_options():
@@ -111,7 +113,7 @@ def rotate(
 
 
 @ca_app.command()
-def adopt(yes: YesOption = False) -> None:
+def adopt(yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
     """Give each node of a running cluster a certificate in place of the shared key. There is no way back."""
     confirm("Replace the shared key by certificates, for good?", yes)
     client, deadline = connect(), time.monotonic() + ADOPTED_WITHIN_S

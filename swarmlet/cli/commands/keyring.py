@@ -8,7 +8,7 @@ import typer
 from swarmlet.api.schema.cluster import KeyringView
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import is_for_programs
 from swarmlet.errors import Failed
 
@@ -28,14 +28,14 @@ def list_keys() -> None:
 
 
 @keyring_app.command()
-def install() -> None:
+def install(_dry_run: DryRunOption = False) -> None:
     """Make a new key and give it to every live node. They accept it from now on; nothing is sealed with it yet."""
     view = connect().keyring.install()
     _done(f"key {view.key} is installed", view, f"swarmlet keyring use {view.key}")
 
 
 @keyring_app.command()
-def use(key: KeyArgument) -> None:
+def use(key: KeyArgument, _dry_run: DryRunOption = False) -> None:
     """Seal with this key from now on. Every live node must have it."""
     view = connect().keyring.use(key)
     old = next((each for each in view.keys if each != key), "")
@@ -49,6 +49,7 @@ def remove(
         bool, typer.Option("--force", help="Although a node is away, which then needs a new key file to come back.")
     ] = False,
     yes: YesOption = False,
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Accept this key no longer. No live node may seal with it."""
     confirm(f"Remove the key {key} from every node?", yes)

@@ -303,6 +303,7 @@ def retry(
             metavar="TASK", help="Its id or its name, as `swarmlet tasks` shows them.", autocompletion=names_of("tasks")
         ),
     ],
+    _dry_run: DryRunOption = False,
 ) -> None:
     """Start a failing task again now, without waiting for its back-off."""
     client = connect()

@@ -79,12 +79,12 @@ class AuthorityKeeper:
         awaited = {node for node in live if is_patient and self._trust.current.role_of(node)}
         return await self._change(lambda state, now: next_change(state, self._vault, awaited, now))
 
-    # What admins ask. Each raises `AuthorityRefused` and what `Consensus.submit` does.
+    # What admins ask. Each raises `AuthorityRefused` and what `Consensus.submit` does. A dry run stores nothing.
 
-    async def create_token(self, terms: TokenTerms) -> tuple[str, JoinToken]:
+    async def create_token(self, terms: TokenTerms, *, dry_run: bool = False) -> tuple[str, JoinToken]:
         await self._need_certificates()
         text, stored = new_token(self._state, terms, await self._now())
-        await self._change(lambda _state, _now: write(stored, None, f"make join token {stored.id}"))
+        await self._change(lambda _state, _now: write(stored, None, f"make join token {stored.id}"), dry_run=dry_run)
         return text, stored
 
     async def revoke_token(self, id_: str) -> bool:
@@ -96,13 +96,15 @@ class AuthorityKeeper:
 
         return await self._change(revoked)
 
-    async def rotate(self, overlap_s: float) -> None:
+    async def rotate(self, overlap_s: float, *, dry_run: bool = False) -> None:
         await self._need_certificates()
         if len(roots_of(self._state)) >= (CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1):
             raise AuthorityRefused("too many roots overlap: wait until one has retired (`swarmlet ca status`)")
-        await self._change(lambda state, now: new_root(state, self._vault, now, overlap_s))
+        await self._change(lambda state, now: new_root(state, self._vault, now, overlap_s), dry_run=dry_run)
 
-    async def adopt(self) -> None:
+    async def adopt(self, *, dry_run: bool = False) -> bool:
+        """False where the adoption had begun before."""
+
         def begun(state: ClusterState, now: float) -> Transaction | None:
             if stage_of(state) is not TrustStage.CLUSTER_KEY:
                 return None
@@ -111,8 +113,9 @@ class AuthorityKeeper:
             changing = write(Trust(stage=TrustStage.CHANGING), None)
             return self._vault.needs(state) or new_root(state, self._vault, now).plus(changing)
 
-        await self._change(begun)
-        await self._change(begun)  # the first may have made only the data key
+        is_new = await self._change(begun, dry_run=dry_run)
+        await self._change(begun, dry_run=dry_run)  # the first may have made only the data key
+        return is_new
 
     # What nodes ask
 
@@ -175,7 +178,9 @@ class AuthorityKeeper:
 
     # Writing
 
-    async def _change(self, plan: Callable[[ClusterState, float], Transaction | None]) -> bool:
+    async def _change(
+        self, plan: Callable[[ClusterState, float], Transaction | None], *, dry_run: bool = False
+    ) -> bool:
         """Whether there was something to write. It plans anew where another write came between."""
         await self._catch_up()
         now = await self._now()
@@ -183,6 +188,8 @@ class AuthorityKeeper:
             for _ in range(ATTEMPTS_MAX):
                 if (change := plan(self._state, now)) is None:
                     return False
+                if dry_run:
+                    return True
                 result = await self._consensus.submit(change)
                 self._trust.follow(self._state)
                 if result.succeeded:

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from swarmlet.api.access import callers, tls
 from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedRequest
 from swarmlet.api.access.gate import GATE
+from swarmlet.api.access.tls import outdated_credentials
 from swarmlet.client import ApiClient, ApiError, AsyncApiClient, NoPeer
 from swarmlet.client.tls import ClientTls, TlsFiles
 from swarmlet.drivers.audit.records import AuditQuery
@@ -88,8 +89,10 @@ async def test_a_token_is_called_outdated_from_the_rotation_on_that_cuts_it_off(
         listed = await AsyncApiClient(f"http://127.0.0.1:{api.address.port}", TOKEN).access.list()
         return [each.name for each in listed if each.is_outdated]
 
-    for _ in range(CROSS_SIGNED_MAX + 1):
+    for done in range(CROSS_SIGNED_MAX + 1):
         assert await whoami(api, token) == "token:viewer" and await outdated() == []
+        foretold = outdated_credentials(api.peer.consensus.replica.state, after_rotation=True)
+        assert foretold == ({"viewer"} if done == CROSS_SIGNED_MAX else set())
         await api.rotate()
 
     with pytest.raises(NoPeer, match="is the credential of this cluster"):

@@ -71,3 +71,21 @@ def test_the_key_that_most_seal_with_comes_first() -> None:
     ]
 
     assert keyring_view(found).keys == [first, second]
+
+
+async def test_a_dry_run_checks_each_step_and_takes_none(api: TestClient[Any, Any], tmp_path: Path) -> None:
+    (old,) = RING.ids
+    new = (await (await api.post("/v1/keyring/keys")).json())["key"]
+    before = load_ring(tmp_path / "cluster.key")
+
+    planned = {
+        "install a new key": await api.post("/v1/dry-run/keyring/keys"),
+        f"seal with key {new}": await api.put("/v1/dry-run/keyring/primary", json={"key": new}),
+        f"remove key {new}": await api.delete(f"/v1/dry-run/keyring/keys/{new}"),
+    }
+
+    for step, plan in planned.items():
+        assert (await plan.json())["summary"] == f"{step} on 1 of 1 nodes"
+    assert (await api.put("/v1/dry-run/keyring/primary", json={"key": "0" * 12})).status == 404
+    assert (await api.delete(f"/v1/dry-run/keyring/keys/{old}")).status == 409
+    assert load_ring(tmp_path / "cluster.key") == before

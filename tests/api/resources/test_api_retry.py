@@ -48,6 +48,8 @@ async def test_deploying_a_stack_again_has_its_parked_tasks_tried_at_once(tmp_pa
         assert (await api.put("/v1/stacks/shop", json=wanted)).status == 200
         assert asked == ["parked"]
 
+        for name, expected in {"parked": 200, "well": 409, "nobody": 404}.items():
+            assert (await api.post(f"/v1/dry-run/tasks/{name}/retry")).status == expected
         assert (await api.post("/v1/tasks/well/retry")).status == 200
         assert (await api.post("/v1/tasks/nobody/retry")).status == 404
         assert asked == ["parked", "well"]
