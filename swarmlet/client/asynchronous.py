@@ -56,10 +56,10 @@ class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
                     async with asyncio.timeout(request.silence_s and request.silence_s + TIMEOUT_S):
                         response = await opened.enter_async_context(asked)
                 except NOT_CONNECTED as error:
-                    attempts.unanswered(address.text, error.__cause__ or error, was_connected=False)
+                    attempts.unanswered(address, error.__cause__ or error, was_connected=False)
                     continue
                 except (OSError, aiohttp.ClientError, http.client.HTTPException) as error:
-                    attempts.unanswered(address.text, error, was_connected=session is not None)
+                    attempts.unanswered(address, error, was_connected=session is not None)
                     continue
                 try:
                     if response.status < HTTPStatus.MULTIPLE_CHOICES:

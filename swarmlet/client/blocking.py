@@ -65,7 +65,7 @@ class ApiClient(ApiPeers, ApiResources["ApiClient"]):
                     connection.request(request.method, request.target, request.content, request.headers)
                     response = opened.enter_context(connection.getresponse())
                 except (OSError, http.client.HTTPException) as error:
-                    attempts.unanswered(address.text, error, is_connected)
+                    attempts.unanswered(address, error, is_connected)
                     continue
                 if response.status < HTTPStatus.MULTIPLE_CHOICES:
                     yield address.text, response

@@ -11,15 +11,15 @@ PASSING = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GA
 
 
 class NoPeer(SwarmletError):
-    def __init__(self, failures: list[str], *, was_distrusted: bool = False) -> None:
-        """`was_distrusted`: an agent runs there, but the client could not verify it."""
+    def __init__(self, failures: list[str], *, was_distrusted: bool = False, advice: str = "") -> None:
+        """`was_distrusted`: an agent runs there, but the client could not verify it. `advice`: a better next step."""
         next_step = (
             "is an agent running? one that was just started takes a few seconds; "
             f"for one on another host, set {ADDRESS_VARIABLE} to its address, and open its API there (api.listen)"
         )
         if was_distrusted:
             next_step = "is the credential of this cluster, and newer than its last restore?"
-        super().__init__(f"no peer answered ({'; '.join(failures)}): {next_step}")
+        super().__init__(f"no peer answered ({'; '.join(failures)}): {advice or next_step}")
 
 
 class ApiError(SwarmletError):

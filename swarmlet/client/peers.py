@@ -26,11 +26,11 @@ from swarmlet.client.contexts import LOCAL, chosen_context
 from swarmlet.client.errors import ADDRESS_VARIABLE, ApiError, BrokenOff, NoPeer, OutcomeUnknown
 from swarmlet.client.tls import ClientTls, PinMismatch, TlsFiles, explained
 from swarmlet.errors import Failed, SwarmletError
+from swarmlet.model.ids import API_PORT, PEER_PORT
 
 if TYPE_CHECKING:
     from swarmlet.client.contexts.file import SavedContext
 
-API_PORT = 8420
 SYSTEM_SOCKET = "/var/lib/swarmlet/api.sock"
 USER_SOCKETS = ".local/share/swarmlet/*/api.sock"
 """Where agents put their sockets, unless told otherwise: root's, and in another user's home one a node."""
@@ -135,11 +135,14 @@ class PeerAttempts:
         self._failures = list(ruled_out)
         self._unavailable: ApiError | None = None
         self._was_distrusted = False
+        self._advice = ""
 
-    def unanswered(self, address: str, error: BaseException, was_connected: bool) -> None:
+    def unanswered(self, address: ApiAddress, error: BaseException, was_connected: bool) -> None:
+        advice = _port_advice(address)
         if was_connected and self._shown_by is not None:
-            raise OutcomeUnknown(address, _why(error), self._shown_by) from error
-        self._failures.append(f"{address}: {_why(error)}")
+            raise OutcomeUnknown(address.text, _why(error) + (advice and f" ({advice})"), self._shown_by) from error
+        self._failures.append(f"{address.text}: {_why(error)}")
+        self._advice = self._advice or advice
         self._was_distrusted |= isinstance(error, (ssl.SSLCertVerificationError, PinMismatch))
 
     def refused(self, address: str, status: int, reason: str, body: bytes) -> None:
@@ -152,7 +155,7 @@ class PeerAttempts:
         self._unavailable = ApiError(problem)
 
     def exhausted(self) -> SwarmletError:
-        return self._unavailable or NoPeer(self._failures, was_distrusted=self._was_distrusted)
+        return self._unavailable or NoPeer(self._failures, was_distrusted=self._was_distrusted, advice=self._advice)
 
 
 def broken_off(request: ApiRequest, address: str, error: Exception) -> SwarmletError:
@@ -181,6 +184,14 @@ def addresses_here() -> tuple[str, ...]:
         told = f"{len(own)} agents of yours have run on this host: say which one is meant, as in "
         raise Failed("SeveralAgents", f"{told}{ADDRESS_VARIABLE}=unix://{own[0]}")
     return (f"unix://{own[0]}",) if own else (f"127.0.0.1:{API_PORT}",)
+
+
+def _port_advice(address: ApiAddress) -> str:
+    """It goes by the number: the peers' port tells a client of the API nothing."""
+    if address.port != PEER_PORT:
+        return ""
+    meant = f"{address.text.rpartition(':')[0]}:{API_PORT}"
+    return f"{PEER_PORT} is the peers' port by default, not the API's: write {meant}, or the port of its api.listen"
 
 
 def _no_socket() -> str:

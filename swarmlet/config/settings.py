@@ -20,6 +20,7 @@ from swarmlet.config.reading import ConfigError, ConfigFile, read_model
 from swarmlet.config.rules import broken_rules
 from swarmlet.config.values import toml_text
 from swarmlet.gossip.settings import GossipSettings
+from swarmlet.model.ids import API_PORT
 from swarmlet.model.observed import Address
 from swarmlet.raft.settings import RaftSettings
 
@@ -48,7 +49,7 @@ class ConfigSection(BaseModel):
 class ApiSettings(ConfigSection):
     """The HTTP API of this node."""
 
-    listen: values.ApiAddress = Address("127.0.0.1", values.API_PORT)
+    listen: values.ApiAddress = Address("127.0.0.1", API_PORT)
     """Where the HTTP API listens: IP and port. Requests need a credential there, and from the network also TLS."""
     unix: values.SocketPath = Field(default=DERIVED, examples=["/var/lib/swarmlet/api.sock"])
     """The Unix socket on which the API listens too, for root and the agent's own user. Not given: `api.sock` in the

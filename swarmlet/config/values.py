@@ -12,14 +12,12 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import AfterValidator, BeforeValidator, PlainValidator, ValidationInfo
 
-from swarmlet.model.ids import NAME_PATTERN, is_ip_address
+from swarmlet.model.ids import API_PORT, NAME_PATTERN, PEER_PORT, is_ip_address
 from swarmlet.model.observed import Address
 from swarmlet.model.quantities import BadQuantity, duration_s, size_bytes
 from swarmlet.model.service.container import CDI_NAME_PATTERN, DEVICE_ID_PATTERN
 from swarmlet.model.service.ingress import Port
 
-API_PORT = 8420
-PEER_PORT = 8421
 ADDRESSES_MIN = 256
 DEVICES_MAX = 10_000
 URL_LENGTH_MAX = 400

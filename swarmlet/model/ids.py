@@ -21,6 +21,9 @@ RevisionHash = NewType("RevisionHash", str)
 KeyId = NewType("KeyId", str)
 """Names a cluster key: 12 hexadecimal digits."""
 
+API_PORT, PEER_PORT = 8420, 8421
+"""Unless a node's configuration names others."""
+
 NAME_PATTERN = r"^[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?$"
 """What a stack or a node may be called: a DNS label, with `_` allowed as Compose does."""
 SERVICE_NAME_PATTERN = r"^[A-Za-z0-9_][A-Za-z0-9._-]{0,62}$"

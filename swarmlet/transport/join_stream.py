@@ -27,6 +27,12 @@ class JoinStream:
         connection = self._transport.get_extra_info("ssl_object")
         return signing_key_in((connection and connection.getpeercert(binary_form=True)) or b"")
 
+    @property
+    def is_other_protocol(self) -> bool:
+        """The server speaks TLS and knows no joins, as the API does."""
+        connection = self._transport.get_extra_info("ssl_object")
+        return connection is not None and connection.selected_alpn_protocol() != JOIN
+
     def send(self, message: bytes) -> None:
         self._transport.write(len(message).to_bytes(LENGTH_BYTES) + message)
 

@@ -10,8 +10,9 @@ import pytest
 
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.stolen import id_of, posing_as
+from swarmlet.client import ApiClient, AsyncApiClient, NoPeer
 from swarmlet.drivers.identity.authority_keeper import RENEW, RenewalRequest
-from swarmlet.drivers.identity.join_client import JoinClient
+from swarmlet.drivers.identity.join_client import JoinClient, JoinUnanswered
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.ids import Address, new_node_id
 from swarmlet.security.identity.authority import read_node
@@ -202,3 +203,19 @@ async def test_t1_13_a_token_ends_with_its_root(voter: Agent) -> None:
 
     await Joiner().is_refused(voter, token, "older than a rotation")
     await Joiner().is_refused(voter, a_token(voter)._replace(secret=token.secret), "of a retired root")
+
+
+async def test_a_join_at_the_apis_port_is_told_the_peers_port(voter: Agent) -> None:
+    for host, why in ((voter.host.address, "takes no joins"), ("127.0.0.254", "refused")):
+        with pytest.raises(JoinUnanswered, match=f"{why}.*the API's port.*write {host}:8421"):
+            await JoinClient([Address(host, 8420)], a_token(voter)).cluster_name()
+
+
+@pytest.mark.parametrize("scheme", ["", "https://"])
+async def test_a_client_at_the_peers_port_is_told_the_apis_port(voter: Agent, scheme: str) -> None:
+    told = f"the peers' port.*write {scheme}{voter.host.address}:8420"
+
+    with pytest.raises(NoPeer, match=told):
+        ApiClient(f"{scheme}{at(voter)}").ca.get()
+    with pytest.raises(NoPeer, match=told):
+        await AsyncApiClient(f"{scheme}{at(voter)}").ca.get()

@@ -74,9 +74,10 @@ def join(
     import asyncio
 
     from swarmlet.config import check_host, is_running
-    from swarmlet.config.values import PEER_PORT, parse_address
+    from swarmlet.config.values import parse_address
     from swarmlet.install.config_file import PlannedConfig, usual_path
     from swarmlet.install.joining import cluster_name, join_cluster
+    from swarmlet.model.ids import PEER_PORT
     from swarmlet.security.identity.join_tokens import TokenText
 
     parsed = TokenText.parse(sys.stdin.readline() if token == "-" else token)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.identity import NodeRole
-from swarmlet.model.ids import Address, NodeId
+from swarmlet.model.ids import API_PORT, PEER_PORT, Address, NodeId
 from swarmlet.security.identity.authority import NodeCertificate, fingerprint, read_node
 from swarmlet.security.identity.join_tokens import TokenText
 from swarmlet.security.identity.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest, check_greeting
@@ -58,9 +58,11 @@ class JoinClient:
             except JoinRefused as error:
                 refusals.append(f"{address}: {error}")
             except TimeoutError:
-                failures.append(f"{address}: no answer in time")
-            except (OSError, JoinUnanswered) as error:
-                failures.append(f"{address}: {in_words(error)}")
+                failures.append(f"{address}: no answer in time{_port_advice(address)}")
+            except OSError as error:
+                failures.append(f"{address}: {in_words(error)}{_port_advice(address)}")
+            except JoinUnanswered as error:
+                failures.append(f"{address}: {error}")
             except ValueError:
                 failures.append(f"{address}: its answer is malformed")
         if refusals:
@@ -86,6 +88,8 @@ class JoinClient:
     @asynccontextmanager
     async def _voter_at(self, address: Address) -> AsyncIterator[tuple[JoinStream, JoinGreeting]]:
         async with asyncio.timeout(GREETING_WITHIN_S) as deadline, join_stream(address, join_context()) as stream:
+            if stream.is_other_protocol:
+                raise JoinUnanswered(f"it takes no joins{_port_advice(address, speaks_tls=True)}")
             tls_key = stream.server_key
             greeting = decode(JoinGreeting, await stream.receive(GREETING_BYTES_MAX))
             shown = self._checked(greeting, tls_key)
@@ -110,3 +114,11 @@ class JoinClient:
             # Its answer would replace all that this node knows about whom to trust.
             return replace(shown, role=NodeRole.NODE)
         return shown
+
+
+def _port_advice(address: Address, *, speaks_tls: bool = False) -> str:
+    """The number alone counts, too: an API that listens on loopback shows another host nothing."""
+    if address.port == API_PORT or (speaks_tls and address.port != PEER_PORT):
+        meant = f"{Address(address.host, PEER_PORT)}, or the address that `swarmlet token create` prints"
+        return f"; that looks like the API's port, and a join uses the peers' port: write {meant}"
+    return ""
