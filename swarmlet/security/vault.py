@@ -99,6 +99,12 @@ class Vault:
     def is_lost(self, state: ClusterState, sealed: Sealed) -> bool:
         return self._open_key(state, sealed.by) is None
 
+    def lost_keys(self, state: ClusterState) -> set[DataKeyId]:
+        """The data keys that no node opens. A worker can tell that, too."""
+        names = self._holders(state)._replace(people=()).names
+        unheld = (id_ for id_, each in _keys(state).items() if names.isdisjoint(each.value.holders))
+        return {id_ for id_ in unheld if self._open_key(state, id_) is None}
+
     def needs(self, state: ClusterState) -> Transaction | None:
         """What is to be committed before anything can be sealed; mostly nothing."""
         return None if self._usable(state) else self._new_key(state)

@@ -30,6 +30,7 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         voter.cli("backup", "recipients", an_age_key(ada))
         eventually("all is sealed anew", lambda: known["key"] not in str(voter.get("/v1/objects/data_keys")), 60)
         voter.cli("backup", str(backup))
+        assert [each["is_lost"] for each in worker.get("/v1/kv")["items"]] == [False]
 
         assert "\nopened: 1 value" in voter.cli("backup", "verify", str(backup), "-i", str(ada)).stdout
         assert verified(backup, voter.data_directory / "node.key").values == 1
@@ -54,6 +55,17 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         eventually("it leads", lambda: voter.get("/v1/status")["leader"], 60)
         assert voter.cli("secret", "reveal", "db").stdout == "hush"
         assert "quiet" in voter.get("/v1/kv/word")
+        assert not voter.get("/v1/kv")["items"][0]["is_lost"]
+
+        voter.lose_host()
+        shutil.rmtree(voter.data_directory)
+        voter.cli(*restore, "--without-secrets")
+        voter.start([])
+
+        eventually("it leads", lambda: voter.get("/v1/status")["leader"], 60)
+        assert "its value is lost" in voter.cli("kv", "list").stdout
+        voter.request("PUT", "/v1/kv/word", "again")
+        assert not voter.get("/v1/kv")["items"][0]["is_lost"]
 
 
 def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(tmp_path: Path) -> None:
@@ -75,12 +87,15 @@ def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(
         voter.start([])
 
         eventually("it names what is lost", lambda: "secret db is sealed" in str(voter.get("/v1/status")), 60)
+        assert "lost: give it again with 'swarmlet secret rotate db'" in voter.cli("secret", "list").stdout
+        assert "lost: deploy shop again" in voter.cli("config", "list").stdout
         assert "kept" in str(voter.get("/v1/services/shop.web/declared"))
         eventually("its task waits", lambda: "secrets and configs" in str(one.tasks("shop.web")), 60)
         voter.request("POST", "/v1/secrets/db/rotate", {"value": "AAAA"})
         one.deploy("shop", json.dumps(stack))
         one.wait_converged("shop", 60)
         eventually("nothing is lost", lambda: "is sealed" not in str(voter.get("/v1/status")), 60)
+        assert "lost" not in voter.cli("secret", "list").stdout
         assert voter.request("POST", "/v1/join-tokens", {})["token"]
         voter.cli("backup", str(tmp_path / "later"))
         assert verified(tmp_path / "later", voter.data_directory / "node.key").values >= 2

@@ -88,12 +88,15 @@ async def _listing(request: web.Request, all_below: str) -> web.Response:
     found = peer.consensus.store.scan(
         all_below + query.get("prefix", ""), after=None if after is None else all_below + after, limit=limit + 1
     )
+    state = peer.consensus.replica.state
+    lost = peer.vault.lost_keys(state)
     items = [
         KeyView.of(
             one,
             key=one.key.removeprefix(all_below),
             size_bytes=_size_bytes(peer, one.value),
             revision=one.modified_revision,
+            is_lost=(key := state_keys.key_of(state, one.value)) is not None and key.secret.by in lost,
         )
         for one in found[:limit]
     ]

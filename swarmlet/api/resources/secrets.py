@@ -40,6 +40,7 @@ from swarmlet.model.secrets import (
     SECRETS,
     VALUE_BYTES_MAX,
     BackupRecipients,
+    DataKeyId,
     Secret,
     SecretKind,
     owner_of,
@@ -80,12 +81,18 @@ def list_secrets(moment: Moment, request: web.Request) -> list[SecretView]:
         return secret.kind is _kind(request) and (is_named or any(map(secret.is_for, own_stacks)))
 
     found = (each.value for _, each in sorted(state.tables[SECRETS].objects.items()))
-    return [_view(state, each, users) for each in found if is_seen(each)]
+    lost = request.app[PEER].vault.lost_keys(state)
+    return [_view(state, each, users, lost) for each in found if is_seen(each)]
 
 
-def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]]) -> SecretView:
+def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]], lost: set[DataKeyId]) -> SecretView:
     versions = [
-        SecretVersionView.of(each, is_current=each.id == secret.current, services=sorted(users.get(each.id, ())))
+        SecretVersionView.of(
+            each,
+            is_current=each.id == secret.current,
+            is_lost=each.value_key.by in lost,
+            services=sorted(users.get(each.id, ())),
+        )
         for each in changes.values_of(state, secret.id)
     ]
     owner = owner_of(secret.name)

@@ -48,6 +48,8 @@ class KeyView(Schema):
     created_revision: int
     revision: int
     """Of its last modification: what a conditional write has to name."""
+    is_lost: bool = False
+    """No node can open its value, as after `restore --without-secrets`."""
 
 
 class KeyListing(Schema):

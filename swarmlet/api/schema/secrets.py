@@ -55,6 +55,8 @@ class SecretVersionView(Schema):
     """That mount it. Without any it is kept for a rollback, or for tasks that are being replaced."""
     was_clear: bool
     """An older release stored it unencrypted, so old logs and backups may hold it."""
+    is_lost: bool = False
+    """No node can open its value, as after `restore --without-secrets`."""
 
 
 class SecretView(Schema):

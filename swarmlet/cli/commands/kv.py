@@ -72,8 +72,9 @@ def list_keys(prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Only
         more = page.more
     show_table(
         found,
-        "key bytes=size_bytes revision | created_revision",
+        "key bytes=size_bytes revision note | created_revision",
         empty="there is no such key: 'swarmlet kv put KEY VALUE' writes one",
+        note=lambda each: "its value is lost: 'swarmlet kv put' it again, or delete it" if each.is_lost else "",
     )
 
 

@@ -29,7 +29,7 @@ from swarmlet.cli.words import checked_options
 from swarmlet.client import ApiClient
 from swarmlet.client.resources.secrets import SecretsApi
 from swarmlet.errors import Failed
-from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, secret_id
+from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, owner_of, secret_id
 from swarmlet.model.signals import signal_name, signal_number
 
 COMMAND_TIMEOUT_S = 300.0
@@ -129,8 +129,18 @@ def list_secrets(context: typer.Context) -> None:
         changed=lambda each: age(each.versions[0].created_at),
         stacks=lambda each: ", ".join(each.stacks),
         mounted_by=_users,
-        note=lambda each: "was stored in clear" if any(one.was_clear and one.services for one in each.versions) else "",
+        note=lambda each: _note(each, _kind(context)),
     )
+
+
+def _note(secret: SecretView, kind: SecretKind) -> str:
+    if any(each.is_lost and each.is_current for each in secret.versions):
+        stack = owner_of(secret.name)
+        step = f"deploy {stack} again" if stack else f"give it again with 'swarmlet {kind} rotate {secret.name}'"
+        return f"its value is lost: {step}"
+    if services := [service for each in secret.versions if each.is_lost for service in each.services]:
+        return f"an older version is lost: deploy {', '.join(services)} again"
+    return "was stored in clear" if any(each.was_clear and each.services for each in secret.versions) else ""
 
 
 def _users(secret: SecretView) -> str:
