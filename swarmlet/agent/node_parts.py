@@ -81,7 +81,7 @@ class NodeParts:
             network=self._network_of,
             is_proven=lambda task: is_woken(consensus.replica.state, task),
             provide_files=secrets.delivery.provide,
-            provide_environment=secrets.environments.provide,
+            provide_template=secrets.templates.provide,
             stepped=self.evidence.recorder.stepped,
         )
         self.sessions = NodeSessions(self.loop, runtime, data.path / "sessions")

@@ -20,7 +20,7 @@ from swarmlet.drivers.identity import authority_keeper, catch_up
 from swarmlet.drivers.identity.api_certificates import API_CERTIFICATE
 from swarmlet.drivers.identity.trust_store import TrustStore
 from swarmlet.drivers.raft import consensus, log_positions, state_transfer
-from swarmlet.drivers.secrets.calls import ENVIRONMENT, HTTPS_KEYS, VALUE_KEYS
+from swarmlet.drivers.secrets.calls import HTTPS_KEYS, SEALED_FIELDS, VALUE_KEYS
 from swarmlet.drivers.waiting import listening
 from swarmlet.model.identity import NodeRole, TrustStage
 from swarmlet.model.ids import NodeId
@@ -58,7 +58,7 @@ RIGHTS = {
     API_SESSION: PeerKind.MEMBER,  # likewise
     API_CERTIFICATE: PeerKind.MEMBER,  # for its own address
     VALUE_KEYS: PeerKind.MEMBER,  # for its own tasks
-    ENVIRONMENT: PeerKind.MEMBER,  # of its own tasks
+    **dict.fromkeys(SEALED_FIELDS.values(), PeerKind.MEMBER),  # of its own tasks
     HTTPS_KEYS: PeerKind.MEMBER,  # where it may serve the ingress
     consensus.SUBMIT: PeerKind.VOTER,
     TRY_LINKS: PeerKind.VOTER,

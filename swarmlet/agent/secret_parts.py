@@ -1,6 +1,7 @@
 """The parts of an agent that keep secrets and bring them to tasks, wired together."""
 
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any
 
 from swarmlet.config import Config
@@ -9,8 +10,8 @@ from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.secrets.calls import KeyCalls
 from swarmlet.drivers.secrets.delivery import SecretDelivery, SendSignal
-from swarmlet.drivers.secrets.environments import EnvironmentDelivery
 from swarmlet.drivers.secrets.keeper import SecretKeeper
+from swarmlet.drivers.secrets.templates import TemplateDelivery, opened_fields
 from swarmlet.runtime.secret_files import SecretFiles, folder_in_memory
 from swarmlet.security.vault import Vault
 from swarmlet.transport import PeerNetwork
@@ -31,7 +32,8 @@ class SecretParts:
         for_processes = config.runtime.kind == "process"
         files = SecretFiles(folder_in_memory(network.node_id, for_processes), for_processes)
         self.delivery = SecretDelivery(files, lambda: consensus.replica.state, self.calls.value_keys)
-        self.environments = EnvironmentDelivery(self.calls.environment)
+        self.templates = TemplateDelivery(self.calls.sealed_field)
+        consensus.replica.state.unseal = partial(opened_fields, vault)
         self._keeper = SecretKeeper(consensus, vault)
 
     def loops(self, send_signal: SendSignal) -> list[Coroutine[Any, Any, None]]:
@@ -39,7 +41,7 @@ class SecretParts:
         return [
             self._keeper.run(),
             self.delivery.run(replica.changed, send_signal),
-            self.environments.run(self._consensus.node_id, lambda: replica.state, replica.changed),
+            self.templates.run(self._consensus.node_id, lambda: replica.state, replica.changed),
         ]
 
     def problems(self) -> list[str]:

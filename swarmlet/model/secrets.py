@@ -53,7 +53,7 @@ class Sealed(Frozen):
 
 
 class StateKey(Stored, key=STATE_KEYS + "{id}"):
-    """For environments and the key-value store (`security.state_keys`). It is never deleted."""
+    """For templates and the key-value store (`security.state_keys`). It is never deleted."""
 
     id: str
     secret: Sealed

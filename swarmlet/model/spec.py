@@ -292,7 +292,10 @@ class TaskTemplate(Frozen):
     command: tuple[str, ...] | None = None
     environment: dict[str, str] = Field(default_factory=dict)
     sealed_environment: str = Field(default="", repr=False)
-    """The values, encrypted, in base64. `environment` then has only the names (`drivers.secrets.environments`)."""
+    """The value, encrypted, in base64; so are the next three (`model.service.sealed_fields`)."""
+    sealed_entrypoint: str = Field(default="", repr=False)
+    sealed_command: str = Field(default="", repr=False)
+    sealed_labels: str = Field(default="", repr=False)
     ports: tuple[PublishedPort, ...] = ()
     exposed_ports: tuple[ExposedPort, ...] = ()
     mounts: tuple[Mount, ...] = ()

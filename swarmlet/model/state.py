@@ -5,7 +5,7 @@ change. It is mutable for that reason and handed out for reading only. What kind
 found, is in `kinds`.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -22,10 +22,14 @@ from swarmlet.model.releases.versions import LEVEL_OF_THE_SILENT
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, RevisionOutcome, Rollout
 from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
 from swarmlet.model.service.job import JOB_RUNS, JOBS, Job, JobRun, RunId
+from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.tables import REFERENCE, References, Table
 from swarmlet.model.transaction import Versioned
 
-__all__ = ["ClusterState", "Unreadable", "Versioned"]
+__all__ = ["ClusterState", "Unreadable", "Unseal", "Versioned"]
+
+Unseal = Callable[["ClusterState", ServiceId, TaskTemplate], Mapping[str, object]]
+"""Gives an update of the template that opens those of its sealed fields to which this peer has the key."""
 
 
 class Unreadable(Struct, frozen=True):
@@ -45,7 +49,9 @@ class ClusterState:
     unreadable: dict[str, Unreadable]
     """Objects that a newer agent has written, by key. What could be read of them is in its table, like any other."""
 
-    def __init__(self) -> None:
+    def __init__(self, unseal: Unseal | None = None) -> None:
+        self.unseal = unseal
+        """For policies, which judge commands and labels wherever a change is made of this state."""
         self.revision, self.unreadable, self.references = 0, {}, References()
         self.tables = {prefix: Table(kind) for prefix, kind in KINDS.items()}
         self.stacks: Mapping[StackName, Versioned[objects.Stack]] = self.tables[objects.STACKS].objects
@@ -148,7 +154,7 @@ class ClusterState:
 
     def copy(self) -> "ClusterState":
         """One that may be changed."""
-        other = ClusterState()
+        other = ClusterState(self.unseal)
         other.revision = self.revision
         other.unreadable.update(self.unreadable)
         other.references.take_over(self.references)

@@ -21,6 +21,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
+from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.devices import Devices, Offered
 from swarmlet.node.engine_watch import EngineWatch
 from swarmlet.node.settings import NodeSettings
@@ -64,8 +65,8 @@ class NoContainerYet(SwarmletError):
         super().__init__(f"task {task} has no container yet" + (f": {message}" if message else ""))
 
 
-async def _in_clear(task: Task) -> Mapping[str, str]:
-    return task.template.environment
+async def _in_clear(task: Task) -> TaskTemplate:
+    return task.template
 
 
 async def _no_files(_task: Task) -> str:
@@ -86,7 +87,7 @@ class NodeLoop:
         network: Callable[[ServiceId], ContainerNetwork] = lambda _service: ENGINES_CHOICE,
         is_proven: Callable[[Task], bool] = lambda _task: False,
         provide_files: Callable[[Task], Awaitable[str]] = _no_files,
-        provide_environment: Callable[[Task], Awaitable[Mapping[str, str]]] = _in_clear,
+        provide_template: Callable[[Task], Awaitable[TaskTemplate]] = _in_clear,
         stepped: Callable[[TaskKnowledge, Event], None] = lambda _known, _event: None,
     ) -> None:
         """`network`, `is_proven`, `provide_…`, `stepped`: as in `RunnerContext`."""
@@ -117,7 +118,7 @@ class NodeLoop:
             predecessors=lambda task: predecessors(task, (self._desired or {}).values()),
             is_proven=is_proven,
             provide_files=provide_files,
-            provide_environment=provide_environment,
+            provide_template=provide_template,
             stepped=stepped,
             unreadable=lambda task: self._unreadable.get(task, ""),
         )

@@ -1,4 +1,4 @@
-"""Encrypts what workers replicate and need not read: services' environments and the values of the key-value store.
+"""Encrypts what workers replicate and need not read: templates' sealed fields and the key-value store's values.
 
 Rules:
 - AES-256-SIV (RFC 5297) under a state key, which is sealed under the data key. A text opens only at its own place.

@@ -14,7 +14,7 @@ from swarmlet.agent import peer_calls
 from swarmlet.drivers import keyring
 from swarmlet.drivers.gossip.formation import GRANT
 from swarmlet.drivers.raft.consensus import RAFT, READ_INDEX, SUBMIT
-from swarmlet.drivers.secrets.calls import ENVIRONMENT
+from swarmlet.drivers.secrets.calls import SEALED_FIELDS
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.raft import messages
 from swarmlet.raft.codec import Wire
@@ -38,7 +38,8 @@ BANK = {
     },
     "app": {
         **WEB,
-        "command": ["sh", "-c", "echo $$WORD; exec sleep 600"],
+        "command": ["sh", "-c", f"echo $$WORD {PLANTED}; exec sleep 600"],
+        "labels": {"token": PLANTED},
         "environment": {"WORD": PLANTED},
         "deploy": {"placement": {"constraints": ["node.hostname == node4"]}},
     },
@@ -133,16 +134,17 @@ async def test_t2_3_a_worker_cannot_make_the_calls_of_others(made: Cluster, meth
     assert await refusal(made, made.agents[4], method) == NOT_PERMITTED
 
 
-async def test_t2_11_a_worker_has_only_the_environments_of_its_own_tasks(made: Cluster) -> None:
+async def test_t2_11_a_worker_has_only_the_environments_commands_and_labels_of_its_own_tasks(made: Cluster) -> None:
     voter, stolen, (task,) = made.agents[0], made.agents[4], made.tasks("bank.app")
-    eventually("the task has it", lambda: PLANTED in voter.cli("logs", "bank.app").stdout, WITHIN_S)
+    eventually("the task has it", lambda: voter.cli("logs", "bank.app").stdout.count(PLANTED) == 2, WITHIN_S)
     voter.request("PUT", "/v1/kv/planted-key", PLANTED)
     assert stolen.get("/v1/kv?consistency=linearizable")["items"]
 
     disk = b"".join(each.read_bytes() for each in stolen.data_directory.glob("raft.db*"))
 
     assert b"WORD" in disk and PLANTED.encode() not in disk
-    assert await refusal(made, stolen, ENVIRONMENT, msgspec.msgpack.encode((0, task["id"]))) == "KeysRefused"
+    for method in SEALED_FIELDS.values():
+        assert await refusal(made, stolen, method, msgspec.msgpack.encode((0, task["id"]))) == "KeysRefused"
 
 
 @pytest.mark.parametrize("port", [AGENT_PORT, RELAY_PORT])

@@ -10,11 +10,19 @@ from swarmlet import kubernetes
 from swarmlet.kubernetes.names import distinct_names, dns_name, file_keys
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.service.container import ContainerOptions
+from swarmlet.model.service.sealed_fields import SealedField
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 
 MEANS_NOTHING_THERE = {
     ServiceSpec: ["optional_dependencies", "has_dns_round_robin"],
-    TaskTemplate: ["sealed_environment", "scraped_ports", "ingress_ports", "bound_to", "salt", "former_revisions"],
+    TaskTemplate: [
+        *(each.twin for each in SealedField),
+        "scraped_ports",
+        "ingress_ports",
+        "bound_to",
+        "salt",
+        "former_revisions",
+    ],
     ContainerOptions: [],
 }
 """What the cluster needs for itself; and pods start in any order, and all names are DNS round robin."""

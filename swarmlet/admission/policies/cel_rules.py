@@ -2,6 +2,7 @@
 
 Rules:
 - A rule is type-checked when it is written. One that fails for a service (a missing key, say) refuses that service.
+- So does one that reads a field which is still sealed: a placeholder must not pass for the value.
 - All rules share one budget for each service. The cheapest run first; a rule that does not fit is not run, and
   refuses the service. The budget counts steps, not time, so all nodes come to the same verdict.
 
@@ -22,6 +23,7 @@ from swarmlet.admission.policies.cel_tree import CelKind, CelNode, InvalidExpres
 from swarmlet.admission.policies.standards import RuleViolation
 from swarmlet.errors import one_line
 from swarmlet.model.policy import CelRule
+from swarmlet.model.service.sealed_fields import SealedField, sealed_texts
 from swarmlet.model.spec import ServiceSpec
 
 STEPS_MAX = 100_000
@@ -65,10 +67,13 @@ def violations(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) -> Itera
     extent = {name: extent_of(value) for name, value in values.items()}.__getitem__
     costs = [_steps(rule.expression, *map(extent, each.variables)) for rule, each in compiled]
     activation, spent = _environment().Activation(values), 0
+    sealed = {f"service.{each}" for each in sealed_texts(spec.template) if each is not SealedField.ENVIRONMENT}
     for place in sorted(range(len(costs)), key=costs.__getitem__):
         (rule, each), spent = compiled[place], spent + costs[place]
         if spent > STEPS_MAX:
             problem = f"checking it would be over the rules' budget; write less in {', '.join(each.variables)}"
+        elif unread := sealed.intersection(each.variables):
+            problem = f"this node has no key to {min(unread)}; ask another voter, or deploy the file again"
         else:
             problem = _problem(rule, each.program, activation)
         if problem:

@@ -95,7 +95,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
     def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
         policy = effective_policy(self.state, id_.partition(".")[0])
-        for rule, violation in self._violations(policy, spec):
+        for rule, violation in self._violations(policy, self._opened(id_, spec) if policy.rules else spec):
             granted = (each for each in policy.exceptions if each.rule == rule and each.service in ("", spec.name))
             yield PolicyFinding(id_, rule, *violation, max(granted, key=lambda each: each.ends_at, default=None))
 
@@ -103,6 +103,13 @@ class PolicyChecker(Struct, frozen=True, dict=True):
         for id_, each in sorted(self.state.services.items()):
             if is_wanted(each.value.stack):
                 yield from self.findings(id_, each.value.spec)
+
+    def _opened(self, id_: ServiceId, spec: ServiceSpec) -> ServiceSpec:
+        """Rules in CEL read commands and the values of labels; the built-in ones read only names."""
+        if self.state.unseal is None:
+            return spec
+        template = spec.template.model_copy(update=self.state.unseal(self.state, id_, spec.template))
+        return spec.model_copy(update={"template": template})
 
     def _violations(self, policy: SecurityPolicy, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
         assert policy.level is not None

@@ -16,7 +16,7 @@ from swarmlet.diagnosis.facts import (
     ServiceFacts,
     TaskFacts,
 )
-from swarmlet.drivers.secrets.environments import opened_spec
+from swarmlet.drivers.secrets.templates import opened_spec
 from swarmlet.model.access import Principal, Right
 from swarmlet.model.ids import NodeId, service_id
 from swarmlet.model.objects import Desired, Service, Task

@@ -25,7 +25,7 @@ from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
 from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, streamed, whole_number
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView
-from swarmlet.drivers.secrets.environments import key_to_write_with
+from swarmlet.drivers.secrets.templates import key_to_write_with
 from swarmlet.errors import SwarmletError
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.transaction import Compare, Delete, Put, RequestId, Transaction

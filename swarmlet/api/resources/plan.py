@@ -15,7 +15,7 @@ from swarmlet.controllers.stacks.commands import services_of
 from swarmlet.controllers.stacks.differences import ServiceChange, service_changes
 from swarmlet.controllers.stacks.dry_run import DryRun, simulate
 from swarmlet.controllers.view.task import SlotKey, slot_key
-from swarmlet.drivers.secrets.environments import opened_spec
+from swarmlet.drivers.secrets.templates import opened_spec
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import SERVICES, Desired, Service, Task
 from swarmlet.model.observed import Phase

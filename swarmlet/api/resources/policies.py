@@ -53,7 +53,7 @@ def _notes(moment: Moment, scope: str) -> Iterator[str]:
 
 
 @routes.shows("/v1/policy-findings", takes_long=True)
-@needs(Right.INSPECT, Scope.FILTERED)
+@needs(Right.INSPECT, Scope.FILTERED, by_voter=True)
 def check_policies(moment: Moment, request: web.Request) -> PolicyReport:
     """What runs and would be refused if it were deployed now."""
     return _report(moment, lambda stack: principal_of(request).may(Right.INSPECT, stack))

@@ -25,7 +25,7 @@ from swarmlet.controllers.services.rollout import is_stuck
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.stacks.differences import HIDDEN, declared, field_changes
 from swarmlet.controllers.view.task import slot_key
-from swarmlet.drivers.secrets.environments import opened_spec
+from swarmlet.drivers.secrets.templates import opened_spec
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem

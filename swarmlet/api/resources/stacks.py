@@ -26,10 +26,12 @@ from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.controllers.stacks.commands import services_of
 from swarmlet.drivers.certificates.imports import CheckedCertificate
 from swarmlet.drivers.secrets.changes import SecretWrites, sealed_stack
-from swarmlet.drivers.secrets.environments import key_to_write_with, opened_spec, sealed_environments
+from swarmlet.drivers.secrets.templates import key_to_write_with, opened_spec, sealed_templates
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, STACKS, Task
+from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.service.sealed_fields import to_be_sealed
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -66,13 +68,14 @@ async def deploy_stack(request: web.Request) -> web.Response:
     certificates = await asyncio.to_thread(_checked_certificates, parsed)
     principal, certified = principal_of(request), [name for each in certificates for name in each.chain.names]
     admission = DeployAdmission()
-    needs_key = not is_dry_run(request) and any(each.template.environment for each in parsed.spec.services.values())
+    has_private = any(to_be_sealed(each.template, LEVEL) for each in parsed.spec.services.values())
+    needs_key = has_private and not is_dry_run(request)
 
     async def make(state: ClusterState) -> Transaction:
         nonlocal revisions
         key = await key_to_write_with(peer.consensus, peer.vault) if needs_key else None
         writes = SecretWrites(state, peer.vault, time.time())
-        spec = sealed_environments(state, peer.vault, key, sealed_stack(state, writes, parsed.spec, sent))
+        spec = sealed_templates(state, peer.vault, key, sealed_stack(state, writes, parsed.spec, sent))
         try:
             made = await admission.deploy(state, spec, peer.admission_context(), salt)
             within_own_stacks(state, principal, made)

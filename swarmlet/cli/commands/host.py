@@ -98,7 +98,7 @@ def restore(
     )
     print("tokens and client certificates of the API are not restored: issue them again", file=sys.stderr)
     if without_secrets:
-        lost = "secrets, configs, environments and kv values that no key here opens are lost"
+        lost = "secrets, configs, environments, commands, labels and kv values that no key here opens are lost"
         print(f"warning: {lost}: rotate, deploy and put them again", file=sys.stderr)
 
 

@@ -19,6 +19,7 @@ from msgspec import Struct
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
 from swarmlet.model.service.ingress import HttpRoute
+from swarmlet.model.service.sealed_fields import SEALED, SealedField, sealed_texts
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import Versioned
 
@@ -98,7 +99,9 @@ def declared(spec: ServiceSpec) -> dict[str, str]:
 
 
 def field_changes(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange, ...]:
-    return tuple(map(_in_short, _differing("", _plain(old), _plain(new))))
+    before, after = sealed_texts(old.template), sealed_texts(new.template)
+    unread = (FieldChange(each.value, SEALED, SEALED) for each, text in after.items() if before.get(each, text) != text)
+    return tuple(map(_in_short, (*_differing("", _plain(old), _plain(new)), *unread)))
 
 
 def _in_short(change: FieldChange) -> FieldChange:
@@ -118,7 +121,7 @@ def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[
 
 
 def _plain(spec: ServiceSpec) -> dict[str, Any]:
-    internal = {"salt", "former_revisions", "sealed_environment"}
+    internal = {"salt", "former_revisions", *(each.twin for each in SealedField)}
     plain = spec.model_dump(mode="json", exclude={"template": internal, "ingress": True})
     return {**plain, "ingress": dict(map(_route, spec.ingress))}
 

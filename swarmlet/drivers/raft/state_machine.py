@@ -140,11 +140,12 @@ class Replica:
 
     def __init__(self, store: Store) -> None:
         self.changed = Signal()
+        self.state = ClusterState()
         self.reset(store)
 
     def reset(self, store: Store) -> None:
         """Start over from a store that was replaced as a whole (a snapshot was installed)."""
-        self.state = ClusterState()
+        self.state = ClusterState(self.state.unseal)
         for prefix in KINDS:
             for found in store.scan(prefix):
                 self._put(found.key, found.value, found.modified_revision, found.created_revision)

@@ -1,15 +1,16 @@
-"""What a worker asks a voter for, since it has no data key: its tasks' keys and environments, and HTTPS certificates.
+"""What a worker asks a voter for, since it has no data key: its tasks' keys and templates, and HTTPS certificates.
 
 Rules:
 - A voter judges by the agreed state and by who the stream says that the caller is, never by what the caller says.
 - The caller names its store revision, and the voter catches up to that first. No quorum is needed.
-- A node gets a task's keys and environment while the task is assigned to it, is to run and has not ended.
+- A node gets a task's keys and sealed fields while the task is assigned to it, is to run and has not ended.
 - A node gets certificates if the voter's own `ingress.nodes` is empty or names it. No authority's key ever leaves.
 """
 
 import asyncio
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 from msgspec import DecodeError, msgpack
@@ -18,7 +19,7 @@ from swarmlet.drivers.audit.log import AuditLog
 from swarmlet.drivers.certificates.host import FETCHED_AT_ONCE, GivenCertificates, HostCertificates
 from swarmlet.drivers.gossip.memberlist import Memberlist
 from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.secrets.environments import environment_of
+from swarmlet.drivers.secrets.templates import value_of
 from swarmlet.drivers.waiting import listening
 from swarmlet.errors import SwarmletError
 from swarmlet.model.identity import NodeIdentity, NodeRole
@@ -26,12 +27,13 @@ from swarmlet.model.ids import NodeId, TaskId, is_ip_address
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
+from swarmlet.model.service.sealed_fields import FieldValue, SealedField
 from swarmlet.model.state import ClusterState
 from swarmlet.security.vault import Vault
 from swarmlet.transport import PeerNetwork
 
 VALUE_KEYS, HTTPS_KEYS = "secrets.value_keys", "secrets.https_keys"
-ENVIRONMENT = "secrets.environment"
+SEALED_FIELDS = {each: f"secrets.{each}" for each in SealedField}
 CAUGHT_UP_WITHIN_S, CALL_TIMEOUT_S = 2.0, 5.0
 VOTERS_ASKED_MAX = 3
 T = TypeVar("T")
@@ -77,7 +79,8 @@ class KeyCalls:
         self._consensus, self._membership, self._network = consensus, membership, network
         self._vault, self._audit, self._ingress_nodes = vault, audit, ingress_nodes
         network.on_call(VALUE_KEYS, self._on_value_keys)
-        network.on_call(ENVIRONMENT, self._on_environment)
+        for field, method in SEALED_FIELDS.items():
+            network.on_call(method, partial(self._on_sealed_field, field))
         network.on_call(HTTPS_KEYS, self._on_https_keys)
 
     @property
@@ -90,11 +93,12 @@ class KeyCalls:
             return self._value_keys(self._network.node_id, task)
         return msgpack.decode(await self._ask(VALUE_KEYS, task), type=dict[str, bytes])
 
-    async def environment(self, task: TaskId) -> dict[str, str]:
+    async def sealed_field(self, task: TaskId, field: SealedField) -> FieldValue:
         """Raises `KeysRefused`, `SecretLost`."""
         if self._vault.is_ready(self._state):
-            return self._environment(self._network.node_id, task)
-        return msgpack.decode(await self._ask(ENVIRONMENT, task), type=dict[str, str])
+            return self._sealed_field(self._network.node_id, task, field)
+        value: FieldValue = msgpack.decode(await self._ask(SEALED_FIELDS[field], task), type=FieldValue)
+        return value
 
     async def certificates(self, hosts: Sequence[str]) -> GivenCertificates:
         """Raises `KeysRefused`."""
@@ -122,10 +126,12 @@ class KeyCalls:
         await self._reach(revision)
         return self._audited(sender, VALUE_KEYS, task, lambda: self._value_keys(sender, TaskId(task)))
 
-    async def _on_environment(self, sender: NodeId, body: bytes) -> bytes:
+    async def _on_sealed_field(self, field: SealedField, sender: NodeId, body: bytes) -> bytes:
         revision, task = _request(body, tuple[int, str])
         await self._reach(revision)
-        return self._audited(sender, ENVIRONMENT, task, lambda: self._environment(sender, TaskId(task)))
+        return self._audited(
+            sender, SEALED_FIELDS[field], task, lambda: self._sealed_field(sender, TaskId(task), field)
+        )
 
     async def _on_https_keys(self, sender: NodeId, body: bytes) -> bytes:
         revision, asked = _request(body, tuple[int, list[str]])
@@ -136,9 +142,9 @@ class KeyCalls:
     def _value_keys(self, node: NodeId, task: TaskId) -> dict[str, bytes]:
         return {each.id: self._vault.open(self._state, each.value_key) for each in values_for(self._state, node, task)}
 
-    def _environment(self, node: NodeId, task_id: TaskId) -> dict[str, str]:
+    def _sealed_field(self, node: NodeId, task_id: TaskId, field: SealedField) -> FieldValue:
         task = _own_task(self._state, node, task_id)
-        return environment_of(self._state, self._vault, task.service, task.template)
+        return value_of(self._state, self._vault, task.service, task.template, field)
 
     def _certificates(self, node: NodeId, hosts: Sequence[str]) -> GivenCertificates:
         identity = self._identity(node)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from swarmlet.drivers.raft.consensus import Consensus
 from swarmlet.drivers.secrets.changes import NOTHING, SecretWrites, secret_by_target
-from swarmlet.drivers.secrets.environments import sealed_fields
+from swarmlet.drivers.secrets.templates import sealed_fields
 from swarmlet.drivers.waiting import listening
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import ServiceId
@@ -27,6 +27,7 @@ from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import TEMPLATES, Task
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, owner_of
 from swarmlet.model.service.bonds import with_same_revision
+from swarmlet.model.service.sealed_fields import to_be_sealed
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
@@ -88,23 +89,24 @@ class SecretKeeper:
 
 
 def sealed_afterwards(state: ClusterState, vault: Vault, now: float) -> Transaction | None:
-    """The next few objects that have files in clear; after them, those with an environment in clear."""
+    """The next few objects that have files in clear; after them, those with a `SealedField` in clear."""
     writes, change = SecretWrites(state, vault, now), replace(NOTHING, reason="seal secrets and configs")
     clear = (each for each in _templates(state) if any(not file.value for file in each[2].files))
     for stored, service, template in islice(clear, SEALED_AT_ONCE):
         change = change.plus(_with_template(stored, _sealed(writes, service, template)))
-    return writes.beside(change) if change.operations else _environments_sealed(state, vault)
+    return writes.beside(change) if change.operations else _fields_sealed(state, vault)
 
 
-def _environments_sealed(state: ClusterState, vault: Vault) -> Transaction | None:
+def _fields_sealed(state: ClusterState, vault: Vault) -> Transaction | None:
     if not state_keys.encrypts(state):
         return None
-    clear = (each for each in _templates(state) if each[2].environment and not each[2].sealed_environment)
-    change = replace(NOTHING, reason="seal environments")
+    level = state.level
+    clear = (each for each in _templates(state) if to_be_sealed(each[2], level))
+    change = replace(NOTHING, reason="seal environments, commands and labels")
     for stored, service, template in islice(clear, SEALED_AT_ONCE):
         if (key := state_keys.current_key(state, vault)) is None:
             return state_keys.new_key(state, vault)
-        fields = sealed_fields(state, vault, key, service, template.environment)
+        fields = sealed_fields(state, vault, key, service, template)
         change = change.plus(_with_template(stored, with_same_revision(template, fields)))
     return change if change.operations else None
 

@@ -52,7 +52,7 @@ API_VERSION: Final = "v1"
 
 LEVEL_OF_THE_SILENT: Final = 1
 """Of members that have said nothing of levels yet."""
-LEVEL: Final = 9
+LEVEL: Final = 10
 """What this release understands."""
 
 
@@ -117,6 +117,9 @@ ADDED: Mapping[str, Added] = {
     "TaskTemplate.ingress_ports": Added(6, "an ingress"),
     "TaskTemplate.proxy_protocol": Added(5, "the PROXY protocol"),
     "TaskTemplate.sealed_environment": Added(9, "a sealed environment"),
+    "TaskTemplate.sealed_entrypoint": Added(10, "a sealed entrypoint"),
+    "TaskTemplate.sealed_command": Added(10, "a sealed command"),
+    "TaskTemplate.sealed_labels": Added(10, "sealed labels"),
     "TaskTemplate.signed_by": Added(8, "a signed image"),
     "TaskStatus.last_death": Added(9, "records of deaths", instead=Instead.DEFAULT),
     "TaskStatus.early": Added(6, "tasks that are healthy early", instead=Instead.DEFAULT),

@@ -20,6 +20,7 @@ from msgspec import Struct
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.devices import Devices
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.shared_answers import Images, Inventory
@@ -73,8 +74,8 @@ class RunnerContext(Struct, frozen=True):
     """Whether what a new task runs has served before."""
     unreadable: Callable[[TaskId], str]
     """What of a task is not understood, since a newer agent wrote it; empty where all is."""
-    provide_environment: Callable[[Task], Awaitable[Mapping[str, str]]]
-    """Gives a task's `environment`, with its values in clear."""
+    provide_template: Callable[[Task], Awaitable[TaskTemplate]]
+    """Gives a task's template, with its sealed fields in clear."""
     provide_files: Callable[[Task], Awaitable[str]]
     """Sees to it that a task's sealed secrets and configs are there, and says where."""
     stepped: Callable[[TaskKnowledge, events.Event], None]
@@ -268,9 +269,10 @@ class TaskRunner:
         return events.Returned()
 
     async def _create(self, task: Task) -> events.Created:
-        around, template = self._around, task.template.model_copy(update={"image": self._image or task.template.image})
+        around, image = self._around, self._image or task.template.image
+        template = await around.provide_template(task)
         asks_image = template.health_check is None and template.image_health_check.enabled
-        check = await around.runtime.image_check(template.image) if asks_image else None
+        check = await around.runtime.image_check(image) if asks_image else None
         own = {
             "SWARMLET_TASK": task.id,
             "SWARMLET_SERVICE": task.service,
@@ -279,12 +281,12 @@ class TaskRunner:
             "SWARMLET_NODE_NAME": around.node_name,
             **({"SWARMLET_RUN": task.run} if task.run else {}),
         }
-        written = {name: _filled(value, own) for name, value in (await around.provide_environment(task)).items()}
+        written = {name: _filled(value, own) for name, value in template.environment.items()}
         spec = ContainerSpec(
             task=task.id,
             service=task.service,
             name=f"swarmlet-{task.service}-{task.id}",
-            template=template.model_copy(update={"environment": written, "sealed_environment": ""}),
+            template=template.model_copy(update={"image": image, "environment": written}),
             pod=_pod(task),
             environment=own,
             image_check=check,

@@ -1,8 +1,9 @@
-"""Environments and the key-value store against a real voter: people see them, and the log does not show them."""
+"""Templates and the key-value store against a real voter: people see them, and the log does not show them."""
 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +17,19 @@ from msgspec.structs import replace
 from swarmlet.api.peer import Peer
 from swarmlet.config import Config
 from swarmlet.controllers.changes.garbage_collection import collected
+from swarmlet.controllers.stacks.differences import field_changes
 from swarmlet.drivers.secrets.calls import KeysRefused
-from swarmlet.drivers.secrets.environments import EnvironmentDelivery, environment_of
 from swarmlet.drivers.secrets.keeper import sealed_afterwards
+from swarmlet.drivers.secrets.templates import TemplateDelivery, opened_fields, value_of
 from swarmlet.drivers.waiting import Signal
 from swarmlet.model.frozen import Stored
 from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
+from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.revisions import Revision
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
+from swarmlet.model.service.sealed_fields import FieldValue, SealedField
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.recovery.recover import restore
@@ -39,9 +43,10 @@ from swarmlet.store import Store
 
 COMPOSE = """services:
   web: {image: web:1, environment: {Z: z, WORD: $WORD}, depends_on: {init: {condition: service_completed_successfully}}}
-  init: {image: init:1, environment: {WORD: $WORD}}
+  init: {image: init:1, entrypoint: [run, $WORD], command: [--password, $WORD], labels: {token: $WORD},
+    environment: {WORD: $WORD}}
 """
-WEB, VALUE = ServiceId("shop.web"), "hush-hush"
+WEB, INIT, VALUE = ServiceId("shop.web"), ServiceId("shop.init"), "hush-hush"
 KEY, OTHERS_KEY = NodeKey.generate(), NodeKey.generate()
 OTHER = NodeIdentity(node="other", name="other", role=NodeRole.VOTER, keys=OTHERS_KEY.public)
 
@@ -107,7 +112,7 @@ async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> N
     _, planned = (await voter.deploy("new", "/v1/dry-run"))["services"]
     assert planned["fields"] == [{"key": "environment.WORD", "before": VALUE, "after": "new"}]
     with pytest.raises(SecretLost):
-        environment_of(voter.state, voter.vault, ServiceId("blog.web"), voter.template())
+        value_of(voter.state, voter.vault, ServiceId("blog.web"), voter.template(), SealedField.ENVIRONMENT)
 
 
 async def test_what_was_stored_in_clear_is_sealed_and_keeps_its_revision(voter: Voter) -> None:
@@ -124,6 +129,52 @@ async def test_what_was_stored_in_clear_is_sealed_and_keeps_its_revision(voter: 
     assert voter.state.tasks[TaskId("t")].value.template == voter.template()
     assert (await voter.deploy())["changed"] == []
     assert await voter.read("kv/old") == "as before"
+
+
+async def test_commands_stay_in_clear_until_all_nodes_can_open_them(voter: Voter) -> None:
+    await voter.adopt()
+    await voter.write(FeatureLevel(level=9))
+    revisions = (await voter.deploy())["revisions"]
+    await voter.tidy()
+    template = voter.state.services[INIT].value.spec.template
+    assert template.command == ("--password", VALUE) and template.sealed_environment
+
+    await voter.write(FeatureLevel(level=10))
+    await voter.tidy()
+
+    again = await voter.deploy()
+    assert not voter.shows_value() and (again["changed"], again["revisions"]) == ([], revisions)
+
+
+@pytest.mark.parametrize(
+    "rule", ["!('bad' in service.command)", "!('bad' in service.entrypoint)", "service.labels.token != 'bad'"]
+)
+async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, rule: str) -> None:
+    await voter.adopt()
+    await voter.write(FeatureLevel(level=10))
+    voter.state.unseal = partial(opened_fields, voter.vault)
+    wanted = {"expression": f"service.name != 'init' || {rule}"}
+    await voter.api.put("/v1/policies/shop/rules/good", json=wanted, raise_for_status=True)
+
+    await voter.deploy()
+    with pytest.raises(AssertionError, match="rule good: write it so"):
+        await voter.deploy("bad")
+    voter.consensus.replica.reset(voter.consensus.store)  # as by a snapshot
+    scaled = await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 2})
+    assert scaled.ok, await scaled.text()
+
+    voter.consensus.replica.state.unseal = partial(opened_fields, Vault(lambda: None))
+    assert "has no key" in await (await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 3})).text()
+
+
+async def test_a_node_without_keys_still_tells_which_fields_changed(voter: Voter) -> None:
+    await voter.adopt()
+    await voter.deploy()
+    before = voter.state.services[INIT].value.spec
+
+    await voter.deploy("other")
+
+    assert {each.key for each in field_changes(before, voter.state.services[INIT].value.spec)} >= set(SealedField)
 
 
 async def test_first_writes_at_once_share_one_key_and_keep_their_sizes(voter: Voter) -> None:
@@ -151,7 +202,7 @@ async def test_t6_2_a_former_voter_opens_no_later_environment(voter: Voter) -> N
     current = state_keys.current_key(voter.state, voter.vault)
     assert known and current is not None and current.id not in known
     with pytest.raises(NoDataKey):
-        environment_of(voter.state, former, WEB, voter.template())
+        value_of(voter.state, former, WEB, voter.template(), SealedField.ENVIRONMENT)
 
 
 async def test_a_backup_with_a_recipient_has_no_key_in_clear(voter: Voter) -> None:
@@ -171,20 +222,20 @@ async def test_a_node_can_make_an_adopted_container_again_without_a_voter(voter:
     await voter.write(task := voter.a_task())
     is_gone = asyncio.Event()
 
-    async def answer_once(_task: TaskId) -> dict[str, str]:
+    async def answer_once(_task: TaskId, _field: SealedField) -> FieldValue:
         if is_gone.is_set():
             raise KeysRefused("no voter")
         is_gone.set()
-        return environment_of(voter.state, voter.vault, WEB, task.template)
+        return value_of(voter.state, voter.vault, WEB, task.template, SealedField.ENVIRONMENT)
 
-    delivery = EnvironmentDelivery(answer_once)
+    delivery = TemplateDelivery(answer_once)
     async with asyncio.timeout(30), asyncio.TaskGroup() as group:
         running = group.create_task(delivery.run(NODE, lambda: voter.state, Signal()))
         await is_gone.wait()
-        assert await delivery.provide(task) == {"Z": "z", "WORD": VALUE}
+        assert (await delivery.provide(task)).environment == {"Z": "z", "WORD": VALUE}
         running.cancel()
     with pytest.raises(HostLacks, match=r"its environment \(no voter"):
-        await EnvironmentDelivery(answer_once).provide(task)
+        await TemplateDelivery(answer_once).provide(task)
 
 
 async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(voter: Voter) -> None:
@@ -214,5 +265,5 @@ async def test_a_restore_opens_what_was_sealed_before_and_after_a_voter_left(vot
         store = Store.restore(database.load().snapshot.data)
     state, vault = state_of(store), Vault(lambda: None, NodeKey.load_or_make(config.data_dir))
     assert len(head.state_keys) == 2 and vault.is_ready(state)
-    assert environment_of(state, vault, WEB, state.services[WEB].value.spec.template)["WORD"] == VALUE
+    assert opened_fields(vault, state, INIT, state.services[INIT].value.spec.template)["labels"] == {"token": VALUE}
     assert state_keys.decrypt(state, vault, "kv/later", store.get("kv/later").value).endswith(VALUE.encode())
