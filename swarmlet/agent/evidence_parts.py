@@ -16,6 +16,7 @@ from swarmlet.node.evidence.archive import DEATHS_DIR, DeathArchive
 from swarmlet.node.evidence.recorder import DeathRecorder
 from swarmlet.node.evidence.snapshots import EvidenceSources
 from swarmlet.runtime.interface import Runtime
+from swarmlet.side_threads import to_side_thread
 from swarmlet.traffic.call_notes import CallNoteRequests, Notes
 from swarmlet.transport import PeerNetwork
 from swarmlet.transport.errors import CallFailed
@@ -39,15 +40,20 @@ class EvidenceParts:
         consensus: Consensus,
         secrets: SecretDelivery,
         recorded: Callable[[TaskEvidence], None],
+        *,
+        has_containers: bool,
     ) -> None:
         self._network, self._membership, self._consensus = network, membership, consensus
         self._requests: CallNoteRequests | None = None
         sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.contents, self._notes)
+        self._signals = sources.signals if has_containers else None
         self.recorder = DeathRecorder(sources, DeathArchive(data_dir / DEATHS_DIR), recorded)
         network.on_call(EVIDENCE, self._on_asked)
 
     async def run(self, requests: CallNoteRequests) -> None:
         self._requests = requests
+        if self._signals is not None:
+            await to_side_thread(self._signals.start)
         await self.recorder.run()
 
     async def ask(self, node: NodeId, query: EvidenceQuery) -> NodeEvidence:

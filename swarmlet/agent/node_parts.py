@@ -68,7 +68,14 @@ class NodeParts:
         self.network, self.membership, self.consensus = network, membership, consensus
         self._secrets = secrets.delivery
         self.evidence = EvidenceParts(
-            data.path, runtime, network, membership, consensus, secrets.delivery, self._on_death
+            data.path,
+            runtime,
+            network,
+            membership,
+            consensus,
+            secrets.delivery,
+            self._on_death,
+            has_containers=config.runtime.kind == "podman",
         )
         self._is_unfenced = config.runtime.kind == "podman" and not ranges.virtual
         self.loop = NodeLoop(

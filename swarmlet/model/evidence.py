@@ -47,7 +47,7 @@ class _Evidence(Frozen):
 
 
 class EndedBy(StrEnum):
-    """Who ended a run. Linux does not record who sent a signal: the node knows its own and the kernel's."""
+    """Who ended a run."""
 
     ITSELF = "itself"
     """The program exited, or crashed with a signal like SIGSEGV or SIGABRT."""
@@ -66,6 +66,16 @@ class EndedBy(StrEnum):
     """Nobody saw it end, or its container vanished."""
 
 
+class SignalSender(_Evidence):
+    pid: Count
+    """As the host counts; of the sending thread, where a process has several."""
+    name: Text = ""
+    """The process chose it. Empty where it is not known."""
+
+    def __str__(self) -> str:
+        return f"{repr(self.name) if self.name else 'a process'} (host pid {self.pid})"
+
+
 class TaskEnd(_Evidence):
     by: EndedBy
     exit_code: Annotated[int, Field(ge=-255, le=255)] | None = None
@@ -75,6 +85,8 @@ class TaskEnd(_Evidence):
     """In words; the engine's own where it refused."""
     ignored_stop_signal: bool = False
     """It outlasted its grace period, so the agent killed it."""
+    sender: SignalSender | None = None
+    """Of a signal that the agent did not send, where the node could trace it."""
 
     @property
     def is_failure(self) -> bool:

@@ -175,6 +175,14 @@ class Used(Struct, frozen=True):
     memory_bytes: int
 
 
+class EndedProcess(Struct, frozen=True):
+    """A container's first process, which had this pid between these monotonic times."""
+
+    pid: int
+    seen_at: float
+    ended_at: float
+
+
 class RunVitals(Struct, frozen=True):
     """Of a container's present run, or of its last one until it is started again."""
 
@@ -188,6 +196,8 @@ class RunVitals(Struct, frozen=True):
     """By `/` and the targets of its mounts: a path of the host on the same disk."""
     pid: int = 0
     """Of its first process, while that runs in namespaces of its own and this host sees it."""
+    ended: EndedProcess | None = None
+    """Where the agent saw it run and end."""
 
 
 LACKS = ("broken pipe", "too many open files", "cannot allocate memory", "no space left on device")

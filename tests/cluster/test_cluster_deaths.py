@@ -3,6 +3,8 @@
 import json
 import os
 import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from lab.hosts import NamespaceHost
 from lab.workspace import run
 from swarmlet.api.schema.deaths import DeathsView, SnapshotView
 from swarmlet.model.evidence import EndedBy, RefusalReason, TaskSnapshot
+from swarmlet.node.evidence.signal_trace import HOST_PID_NAMESPACE, INSTANCE
 
 pytestmark = pytest.mark.cluster
 
@@ -53,8 +56,22 @@ SERVICES = {
         restart="on-failure:1",
         healthcheck={"test": "echo pool: 0 of 5; echo giving up; false", "interval": "1s", "retries": 2},
     ),
+    "shot": a_service("exec sleep 600"),
+    "child": a_service("exec sleep 600", init=True, restart="always"),
     "absent": a_service("true", image="swarmlet-none:1"),
 }
+
+
+@pytest.fixture(scope="module", autouse=True)
+def tracefs() -> Iterator[None]:
+    """Mounted before the agents start, as systemd would have it."""
+    with ExitStack() as undo:
+        if not INSTANCE.parent.exists():
+            run("mount", "-t", "tracefs", "tracefs", str(INSTANCE.parents[1]), check=False)
+            undo.callback(run, "umount", str(INSTANCE.parents[1]), check=False)
+        if not INSTANCE.exists():
+            undo.callback(run, "rmdir", str(INSTANCE), check=False)
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -92,6 +109,26 @@ def test_the_kernels_kill_is_recorded_with_the_peak_against_the_limit(shop: Clus
     if not any("last figures" in each for each in death.missing):  # a starved agent comes after the engine's clean-up
         assert death.end.by is EndedBy.OUT_OF_MEMORY and death.gauges.memory_events["oom_kill"] >= 1
         assert (death.gauges.memory_peak_bytes or 0) > 15 << 20
+
+
+@pytest.mark.parametrize("service", ["shot", "child"])
+def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str) -> None:
+    if not INSTANCE.parent.exists() or Path("/proc/self/ns/pid").stat().st_ino != HOST_PID_NAMESPACE:
+        pytest.skip("needs tracefs and the host's pid namespace")
+    name = f"shop.{service}"
+    eventually("it is ready", lambda: any(each["ready"] for each in shop.tasks(name)), PATIENCE_S)
+    engines = [each.host.podman() for each in shop.agents if isinstance(each.host, NamespaceHost)]
+    pid = "".join(run(*each, "ps", "--filter", f"name={name}", "--format", "{{.Pid}}") for each in engines).strip()
+    if service == "child":
+        pid = Path(f"/proc/{pid}/task/{pid}/children").read_text()
+
+    killer = run("sh", "-c", f"printf 'grim\\nreaper' >/proc/self/comm; echo $$; kill -9 {int(pid)}").strip()
+
+    task, sender = first_death(shop, service).task, f"'grim\\nreaper' (host pid {killer})"
+    assert f"a signal from {sender}" in shop.agents[0].cli("deaths", task).stdout
+    assert f"SIGKILL from {sender}" in shop.agents[0].cli("deaths", name).stdout
+    if service == "shot":
+        assert f"{sender} sent it" in shop.agents[0].cli("diagnose", name, check=False).stdout
 
 
 def test_a_failed_health_check_is_quoted_word_for_word(shop: Cluster) -> None:

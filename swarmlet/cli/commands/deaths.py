@@ -16,7 +16,7 @@ from swarmlet.cli.output import age, counted, is_for_programs, megabytes, report
 from swarmlet.cli.words import NUMBERED, TASK_ID, the_task
 from swarmlet.client import ApiClient
 from swarmlet.errors import Failed, one_line
-from swarmlet.model.evidence import EndedBy, TaskSnapshot
+from swarmlet.model.evidence import EndedBy, TaskEnd, TaskSnapshot
 
 LISTED, RECORDS_MAX = 50, 500
 ENDED_BY = {
@@ -71,7 +71,7 @@ def deaths(
         ago=lambda each: age(each.record.at),
         ran=lambda each: _ran(each.record),
         by=lambda each: each.record.end.by.value if each.record.end else "",
-        why=lambda each: each.record.end.reason if each.record.end else "",
+        why=lambda each: _why(each.record.end) if each.record.end else "",
         last_line=lambda each: each.record.lines[-1].text if each.record.lines else "",
     )
 
@@ -104,6 +104,10 @@ def described(view: SnapshotView) -> Iterator[str]:
         yield f"    {time.strftime('%H:%M:%S', time.localtime(each.at))} {each.stream[3:]}  {each.text}"
 
 
+def _why(end: TaskEnd) -> str:
+    return f"{end.signal} from {end.sender}" if end.sender else end.reason
+
+
 def _ran(record: TaskSnapshot) -> str:
     if record.started_at is None:
         return "-"
@@ -114,7 +118,7 @@ def _ran(record: TaskSnapshot) -> str:
 def _run(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
     if (end := record.end) is not None:
         yield "end", end.reason + ("; it ignored its stop signal and was killed" if end.ignored_stop_signal else "")
-        yield "ended by", ENDED_BY[end.by]
+        yield "ended by", f"a signal from {end.sender}" if end.sender else ENDED_BY[end.by]
     if record.started_at is not None:
         ready = "has been ready" if record.was_ready else "not seen ready"
         yield "run", f"{_ran(record)}, {ready}, after {counted(record.restarts, 'restart')}"

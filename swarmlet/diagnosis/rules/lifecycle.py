@@ -26,6 +26,9 @@ class SignalRule(TaskRule):
         end = case.run.end
         if end is None or not end.signal or end.by not in (EndedBy.ITSELF, EndedBy.SIGNAL):
             return None
+        if end.sender is not None:  # a container may have chosen the name, so the summary leaves it out
+            found = self.offer(case, Grounds.CONFIRMED, f"is killed by {end.signal}", f"{end.sender} sent it")
+            return replace(found, advice="find out who runs the process that sent the signal, and why")
         if end.signal == "SIGKILL" and "oom_kill" not in case.run.gauges.memory_events:
             doubt = "its node could not read whether the OOM killer sent it: check its memory limit first"
             return self.offer(case, Grounds.CIRCUMSTANTIAL, "is killed by SIGKILL", doubt)

@@ -19,9 +19,11 @@ from swarmlet.model.evidence import (
     ITEMS_MAX,
     LINES_MAX,
     DependencyState,
+    EndedBy,
     NameLookup,
     OutputLine,
     RefusedCall,
+    TaskEnd,
     TaskSnapshot,
 )
 from swarmlet.model.objects import Task
@@ -29,7 +31,9 @@ from swarmlet.model.spec import MountKind
 from swarmlet.node.evidence.host import DiskMeter, node_pressure
 from swarmlet.node.evidence.journal import RunJournal
 from swarmlet.node.evidence.masking import Mask
+from swarmlet.node.evidence.signal_trace import SignalTrace, sender_of
 from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
+from swarmlet.node.tasks.restarts import SIGNALLED
 from swarmlet.runtime.gauges import listening_ports
 from swarmlet.runtime.interface import ContainerId, LogLine, Runtime, RunVitals
 from swarmlet.side_threads import to_side_thread
@@ -51,6 +55,7 @@ class EvidenceSources(Struct, frozen=True):
     notes: Callable[[str, float], Awaitable[Notes | None]]
     """Of an address since a wall time; None without a traffic process."""
     disks: DiskMeter = field(default_factory=DiskMeter)
+    signals: SignalTrace = field(default_factory=SignalTrace)
 
 
 async def sample(
@@ -157,6 +162,19 @@ class SnapshotTaker:
             if each.stream != "gap"
         )
 
+    def _with_sender(self, end: TaskEnd, mask: Mask) -> TaskEnd:
+        if end.by is not EndedBy.SIGNAL or end.exit_code is None or self._vitals.ended is None:
+            return end
+        try:
+            trace = self._sources.signals.read()
+        except OSError as error:
+            self._missing.append(f"the signal's sender: {error}")
+            return end
+        is_init = self._task.template.options.init
+        if sender := sender_of(end.exit_code - SIGNALLED, self._vitals.ended, trace, is_init=is_init):
+            sender = sender.model_copy(update={"name": mask(sender.name) if mask.is_complete else ""})
+        return end.model_copy(update={"sender": sender})
+
     def _snapshot(self) -> TaskSnapshot:
         mask, (lookups, refused) = self._mask(), self._notes
         template, journal, vitals = self._task.template, self._journal, self._vitals
@@ -167,7 +185,7 @@ class SnapshotTaker:
         command = vitals.command or (*(template.entrypoint or ()), *(template.command or ()))
         return TaskSnapshot(
             at=(vitals.finished_at if self._is_unseen else None) or self._at,
-            end=journal.end(self._end, mask) if self._end else None,
+            end=self._with_sender(journal.end(self._end, mask), mask) if self._end else None,
             started_at=vitals.started_at,
             was_ready=journal.was_ready,
             command=tuple(map(mask, command[:ITEMS_MAX])),

@@ -14,15 +14,17 @@ Rules:
 import asyncio
 import platform
 import re
+import time
 from contextlib import aclosing, suppress
 from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.evidence import TaskGauges
 from swarmlet.runtime.cgroups import Cgroups
 from swarmlet.runtime.gauges import container_gauges, final_gauges, shortage
-from swarmlet.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState, RunVitals
+from swarmlet.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState, EndedProcess, RunVitals
 from swarmlet.runtime.podman.engine import Engine, log_lines
 from swarmlet.runtime.podman.ledger import Observation
 
@@ -53,38 +55,48 @@ def why_not_run(said: str) -> tuple[int, str] | None:
     return None
 
 
+class _LiveRun(Struct, frozen=True):
+    started_at: float | None
+    pid: int
+    seen_at: float
+    """Monotonic."""
+    groups: dict[str, Path]
+
+
 class Endings:
     def __init__(self, engine: Engine, cgroups: Cgroups) -> None:
         self._engine, self._cgroups = engine, cgroups
-        self._groups: dict[ContainerId, tuple[float | None, dict[str, Path]]] = {}
-        """Of those that run: when they were started, and their control groups."""
-        self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges]]] = {}
-        """Likewise of those that have ended, and what their groups said last."""
+        self._live: dict[ContainerId, _LiveRun] = {}
+        self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges], EndedProcess]] = {}
+        """Of those that have ended: when they were started, what their control groups said last, and their process."""
         self._known: dict[ContainerId, str] = {}
         """Of runs that the engine has yet to tell the end of."""
 
     async def began(self, seen: Observation) -> None:
         self._known.pop(seen.id, None)
+        seen_at = time.monotonic()
         if folders := await asyncio.to_thread(self._cgroups.folders, seen.pid, seen.id):
-            self._groups[seen.id] = seen.started_at, folders
+            self._live[seen.id] = _LiveRun(seen.started_at, seen.pid, seen_at, folders)
 
     def process_ended(self, container_id: ContainerId) -> None:
         """To be called at once; `explained` waits for what is read from now on."""
-        if container_id not in self._groups:
+        if container_id not in self._live:
             return
-        loop, (started_at, folders) = asyncio.get_running_loop(), self._groups.pop(container_id)
-        self._final[container_id] = started_at, loop.run_in_executor(None, final_gauges, folders)
+        loop, run = asyncio.get_running_loop(), self._live.pop(container_id)
+        ended = EndedProcess(run.pid, run.seen_at, time.monotonic())
+        self._final[container_id] = run.started_at, loop.run_in_executor(None, final_gauges, run.groups), ended
 
     async def vitals(self, seen: Observation | None) -> RunVitals:
         if seen is None:
             return RunVitals()
         finished_at = None if seen.exit_code is None else seen.finished_at
         vitals = RunVitals(seen.started_at, finished_at, seen.command, seen.environment, paths=dict(seen.paths))
-        if seen.running and seen.id in self._groups:
-            gauges = await asyncio.to_thread(container_gauges, self._groups[seen.id][1], seen.pid)
+        if seen.running and seen.id in self._live:
+            gauges = await asyncio.to_thread(container_gauges, self._live[seen.id].groups, seen.pid)
             return replace(vitals, gauges=gauges, pid=seen.pid)
         if seen.id in self._final and self._final[seen.id][0] == seen.started_at:
-            return replace(vitals, gauges=await asyncio.shield(self._final[seen.id][1]))
+            _, final, ended = self._final[seen.id]
+            return replace(vitals, gauges=await asyncio.shield(final), ended=ended)
         return vitals
 
     def blame(self, container_id: ContainerId, reason: str) -> None:
@@ -92,7 +104,7 @@ class Endings:
         self._known[container_id] = reason
 
     def forget(self, container_id: ContainerId) -> None:
-        self._groups.pop(container_id, None)
+        self._live.pop(container_id, None)
         self._final.pop(container_id, None)
         self._known.pop(container_id, None)
 
