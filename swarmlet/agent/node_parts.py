@@ -68,7 +68,14 @@ class NodeParts:
         self.network, self.membership, self.consensus = network, membership, consensus
         self._secrets = secrets.delivery
         self.evidence = EvidenceParts(
-            data.path, runtime, network, membership, consensus, secrets.delivery, self._on_death
+            data.path,
+            runtime,
+            network,
+            membership,
+            consensus,
+            secrets.delivery,
+            self._on_death,
+            has_containers=config.runtime.kind == "podman",
         )
         self._is_unfenced = config.runtime.kind == "podman" and not ranges.virtual
         self.loop = NodeLoop(
@@ -81,7 +88,7 @@ class NodeParts:
             network=self._network_of,
             is_proven=lambda task: is_woken(consensus.replica.state, task),
             provide_files=secrets.delivery.provide,
-            provide_environment=secrets.environments.provide,
+            provide_template=secrets.templates.provide,
             stepped=self.evidence.recorder.stepped,
         )
         self.sessions = NodeSessions(self.loop, runtime, data.path / "sessions")

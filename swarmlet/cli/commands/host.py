@@ -94,10 +94,8 @@ def restore(
 
     loaded = Config.load(config, settings or [])
     head = restore(loaded, file, other_cluster, identity, without_secrets, dry_run=dry_run)
-    node, held = (
-        f"{loaded.data_dir}: node '{loaded.name}'",
-        f"cluster '{head.cluster}' as of store revision {head.revision}",
-    )
+    node = f"{loaded.data_dir}: node '{loaded.name}'"
+    held = f"cluster '{head.cluster}' as of store revision {head.revision}"
     if dry_run:
         print(f"dry run: {node} would hold {held}")
     else:
@@ -107,7 +105,7 @@ def restore(
         )
     print("tokens and client certificates of the API are not restored: issue them again", file=sys.stderr)
     if without_secrets:
-        lost = "secrets, configs, environments and kv values that no key here opens"
+        lost = "secrets, configs, environments, commands, labels and kv values that no key here opens"
         print(
             f"warning: {lost} {'would be' if dry_run else 'are'} lost: rotate, deploy and put them again",
             file=sys.stderr,
