@@ -79,7 +79,11 @@ HINTS = {
     "start": "`swarmlet scale STACK.SERVICE 1`",
     "stop": "`swarmlet scale STACK.SERVICE 0`",
     **dict.fromkeys(("down", "rm", "delete"), "`swarmlet remove STACK`"),
-    **dict.fromkeys(("update", "edit"), "`swarmlet deploy STACK compose.yaml` with the changed file"),
+    **dict.fromkeys(
+        ("update", "edit"),
+        "`swarmlet deploy STACK compose.yaml` with the changed file; "
+        "`swarmlet inspect STACK --settings` shows what is deployed",
+    ),
     "get": "`swarmlet services`, `swarmlet tasks` or `swarmlet nodes`",
     "stats": "`swarmlet top`",
     "describe": "`swarmlet inspect`",

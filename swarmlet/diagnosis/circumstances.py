@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from swarmlet.diagnosis.cases import Symptom, TaskCase, failed_runs, quoted
-from swarmlet.diagnosis.facts import TaskFacts
+from swarmlet.diagnosis.facts import RevisionFacts, ServiceFacts, TaskFacts
 from swarmlet.diagnosis.hypotheses import RootCause, span_in_words
 
 COINCIDENCE_S = 120.0
@@ -27,7 +27,9 @@ def circumstances(cases: Sequence[TaskCase], cause: RootCause) -> Iterator[str]:
     if not first.fails:
         return
     yield from _spread(cases)
-    yield from _changes(first)
+    if first.revision is not None:
+        yield from _changes(first.revision, first.facts.at)
+        yield from _new_nodes(cases, first.revision)
     if (began_at := onset(cases)) is not None:
         yield f"it began {span_in_words(first.facts.at - began_at)} ago"
         if events := list(_coincidences(first, began_at)):
@@ -35,6 +37,26 @@ def circumstances(cases: Sequence[TaskCase], cause: RootCause) -> Iterator[str]:
     for resource, percent in first.run.pressure if cause in MAY_BE_STARVATION else ():
         if percent is not None and percent >= PRESSURE_PERCENT:
             yield f"processes on {first.task.node} waited for {resource} {percent:.0f}% of the time"
+
+
+def changes_of_service(service: ServiceFacts, cause: RootCause, now: float) -> Iterator[str]:
+    """Where no task shows the failure: none could be placed, or those of a rolled back revision have left no trace."""
+    if cause in (RootCause.UNSCHEDULABLE, RootCause.UNKNOWN):
+        is_undone = service.failure and not service.is_job and not service.is_unplaceable
+        for revision in service.revisions[1:2] if is_undone else service.revisions[:1]:
+            yield from _changes(revision, now)
+
+
+def _changes(revision: RevisionFacts, now: float) -> Iterator[str]:
+    if revision.healthy_before is None:
+        yield f"revision {revision.number} {'was ready at first' if revision.was_healthy else 'has never been healthy'}"
+    else:
+        subject = f"revision {revision.number} ({span_in_words(now - revision.begun_at)} old)"
+        changes = "; ".join(revision.changes) or "at most the value of a variable"
+        yield f"{subject} differs from healthy revision {revision.healthy_before}: {changes}"
+    if then := next((each for each in revision.baselines if each.policy_changes), None):
+        changes = "; ".join(then.policy_changes)
+        yield f"its security policy changed since revision {then.number} became healthy: {changes}"
 
 
 def onset(cases: Iterable[TaskCase]) -> float | None:
@@ -78,18 +100,16 @@ def _spread(cases: Sequence[TaskCase]) -> Iterator[str]:
         yield f"it fails alike on {_some(nodes)}, so no single node is the cause"
 
 
-def _changes(case: TaskCase) -> Iterator[str]:
-    if (revision := case.revision) is None:
-        return
-    if revision.healthy_before is None:
-        yield f"revision {revision.number} {'was ready at first' if revision.was_healthy else 'has never been healthy'}"
-        return
-    age = span_in_words(case.facts.at - revision.begun_at)
-    changes = "; ".join(revision.changes) or "at most the value of a variable"
-    yield f"revision {revision.number} ({age} old) differs from healthy revision {revision.healthy_before}: {changes}"
-    before = {task.node for task in case.service.tasks if task.revision != revision.revision}
-    if before and case.task.node not in before:
-        yield f"earlier revisions ran on {_some(before)}, not on {case.task.node}"
+def _new_nodes(cases: Sequence[TaskCase], revision: RevisionFacts) -> Iterator[str]:
+    nodes = {case.task.node for case in cases}
+    for then in revision.baselines:
+        if then.nodes and (new := nodes.difference(then.nodes)):
+            yield f"revision {then.number} became healthy on {_some(then.nodes)}, not on {_some(new)}"
+            return
+    if not revision.baselines and revision.healthy_before is not None:
+        before = {task.node for task in cases[0].service.tasks if task.revision != revision.revision}
+        if before and (new := nodes - before):
+            yield f"earlier revisions ran on {_some(before)}, not on {_some(new)}"
 
 
 def _coincidences(case: TaskCase, began_at: float) -> Iterator[str]:

@@ -83,6 +83,15 @@ class TaskFacts(Frozen):
         return self.status is not None and self.status.ready
 
 
+class BaselineFacts(Frozen):
+    """Of the moment when a revision became healthy."""
+
+    number: int
+    nodes: tuple[str, ...] = ()
+    policy_changes: tuple[str, ...] = ()
+    """From then until now."""
+
+
 class RevisionFacts(Frozen):
     number: int
     revision: str
@@ -92,6 +101,8 @@ class RevisionFacts(Frozen):
     """The number of the last healthy revision before it."""
     changes: tuple[str, ...] = ()
     """Since that one."""
+    baselines: tuple[BaselineFacts, ...] = ()
+    """Its own, then that of the last healthy revision before it, where they are on record."""
 
 
 class ServiceFacts(Frozen):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmlet.diagnosis import calls
 from swarmlet.diagnosis.cases import Symptom, TaskCase, case_of
-from swarmlet.diagnosis.circumstances import circumstances, onset, rollback_command
+from swarmlet.diagnosis.circumstances import changes_of_service, circumstances, onset, rollback_command
 from swarmlet.diagnosis.facts import DiagnosisFacts, DiagnosisScope, ServiceFacts
 from swarmlet.diagnosis.hypotheses import Grounds, Hypothesis, RootCause
 from swarmlet.diagnosis.rules import explain_host, explain_service, explain_task
@@ -145,6 +145,8 @@ def _finding(facts: DiagnosisFacts, chains: list[list[_Trouble]]) -> CauseFindin
     summary = f"{root.subject}{' was rolled back: its new revision' if is_undone and not found.lies_in else ''}"
     summary += f" {found.summary}"
     evidence = [*found.evidence, *(circumstances(root.cases, found.cause) if root.cases else ())]
+    if not root.cases and root.subject in facts.services:
+        evidence += changes_of_service(facts.services[root.subject], found.cause, facts.at)
     if root.cases and root.owner != root.subject:
         evidence = [f"{root.owner}: {line}" for line in evidence]
     victims = [each for each in members.values() if each.owner != root.owner and each.hypothesis != found]

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 from pydantic import Field
 
-from swarmlet.model.frozen import Stored
+from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import RevisionHash, ServiceId
 from swarmlet.model.spec import ServiceSpec
 
@@ -63,6 +63,15 @@ class RevisionOutcome(StrEnum):
     """Another one was deployed before it was rolled out."""
 
 
+class RevisionBaseline(Frozen):
+    """What surrounded a revision when it became healthy. A diagnosis compares the present with it."""
+
+    policy: dict[str, str]
+    """See `admission.policies.summary`."""
+    nodes: tuple[str, ...] = ()
+    """The names of its tasks' nodes; empty where they are too many."""
+
+
 class Revision(Stored, key=HISTORY + "{service}/{number}"):
     service: ServiceId
     number: int = Field(ge=1)
@@ -75,3 +84,5 @@ class Revision(Stored, key=HISTORY + "{service}/{number}"):
     """Why it failed; or, of a rollback, why it was begun."""
     image_digests: dict[str, str] = Field(default_factory=dict)
     """By architecture: what the image's name stood for when the first node fetched it."""
+    baseline: RevisionBaseline | None = None
+    """Written once, with the outcome `HEALTHY`."""

@@ -25,7 +25,7 @@ ONLY_READ = {
     "access roots", "backup verify", "cert authority", "compose check", "config check", "config example",
     "config reveal", "events", "explain", "export kubernetes", "ingress trace", "inspect", "job logs", "keygen",
     "kv get", "logs", "plan", "policy check", "policy show", "rollout status", "secret reveal", "status", "trace",
-    "version", "whoami", "diagnose", "doctor",
+    "version", "whoami", "diagnose", "doctor", "export compose",
 }  # fmt: skip
 """Besides the listings."""
 WITHOUT_DRY_RUN = {

@@ -92,6 +92,25 @@ def test_a_failing_revision_is_told_with_its_changes_and_what_else_began() -> No
     }
 
 
+def test_changes_are_no_finding_but_are_told_of_a_service_that_no_node_takes() -> None:
+    then = {"number": 1, "policy_changes": ["required none -> limits"]}
+    second = {"number": 2, "revision": "r1", "begun_at": NOW, "healthy_before": 1, "baselines": [then]}
+
+    (found,) = diagnosed(a_service("web", revisions=[second], is_unplaceable=True, problem="no node has room"))
+
+    assert "its security policy changed since revision 1 became healthy: required none -> limits" in found.evidence
+    assert diagnosed(a_service("web", serving(), revisions=[second])) == []
+
+
+def test_a_rollback_whose_tasks_left_no_trace_tells_the_changes_of_the_undone_revision() -> None:
+    second = {"number": 2, "revision": "r2", "begun_at": NOW - 30, "healthy_before": 1, "changes": ["command changed"]}
+    third = {"number": 3, "revision": "r1", "begun_at": NOW, "healthy_before": 1}
+
+    (found,) = diagnosed(a_service("web", serving(), revisions=[third, second], failure="back to revision 1"))
+
+    assert "revision 2 (30 s old) differs from healthy revision 1: command changed" in found.evidence
+
+
 def test_a_failure_on_one_node_says_where_the_service_is_healthy() -> None:
     (found,) = diagnosed(a_service("web", dying(), serving(task={"id": "t2", "node": "node2"})))
 

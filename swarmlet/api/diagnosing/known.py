@@ -1,14 +1,16 @@
 """The facts that a peer has in memory. They hold only what a viewer of those stacks may see."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
+from swarmlet.admission.policies.summary import policy_changes, policy_summary
 from swarmlet.api.peer import Moment
 from swarmlet.api.resources.services import SHOWN_TO_VIEWERS, closed_ports
 from swarmlet.controllers.stacks.differences import field_changes
 from swarmlet.diagnosis.facts import (
     ENGINE_DOWN,
+    BaselineFacts,
     DiagnosisFacts,
     DiagnosisScope,
     HostFacts,
@@ -70,6 +72,7 @@ def service_facts(moment: Moment, vault: Vault, service: Service, scope: Diagnos
     tasks = sorted(_mixed(tasks), key=lambda task: task.id not in named)
     history = [each.value for _, each in sorted(state.history.get(service.id, {}).items(), reverse=True)]
     opened = partial(opened_spec, state, vault, service.id)
+    policy = policy_summary(state, service, moment.now)
     is_counted = spec.mode is Mode.REPLICATED and spec.job is None and not state.is_asleep(service.id)
     return ServiceFacts(
         id=service.id,
@@ -87,7 +90,9 @@ def service_facts(moment: Moment, vault: Vault, service: Service, scope: Diagnos
         per_node=problem.per_node,
         closed_ports=tuple(closed_ports(moment.observed, service, moment.http_ports)),
         failure=failure,
-        revisions=tuple(_revision(each, history[at + 1 :], opened) for at, each in enumerate(history[:REVISIONS_MAX])),
+        revisions=tuple(
+            _revision(each, history[at + 1 :], opened, policy) for at, each in enumerate(history[:REVISIONS_MAX])
+        ),
         tasks=tuple(tasks[:TASKS_OF_A_SERVICE_MAX]),
     )
 
@@ -133,15 +138,25 @@ def _failed_attempt(moment: Moment, service: Service) -> tuple[str, str]:
     return "", ""
 
 
-def _revision(revision: Revision, earlier: list[Revision], opened: SpecOpener) -> RevisionFacts:
+def _revision(
+    revision: Revision, earlier: list[Revision], opened: SpecOpener, policy: Mapping[str, str]
+) -> RevisionFacts:
     healthy = next((each for each in earlier if each.outcome is RevisionOutcome.HEALTHY), None)
+    changes = tuple(_changes(healthy, revision, opened)) if healthy else ()
+    if len(changes) > CHANGES_MAX:
+        changes = (*changes[:CHANGES_MAX], f"and {len(changes) - CHANGES_MAX} more")
+    baselines = {each.number: each.baseline for each in (revision, healthy) if each and each.baseline}
     return RevisionFacts(
         number=revision.number,
         revision=revision.revision,
         begun_at=revision.begun_at,
         was_healthy=revision.outcome is RevisionOutcome.HEALTHY,
         healthy_before=healthy.number if healthy else None,
-        changes=tuple(_changes(healthy, revision, opened))[:CHANGES_MAX] if healthy else (),
+        changes=changes,
+        baselines=tuple(
+            BaselineFacts(number=number, nodes=then.nodes, policy_changes=tuple(policy_changes(then.policy, policy)))
+            for number, then in baselines.items()
+        ),
     )
 
 
@@ -149,7 +164,9 @@ def _changes(old: Revision, new: Revision, opened: SpecOpener) -> Iterator[str]:
     for architecture, digest in new.image_digests.items():
         if (before := old.image_digests.get(architecture, digest)) != digest:
             yield f"image digest {before[:19]} -> {digest[:19]}"
-    for each in field_changes(opened(old.spec), opened(new.spec)):
+    fields = field_changes(opened(old.spec), opened(new.spec))
+    # Variables and labels come last: many of them must not push a limit or a mount off the list.
+    for each in sorted(fields, key=lambda each: each.key.startswith(("environment.", "labels."))):
         if each.key.startswith(SHOWN_TO_VIEWERS):
             yield f"{each.key} {each.before or 'unset'} -> {each.after or 'unset'}"
         else:

@@ -2,6 +2,8 @@
 
 `swarmlet export kubernetes`: a stack as manifests, from a peer, or from Compose files without an agent. From files the
 contents of secrets are written, too: they are the user's own, and here. A peer shows them to nobody.
+
+`swarmlet export compose` only says why there is no such export, and what to use instead.
 """
 
 import sys
@@ -21,6 +23,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.entry import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.output import counted, is_for_programs, told_programs
 from swarmlet.compose import ComposeError, ComposeSource, ComposeWarning, Unbuilt, check_stack, parse_stack
+from swarmlet.errors import Failed
 
 export_app = typer.Typer(no_args_is_help=True, help="Write stacks in others' formats.")
 compose_app = typer.Typer(no_args_is_help=True, help="Check Compose files, without an agent.")
@@ -111,6 +114,21 @@ def show(view: CheckView) -> None:
 
 def _finding(severity: Severity, found: ComposeError | ComposeWarning) -> FindingView:
     return FindingView.of(found.place, found, severity=severity, file=found.place.filename, key=found.key_path)
+
+
+@export_app.command("compose")
+def export_compose(
+    stack: Annotated[
+        str | None, typer.Argument(metavar="STACK", help="A deployed stack.", autocompletion=names_of("stacks"))
+    ] = None,
+) -> None:
+    """Not possible: the cluster keeps no Compose files. Use `swarmlet inspect STACK --settings`."""
+    raise Failed(
+        "ComposeFileNotKept",
+        "the cluster keeps no Compose files, since they may hold passwords and every node has a copy of the state: "
+        f"'swarmlet inspect {stack or 'STACK'} --settings' shows what is deployed, "
+        "and 'swarmlet rollback STACK.SERVICE' undoes a change without a file",
+    )
 
 
 @export_app.command("kubernetes")

@@ -1,9 +1,10 @@
 """`swarmlet explain`: why a service has as many tasks as it has, where one more would go, why a task is where it is.
 
-`swarmlet inspect`: all that is known of one thing, as JSON, whatever it is.
+`swarmlet inspect`: all that is known of one thing, as JSON, whatever it is; or only the deployed settings, as lines.
 """
 
 import json
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -18,7 +19,7 @@ from swarmlet.api.schema.cluster import NodeView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
-from swarmlet.cli.output import age, counted, megabytes, print_document, report
+from swarmlet.cli.output import age, counted, megabytes, print_document, report, told_programs
 from swarmlet.cli.words import NUMBERED, TASK_ID, some_tasks, the_task
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import Failed
@@ -167,9 +168,15 @@ def inspect(
             autocompletion=names_of("stacks", "services", "tasks", "nodes"),
         ),
     ],
+    settings: Annotated[
+        bool, typer.Option("--settings", help="Only what a stack or a service is deployed with, one setting a line.")
+    ] = False,
 ) -> None:
-    """Print all that is known of a node, stack, service or task as JSON: labels, and what was deployed, too."""
+    """Print all that is known of a node, stack, service or task as JSON; with --settings, what is deployed."""
     client = connect()
+    if settings:
+        _show_settings(client, target)
+        return
     if TASK_ID.fullmatch(target):
         found = NamedObjects(task=client.tasks.get(target))
     elif NUMBERED.fullmatch(target) and _if_there(client.services.get, target) is None:
@@ -190,6 +197,29 @@ def inspect(
         except ApiError as error:
             found.missing = str(error)
     print_document(found.model_dump(exclude_none=True))
+
+
+def _show_settings(client: ApiClient, target: str) -> None:
+    services = [client.services.get(target)] if "." in target else client.stacks.get(target).services
+    declared = _declared(client, services)
+    if told_programs(declared):
+        return
+    for service, fields in declared.items():
+        print(service)
+        for key, value in fields.items():
+            for line in _setting_lines(key, value):
+                print("  " + "".join(each if each.isprintable() else repr(each)[1:-1] for each in line))
+    plan = f"swarmlet plan {target.partition('.')[0]} FILE"
+    print(f"note: the Compose file is not kept. Write one from these; '{plan}' shows what differs", file=sys.stderr)
+
+
+def _setting_lines(key: str, value: object) -> Iterator[str]:
+    if isinstance(value, dict):
+        for name, part in value.items():
+            if part not in (None, "", [], {}):
+                yield from _setting_lines(f"{key}.{name}", part)
+    else:
+        yield f"{key}: {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
 
 
 def _if_there(get: Callable[[str], ModelT], name: str, is_optional: bool = False) -> ModelT | None:

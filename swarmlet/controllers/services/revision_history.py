@@ -15,15 +15,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from swarmlet.admission import AdmissionRefusal, DesiredChange, Refused, Who, admitted
+from swarmlet.admission.policies.summary import policy_summary
 from swarmlet.admission.refusals import known_service
 from swarmlet.controllers.scaling.autoscale import kept_replicas
 from swarmlet.controllers.view.pods import members
 from swarmlet.model.ids import RevisionHash, ServiceId
-from swarmlet.model.objects import SERVICES, Service
+from swarmlet.model.objects import SERVICES, Desired, Service
 from swarmlet.model.revisions import (
     NOBODY,
     REASON_CHARS_MAX,
     Revision,
+    RevisionBaseline,
     RevisionOutcome,
     Rollout,
     RolloutState,
@@ -35,6 +37,8 @@ from swarmlet.model.transaction import Transaction, put, write
 
 HISTORY_MAX = 10
 """Revisions kept a service, besides the last healthy one: each is a whole spec, with its configs and secrets."""
+BASELINE_NODES_MAX = 16
+"""A service that was healthy on more nodes hardly depends on which they are."""
 INSTANT_S = 0.001
 """What follows from something is dated later than that."""
 
@@ -76,6 +80,15 @@ def image_digests(state: ClusterState, service: ServiceId, revision: RevisionHas
     return found
 
 
+def baseline(state: ClusterState, service: Service, now: float) -> RevisionBaseline:
+    """Of the service's present revision, which has just become healthy."""
+    tasks = (each.value for each in state.tasks_of(service.id))
+    nodes = {task.node for task in tasks if task.desired is Desired.RUN and task.revision == service.revision}
+    names = tuple(sorted(state.nodes[node].value.name for node in nodes if node in state.nodes))
+    policy = policy_summary(state, service, now)
+    return RevisionBaseline(policy=policy, nodes=names if len(names) <= BASELINE_NODES_MAX else ())
+
+
 def new_rollout(state: ClusterState, service: Service, now: float, **more: Any) -> Rollout:
     """Of the service as it is to be."""
     stored = state.rollouts.get(service.id)
@@ -115,6 +128,7 @@ def begin(
         outcome=outcome,
         reason=rollout.reason,
         image_digests=image_digests(state, service.id, service.revision),
+        baseline=baseline(state, service, rollout.begun_at) if outcome is RevisionOutcome.HEALTHY else None,
     )
     step = write(rollout, stored).plus(write(revision, None))
     before = history.get(stored.value.number) if stored else None

@@ -292,11 +292,12 @@ class RolloutProgress(Struct):
         if self.rollout != stored.value:
             step = step.plus(write(self.rollout, stored))
         changes: dict[str, object] = {"spec": service.spec, "image_digests": self._image_digests()}
-        if is_healthy:
+        history = revision_history.history_of(state, service.id)
+        recorded = history.get(self.rollout.number)
+        if is_healthy and recorded is not None and recorded.value.outcome is not RevisionOutcome.HEALTHY:
+            changes["baseline"] = revision_history.baseline(state, service, self.view.now)
             changes["outcome"] = RevisionOutcome.HEALTHY
-        step = step.plus(
-            revision_history.noted(revision_history.history_of(state, service.id), self.rollout.number, changes)
-        )
+        step = step.plus(revision_history.noted(history, self.rollout.number, changes))
         return step if step.operations else None
 
 

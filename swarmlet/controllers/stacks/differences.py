@@ -169,6 +169,10 @@ def _name(path: str) -> str:
 
 
 def _shown(path: str, value: Any) -> str | None:
+    if value == [] and path.startswith("networks."):
+        return "[]"  # a member without aliases
+    if value == "" and path.startswith(_MAPPINGS):
+        return '""'
     if value is None or value == [] or value == {} or value == "":
         return None
     if _is_file(path):

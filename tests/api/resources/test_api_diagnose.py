@@ -17,10 +17,11 @@ from swarmlet.diagnosis.facts import DiagnosisScope
 from swarmlet.diagnosis.findings import findings_of
 from swarmlet.model.access import AccessGrant, Principal
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
-from swarmlet.model.frozen import encode
+from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.objects import Node, Service, Task
 from swarmlet.model.observed import Liveness, NodeProblems, ObservedNode, ObservedState, TaskStatus
+from swarmlet.model.policy import CLUSTER_SCOPE, SecurityPolicy
 from swarmlet.model.revisions import Revision
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -95,6 +96,60 @@ async def test_facts_hold_no_values_no_arguments_and_no_foreign_stack(peer: Peer
     assert changes == ("image web:1 -> web:2", "command added", "environment.MOTTO added")
     assert "hunter2" not in facts.model_dump_json()
     assert "bank" not in facts.model_dump_json()
+
+
+async def evidence_after(peer: Peer, *stored: Stored) -> str:
+    moment = a_moment("one")
+    for each in stored:
+        moment.state.put(each.key, encode(each), 2)
+    facts = await asking.gather_facts(peer, moment, WEB, VIEWER)
+    assert "bank" not in facts.model_dump_json()
+    return "\n".join(findings_of(facts)[0].evidence)
+
+
+def a_revision(number: int, template: object = None, **fields: object) -> Revision:
+    spec = ServiceSpec(name="web", template=template or {"image": "web:1"})
+    return Revision(service="shop.web", number=number, revision=f"r{number}", spec=spec, begun_at=0, **fields)
+
+
+async def test_every_kind_of_change_is_told_also_beside_many_variables(peer: Peer) -> None:
+    then = {"policy": {"level": "baseline", "exceptions": "host-paths"}, "nodes": ["two"]}
+    template = {
+        "image": "web:1",
+        "command": ["serve"],
+        "environment": {f"V{n}": "x" for n in range(20)},
+        "limits": {"cpus": 0.5},
+        "mounts": [{"kind": "volume", "target": "/data"}],
+    }
+
+    told = await evidence_after(
+        peer,
+        a_revision(1, outcome="healthy", image_digests={"amd64": "sha256:a"}, baseline=then),
+        a_revision(2, template, image_digests={"amd64": "sha256:b"}),
+        SecurityPolicy(scope=CLUSTER_SCOPE, level="restricted"),
+        SecurityPolicy(scope="shop", exceptions=[{"rule": "host-paths", "owner": "ada", "ends_at": 9}]),
+    )
+
+    for change in ("sha256:a -> sha256:b", "command added", "V0 added", "cpus 0.0 -> 0.5", "/data added", "12 more"):
+        assert change in told
+    assert "since revision 1 became healthy: exceptions host-paths -> none; level baseline -> restricted" in told
+    assert "revision 1 became healthy on two, not on one" in told
+
+
+async def test_policies_of_other_stacks_and_services_are_no_change(peer: Peer) -> None:
+    told = await evidence_after(
+        peer,
+        a_revision(1, outcome="healthy", baseline={"policy": {"level": "baseline"}}),
+        SecurityPolicy(scope=CLUSTER_SCOPE, legacy_stacks=["bank"]),
+        SecurityPolicy(scope="bank", level="restricted"),
+        SecurityPolicy(scope="shop", exceptions=[{"rule": "limits", "service": "db", "owner": "ada", "ends_at": 99}]),
+    )
+
+    assert "policy" not in told
+
+
+async def test_no_change_of_policy_is_claimed_without_a_baseline(peer: Peer) -> None:
+    assert "policy" not in await evidence_after(peer, SecurityPolicy(scope="shop", level="restricted"))
 
 
 async def test_clocks_are_compared_with_most_voters_and_not_with_the_asked_peer(peer: Peer) -> None:

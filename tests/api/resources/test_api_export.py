@@ -43,6 +43,31 @@ async def test_a_deployed_stack_is_exported_without_contents_of_secrets(api: Tes
     assert SECRET not in shown.output
 
 
+async def test_asking_for_the_compose_file_leads_to_the_deployed_settings(api: TestClient[Any, Any]) -> None:
+    web = {
+        "image": "web:1",
+        "environment": {"PASSWORD": "hunter2", "EMPTY": "", "MOTTO": "a\nb"},
+        "networks": ["back"],
+        "ports": ["8080:80"],
+        "deploy": {"resources": {"limits": {"cpus": "0.05"}}},
+    }
+    await api.put("/v1/stacks/shop", json={"compose": yaml.dump({"services": {"web": web}, "networks": {"back": {}}})})
+
+    refused = CliRunner().invoke(app, "export compose shop")
+    shown = await asyncio.to_thread(CliRunner().invoke, app, "inspect shop --settings", env=cli_environment(api))
+
+    assert "'swarmlet inspect shop --settings'" in str(refused.exception)
+    assert set(shown.stdout.splitlines()) >= {
+        "shop.web",
+        "  deploy.resources.limits.cpus: 0.05",
+        "  environment.PASSWORD: (hidden)",
+        '  environment.EMPTY: ""',
+        "  environment.MOTTO: a\\nb",
+        "  networks.shop_back: []",
+        "  ports.8080.target: 80",
+    }
+
+
 async def test_a_stack_that_is_not_there_is_told(api: TestClient[Any, Any]) -> None:
     response = await api.get("/v1/stacks/none/export/kubernetes")
 

@@ -670,3 +670,14 @@ def test_a_silent_node_fails_no_rollout() -> None:
     cluster.now += 5_000
 
     assert cluster.decide().transactions == []
+
+
+def test_a_revision_keeps_the_policy_and_the_nodes_with_which_it_became_healthy() -> None:
+    cluster = a_cluster(1, STOP_FIRST)
+    (first,) = cluster.running()
+
+    deploy(cluster, "1", 3, STOP_FIRST)
+    cluster.settle()
+
+    then = cluster.state.history[APP][1].value.baseline
+    assert (then.policy, then.nodes) == ({"level": "baseline"}, (cluster.state.nodes[first.node].value.name,))
