@@ -143,7 +143,7 @@ def tell(view: PlanView) -> PlanView:
 def _show(view: PlanView) -> None:
     if not view.services:
         said = f"dry run: {one_line(view.summary)}; " if view.summary else ""
-        print(f"{said}nothing that runs would change")
+        print(f"{said}no task would be added or removed")
         return
     show_table(
         view.services,

@@ -88,7 +88,7 @@ ADDED: Mapping[str, Added] = {
     "HttpRoute.policy": Added(6, "an ingress"),
     "PublishedPort.protocol": Added(4, "a published UDP port", is_new=lambda protocol: protocol == "udp"),
     "RestartPolicy.on_crash_loop": Added(9, "on_crash_loop"),
-    "Revision.baseline": Added(9, "baselines of revisions", instead=Instead.DEFAULT),
+    "Revision.baseline": Added(10, "baselines of revisions", instead=Instead.DEFAULT),
     "Rollout.one_by_one": Added(9, "restart --rolling"),
     "TaskStatus.crash_looping": Added(9, "crash loops", instead=Instead.DEFAULT),
     "NodeProblems.readings": Added(9, "alerts", instead=Instead.DEFAULT),
