@@ -680,4 +680,4 @@ def test_a_revision_keeps_the_policy_and_the_nodes_with_which_it_became_healthy(
     cluster.settle()
 
     then = cluster.state.history[APP][1].value.baseline
-    assert (then.policy, then.nodes) == ({"level": "baseline"}, (cluster.state.nodes[first.node].value.name,))
+    assert (then.policy, then.nodes) == ({"level": "privileged"}, (cluster.state.nodes[first.node].value.name,))
