@@ -2,15 +2,17 @@
 
 A stack of 50 services is admitted under 100 rules as an agent does it, while a timer on the same loop notes how late it
 is. The leader judges on its loop itself, a service at a time: that is measured with the same rules, and with the
-dearest ones that the budget lets through.
+dearest ones that the budget lets through. Where rules and services are many, its passes have a thread.
 """
 
 import argparse
 import asyncio
 import json
+import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from itertools import count, takewhile
 
 import uvloop
@@ -20,15 +22,29 @@ from swarmlet.admission import NOTHING_KNOWN, DesiredChange, Refused, Who, admit
 from swarmlet.admission.policies.cel_rules import compile_ahead
 from swarmlet.api.deploying import DeployAdmission
 from swarmlet.compose import ComposeSource, Given, parse_stack
+from swarmlet.controllers.outcome import Outcome, Situation
+from swarmlet.controllers.passes import Passes
+from swarmlet.controllers.stacks import commands as stacks
+from swarmlet.drivers.leadership import decide
+from swarmlet.drivers.secrets.templates import opened_fields, sealed_templates
 from swarmlet.model.frozen import encode
+from swarmlet.model.observed import ObservedState
 from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, SecurityPolicy
 from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
+from swarmlet.security.node_key import NodeKey
+from swarmlet.security.state_keys import ID_BYTES, KEY_BYTES
+from swarmlet.security.vault import Vault
 
 SERVICES, RULES = 50, 100
 ADMITTED_MS_MAX, LOOP_MS_MAX = 100, 50
+VAULT = Vault(lambda: None, NodeKey.generate())
+DATA_KEY, _SECRET = VAULT.first(os.urandom(KEY_BYTES))
+STATE_KEY = StateKey(id="00" * ID_BYTES, secret=_SECRET, first_sealed_by=DATA_KEY.id)
+"""The services are sealed, as in a cluster: opening them is part of the cost."""
 USUAL = (
     "service.replicas <= 10#",
     "service.image.startsWith('example.org/') || stack == 's#'",
@@ -61,24 +77,47 @@ def a_stack() -> StackSpec:
         }
         for number in range(SERVICES)
     }
-    return parse_stack("shop", Given(sources=(ComposeSource("compose.yaml", json.dumps({"services": services})),))).spec
+    spec = parse_stack("shop", Given(sources=(ComposeSource("compose.yaml", json.dumps({"services": services})),))).spec
+    return sealed_templates(under([]), VAULT, STATE_KEY, spec)
 
 
 def under(expressions: Sequence[str]) -> ClusterState:
     rules = tuple(CelRule(name=f"rule{number}", expression=each) for number, each in enumerate(expressions))
-    stored = (FeatureLevel(level=LEVEL), SecurityPolicy(scope=CLUSTER_SCOPE, rules=rules))
-    return ClusterState.of([(each.key, encode(each), 1) for each in stored], 1)
+    stored = (FeatureLevel(level=LEVEL), DATA_KEY, STATE_KEY, SecurityPolicy(scope=CLUSTER_SCOPE, rules=rules))
+    state = ClusterState.of([(each.key, encode(each), 1) for each in stored], 1)
+    state.unseal = partial(opened_fields, VAULT)
+    return state
 
 
 async def deploy_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]:
+    return await beside_a_timer(DeployAdmission().deploy(state, spec, NOTHING_KNOWN, "salt"))
+
+
+async def pass_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]:
+    """Of a leader's pass that gives each deployed service another replica, as autoscalers would."""
+
+    class Scaling(Passes):
+        def part(self, situation: Situation) -> Outcome:
+            for id_ in situation.state.services:
+                stacks.scale(situation.state, id_, 2, 0)
+            return self.whole(situation)
+
+    state = state.copy()
+    for key, value in stacks.deploy(state, spec, 0).written().items():
+        state.put(key, value, 2)
+    assert len(state.services) == SERVICES
+    return await beside_a_timer(decide(Scaling(), Situation(state, ObservedState(), 0)))
+
+
+async def beside_a_timer(work: Coroutine[None, None, object]) -> tuple[float, float]:
     """How long it takes, and the longest that the loop stands still."""
     began, longest_s = time.perf_counter(), 0.0
-    deploying = asyncio.create_task(DeployAdmission().deploy(state, spec, NOTHING_KNOWN, "salt"))
-    while not deploying.done():
+    working = asyncio.create_task(work)
+    while not working.done():
         before = time.perf_counter()
-        await asyncio.wait([deploying], timeout=0.001)
+        await asyncio.wait([working], timeout=0.001)
         longest_s = max(longest_s, time.perf_counter() - before)
-    deploying.result()
+    working.result()
     return (time.perf_counter() - began) * 1000, longest_s * 1000
 
 
@@ -102,14 +141,15 @@ def main() -> int:
     without = [uvloop.run(deploy_ms(under([]), spec))[0] for _ in rounds]
     first = leader_ms(state, spec)
     took, stood = zip(*(uvloop.run(deploy_ms(state, spec)) for _ in rounds), strict=True)
-    at_once = [sum(leader_ms(state, spec, name) for name in spec.services) for _ in rounds]
+    at_once, leader_stood = zip(*(uvloop.run(pass_ms(state, spec)) for _ in rounds), strict=True)
     rows = [
         row(f"admit {SERVICES} services under {RULES} rules", [*took], "ms", at_most=ADMITTED_MS_MAX),
         row("  without rules", without, "ms"),
         row("  the loop's longest pause", [max(stood)], "ms", at_most=LOOP_MS_MAX),
         row("the leader judges a service", [leader_ms(state, spec) for _ in rounds], "ms", at_most=LOOP_MS_MAX),
         row("  the first time", [first], "ms", at_most=LOOP_MS_MAX),
-        row(f"  all {SERVICES} in one pass", at_once, "ms", at_most=LOOP_MS_MAX),
+        row(f"  all {SERVICES} in one pass", [*at_once], "ms"),
+        row("  the loop's longest pause in that", [max(leader_stood)], "ms", at_most=LOOP_MS_MAX),
     ]
     for name, rules_of in DEAR.items():
         *_, dearest = takewhile(lambda each: leader_ms(each, spec), (under(rules_of(size)) for size in count(1)))

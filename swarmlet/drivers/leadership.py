@@ -17,6 +17,7 @@ from math import inf
 import structlog
 from msgspec.structs import replace
 
+from swarmlet.admission.policies.enforcement import rules_to_run
 from swarmlet.controllers import Outcome, voters
 from swarmlet.controllers.isolation import Faults, ServiceFault, Tenure, next_in_turn
 from swarmlet.controllers.nodes import feature_level
@@ -51,19 +52,27 @@ INTERRUPTED = (NoLeader, NotTaken, TimeoutError)
 
 TASKS_ON_LOOP_MAX = 500
 """A whole pass over so many keeps the event loop for some 20 ms; over more it has a thread of its own."""
+RULES_ON_LOOP_MAX = 1_000
+"""Services times their rules in CEL. One pass may judge them all, which takes some 15 ms for so many."""
 
 log = structlog.get_logger()
 
 
 async def decide(passes: Passes, situation: Situation) -> Outcome:
     """Raises `ServiceFault`."""
+    if rules_to_run(situation.state) > RULES_ON_LOOP_MAX:
+        return await _in_thread(passes.next, situation)
     outcome = passes.part(situation)
     if outcome is not None:
         return outcome
     if len(situation.state.tasks) <= TASKS_ON_LOOP_MAX:
         return passes.whole(situation)
-    # What the thread reads may not change meanwhile. What it decides is compared when it is committed, as ever.
-    return await asyncio.to_thread(passes.whole, replace(situation, state=situation.state.copy()))
+    return await _in_thread(passes.whole, situation)
+
+
+async def _in_thread(a_pass: Callable[[Situation], Outcome], situation: Situation) -> Outcome:
+    """What the thread reads may not change meanwhile. What it decides is compared when it is committed, as ever."""
+    return await asyncio.to_thread(a_pass, replace(situation, state=situation.state.copy()))
 
 
 class Leadership:

@@ -17,8 +17,10 @@ from swarmlet.controllers.outcome import Situation
 from swarmlet.controllers.passes import Passes
 from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.drivers import leadership
+from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, SecurityPolicy
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
@@ -160,6 +162,29 @@ async def test_a_whole_pass_over_many_tasks_runs_off_the_loop_and_a_partial_one_
 
     (thread,) = threads
     assert thread is not threading.current_thread()
+
+
+@pytest.mark.parametrize("scope", [CLUSTER_SCOPE, "web"])
+async def test_passes_leave_the_loop_where_rules_are_many(scope: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    on_loop: list[bool] = []
+
+    class Watched(Passes):
+        def part(self, situation: Situation) -> Outcome | None:
+            on_loop.append(threading.current_thread() is threading.main_thread())
+            return super().part(situation)
+
+    monkeypatch.setattr(leadership, "RULES_ON_LOOP_MAX", 3)
+    cluster, passes = FakeCluster.of("n1"), Watched()
+    cluster.deploy(a_stack("one", "two"))
+    cluster.settle()
+    situation = Situation(cluster.state, cluster.observed, cluster.now)
+
+    for names in ("a", "ab", "ab"):
+        policy = SecurityPolicy(scope=scope, rules=tuple(CelRule(name=each, expression="true") for each in names))
+        situation.state.put(policy.key, encode(policy), situation.state.revision)
+        assert await leadership.decide(passes, situation) == Passes().whole(situation)
+
+    assert on_loop == [True, False, False]
 
 
 async def test_the_small_transactions_of_several_services_are_proposed_at_once(

@@ -26,7 +26,7 @@ from swarmlet.admission.policies.standards import (
     opened_nodes,
 )
 from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import (
     CLUSTER_SCOPE,
@@ -85,6 +85,17 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
             "rules": cluster.rules + own.rules,
         }
     )
+
+
+def rules_to_run(state: ClusterState) -> int:
+    """How many rules in CEL it takes to judge every service once."""
+    rules = {scope: len(each.value.rules) for scope, each in state.tables[POLICIES].objects.items() if each.value.rules}
+    of_stacks = sum(
+        count * len(state.stacks[StackName(each)].value.services)
+        for each, count in rules.items()
+        if each in state.stacks
+    )
+    return rules.get(CLUSTER_SCOPE, 0) * len(state.services) + of_stacks
 
 
 class PolicyChecker(Struct, frozen=True, dict=True):
