@@ -1,7 +1,10 @@
 """What security costs a deploy of 30 replicas: this release with all of it on, beside the last commit that had none.
 
 On: node certificates, the API over TLS with a deployer's token, the audit log, `baseline` and rules in CEL, a sealed
-secret in each task, the containers' defaults. Both clusters of three hosts get the same file over TCP, and take turns.
+secret in each task, the containers' defaults. The clusters of three hosts get the same file over TCP, and take turns.
+
+All else that changed since that commit counts, too, for better or worse. So a third cluster runs this release with all
+off that can be: a shared key, no TLS at the API, no policy. It still seals the secret and gives containers defaults.
 """
 
 import argparse
@@ -70,22 +73,29 @@ def secured(made: Cluster) -> Deployer:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench security", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--rounds", type=int, default=9)
     rounds = parser.parse_args().rounds
     if reason := why_no_namespaces() or why_not_in_history(WITHOUT):
         sys.exit(f"bench: {reason}")
-    with cluster(3, "podman") as present, cluster(3, "podman", earlier(WITHOUT)) as former:
+    with (
+        cluster(3, "podman") as present,
+        cluster(3, "podman", earlier(WITHOUT)) as former,
+        cluster(3, "podman", shared_key=True) as plain,
+    ):
         former.start(*OPEN_API)
-        on, off = secured(present), Deployer(former, former.token)
+        plain.start(*OPEN_API)
+        parties = [secured(present), Deployer(former, former.token), Deployer(plain, plain.token)]
         for number in range(rounds + 1):  # the first makes the networks, and does not count
-            for each in (on, off) if number % 2 else (off, on):
+            first = number % len(parties)
+            for each in parties[first:] + parties[:first]:
                 each.measure()
-            say(f"round {number}: {on.times_s[-1]:.2f} s with, {off.times_s[-1]:.2f} s without")
+            say(f"round {number}: {', '.join(f'{each.times_s[-1]:.2f} s' for each in parties)} (with, without, off)")
         assert "stacks/bench" in present.leader().cli("audit", "--output", "json").stdout
-    ours, theirs = on.times_s[1:], off.times_s[1:]
+    ours, theirs, off = (each.times_s[1:] for each in parties)
     rows = [
         row(f"{TASKS} replicas run", ours, "s", peer=WITHOUT, peer_samples=theirs),
         ratio_row("with security, to without", ours, WITHOUT, theirs, RATIO_MAX),
+        ratio_row("with security, to switched off", ours, "this release", off, RATIO_MAX),
     ]
     return finish("security", rows)
 

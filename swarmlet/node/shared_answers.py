@@ -20,6 +20,7 @@ from msgspec import Struct
 from swarmlet.model.ids import RevisionHash, TaskId
 from swarmlet.model.image_cache import pinned
 from swarmlet.model.service.container import PullPolicy
+from swarmlet.model.spec import HealthCheck
 from swarmlet.runtime.interface import Container, ContainerState, ImageUnknown, Runtime
 
 FRESH_S = 5.0
@@ -86,6 +87,7 @@ class Images:
         self._fetches: dict[_Wanted, asyncio.Task[str]] = {}
         self._had_at: dict[_Wanted, tuple[float, str]] = {}
         """And the digest, if it was fetched then."""
+        self._checks: dict[tuple[str, RevisionHash], asyncio.Task[HealthCheck | None]] = {}
 
     async def ensure(
         self,
@@ -121,15 +123,27 @@ class Images:
             fetch.add_done_callback(lambda done: self._ended(wanted, done))
         return await asyncio.shield(fetch)
 
+    async def health_check(self, image: str, revision: RevisionHash, timeout_s: float) -> HealthCheck | None:
+        """The image's own. Replicas that ask at the same time share the answer. Raises as `ensure` does."""
+        key = image, revision
+        if key not in self._checks:
+            asked = self._checks[key] = asyncio.get_running_loop().create_task(self._ask_for_check(image, timeout_s))
+            asked.add_done_callback(lambda _done: _retrieve(self._checks.pop(key)))
+        return await asyncio.shield(self._checks[key])
+
+    async def _ask_for_check(self, image: str, timeout_s: float) -> HealthCheck | None:
+        async with asyncio.timeout(timeout_s):
+            return await self._runtime.image_check(image)
+
     def doubt(self, image: str) -> None:
         """A container could not be made from it: ask again next time."""
         self._had_at = {wanted: had for wanted, had in self._had_at.items() if wanted[0] != image}
 
     async def close(self) -> None:
-        fetches = list(self._fetches.values())
-        for fetch in fetches:
-            fetch.cancel()
-        await asyncio.gather(*fetches, return_exceptions=True)
+        unfinished = [*self._fetches.values(), *self._checks.values()]
+        for task in unfinished:
+            task.cancel()
+        await asyncio.gather(*unfinished, return_exceptions=True)
 
     async def _fetch(self, wanted: _Wanted) -> str:
         image, policy, _, signed_by = wanted

@@ -187,13 +187,14 @@ async def test_thirty_tasks_at_once_share_one_look_at_the_image_and_few_listings
     async with a_node() as node:
         node.loop.desired([])
         await node.until(lambda: bool(node.calls("list")))
-        node.loop.desired([a_task(f"t{number}") for number in range(30)])
+        template = a_task().template.model_copy(update={"image_health_check": ImageHealthCheck(enabled=True)})
+        node.loop.desired([a_task(f"t{number}").model_copy(update={"template": template}) for number in range(30)])
 
         await node.until(
             lambda: len(node.loop.statuses()) == 30 and all(status.ready for status in node.loop.statuses().values())
         )
 
-        assert len(node.calls("ensure_image")) == 1
+        assert len(node.calls("ensure_image")) == len(node.calls("image_check")) == 1
         assert len(node.calls("create")) == len(node.calls("start")) == 30
         assert len(node.calls("list")) <= 3
 

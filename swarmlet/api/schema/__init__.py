@@ -1,5 +1,6 @@
 """What the API says and takes, as typed values. Nothing here needs the server's libraries."""
 
+from functools import cache
 from typing import Any, Generic, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict
@@ -20,9 +21,18 @@ class Schema(BaseModel):
     def of(cls, *sources: object, **given: Any) -> Self:
         """What is given, and every other field from the first of the sources that has it. None has nothing."""
         for source in sources:
-            missing = (name for name in cls.model_fields if name not in given and hasattr(source, name))
+            kind: type = type(source)
+            missing = (name for name in _possible(cls, kind) if name not in given and hasattr(source, name))
             given |= {name: getattr(source, name) for name in missing}
         return cls(**given)
+
+
+@cache
+def _possible(view: type[BaseModel], source: type) -> tuple[str, ...]:
+    """The view's fields that such a source may have. Asking a model for one that it lacks took most of a listing."""
+    if not issubclass(source, BaseModel):
+        return tuple(view.model_fields)
+    return tuple(name for name in view.model_fields if name in source.model_fields or hasattr(source, name))
 
 
 class Request(Schema):

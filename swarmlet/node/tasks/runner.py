@@ -271,8 +271,9 @@ class TaskRunner:
     async def _create(self, task: Task) -> events.Created:
         around, image = self._around, self._image or task.template.image
         template = await around.provide_template(task)
-        asks_image = template.health_check is None and template.image_health_check.enabled
-        check = await around.runtime.image_check(image) if asks_image else None
+        check = None
+        if template.health_check is None and template.image_health_check.enabled:
+            check = await around.images.health_check(image, task.revision, around.settings.call_timeout_s)
         own = {
             "SWARMLET_TASK": task.id,
             "SWARMLET_SERVICE": task.service,
