@@ -10,13 +10,13 @@ from swarmlet import kubernetes
 from swarmlet.kubernetes.names import distinct_names, dns_name, file_keys
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.service.container import ContainerOptions
-from swarmlet.model.service.sealed_fields import SealedField
+from swarmlet.model.service.sealed_fields import PrivateField
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 
 MEANS_NOTHING_THERE = {
     ServiceSpec: ["optional_dependencies", "has_dns_round_robin"],
     TaskTemplate: [
-        *(each.twin for each in SealedField),
+        *(each.twin for each in PrivateField),
         "scraped_ports",
         "ingress_ports",
         "bound_to",

@@ -23,7 +23,7 @@ from swarmlet.admission.policies.cel_tree import CelKind, CelNode, InvalidExpres
 from swarmlet.admission.policies.standards import RuleViolation
 from swarmlet.errors import one_line
 from swarmlet.model.policy import CelRule
-from swarmlet.model.service.sealed_fields import SealedField, sealed_texts
+from swarmlet.model.service.sealed_fields import PrivateField, sealed_texts
 from swarmlet.model.spec import ServiceSpec
 
 STEPS_MAX = 100_000
@@ -67,7 +67,7 @@ def violations(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) -> Itera
     extent = {name: extent_of(value) for name, value in values.items()}.__getitem__
     costs = [_steps(rule.expression, *map(extent, each.variables)) for rule, each in compiled]
     activation, spent = _environment().Activation(values), 0
-    sealed = {f"service.{each}" for each in sealed_texts(spec.template) if each is not SealedField.ENVIRONMENT}
+    sealed = {f"service.{each}" for each in sealed_texts(spec.template) if each is not PrivateField.ENVIRONMENT}
     for place in sorted(range(len(costs)), key=costs.__getitem__):
         (rule, each), spent = compiled[place], spent + costs[place]
         if spent > STEPS_MAX:

@@ -16,7 +16,7 @@ from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.objects import Task
 from swarmlet.model.policy import POLICIES
 from swarmlet.model.service.container import ContainerOptions, Logging, PullPolicy
-from swarmlet.model.service.sealed_fields import SealedField, as_opened
+from swarmlet.model.service.sealed_fields import PrivateField, as_opened
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.sessions.frames import SessionFailed
@@ -42,7 +42,7 @@ async def admit_debug(state: ClusterState, task: Task, wanted: DebugRequest) -> 
         "image": wanted.image,
         "signed_by": "",
         "pull_policy": PullPolicy.MISSING,
-        **as_opened({SealedField.ENTRYPOINT: wanted.command, SealedField.COMMAND: ()}),
+        **as_opened({PrivateField.ENTRYPOINT: wanted.command, PrivateField.COMMAND: ()}),
         "environment": own.environment | wanted.environment,
         "user": wanted.user or own.user,
         "cap_add": tuple(dict.fromkeys((*own.cap_add, *added))),

@@ -19,7 +19,7 @@ from msgspec import Struct
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
 from swarmlet.model.service.ingress import HttpRoute
-from swarmlet.model.service.sealed_fields import SEALED, SealedField, sealed_texts
+from swarmlet.model.service.sealed_fields import SEALED, PrivateField, sealed_texts
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import Versioned
 
@@ -121,7 +121,7 @@ def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[
 
 
 def _plain(spec: ServiceSpec) -> dict[str, Any]:
-    internal = {"salt", "former_revisions", *(each.twin for each in SealedField)}
+    internal = {"salt", "former_revisions", *(each.twin for each in PrivateField)}
     plain = spec.model_dump(mode="json", exclude={"template": internal, "ingress": True})
     return {**plain, "ingress": dict(map(_route, spec.ingress))}
 

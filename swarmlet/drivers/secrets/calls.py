@@ -27,13 +27,13 @@ from swarmlet.model.ids import NodeId, TaskId, is_ip_address
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
-from swarmlet.model.service.sealed_fields import FieldValue, SealedField
+from swarmlet.model.service.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.state import ClusterState
 from swarmlet.security.vault import Vault
 from swarmlet.transport import PeerNetwork
 
 VALUE_KEYS, HTTPS_KEYS = "secrets.value_keys", "secrets.https_keys"
-SEALED_FIELDS = {each: f"secrets.{each}" for each in SealedField}
+SEALED_FIELDS = {each: f"secrets.{each}" for each in PrivateField}
 CAUGHT_UP_WITHIN_S, CALL_TIMEOUT_S = 2.0, 5.0
 VOTERS_ASKED_MAX = 3
 T = TypeVar("T")
@@ -93,7 +93,7 @@ class KeyCalls:
             return self._value_keys(self._network.node_id, task)
         return msgpack.decode(await self._ask(VALUE_KEYS, task), type=dict[str, bytes])
 
-    async def sealed_field(self, task: TaskId, field: SealedField) -> FieldValue:
+    async def sealed_field(self, task: TaskId, field: PrivateField) -> FieldValue:
         """Raises `KeysRefused`, `SecretLost`."""
         if self._vault.is_ready(self._state):
             return self._sealed_field(self._network.node_id, task, field)
@@ -126,7 +126,7 @@ class KeyCalls:
         await self._reach(revision)
         return self._audited(sender, VALUE_KEYS, task, lambda: self._value_keys(sender, TaskId(task)))
 
-    async def _on_sealed_field(self, field: SealedField, sender: NodeId, body: bytes) -> bytes:
+    async def _on_sealed_field(self, field: PrivateField, sender: NodeId, body: bytes) -> bytes:
         revision, task = _request(body, tuple[int, str])
         await self._reach(revision)
         return self._audited(
@@ -142,7 +142,7 @@ class KeyCalls:
     def _value_keys(self, node: NodeId, task: TaskId) -> dict[str, bytes]:
         return {each.id: self._vault.open(self._state, each.value_key) for each in values_for(self._state, node, task)}
 
-    def _sealed_field(self, node: NodeId, task_id: TaskId, field: SealedField) -> FieldValue:
+    def _sealed_field(self, node: NodeId, task_id: TaskId, field: PrivateField) -> FieldValue:
         task = _own_task(self._state, node, task_id)
         return value_of(self._state, self._vault, task.service, task.template, field)
 

@@ -89,7 +89,7 @@ class SecretKeeper:
 
 
 def sealed_afterwards(state: ClusterState, vault: Vault, now: float) -> Transaction | None:
-    """The next few objects that have files in clear; after them, those with a `SealedField` in clear."""
+    """The next few objects that have files in clear; after them, those with a `PrivateField` in clear."""
     writes, change = SecretWrites(state, vault, now), replace(NOTHING, reason="seal secrets and configs")
     clear = (each for each in _templates(state) if any(not file.value for file in each[2].files))
     for stored, service, template in islice(clear, SEALED_AT_ONCE):

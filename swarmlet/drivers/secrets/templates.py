@@ -23,7 +23,7 @@ from swarmlet.model.secrets import StateKey
 from swarmlet.model.service.bonds import with_same_revision
 from swarmlet.model.service.sealed_fields import (
     FieldValue,
-    SealedField,
+    PrivateField,
     as_opened,
     as_sealed,
     sealed_texts,
@@ -86,7 +86,7 @@ def _as_stored_before(state: ClusterState, vault: Vault, service: ServiceId, wan
 
 
 def value_of(
-    state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate, field: SealedField
+    state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate, field: PrivateField
 ) -> FieldValue:
     """In clear. Raises `NoDataKey`, `SecretLost`."""
     stored: FieldValue = getattr(template, field) or ()
@@ -111,7 +111,7 @@ def opened_spec(state: ClusterState, vault: Vault, service: ServiceId, spec: Ser
 
 
 def _readable(
-    state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate, field: SealedField
+    state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate, field: PrivateField
 ) -> FieldValue | None:
     try:
         return value_of(state, vault, service, template, field)
@@ -119,13 +119,13 @@ def _readable(
         return None
 
 
-def _place(service: ServiceId, field: SealedField) -> str:
+def _place(service: ServiceId, field: PrivateField) -> str:
     """Environments were sealed first, when the service alone named the place."""
-    return SERVICES + service + ("" if field is SealedField.ENVIRONMENT else f"/{field}")
+    return SERVICES + service + ("" if field is PrivateField.ENVIRONMENT else f"/{field}")
 
 
 class TemplateDelivery:
-    def __init__(self, fetch: Callable[[TaskId, SealedField], Awaitable[FieldValue]]) -> None:
+    def __init__(self, fetch: Callable[[TaskId, PrivateField], Awaitable[FieldValue]]) -> None:
         self._fetch = fetch
         self._opened: dict[str, FieldValue] = {}
         """By their sealed texts."""

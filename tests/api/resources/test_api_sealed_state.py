@@ -29,7 +29,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.revisions import Revision
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
-from swarmlet.model.service.sealed_fields import FieldValue, SealedField
+from swarmlet.model.service.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.recovery.recover import restore
@@ -112,7 +112,7 @@ async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> N
     _, planned = (await voter.deploy("new", "/v1/dry-run"))["services"]
     assert planned["fields"] == [{"key": "environment.WORD", "before": VALUE, "after": "new"}]
     with pytest.raises(SecretLost):
-        value_of(voter.state, voter.vault, ServiceId("blog.web"), voter.template(), SealedField.ENVIRONMENT)
+        value_of(voter.state, voter.vault, ServiceId("blog.web"), voter.template(), PrivateField.ENVIRONMENT)
 
 
 async def test_what_was_stored_in_clear_is_sealed_and_keeps_its_revision(voter: Voter) -> None:
@@ -174,7 +174,7 @@ async def test_a_node_without_keys_still_tells_which_fields_changed(voter: Voter
 
     await voter.deploy("other")
 
-    assert {each.key for each in field_changes(before, voter.state.services[INIT].value.spec)} >= set(SealedField)
+    assert {each.key for each in field_changes(before, voter.state.services[INIT].value.spec)} >= set(PrivateField)
 
 
 async def test_first_writes_at_once_share_one_key_and_keep_their_sizes(voter: Voter) -> None:
@@ -202,7 +202,7 @@ async def test_t6_2_a_former_voter_opens_no_later_environment(voter: Voter) -> N
     current = state_keys.current_key(voter.state, voter.vault)
     assert known and current is not None and current.id not in known
     with pytest.raises(NoDataKey):
-        value_of(voter.state, former, WEB, voter.template(), SealedField.ENVIRONMENT)
+        value_of(voter.state, former, WEB, voter.template(), PrivateField.ENVIRONMENT)
 
 
 async def test_a_backup_with_a_recipient_has_no_key_in_clear(voter: Voter) -> None:
@@ -222,11 +222,11 @@ async def test_a_node_can_make_an_adopted_container_again_without_a_voter(voter:
     await voter.write(task := voter.a_task())
     is_gone = asyncio.Event()
 
-    async def answer_once(_task: TaskId, _field: SealedField) -> FieldValue:
+    async def answer_once(_task: TaskId, _field: PrivateField) -> FieldValue:
         if is_gone.is_set():
             raise KeysRefused("no voter")
         is_gone.set()
-        return value_of(voter.state, voter.vault, WEB, task.template, SealedField.ENVIRONMENT)
+        return value_of(voter.state, voter.vault, WEB, task.template, PrivateField.ENVIRONMENT)
 
     delivery = TemplateDelivery(answer_once)
     async with asyncio.timeout(30), asyncio.TaskGroup() as group:
