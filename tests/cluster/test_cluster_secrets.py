@@ -162,8 +162,8 @@ def test_t6_3_twenty_planted_secrets_are_found_nowhere_but_where_their_task_runs
     kinds = {place.partition(" of ")[0] for place, _ in found_in(in_memory(task.pid))}
     assert kinds >= ({"memory", "core dump"} if os.environ.get("SWARMLET_CORE_DUMPS") else {"memory"})
     control = Planted(1)
-    labelled = {"image": image.NAME, "labels": {"control": control.values[0]}, "deploy": {"replicas": 0}}
-    voter.request("PUT", "/v1/stacks/control", {"compose": json.dumps({"services": {"web": labelled}})})
+    in_clear = {"image": image.NAME, "annotations": {"control": control.values[0]}, "deploy": {"replicas": 0}}
+    voter.request("PUT", "/v1/stacks/control", {"compose": json.dumps({"services": {"web": in_clear}})})
     assert voter.process is not None
     assert control.found_in(in_memory(voter.process.pid)) and control.found_in(on_disk(voter))
 
