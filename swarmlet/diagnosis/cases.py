@@ -198,7 +198,7 @@ def _of_wanted(task: TaskFacts, at: float) -> tuple[Symptom, TaskSnapshot] | Non
     if status.ready:
         return (Symptom.NONE, now) if task.now else None
     waited_s = _ran_s(now) if task.now else at - status.changed_at
-    is_late = waited_s >= USUAL_START_S or status.health is Health.UNHEALTHY
+    is_late = waited_s >= USUAL_START_S or now.was_ready or status.health is Health.UNHEALTHY
     return (Symptom.UNREADY, now) if status.phase is Phase.RUNNING and is_late else None
 
 

@@ -1,7 +1,7 @@
 """Chains of services, and the circumstances of a failure."""
 
 import pytest
-from diagnosis_builders import NOW, a_service, causes, diagnosed, dying, failed_probe, refused, serving
+from diagnosis_builders import NOW, a_run, a_service, a_task, causes, diagnosed, dying, failed_probe, refused, serving
 
 from swarmlet.diagnosis.facts import DiagnosisFacts
 from swarmlet.diagnosis.remarks import remarks_of
@@ -165,3 +165,11 @@ def test_what_the_same_program_has_lost_explains_a_bare_crash(changes: list[str]
     second = {"number": 2, "revision": "r1", "begun_at": NOW, "healthy_before": 1, "changes": changes}
 
     assert causes(a_service("web", dying(line), revisions=[second])) == [f"shop.web {cause}"]
+
+
+def test_a_young_task_that_was_ready_and_is_no_longer_does_not_pass_for_starting() -> None:
+    def young(was_ready: bool) -> list[str]:
+        now = a_run(ran_s=3, was_ready=was_ready, probes=failed_probe("GET / answered 500"))
+        return causes(a_service("web", a_task("running", {"health": "healthy", "unready": True}, now=now)))
+
+    assert (young(was_ready=False), young(was_ready=True)) == ([], ["shop.web failing-probe"])
