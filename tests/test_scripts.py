@@ -17,7 +17,7 @@ from benchmarks.failover import was_in_flight
 from benchmarks.restarts import Life, gone_for_s
 from lab.cluster import EXAMPLE, ROOT, ask, cluster, eventually
 from lab.programs.steady import Request
-from lab.workspace import traffic_processes
+from lab.workspace import start_time, traffic_processes
 from soaking import checks
 from soaking.timeline import Violation
 from soaking.workload import Clients
@@ -88,6 +88,28 @@ def test_the_soak_sees_an_exclusive_service_that_ran_twice(second_began: str, ov
     (tmp_path / "second").write_text(f"{second_began}\n10.4\n")
 
     assert len(checks.exclusive_overlaps(tmp_path)) == overlaps
+
+
+def test_after_a_power_cut_no_supervisor_notes_an_end_and_the_tasks_come_back_with_the_host() -> None:
+    with cluster(1, "process", shared_key=False) as one:
+        one.start()
+        (agent,) = one.agents
+        one.deploy("hello", EXAMPLE.read_text())
+        one.wait_converged("hello", 60)
+        containers = agent.data_directory / "containers"
+
+        def supervisors_alive() -> int:
+            return sum(bool(start_time(int(run.read_text().split()[1]))) for run in containers.glob("*/run"))
+
+        before = supervisors_alive()
+        assert before
+
+        agent.lose_host()
+
+        assert not supervisors_alive()
+        assert not list(containers.glob("*/exit*"))
+        agent.start([])
+        eventually("all run again", lambda: supervisors_alive() == before, 60)
 
 
 def test_the_soak_sees_a_traffic_process_that_crashed_and_was_replaced() -> None:

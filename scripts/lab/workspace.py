@@ -203,11 +203,13 @@ def lose_secrets(path: Path) -> None:
 
 
 def end_supervised(state: Path) -> None:
-    """End what a process runtime left running on purpose below its state directory."""
+    """As by a power cut: end the tasks' processes below the directory. Their supervisors go first and note nothing."""
     for record in state.glob("**/containers/*/run"):
         with contextlib.suppress(OSError, ValueError):
-            _, _, _, pid, start, *_ = record.read_text().split()
-            if start_time(int(pid)) == start:
+            _, supervisor, supervisor_start, pid, start, *_ = record.read_text().split()
+            is_running = start_time(int(pid)) == start  # an exclusive task's first process ends with its supervisor
+            end_process(int(supervisor), supervisor_start, signal.SIGKILL)
+            if is_running:
                 os.killpg(int(pid), signal.SIGKILL)
 
 
