@@ -123,7 +123,9 @@ def test_t8_3_what_was_verified_runs_although_the_tag_has_moved(lab: SigningLab,
     agent.cli("scale", "shop.moved", "1")
 
     tools, debug = Repository(lab.address, root.read_bytes()), ("debug", "shop.moved", "/bin/echo", "hello", "--image")
-    assert "needs a signature" in agent.cli(*debug, f"{tools.name}:1", check=False).stderr
+    refusal = agent.cli(*debug, f"{tools.name}:1", check=False).stderr
+    assert "needs a signature" in refusal
+    assert "--new-bundle-format=false" in refusal  # what cosign 3 signs without it counts as unsigned
     tools.sign()
     assert agent.cli(*debug, f"{tools.name}:1").stdout == "hello\n"
     (task,) = lab.cluster.tasks("shop.moved")

@@ -40,7 +40,11 @@ def signed(spec: ServiceSpec, signers: Sequence[ImageSigner], unverified: Mappin
     elif wanted := signers_of(image, signers):
         if not image.digest or template.signed_by not in (each.public_key for each in wanted):
             why = unverified.get(template.image, "none was verified when it was deployed")
-            names, instead = named([each.name for each in wanted]), "sign it with 'cosign sign --key' and deploy again"
+            names = named([each.name for each in wanted])
+            instead = (
+                "sign it with 'cosign sign --key' (with cosign 3 add '--new-bundle-format=false "
+                "--use-signing-config=false': its own format is not read) and deploy again"
+            )
             yield RuleViolation("image", f"{template.image} needs a signature of {names}, but {why}; {instead}")
         elif template.pull_policy is PullPolicy.NEVER:
             yield RuleViolation("pull_policy", "hosts verify a signature when they pull; remove 'pull_policy'")

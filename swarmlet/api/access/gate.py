@@ -33,8 +33,8 @@ ROOT_USER = 0
 ADMIN, VIEWER = (AccessGrant(role=AccessRole.ADMIN),), (AccessGrant(role=AccessRole.VIEWER),)
 OF_TOKEN_FILE = Principal("token-file", ADMIN)
 HOW_TO = (
-    "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token of 'swarmlet access token', or use the "
-    "command as root on a voter's host, where it reaches the agent by its Unix socket"
+    "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token of 'swarmlet access token', run "
+    "'swarmlet login' if the cluster has OIDC, or use the command as root on a voter's host, by its Unix socket"
 )
 NEEDS_TLS = (
     "this API takes no plain HTTP from the network: write https://…, and revoke a token that was sent this way. In a "

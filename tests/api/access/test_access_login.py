@@ -61,7 +61,9 @@ async def test_a_login_is_refreshed_until_the_logout_revokes_it(provider: OpenId
     assert "logged out" in await run("logout")
 
     assert not provider.refresh_tokens
-    assert "needs a credential" in await run("whoami")
+    refusal = await run("whoami")
+    assert "needs a credential" in refusal
+    assert "'swarmlet login'" in refusal
 
 
 async def test_commands_side_by_side_use_a_refresh_token_once(provider: OpenIdProvider) -> None:
