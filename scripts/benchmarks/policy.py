@@ -18,6 +18,7 @@ from itertools import count, takewhile
 import uvloop
 
 from benchmarks.report import finish, row
+from swarmlet import interpreter
 from swarmlet.admission import NOTHING_KNOWN, DesiredChange, Refused, Who, admitted
 from swarmlet.admission.policies.cel_rules import compile_ahead
 from swarmlet.api.deploying import DeployAdmission
@@ -134,6 +135,7 @@ def leader_ms(state: ClusterState, spec: StackSpec, name: str = "service-5") -> 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench policy", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
+    interpreter.tune()  # as an agent does: else a collection walks all loaded modules, for longer than the bar allows
     rounds, spec = range(parser.parse_args().rounds), a_stack()
     usual = [USUAL[number % len(USUAL)].replace("#", str(number)) for number in range(RULES)]
     state = under(usual)
