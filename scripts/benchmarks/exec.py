@@ -24,7 +24,7 @@ from lab.workspace import run
 
 SERVICE = "shop.web"
 BEYOND_MS_MAX, MB_PER_S_MIN = 5.0, 150.0
-KEYS, ROLLOUTS, ATTEMPTS_MAX = 200, 10, 3
+KEYS, COPIES, ROLLOUTS, ATTEMPTS_MAX = 200, 5, 10, 3
 ECHO = ("sh", "-c", "busybox stty raw -echo; echo ready; exec cat")
 
 
@@ -74,20 +74,20 @@ def copying(made: Cluster, podman: list[str], container: str, megabytes: int) ->
         file.writelines(os.urandom(10**6) for _ in range(megabytes))
     speeds, digests = [], {digest_of(source)}
     swarmlet = ["env", f"SWARMLET_ADDR=unix://{made.agents[0].socket}", str(SWARMLET)]
-    for words, inside in ((podman, f"{container}:/tmp/big"), (swarmlet, f"{SERVICE}:/tmp/big")):
+    for words, inside in ((podman, f"{container}:/tmp/big"), (swarmlet, f"{SERVICE}:/tmp/big")) * COPIES:
         for paths in ((str(source), inside), (inside, str(back))):
             os.sync()
             began = time.perf_counter()
             run(*words, "cp", *paths)
-            speeds.append([megabytes / (time.perf_counter() - began)])
+            speeds.append(megabytes / (time.perf_counter() - began))
         digests.add(digest_of(back))
         back.unlink()
         run(*podman, "exec", container, "busybox", "rm", "/tmp/big")
+    local_in, local_out, own_in, own_out = (speeds[first::4] for first in range(4))
     return [
-        compared_row(
-            f"cp of {megabytes} MB in", speeds[2], "MB/s", "local podman cp", speeds[0], at_least=MB_PER_S_MIN
-        ),
-        compared_row("and out again", speeds[3], "MB/s", "local podman cp", speeds[1], at_least=MB_PER_S_MIN),
+        compared_row(f"cp of {megabytes} MB in", own_in, "MB/s", "local podman cp", local_in, at_least=MB_PER_S_MIN),
+        compared_row("and out again", own_out, "MB/s", "local podman cp", local_out, at_least=MB_PER_S_MIN),
+        row("the slowest copy", [min(own_in + own_out)], "MB/s"),
         row("copies with another SHA-256", [len(digests) - 1], "", at_most=0),
     ]
 
