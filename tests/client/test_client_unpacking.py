@@ -1,5 +1,6 @@
 """What a hostile task or node sends for `cp` changes nothing outside of the destination."""
 
+import filecmp
 import io
 import os
 import tarfile
@@ -12,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmlet.client.sessions.files import CopyReport, Unpacker, packed
+from swarmlet.client.sessions.files import UNCACHE_EVERY_BYTES, CopyReport, Unpacker, packed
 from swarmlet.sessions.archive import END_MARKER, BadArchive
 
 
@@ -66,6 +67,17 @@ def test_an_attack_stops_the_copy(tmp_path: Path, attack: str) -> None:
 
     assert (tmp_path / "victim").read_text() == "mine" and str(error.value).isprintable()
     assert {each.name for each in tmp_path.iterdir()} <= {"victim", "copy"}
+
+
+def test_a_file_whose_pages_are_freed_on_the_way_arrives_whole(tmp_path: Path) -> None:
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    size_bytes = source.write_bytes(os.urandom(2 * UNCACHE_EVERY_BYTES + 1))
+
+    with closing(Unpacker(copy, size_bytes)) as unpacker:
+        for part in packed(source, CopyReport()):
+            unpacker.feed(part)
+
+    assert filecmp.cmp(source, copy, shallow=False)
 
 
 PATHS = st.lists(st.sampled_from("ab"), min_size=1, max_size=2).map(lambda parts: "/".join(["d", *parts]))

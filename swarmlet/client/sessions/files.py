@@ -24,6 +24,9 @@ from swarmlet.sessions.archive import DEPTH_MAX, END_MARKER, ArchiveReader, BadA
 from swarmlet.sessions.frames import PAYLOAD_BYTES_MAX
 
 SKIPPED_NAMED_MAX = 20
+UNCACHE_EVERY_BYTES = 16 << 20
+"""So often the kernel is asked to write a large file out, and to free the pages that it has written (posix_fadvise(2)).
+The copy then reuses a few pages: new ones are dear in a virtual machine, and would displace what tasks have cached."""
 DIRECTORY = os.O_PATH | os.O_DIRECTORY
 
 
@@ -90,8 +93,7 @@ class Unpacker:
                 if isinstance(part, TarEntry):
                     self._begin(part)
                 else:
-                    assert self._file is not None, "only files have content"
-                    self._left_bytes -= self._file.write(part)
+                    self._write(part)
                 if not self._left_bytes:
                     self._writing.close()
         except OSError as error:
@@ -104,6 +106,13 @@ class Unpacker:
     def close(self) -> None:
         """Removes a file that is incomplete."""
         self._writing.close()
+
+    def _write(self, content: memoryview) -> None:
+        assert self._file is not None, "only files have content"
+        steps_left = self._left_bytes // UNCACHE_EVERY_BYTES
+        self._left_bytes -= self._file.write(content)
+        if self._left_bytes // UNCACHE_EVERY_BYTES < steps_left:
+            os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _begin(self, entry: TarEntry) -> None:
         path = self._path = (self._destination.name, *entry.path)
