@@ -48,7 +48,7 @@ def test_a_benchmarks_last_line_names_the_bars_that_it_has_not_met(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr(report, "RESULTS", tmp_path / "bench/results")
+    monkeypatch.setattr(report, "RESULTS", tmp_path / "docs/benchmark-results")
 
     assert report.finish("some", [report.row("lost host", [took_s] * 3, "s", at_most=3.0)], unmeasured) == status
 
@@ -58,7 +58,7 @@ def test_a_benchmarks_last_line_names_the_bars_that_it_has_not_met(
 def test_a_bar_whose_peer_was_not_measured_is_not_called_met(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(report, "RESULTS", tmp_path / "bench/results")
+    monkeypatch.setattr(report, "RESULTS", tmp_path / "docs/benchmark-results")
 
     report.finish("some", [report.compared_row("writes", [9000.0], "/s", "etcd", [], at_least_ratio=1.0)])
 

@@ -23,18 +23,26 @@ from benchmarks.report import Row, finish, row
 from lab.bridge import filter_bridges, inside, join
 from lab.cluster import eventually
 from lab.workspace import Workspace
+from swarmlet._util.nftables import Nftables
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.traffic.egress.policy import EgressPolicy
-from swarmlet.traffic.kernel_path.keeper import KernelPath
-from swarmlet.traffic.links.choice import LinkEnd, LinkKind
-from swarmlet.traffic.links.layout import LinkLayout, PlannedLink, link_rules
-from swarmlet.traffic.links.probing import LinkPath
-from swarmlet.traffic.names.answers_home import by_way_of_the_host
-from swarmlet.traffic.names.directory import Directory, NamedService
-from swarmlet.traffic.names.host_networks import are_bridges_filtered, link_address_on
-from swarmlet.traffic.names.host_rules import DesiredRules, HostRules
-from swarmlet.traffic.names.nftables import Nftables
-from swarmlet.traffic.table import ANY_PORT, PublishedAddress, ReceivedTable, Route, RoutedEndpoint, Stamp, Update
+from swarmlet.network.host.host_networks import are_bridges_filtered, link_address_on
+from swarmlet.network.host.return_routes import by_way_of_the_host
+from swarmlet.network.kernel_path.keeper import KernelPath
+from swarmlet.network.links.choice import LinkEnd, LinkKind
+from swarmlet.network.links.layout import LinkLayout, PlannedLink, link_rules
+from swarmlet.network.links.probing import LinkPath
+from swarmlet.network.protocol.directory import Directory, NamedService
+from swarmlet.network.protocol.egress import EgressPolicy
+from swarmlet.network.protocol.table import (
+    ANY_PORT,
+    PublishedAddress,
+    ReceivedTable,
+    Route,
+    RoutedEndpoint,
+    Stamp,
+    Update,
+)
+from swarmlet.network.service_ips.host_rules import DesiredRules, HostRules
 
 OWN_NETWORK = "SWARMLET_BENCH_NETWORK"
 SUBNET, CONTAINERS, VIRTUAL, PORT = "10.210.7.0/24", "10.210.0.0/16", "10.211.0.0/16", 8423

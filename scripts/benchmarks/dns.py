@@ -24,8 +24,8 @@ from benchmarks.report import Row, compared_row, finish, row
 from lab.cluster import eventually
 from lab.workspace import Workspace
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.traffic.messages import ControlKind, write
-from swarmlet.traffic.table import Stamp
+from swarmlet.network.protocol.messages import ControlKind, write
+from swarmlet.network.protocol.table import Stamp
 
 SERVICES, OUTSTANDING = 1_000, 64
 OFFERED_PER_S = 15_000

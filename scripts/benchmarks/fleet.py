@@ -13,10 +13,10 @@ from random import Random
 from benchmarks.fleet_agents import agents_rows
 from benchmarks.fleet_state import Fleet
 from benchmarks.report import Row, finish, row
-from swarmlet.controllers import Outcome
-from swarmlet.controllers.outcome import Situation
-from swarmlet.controllers.passes import Passes
-from swarmlet.traffic.routes import RouteTableBuilder
+from swarmlet.network.routing.routes import RouteTableBuilder
+from swarmlet.workloads.controllers import Outcome
+from swarmlet.workloads.controllers.outcome import Situation
+from swarmlet.workloads.controllers.passes import Passes
 
 FLEETS = ((100, 5_000, 2.0), (500, 10_000, 6.0))
 """Nodes, tasks in all, and how many milliseconds a pass of the leader may take."""

@@ -2,10 +2,8 @@
 
 from msgspec.structs import replace
 
-from swarmlet.controllers.outcome import Situation
-from swarmlet.controllers.passes import Passes
-from swarmlet.controllers.stacks import commands as stacks
-from swarmlet.drivers.raft.state_machine import Replica
+from swarmlet.cluster.raft.state_machine import Replica
+from swarmlet.cluster.store import Store
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import (
@@ -24,7 +22,9 @@ from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.spec import PublishedPort, Resources, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.store import Store
+from swarmlet.workloads.controllers.outcome import Situation
+from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.controllers.stacks import commands as stacks
 
 MIB = 1024 * 1024
 SERVICES_PER_STACK = 10

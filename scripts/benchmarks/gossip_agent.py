@@ -14,18 +14,18 @@ from random import SystemRandom
 
 import uvloop
 
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.gossip.core import Gossip
-from swarmlet.gossip.messages import Member
-from swarmlet.gossip.settings import GossipSettings
-from swarmlet.logging import configure_logging
+from swarmlet._util.logging import configure_logging
+from swarmlet.cluster.gossip.core.gossip import Gossip
+from swarmlet.cluster.gossip.core.messages import Member
+from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.pki.keyring import KeyRing, load_ring
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.seal import DatagramSealer
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import FACTS_KEY, Address, NodeFacts
-from swarmlet.security.keyring import KeyRing, load_ring
-from swarmlet.security.peer_certificates import PeerCredentials
-from swarmlet.security.seal import DatagramSealer
-from swarmlet.transport import PeerNetwork
-from swarmlet.transport.datagrams import DatagramEndpoint
 
 CLUSTER = "bench"
 

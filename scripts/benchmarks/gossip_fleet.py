@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from swarmlet.security.keyring import generate_key
+from swarmlet.cluster.pki.keyring import generate_key
 
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 POLL_S = 0.01

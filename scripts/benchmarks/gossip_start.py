@@ -1,6 +1,6 @@
 """Starts a `gossip_agent` as an agent starts: without what its libraries don't need."""
 
-from swarmlet import interpreter
+from swarmlet._util import interpreter
 from swarmlet.cli import entry
 
 if __name__ == "__main__":

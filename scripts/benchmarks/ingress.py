@@ -23,14 +23,14 @@ from benchmarks.proxy import BIG_BYTES, DESCRIPTORS, NGINX, answers, main
 from benchmarks.report import Row, compared_row, ratio_row, row
 from lab.cluster import eventually
 from lab.workspace import Workspace
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.security.host_authority import HostAuthority, new_authority
-from swarmlet.security.keyring import ClusterKey, KeyRing
-from swarmlet.security.peer_certificates import PeerCredentials
-from swarmlet.traffic.ingress.rules import Backend, Rule
-from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
-from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
-from swarmlet.traffic.table import Route, RoutedEndpoint, Stamp, Update, backend, trimmed
+from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
+from swarmlet.network.ingress.rules import Backend, Rule
+from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
+from swarmlet.network.protocol.table import Route, RoutedEndpoint, Stamp, Update, backend, trimmed
 
 HOST, SITE = "127.0.0.1", "localhost"
 """Caddy wants to be asked for a name by TLS, and wrk asks for the one that it is given."""

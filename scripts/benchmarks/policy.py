@@ -18,16 +18,10 @@ from itertools import count, takewhile
 import uvloop
 
 from benchmarks.report import finish, row
-from swarmlet import interpreter
-from swarmlet.admission import NOTHING_KNOWN, DesiredChange, Refused, Who, admitted
-from swarmlet.admission.policies.cel_rules import compile_ahead
+from swarmlet._util import interpreter
 from swarmlet.api.deploying import DeployAdmission
-from swarmlet.compose import ComposeSource, Given, parse_stack
-from swarmlet.controllers.outcome import Outcome, Situation
-from swarmlet.controllers.passes import Passes
-from swarmlet.controllers.stacks import commands as stacks
-from swarmlet.drivers.leadership import decide
-from swarmlet.drivers.secrets.templates import opened_fields, sealed_templates
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, SecurityPolicy
@@ -36,9 +30,15 @@ from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.security.node_key import NodeKey
-from swarmlet.security.state_keys import ID_BYTES, KEY_BYTES
-from swarmlet.security.vault import Vault
+from swarmlet.workloads.admission import NOTHING_KNOWN, DesiredChange, Refused, Who, admitted
+from swarmlet.workloads.admission.policies.cel_rules import compile_ahead
+from swarmlet.workloads.compose import ComposeSource, Given, parse_stack
+from swarmlet.workloads.controllers.outcome import Outcome, Situation
+from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.leader.leadership import decide
+from swarmlet.workloads.secrets.state_keys import ID_BYTES, KEY_BYTES
+from swarmlet.workloads.secrets.templates import opened_fields, sealed_templates
 
 SERVICES, RULES = 50, 100
 ADMITTED_MS_MAX, LOOP_MS_MAX = 100, 50

@@ -21,12 +21,12 @@ from benchmarks.report import Row, compared_row, finish, row
 from benchmarks.wireguard import Tunnel
 from lab.cluster import eventually
 from lab.workspace import Workspace
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
-from swarmlet.security.keyring import ClusterKey, KeyRing
-from swarmlet.security.peer_certificates import PeerCredentials
-from swarmlet.traffic.launch import OUTPUT_NAME, command, environment, launch
-from swarmlet.traffic.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
-from swarmlet.traffic.table import HERE, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
+from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
+from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
+from swarmlet.network.protocol.table import HERE, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
 
 HERE_HOST, THERE_HOST, BUSY_HOST, TRUSTED_HOST = "127.0.0.51", "127.0.0.52", "127.0.0.53", "127.0.0.54"
 BACKEND, HAPROXY = Address("127.0.0.50", 9100), Address("127.0.0.50", 9101)

@@ -20,7 +20,7 @@ from lab.cluster import Agent, ApiFailure, Cluster, cluster
 from lab.tasks import a_service, deploy, echoing, program
 from lab.workspace import traffic_processes
 from soaking.machines import give_clock, set_clock
-from swarmlet.security.identity.authority import DAY_S, LIFE_S, RENEW_AFTER_S
+from swarmlet.cluster.pki.authority import DAY_S, LIFE_S, RENEW_AFTER_S
 
 SPAN_S = 3 * LIFE_S
 WEB_PORT, ECHO_PORT = 8080, 7000

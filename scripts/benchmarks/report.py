@@ -7,7 +7,7 @@ from pathlib import Path
 from msgspec import Struct, field
 from msgspec.structs import asdict
 
-RESULTS = Path(__file__).resolve().parents[2] / "bench/results"
+RESULTS = Path(__file__).resolve().parents[2] / "docs/benchmark-results"
 
 
 class Row(Struct, frozen=True):

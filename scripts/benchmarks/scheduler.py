@@ -17,8 +17,8 @@ from benchmarks.scheduler_replay import replay_rows
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.service.placement import Placement, Strategy
 from swarmlet.model.spec import Resources
-from swarmlet.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest
-from swarmlet.scheduler.preemption import Preemption, Resident
+from swarmlet.workloads.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest
+from swarmlet.workloads.scheduler.preemption import Preemption, Resident
 
 TASKS = 10_000
 NODES = 1_000

@@ -7,7 +7,7 @@ from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import Constraint, NodePreference, Placement, ServiceAffinity, Strategy
 from swarmlet.model.spec import Resources
-from swarmlet.scheduler import NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler import NodeAccount, PlacementRequest
 
 MIB = 1024 * 1024
 ZONE = "node.labels.zone"

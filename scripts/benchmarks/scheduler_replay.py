@@ -5,7 +5,8 @@ from collections import Counter
 from pathlib import Path
 
 from benchmarks.report import Row, row
-from swarmlet.controllers.nodes.records import node_account, request_of
+from swarmlet.cluster.recovery.backup_file import read_backup
+from swarmlet.cluster.store import Store
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Desired, Node
 from swarmlet.model.observed import Address, Liveness, NodeFacts, ObservedNode
@@ -13,9 +14,8 @@ from swarmlet.model.pieces import joined
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.spec import Mode, Resources
 from swarmlet.model.state import ClusterState
-from swarmlet.recovery.backup_file import read_backup
-from swarmlet.scheduler import ClusterCapacity, Placed
-from swarmlet.store import Store
+from swarmlet.workloads.controllers.nodes.records import node_account, request_of
+from swarmlet.workloads.scheduler import ClusterCapacity, Placed
 
 NOWHERE = Address("127.0.0.1", 1)
 

@@ -18,12 +18,12 @@ from typing import Any
 from benchmarks.report import Row, finish, row
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.stolen import credentials_in
-from swarmlet.drivers.raft.consensus import SUBMIT
+from swarmlet.cluster.raft.consensus import SUBMIT
+from swarmlet.cluster.store import encode_transaction
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.transaction import Put, Transaction
-from swarmlet.store import encode_transaction
-from swarmlet.transport import PeerNetwork
 
 OBJECTS = 100_000
 OBJECT_BYTES = 1_000

@@ -11,11 +11,11 @@ from typing import Any, Protocol
 
 from benchmarks.h2 import CallFailed, H2Connection
 from lab.stolen import credentials_in
+from swarmlet.cluster.store.codec import decode_result, encode_transaction
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.transaction import Put, RequestId, Transaction
-from swarmlet.store.codec import decode_result, encode_transaction
-from swarmlet.transport import PeerNetwork
 
 VALUE_BYTES = 256
 KEYS_PER_CLIENT = 100

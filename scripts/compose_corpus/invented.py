@@ -8,10 +8,10 @@ import itertools
 import re
 from collections.abc import Iterator
 
-from swarmlet.compose.reading import ComposeError
-from swarmlet.compose.tree.interpolation import Template, TemplateError, Variable, parse_template
-from swarmlet.compose.tree.marks import Mapping, Node, Scalar, Sequence
-from swarmlet.compose.tree.source import Expansion, read_tree
+from swarmlet.workloads.compose.reading import ComposeError
+from swarmlet.workloads.compose.tree.interpolation import Template, TemplateError, Variable, parse_template
+from swarmlet.workloads.compose.tree.marks import Mapping, Node, Scalar, Sequence
+from swarmlet.workloads.compose.tree.source import Expansion, read_tree
 
 ANYTHING = "1"
 ADDRESS = "192.0.2.1"

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from gossip_sim.figures import FalseAlarms, false_alarms
 from gossip_sim.network import GossipNetwork
-from swarmlet.gossip.settings import GossipSettings
+from swarmlet.cluster.gossip.core.settings import GossipSettings
 
 MEMBERS = 128
 DURATION_S = 120.0

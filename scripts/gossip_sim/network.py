@@ -13,9 +13,8 @@ from random import Random
 
 from msgspec import Struct, field
 
-from swarmlet.gossip.codec import encode_exchange
-from swarmlet.gossip.core import Gossip
-from swarmlet.gossip.events import (
+from swarmlet.cluster.gossip.core.codec import encode_exchange
+from swarmlet.cluster.gossip.core.events import (
     Conflict,
     DatagramReceived,
     Effect,
@@ -38,11 +37,12 @@ from swarmlet.gossip.events import (
     StreamOutcome,
     StreamProbed,
 )
-from swarmlet.gossip.messages import SUPPORTED, ExchangeState, Member, MemberClaim, VersionRange
-from swarmlet.gossip.settings import GossipSettings
+from swarmlet.cluster.gossip.core.gossip import Gossip
+from swarmlet.cluster.gossip.core.messages import SUPPORTED, ExchangeState, Member, MemberClaim, VersionRange
+from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.transport.sockets import TCP_PROBES
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
-from swarmlet.transport.sockets import TCP_PROBES
 
 LAN_DELAY_S = (0.0002, 0.002)
 STREAM_TIMEOUT_S = 3.0

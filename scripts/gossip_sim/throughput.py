@@ -10,9 +10,9 @@ from random import Random
 from msgspec import Struct
 
 from gossip_sim.network import CLUSTER, GossipNetwork
-from swarmlet.gossip.codec import _news, decode_packet
-from swarmlet.gossip.core import Gossip
-from swarmlet.gossip.events import DatagramReceived, Event
+from swarmlet.cluster.gossip.core.codec import _news, decode_packet
+from swarmlet.cluster.gossip.core.events import DatagramReceived, Event
+from swarmlet.cluster.gossip.core.gossip import Gossip
 
 NODES = 100
 PUBLISHING = 20

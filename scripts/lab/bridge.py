@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from lab.workspace import run
-from swarmlet.runtime.podman.docker_names import enter_network
+from swarmlet.node.runtime.podman.docker_names import enter_network
 
 BRIDGE = "sw-tasks"
 

@@ -20,9 +20,9 @@ from urllib.parse import urlencode
 from lab.hosts import Host, NamespaceHost, make_hosts
 from lab.release import PRESENT, Release
 from lab.workspace import Workspace, end_process, run, start_time
-from swarmlet.install.founding import found_cluster
+from swarmlet.cluster.identity.founding import found_cluster
+from swarmlet.cluster.pki.join_tokens import TokenTerms
 from swarmlet.model.identity import NodeRole
-from swarmlet.security.identity.join_tokens import TokenTerms
 
 ROOT = Path(__file__).resolve().parents[2]
 SWARMLET = PRESENT.program

@@ -10,15 +10,15 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from lab.cluster import Agent, Cluster
+from swarmlet.cluster.pki.authority import ClusterCa, read_node
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet.cluster.pki.trust_file import load_trust
+from swarmlet.cluster.raft.storage.progress import Lineage, Mark, mark_path
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import Address, NodeId, TaskId
-from swarmlet.security.identity.authority import ClusterCa, read_node
-from swarmlet.security.identity.trust_file import load_trust
-from swarmlet.security.node_key import NodeKey
-from swarmlet.security.peer_tls import PeerContexts
-from swarmlet.storage.progress import Lineage, Mark, mark_path
-from swarmlet.traffic.relay import RelayHeader, encode_header
-from swarmlet.transport import PeerNetwork
+from swarmlet.network.proxy.relay import RelayHeader, encode_header
 
 AGENT_PORT, RELAY_PORT = 8421, 8422
 OPENED_WITHIN_S = 20.0

@@ -176,7 +176,7 @@ def traffic_processes(path: Path) -> list[int]:
     for cmdline in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
             words = cmdline.read_bytes().split(b"\0")
-            if b"swarmlet.traffic" in words and any(word.startswith(bytes(path)) for word in words):
+            if b"swarmlet.network.dataplane" in words and any(word.startswith(bytes(path)) for word in words):
                 found.append(int(cmdline.parent.name))
     return found
 

@@ -11,10 +11,11 @@ from collections.abc import Iterator
 import structlog
 from msgspec import Struct
 from msgspec.structs import fields
-from sim_planted import BUGS, SCHEDULES_MAX, Planted, find, is_natural
-from sim_profiles import PROFILES
-from sim_schedule import Tally, run_schedule
-from sim_violation import Violation
+
+from tests.cluster.simulation.sim_planted import BUGS, SCHEDULES_MAX, Planted, find, is_natural
+from tests.cluster.simulation.sim_profiles import PROFILES
+from tests.cluster.simulation.sim_schedule import Tally, run_schedule
+from tests.cluster.simulation.sim_violation import Violation
 
 SEEDS = 100
 PROGRESS_S = 5.0

@@ -15,7 +15,7 @@ from lab.cluster import Agent, Cluster, ask
 from lab.hosts import NamespaceHost
 from lab.workspace import run, traffic_processes
 from soaking.workload import STACK
-from swarmlet.traffic.launch import OUTPUT_NAME
+from swarmlet.network.dataplane.launch import OUTPUT_NAME
 
 TASK_LABEL = "io.swarmlet.task"
 TCP_ESTABLISHED = "01"

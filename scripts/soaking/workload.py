@@ -6,13 +6,12 @@ from itertools import chain
 from pathlib import Path
 from random import Random
 
-from lin_checker import UNKNOWN
-from lin_clients import HttpClient
-from lin_register import check_register
-
 from lab.cluster import Agent, ApiFailure, Cluster, eventually
 from lab.tasks import a_service, program
 from soaking.timeline import Timeline, Violation
+from tests.cluster.linearizability.lin_checker import UNKNOWN
+from tests.cluster.linearizability.lin_clients import HttpClient
+from tests.cluster.linearizability.lin_register import check_register
 
 STACK = "soak"
 ECHO_PORT = 7000

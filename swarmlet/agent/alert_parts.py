@@ -5,19 +5,19 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
+from swarmlet._util.waiting import next_multiple_of
 from swarmlet.agent.node_parts import NodeParts
-from swarmlet.config import Config
-from swarmlet.controllers.alerts.readings import SAMPLE_EVERY_S
-from swarmlet.drivers.alerts.dispatcher import VerdictOf
-from swarmlet.drivers.alerts.gauges import NodeGauges
-from swarmlet.drivers.alerts.receiver_file import ReceiverFile
-from swarmlet.drivers.alerts.watch import AlertWatch
-from swarmlet.drivers.leadership import INTERRUPTED
-from swarmlet.drivers.voter_clocks import VoterClocks
-from swarmlet.drivers.waiting import next_multiple_of
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.observed import NodeReadings
-from swarmlet.security.vault import Vault
+from swarmlet.monitoring.alerts.core.readings import SAMPLE_EVERY_S
+from swarmlet.monitoring.alerts.dispatcher import VerdictOf
+from swarmlet.monitoring.alerts.gauges import NodeGauges
+from swarmlet.monitoring.alerts.receiver_file import ReceiverFile
+from swarmlet.monitoring.alerts.watch import AlertWatch
+from swarmlet.node.config import Config
+from swarmlet.workloads.leader.leadership import INTERRUPTED
 
 RULES_EVERY_S = 1.0
 log = structlog.get_logger()

@@ -3,21 +3,21 @@
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
+from swarmlet._util.connection_budget import Account
+from swarmlet._util.counting import Counters
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app, serve
-from swarmlet.config import Config
-from swarmlet.connection_budget import Account
-from swarmlet.counting import Counters
-from swarmlet.drivers.identity.api_certificates import ApiCertificates
-from swarmlet.drivers.identity.trust_store import TrustStore
-from swarmlet.drivers.raft.consensus import Consensus
+from swarmlet.cluster.identity.api_certificates import ApiCertificates
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.spec import WILDCARDS
-from swarmlet.security.vault import Vault
-from swarmlet.transport import PeerNetwork
+from swarmlet.node.config import Config
 
 LOCAL_NAMES = ("localhost", "127.0.0.1", "::1")
 

@@ -2,11 +2,11 @@
 
 import asyncio
 
-from swarmlet.config import Config
-from swarmlet.drivers.audit.gathering import AuditCalls
-from swarmlet.drivers.audit.log import AuditLog
-from swarmlet.drivers.audit.sink import AuditSink
-from swarmlet.transport import PeerNetwork
+from swarmlet.cluster.audit.gathering import AuditCalls
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.audit.sink import AuditSink
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.node.config import Config
 
 
 class AuditParts:

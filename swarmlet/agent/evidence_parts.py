@@ -4,22 +4,22 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.secrets.delivery import SecretDelivery
+from swarmlet._util.side_threads import to_side_thread
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport.errors import CallFailed
 from swarmlet.model.evidence import DependencyState, EvidenceQuery, NodeEvidence, TaskEvidence
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.spec import Mode
-from swarmlet.node.evidence.archive import DEATHS_DIR, DeathArchive
-from swarmlet.node.evidence.recorder import DeathRecorder
-from swarmlet.node.evidence.snapshots import EvidenceSources
-from swarmlet.runtime.interface import Runtime
-from swarmlet.side_threads import to_side_thread
-from swarmlet.traffic.call_notes import CallNoteRequests, Notes
-from swarmlet.transport import PeerNetwork
-from swarmlet.transport.errors import CallFailed
+from swarmlet.monitoring.crashes.archive import DEATHS_DIR, DeathArchive
+from swarmlet.monitoring.crashes.recorder import DeathRecorder
+from swarmlet.monitoring.crashes.snapshots import EvidenceSources
+from swarmlet.network.proxy.call_notes import CallNoteRequests, Notes
+from swarmlet.node.runtime.interface import Runtime
+from swarmlet.node.secret_delivery import SecretDelivery
 
 EVIDENCE = "node.evidence"
 EVIDENCE_SINCE = 9

@@ -9,13 +9,13 @@ from math import inf
 import structlog
 
 import swarmlet
+from swarmlet._util.waiting import listening, next_multiple_of, wait_at_most
 from swarmlet.agent.from_config import offered
 from swarmlet.agent.process_names import ProcessNames
-from swarmlet.config import Config, address_now
-from swarmlet.drivers.gossip.formation import Formation
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.waiting import listening, next_multiple_of, wait_at_most
+from swarmlet.cluster.gossip.formation import Formation
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.model.observed import (
     FACTS_KEY,
     NODE_PROBLEMS_KEY,
@@ -25,10 +25,10 @@ from swarmlet.model.observed import (
     NodeReadings,
     VipStatus,
 )
+from swarmlet.network.routing.feeder import Traffic
+from swarmlet.node.config import Config, address_now
 from swarmlet.node.host_news import CacheKeys
 from swarmlet.node.loop import NodeLoop
-from swarmlet.storage import DataDirectory
-from swarmlet.traffic.feeder import Traffic
 
 ADDRESS_INTERVAL_S = 1.0
 """Shorter than it takes the others to hold for dead whom they don't reach any more."""

@@ -9,19 +9,19 @@ from random import SystemRandom
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 
-from swarmlet.config import Config
-from swarmlet.controllers.certificates.wishes import Acme
-from swarmlet.drivers.certificates.acme import AcmeClient
-from swarmlet.drivers.certificates.dns import DnsRecords
-from swarmlet.drivers.certificates.ordering import Ordering
-from swarmlet.drivers.certificates.records import CertificateRecords
-from swarmlet.gossip.settings import GossipSettings
+from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.model.ids import NodeId
 from swarmlet.model.spec import Resources
-from swarmlet.raft.settings import RaftSettings
-from swarmlet.runtime.interface import Runtime
-from swarmlet.security.vault import Vault
-from swarmlet.traffic.names.host_networks import ROUTES, network_within
+from swarmlet.network.certificates.acme import AcmeClient
+from swarmlet.network.certificates.core.wishes import Acme
+from swarmlet.network.certificates.dns import DnsRecords
+from swarmlet.network.certificates.ordering import Ordering
+from swarmlet.network.certificates.records import CertificateRecords
+from swarmlet.network.host.host_networks import ROUTES, network_within
+from swarmlet.node.config import Config
+from swarmlet.node.runtime.interface import Runtime
 
 log = structlog.get_logger()
 
@@ -81,12 +81,12 @@ def open_runtime(config: Config, state_dir: Path, node_id: NodeId) -> Runtime:
     """
     wanted = config.runtime
     if wanted.kind == "podman":
-        from swarmlet.runtime.podman.runtime import PodmanRuntime
+        from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
         return PodmanRuntime(
             wanted.podman_socket, config.cluster, node_id, state_dir, wanted.workers, wanted.containers_dir
         )
-    from swarmlet.runtime.process.runtime import ProcessRuntime
+    from swarmlet.node.runtime.process.runtime import ProcessRuntime
 
     if os.geteuid() == 0:
         log.warning("processes_may_run_as_root", why="services that name no user run as this host's root")

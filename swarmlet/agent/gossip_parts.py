@@ -5,18 +5,18 @@ import time
 from random import SystemRandom
 
 from swarmlet.agent.from_config import gossip_settings
-from swarmlet.config import Config, advertised_address
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.identity.trust_store import TrustStore
-from swarmlet.gossip.core import Gossip
-from swarmlet.gossip.messages import Member
-from swarmlet.security.gossip.signers import GossipSigners
-from swarmlet.security.gossip.staged_seal import StagedSealer
-from swarmlet.security.node_key import NodeKey
-from swarmlet.security.seal import DatagramSealer
-from swarmlet.storage import DataDirectory
-from swarmlet.transport import PeerNetwork
-from swarmlet.transport.datagrams import DatagramEndpoint
+from swarmlet.cluster.gossip.core.gossip import Gossip
+from swarmlet.cluster.gossip.core.messages import Member
+from swarmlet.cluster.gossip.encryption.signers import GossipSigners
+from swarmlet.cluster.gossip.encryption.staged_seal import StagedSealer
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.seal import DatagramSealer
+from swarmlet.cluster.raft.storage import DataDirectory
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport.datagrams import DatagramEndpoint
+from swarmlet.node.config import Config, advertised_address
 
 
 def gossip_of(

@@ -7,25 +7,25 @@ from typing import Any
 
 import structlog
 
+from swarmlet._util.waiting import wait_at_most
 from swarmlet.agent.peers import KnownPeers
-from swarmlet.config import Config
-from swarmlet.drivers.audit.log import AuditLog
-from swarmlet.drivers.identity.authority_keeper import RENEW, AuthorityKeeper
-from swarmlet.drivers.identity.join_client import JoinUnanswered
-from swarmlet.drivers.identity.join_server import JoinServer
-from swarmlet.drivers.identity.renewal import NodeRenewal
-from swarmlet.drivers.identity.trust_store import TrustStore
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.waiting import wait_at_most
-from swarmlet.install.joining import join_cluster
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.identity.authority_keeper import RENEW, AuthorityKeeper
+from swarmlet.cluster.identity.join_client import JoinUnanswered
+from swarmlet.cluster.identity.join_server import JoinServer
+from swarmlet.cluster.identity.renewal import NodeRenewal
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.join_tokens import TokenText
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing, generate_key, load_or_make_ring
+from swarmlet.cluster.pki.lifecycle import alarms, without_certificate
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.trust_file import load_trust
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.machines.install.joining import join_cluster
 from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import ObservedState
-from swarmlet.security.identity.join_tokens import TokenText
-from swarmlet.security.identity.lifecycle import alarms, without_certificate
-from swarmlet.security.identity.trust_file import load_trust
-from swarmlet.security.keyring import ClusterKey, KeyRing, generate_key, load_or_make_ring
-from swarmlet.security.node_key import NodeKey
-from swarmlet.transport import PeerNetwork
+from swarmlet.node.config import Config
 
 JOIN_PAUSE_FIRST_S, JOIN_PAUSE_MAX_S, JOIN_PAUSE_GROWTH = 0.1, 3.0, 1.3
 

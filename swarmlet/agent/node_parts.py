@@ -7,6 +7,7 @@ from typing import Any
 
 import structlog
 
+from swarmlet._util.waiting import listening
 from swarmlet.agent.evidence_parts import EvidenceParts
 from swarmlet.agent.facts import Facts
 from swarmlet.agent.from_config import (
@@ -14,14 +15,10 @@ from swarmlet.agent.from_config import (
 )
 from swarmlet.agent.peer_calls import TaskCalls
 from swarmlet.agent.secret_parts import SecretParts
-from swarmlet.config import Config
-from swarmlet.controllers.addresses import without_subnet
-from swarmlet.controllers.scaling.autoscale import autoscaled_on
-from swarmlet.controllers.scaling.sleep import is_woken
-from swarmlet.drivers.exclusive_leases import ExclusiveLeases
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.waiting import listening
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.storage import DataDirectory
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.model.evidence import TaskEvidence
 from swarmlet.model.ids import ServiceId, TaskId
@@ -29,21 +26,24 @@ from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import ADDRESSES
 from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, Address, TaskStatus
 from swarmlet.model.subnets import own_subnet
+from swarmlet.network.policy.fences import SHUT_IN_LINKS
+from swarmlet.network.protocol.egress import EGRESS_SINCE
+from swarmlet.network.routing.feeder import Traffic
+from swarmlet.network.service_ips.kernel import name_server_of
+from swarmlet.node.config import Config
+from swarmlet.node.exclusive_leases import ExclusiveLeases
+from swarmlet.node.exec.orders import SESSION
 from swarmlet.node.host_news import HostPortsLoop, ImageCacheLoop, given_ports
 from swarmlet.node.loop import NodeLoop
+from swarmlet.node.runtime.interface import ENGINES_CHOICE, ContainerNetwork, Runtime
+from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.sessions import NodeSessions
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.unfenced import check_not_isolated, unfenced_services
 from swarmlet.node.usage.loop import UsageLoop
-from swarmlet.runtime.interface import ENGINES_CHOICE, ContainerNetwork, Runtime
-from swarmlet.runtime.lease_files import LEASES_DIR, LeaseFiles
-from swarmlet.sessions.orders import SESSION
-from swarmlet.storage import DataDirectory
-from swarmlet.traffic.egress.policy import EGRESS_SINCE
-from swarmlet.traffic.feeder import Traffic
-from swarmlet.traffic.names.fences import SHUT_IN_LINKS
-from swarmlet.traffic.names.kernel import name_server_of
-from swarmlet.transport import PeerNetwork
+from swarmlet.workloads.controllers.addresses import without_subnet
+from swarmlet.workloads.controllers.scaling.autoscale import autoscaled_on
+from swarmlet.workloads.controllers.scaling.sleep import is_woken
 
 LEADER_RETRY_S = 0.2
 HEARD_WITHIN_S = 5.0

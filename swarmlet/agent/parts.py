@@ -13,7 +13,10 @@ from typing import Any
 import structlog
 
 import swarmlet
-from swarmlet import interpreter
+from swarmlet._util import interpreter
+from swarmlet._util.connection_budget import ConnectionBudget
+from swarmlet._util.counting import counters_of
+from swarmlet._util.waiting import listening, wait_at_most
 from swarmlet.agent.alert_parts import AlertParts
 from swarmlet.agent.api_parts import ApiParts
 from swarmlet.agent.audit_parts import AuditParts
@@ -33,46 +36,43 @@ from swarmlet.agent.secret_parts import SecretParts
 from swarmlet.agent.traffic_parts import TrafficParts
 from swarmlet.api.peer import Peer
 from swarmlet.api.resources.diagnose import verdict_of
-from swarmlet.config import Config, advertised_address
-from swarmlet.connection_budget import ConnectionBudget
-from swarmlet.controllers.certificates.problems import problems_of_certificates
-from swarmlet.controllers.nodes import feature_level
-from swarmlet.controllers.outcome import ControllerSettings
-from swarmlet.controllers.voters import VoterSettings
-from swarmlet.counting import counters_of
-from swarmlet.doctor.cluster.survey import Surveyor
-from swarmlet.drivers.audit.log import AuditLog
-from swarmlet.drivers.certificates.host import HostCertificates
-from swarmlet.drivers.certificates.imports import CertificateFilesLoop, Imports
-from swarmlet.drivers.certificates.leader import CertificateKeeper
-from swarmlet.drivers.certificates.records import AgreedRecords
-from swarmlet.drivers.gossip.death_quorum import DeathQuorum, HostProbes
-from swarmlet.drivers.gossip.formation import Formation
-from swarmlet.drivers.gossip.twins import Twins
-from swarmlet.drivers.identity.authority_keeper import AuthorityKeeper
-from swarmlet.drivers.identity.catch_up import TrustCatchUp
-from swarmlet.drivers.identity.trust_store import TrustStore
-from swarmlet.drivers.keyring import Keyring, KeyRotation
-from swarmlet.drivers.leadership import Leadership
-from swarmlet.drivers.policy_rules import keep_rules_compiled
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.raft.log_positions import LogPositionCalls
-from swarmlet.drivers.raft.state_guard import StateGuard
-from swarmlet.drivers.raft.state_refresh import StateRefresh
-from swarmlet.drivers.raft.state_transfer import StateTransfer
-from swarmlet.drivers.voter_clocks import VoterClocks
-from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.gossip.formation import Formation
+from swarmlet.cluster.gossip.twins import Twins
+from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
+from swarmlet.cluster.identity.catch_up import TrustCatchUp
+from swarmlet.cluster.identity.keyring import Keyring, KeyRotation
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.credentials import NodeCredentials
+from swarmlet.cluster.pki.keyring import KeyRing
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.seal import DatagramSealer
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.log_positions import LogPositionCalls
+from swarmlet.cluster.raft.state_guard import StateGuard
+from swarmlet.cluster.raft.state_refresh import StateRefresh
+from swarmlet.cluster.raft.state_transfer import StateTransfer
+from swarmlet.cluster.raft.storage import DataDirectory, RaftStorage, finish_setting_aside
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.machines.doctor.cluster.survey import Surveyor
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
+from swarmlet.network.certificates.core.problems import problems_of_certificates
+from swarmlet.network.certificates.host import HostCertificates
+from swarmlet.network.certificates.imports import CertificateFilesLoop, Imports
+from swarmlet.network.certificates.leader import CertificateKeeper
+from swarmlet.network.certificates.records import AgreedRecords
+from swarmlet.node.config import Config, advertised_address
+from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.watchdog import Watchdog
-from swarmlet.runtime.interface import Runtime
-from swarmlet.security.identity.credentials import NodeCredentials
-from swarmlet.security.keyring import KeyRing
-from swarmlet.security.node_key import NodeKey
-from swarmlet.security.seal import DatagramSealer
-from swarmlet.security.vault import Vault
-from swarmlet.storage import DataDirectory, RaftStorage, finish_setting_aside
-from swarmlet.transport import PeerNetwork
+from swarmlet.workloads.controllers.nodes import feature_level
+from swarmlet.workloads.controllers.outcome import ControllerSettings
+from swarmlet.workloads.controllers.voters import VoterSettings
+from swarmlet.workloads.leader.death_quorum import DeathQuorum, HostProbes
+from swarmlet.workloads.leader.leadership import Leadership
+from swarmlet.workloads.leader.policy_rules import keep_rules_compiled
 
 HANDOVER_S = 1.0
 """A leader that stops waits so long for another one to take over."""

@@ -5,13 +5,13 @@ from contextlib import aclosing
 
 import msgpack
 
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
+from swarmlet.network.protocol.shown import ShownPort, shown_ports
+from swarmlet.network.routing.feeder import Traffic
 from swarmlet.node.loop import NodeLoop
-from swarmlet.runtime.interface import LogLine
-from swarmlet.traffic.feeder import Traffic
-from swarmlet.traffic.shown import ShownPort, shown_ports
-from swarmlet.transport import PeerNetwork
+from swarmlet.node.runtime.interface import LogLine
 
 LOGS, RETRY, TRAFFIC = "node.logs", "node.retry", "node.traffic"
 CALL_TIMEOUT_S = 3.0

@@ -8,26 +8,28 @@ Decision record 0168.
 from collections.abc import Callable
 from enum import Flag, auto
 
+from swarmlet._util.waiting import listening
 from swarmlet.agent import peer_calls
 from swarmlet.agent.evidence_parts import EVIDENCE
 from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION
-from swarmlet.doctor.cluster.survey import TRY_LINKS
-from swarmlet.drivers import exclusive_leases, keyring, sleepers, voter_clocks
-from swarmlet.drivers.audit import gathering
-from swarmlet.drivers.audit.log import AuditLog
-from swarmlet.drivers.gossip import death_quorum, formation, memberlist, stream_probes, twins
-from swarmlet.drivers.identity import authority_keeper, catch_up
-from swarmlet.drivers.identity.api_certificates import API_CERTIFICATE
-from swarmlet.drivers.identity.trust_store import TrustStore
-from swarmlet.drivers.raft import consensus, log_positions, state_transfer
-from swarmlet.drivers.secrets.calls import HTTPS_KEYS, SEALED_FIELDS, VALUE_KEYS
-from swarmlet.drivers.waiting import listening
+from swarmlet.cluster.audit import gathering
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.gossip import formation, memberlist, stream_probes, twins
+from swarmlet.cluster.identity import authority_keeper, catch_up, keyring
+from swarmlet.cluster.identity.api_certificates import API_CERTIFICATE
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.peer_gate import PeerGate
+from swarmlet.cluster.raft import consensus, log_positions, state_transfer, voter_clocks
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.machines.doctor.cluster.survey import TRY_LINKS
 from swarmlet.model.identity import NodeRole, TrustStage
 from swarmlet.model.ids import NodeId
-from swarmlet.security.peer_gate import PeerGate
-from swarmlet.sessions.orders import SESSION
-from swarmlet.traffic.vip.calls import VIP_LEASE
-from swarmlet.transport import PeerNetwork
+from swarmlet.network.floating_ips.calls import VIP_LEASE
+from swarmlet.network.routing import sleepers
+from swarmlet.node import exclusive_leases
+from swarmlet.node.exec.orders import SESSION
+from swarmlet.workloads.leader import death_quorum
+from swarmlet.workloads.secrets.calls import HTTPS_KEYS, SEALED_FIELDS, VALUE_KEYS
 
 
 class PeerKind(Flag):

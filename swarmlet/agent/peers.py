@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Sequence
 
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.waiting import listening
+from swarmlet._util.waiting import listening
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.storage import DataDirectory
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.observed import Liveness
-from swarmlet.storage import DataDirectory
-from swarmlet.transport import PeerNetwork
 
 
 class KnownPeers:

@@ -8,16 +8,16 @@ import sys
 import structlog
 import uvloop
 
-from swarmlet import interpreter
+from swarmlet._util import interpreter
+from swarmlet._util.logging import configure_logging
+from swarmlet._util.side_threads import start_side_threads
 from swarmlet.agent.identity_parts import join_first
 from swarmlet.agent.parts import Agent
-from swarmlet.config import Config, check_host, load_secrets
-from swarmlet.doctor.host.basics import examine_basics
-from swarmlet.drivers.raft.log_filter import LogSuperseded
+from swarmlet.cluster.raft.log_filter import LogSuperseded
+from swarmlet.cluster.raft.storage import DataDirectory, LogProgress, set_log_aside
 from swarmlet.errors import SwarmletError
-from swarmlet.logging import configure_logging
-from swarmlet.side_threads import start_side_threads
-from swarmlet.storage import DataDirectory, LogProgress, set_log_aside
+from swarmlet.machines.doctor.host.basics import examine_basics
+from swarmlet.node.config import Config, check_host, load_secrets
 
 log = structlog.get_logger()
 

@@ -13,20 +13,20 @@ import socket
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
-from swarmlet.config import Config
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.model.dirty import changed
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.loopback import LOOPBACK_VIPS
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.state import ClusterState
-from swarmlet.runtime.interface import ContainerFailed, ContainerSpec, Runtime, check_lacks
-from swarmlet.runtime.process.names import HOSTS, NO_NAMES, TaskNames, why_no_hosts_file
-from swarmlet.traffic.feeder import Traffic
-from swarmlet.traffic.loopback.hosts_file import hosts_lines, write_hosts
-from swarmlet.traffic.loopback.plan import LoopbackPlan
-from swarmlet.traffic.loopback.problems import NO_LOOKUPS, listed, missing_ports, missing_walls
+from swarmlet.network.loopback.hosts_file import hosts_lines, write_hosts
+from swarmlet.network.loopback.plan import LoopbackPlan
+from swarmlet.network.loopback.problems import NO_LOOKUPS, listed, missing_ports, missing_walls
+from swarmlet.network.routing.feeder import Traffic
+from swarmlet.node.config import Config
+from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, Runtime, check_lacks
+from swarmlet.node.runtime.process.names import HOSTS, NO_NAMES, TaskNames, why_no_hosts_file
 
 FOLDER = "hosts"
 CHECK_EVERY_S = 5.0
@@ -62,7 +62,7 @@ class ProcessNames:
         """None: nobody has tried yet."""
         self._write_problem = ""
         if self._has_names:
-            from swarmlet.runtime.process.runtime import ProcessRuntime  # nodes with Podman don't load it
+            from swarmlet.node.runtime.process.runtime import ProcessRuntime  # nodes with Podman don't load it
 
             assert isinstance(runtime, ProcessRuntime)
             runtime.names = self.for_task

@@ -4,17 +4,17 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
-from swarmlet.config import Config
-from swarmlet.drivers.audit.log import AuditLog
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.secrets.calls import KeyCalls
-from swarmlet.drivers.secrets.delivery import SecretDelivery, SendSignal
-from swarmlet.drivers.secrets.keeper import SecretKeeper
-from swarmlet.drivers.secrets.templates import TemplateDelivery, opened_fields
-from swarmlet.runtime.secret_files import SecretFiles, folder_in_memory
-from swarmlet.security.vault import Vault
-from swarmlet.transport import PeerNetwork
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.node.config import Config
+from swarmlet.node.runtime.secret_files import SecretFiles, folder_in_memory
+from swarmlet.node.secret_delivery import SecretDelivery, SendSignal
+from swarmlet.workloads.secrets.calls import KeyCalls
+from swarmlet.workloads.secrets.keeper import SecretKeeper
+from swarmlet.workloads.secrets.templates import TemplateDelivery, opened_fields
 
 
 class SecretParts:

@@ -5,25 +5,25 @@ from functools import partial
 from typing import Any
 
 import swarmlet
+from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_calls import TrafficCalls
 from swarmlet.agent.process_names import ProcessNames
-from swarmlet.config import Config
-from swarmlet.connection_budget import ConnectionBudget
-from swarmlet.drivers.canaries import CanaryReporter
-from swarmlet.drivers.keyring import Keyring
-from swarmlet.drivers.sleepers import WAKE, Sleepers
+from swarmlet.cluster.identity.keyring import Keyring
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet.cluster.raft.storage import RaftStorage
 from swarmlet.model.observed import USES_KEY, Address
-from swarmlet.security.node_key import NodeKey
-from swarmlet.security.peer_tls import PeerContexts
-from swarmlet.storage import RaftStorage
-from swarmlet.traffic.feeder import Traffic
-from swarmlet.traffic.links.offers import roster_of
-from swarmlet.traffic.messages import Setup, version_of
-from swarmlet.traffic.relay import RelayServer
-from swarmlet.traffic.vip.binding import KernelBinding
-from swarmlet.traffic.vip.calls import VipCalls, keep_voters_connected
-from swarmlet.traffic.vip.keeper import VipKeeper, why_ineligible
+from swarmlet.network.floating_ips.binding import KernelBinding
+from swarmlet.network.floating_ips.calls import VipCalls, keep_voters_connected
+from swarmlet.network.floating_ips.keeper import VipKeeper, why_ineligible
+from swarmlet.network.links.offers import roster_of
+from swarmlet.network.protocol.messages import Setup, version_of
+from swarmlet.network.proxy.relay import RelayServer
+from swarmlet.network.routing.canaries import CanaryReporter
+from swarmlet.network.routing.feeder import Traffic
+from swarmlet.network.routing.sleepers import WAKE, Sleepers
+from swarmlet.node.config import Config
 
 
 class TrafficParts:

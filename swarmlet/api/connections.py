@@ -15,16 +15,16 @@ from collections.abc import Callable
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from swarmlet._util.connection_budget import Account
+from swarmlet._util.task_scope import TaskScope
 from swarmlet.api.access.gate import Gatekeeper
 from swarmlet.api.access.limits import ConnectionOwners
 from swarmlet.api.access.rights import PRINCIPAL
 from swarmlet.api.problems import RETRY_AFTER_S
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
-from swarmlet.connection_budget import Account
-from swarmlet.transport.accepting import COSTLY_BATCH_MAX, Acceptor, first_bytes
-from swarmlet.transport.listener import IPV4_MAPPED
-from swarmlet.transport.sockets import refuse
-from swarmlet.transport.task_scope import TaskScope
+from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, first_bytes
+from swarmlet.cluster.transport.listener import IPV4_MAPPED
+from swarmlet.cluster.transport.sockets import refuse
 
 REQUEST_WITHIN_S = 30.0
 IDLE_S = 75.0

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.admission import AdmissionContext
-from swarmlet.admission.policies.enforcement import effective_policy
-from swarmlet.controllers.stacks import commands as stacks
 from swarmlet.model.policy import SecurityPolicy
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.admission import AdmissionContext
+from swarmlet.workloads.admission.policies.enforcement import effective_policy
+from swarmlet.workloads.controllers.stacks import commands as stacks
 
 
 class DeployAdmission:
@@ -35,7 +35,7 @@ class DeployAdmission:
         return await asyncio.to_thread(stacks.deploy, state, spec, time.time(), context, salt)
 
     async def _pinned(self, spec: StackSpec, policy: SecurityPolicy) -> StackSpec:
-        from swarmlet.security.images.verifier import verify_images
+        from swarmlet.images.signing.verifier import verify_images
 
         if policy != self._verified_under:
             images = {each.template.image for each in spec.services.values()}

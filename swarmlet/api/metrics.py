@@ -11,13 +11,13 @@ from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from swarmlet._util.counting import Counters
 from swarmlet.api.peer import Peer
 from swarmlet.api.schema.cluster import RaftRole
-from swarmlet.counting import Counters
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import autoscaled
 from swarmlet.model.state import ClusterState
-from swarmlet.traffic.ingress.measures import BOUNDS_S, Measured
+from swarmlet.network.ingress.measures import BOUNDS_S, Measured
 
 
 class PeerCollector(Collector):

@@ -6,32 +6,32 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from swarmlet.admission import FREE_PORTS, HTTP_PORTS, AdmissionContext
 from swarmlet.api.schema.cluster import RaftRole
-from swarmlet.controllers import Situation
-from swarmlet.controllers.nodes.eligibility import Eligibility
-from swarmlet.controllers.nodes.feature_level import behind
-from swarmlet.controllers.nodes.records import node_account
-from swarmlet.controllers.view.pods import held_by_data
-from swarmlet.doctor.cluster.survey import Surveyor
-from swarmlet.drivers.audit.gathering import AuditCalls
-from swarmlet.drivers.audit.log import AuditLog
-from swarmlet.drivers.certificates.imports import Imports
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.identity.authority_keeper import AuthorityKeeper
-from swarmlet.drivers.keyring import KeyRotation
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.raft.log_positions import LogPositionCalls
+from swarmlet.cluster.audit.gathering import AuditCalls
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
+from swarmlet.cluster.identity.keyring import KeyRotation
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.log_positions import LogPositionCalls
+from swarmlet.machines.doctor.cluster.survey import Surveyor
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, ObservedState, ServiceProblem, TaskStatus
 from swarmlet.model.state import ClusterState
-from swarmlet.runtime.interface import LogLine
-from swarmlet.security.vault import Vault
-from swarmlet.traffic.ingress.measures import Measured
-from swarmlet.traffic.links.choice import LinkReport
-from swarmlet.traffic.shown import ShownPort
+from swarmlet.network.certificates.imports import Imports
+from swarmlet.network.ingress.measures import Measured
+from swarmlet.network.links.choice import LinkReport
+from swarmlet.network.protocol.shown import ShownPort
+from swarmlet.node.runtime.interface import LogLine
+from swarmlet.workloads.admission import FREE_PORTS, HTTP_PORTS, AdmissionContext
+from swarmlet.workloads.controllers import Situation
+from swarmlet.workloads.controllers.nodes.eligibility import Eligibility
+from swarmlet.workloads.controllers.nodes.feature_level import behind
+from swarmlet.workloads.controllers.nodes.records import node_account
+from swarmlet.workloads.controllers.view.pods import held_by_data
 
 Logs = Callable[[Task, int | None, bool], AsyncGenerator[LogLine, None]]
 """Log lines of a task, wherever it runs: (task, tail, follow)."""

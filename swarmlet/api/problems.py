@@ -7,17 +7,17 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic import ValidationError
 
-from swarmlet.admission import RefusalKind, Refused
 from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem, RefusalView
-from swarmlet.drivers.raft.leader_calls import NoLeader, NotTaken, TooManyWrites
+from swarmlet.cluster.pki.envelope import BadEnvelope
+from swarmlet.cluster.pki.host_certificates import CertificateRefused
+from swarmlet.cluster.pki.keyring import UnknownKey
+from swarmlet.cluster.pki.vault import NoDataKey
+from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken, TooManyWrites
+from swarmlet.cluster.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
+from swarmlet.cluster.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.node.loop import NoContainerYet, NothingToRetry, UnknownTask
-from swarmlet.security.envelope import BadEnvelope
-from swarmlet.security.host_certificates import CertificateRefused
-from swarmlet.security.keyring import UnknownKey
-from swarmlet.security.vault import NoDataKey
-from swarmlet.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
-from swarmlet.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
+from swarmlet.workloads.admission import RefusalKind, Refused
 
 log = structlog.get_logger()
 

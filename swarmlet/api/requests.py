@@ -20,25 +20,25 @@ from aiohttp import web
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from swarmlet.admission import Refused
-from swarmlet.admission.refusals import known_stack
+from swarmlet._util.backoff import Backoff
+from swarmlet._util.waiting import listening, wait_at_most
 from swarmlet.api.access.rights import Right, check_right, principal_of, requirement_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.schema import DRY_RUNS, REVISION_HEADER, ROOT, Listing, WriteReply
 from swarmlet.api.schema.stacks import PlanView
-from swarmlet.backoff import Backoff
-from swarmlet.controllers.nodes.feature_level import behind
-from swarmlet.drivers.raft.leader_calls import NoLeader
-from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.cluster.raft.leader_calls import NoLeader
+from swarmlet.cluster.transport import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import StackName
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.transport import RemoteError
+from swarmlet.workloads.admission import Refused
+from swarmlet.workloads.admission.refusals import known_stack
+from swarmlet.workloads.controllers.nodes.feature_level import behind
 
 if TYPE_CHECKING:
-    from swarmlet.compose import ParsedStack
+    from swarmlet.workloads.compose import ParsedStack
 
 PEER = web.AppKey("peer", Peer)
 PLAN = ROOT + "stacks/{stack}/plan"

@@ -15,6 +15,8 @@ from pathlib import Path
 
 from aiohttp import web
 
+from swarmlet._util.connection_budget import Account
+from swarmlet._util.counting import Counters
 from swarmlet.api.access.auditing import audit_middleware
 from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION, NETWORK, ForwardedCalls, forwarding_middleware
 from swarmlet.api.access.gate import GATE, Gatekeeper
@@ -55,11 +57,9 @@ from swarmlet.api.resources import (
     voters,
 )
 from swarmlet.api.shortcut import Shortcut
-from swarmlet.config import ApiSettings
-from swarmlet.connection_budget import Account
-from swarmlet.counting import Counters
+from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.observed import Address
-from swarmlet.transport.sockets import open_listener
+from swarmlet.node.config import ApiSettings
 
 RESOURCES = (
     doctor,

@@ -16,6 +16,8 @@ from typing import cast
 
 from multidict import CIMultiDict
 
+from swarmlet._util.http_date import http_date
+from swarmlet._util.task_scope import TaskScope
 from swarmlet.api.access.auditing import record_failure, record_request
 from swarmlet.api.access.callers import ApiCaller
 from swarmlet.api.access.gate import Gatekeeper
@@ -25,8 +27,6 @@ from swarmlet.api.peer import Peer
 from swarmlet.api.problems import answer_to
 from swarmlet.api.resources.kv import OBJECT_HANDLERS, OBJECT_RIGHTS, ROOT, ObjectRequest
 from swarmlet.api.schema import REVISION_HEADER
-from swarmlet.http_date import http_date
-from swarmlet.transport.task_scope import TaskScope
 
 HEAD_BYTES_MAX = 4096
 PLAIN_HEADERS = frozenset({

@@ -16,7 +16,7 @@ from swarmlet.cli.options import CONTEXT
 from swarmlet.errors import SwarmletError
 
 if TYPE_CHECKING:
-    from swarmlet.client import ApiClient
+    from swarmlet.api.client import ApiClient
 
 WITHIN_S = 3.0
 PLAIN_WORD = re.compile(r"\w[\w.:@/-]*", re.ASCII)
@@ -38,7 +38,7 @@ def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
     sources = [NAMES[kind] for kind in kinds]
 
     def complete(context: typer.Context, incomplete: str) -> list[str]:
-        from swarmlet.client import ApiClient
+        from swarmlet.api.client import ApiClient
 
         named = CONTEXT.get() or context.find_root().params.get("context")
         found: list[str] = []
@@ -65,8 +65,8 @@ def mend_zsh_script() -> None:
 
 
 def context_names() -> list[str]:
-    from swarmlet.client.contexts import LOCAL
-    from swarmlet.client.contexts.file import read_contexts
+    from swarmlet.api.client.contexts import LOCAL
+    from swarmlet.api.client.contexts.file import read_contexts
 
     try:
         return [LOCAL, *filter(PLAIN_WORD.fullmatch, read_contexts().contexts)]

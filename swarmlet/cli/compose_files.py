@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest, SealedDeployRequest
-from swarmlet.compose import (
+from swarmlet.errors import SwarmletError
+from swarmlet.workloads.compose import (
     CONTENT_BYTES_MAX,
     ComposeSource,
     Given,
@@ -25,10 +26,9 @@ from swarmlet.compose import (
     check_stack,
     parse_env_file,
 )
-from swarmlet.errors import SwarmletError
 
 if TYPE_CHECKING:
-    from swarmlet.client import ApiClient
+    from swarmlet.api.client import ApiClient
 
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 STANDARD_INPUT = Path("-")
@@ -119,7 +119,7 @@ def sealed_request(client: "ApiClient", stack: str, given: Given) -> DeployReque
     sealable = check_stack(stack, given).sealable if given.contents or given.variables else {}
     if not sealable:
         return deploy_request(given)
-    from swarmlet.client.sealing import sealed_contents
+    from swarmlet.api.client.sealing import sealed_contents
 
     rest, sealed = sealed_contents(client, stack, given, sealable)
     return SealedDeployRequest.of(deploy_request(rest), sealed=sealed) if sealed else deploy_request(given)

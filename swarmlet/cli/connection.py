@@ -2,9 +2,9 @@
 
 import typer
 
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.calls import Call, T
 from swarmlet.cli.options import CONTEXT, DRY_RUN
-from swarmlet.client import ApiClient
-from swarmlet.client.calls import Call, T
 
 
 class _DryRunClient(ApiClient):

@@ -40,11 +40,11 @@ def load_quickly() -> None:
 
 def run(config: Path, settings: Sequence[str]) -> int:
     """This host's agent, until it is told to stop; the process's exit status."""
-    from swarmlet import interpreter
+    from swarmlet._util import interpreter
 
     interpreter.load_libraries()
     from swarmlet.agent.process import run_agent
-    from swarmlet.config import Config, ConfigError
+    from swarmlet.node.config import Config, ConfigError
 
     try:
         return run_agent(Config.load(config, settings))

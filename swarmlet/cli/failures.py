@@ -40,7 +40,7 @@ UNKNOWN_ROUTES = ("404: Not Found", "405: Method Not Allowed")
 
 
 def say_failure(error: SwarmletError) -> None:
-    errors = sys.modules.get("swarmlet.client.errors")  # loaded, if that is where the error is from
+    errors = sys.modules.get("swarmlet.api.client.errors")  # loaded, if that is where the error is from
     problem = error.problem if errors and isinstance(error, errors.ApiError) else None
     refusals, told = (problem.refusals or []) if problem else [], str(error)
     kind = error.kind if isinstance(error, Failed) else type(error).__name__

@@ -197,7 +197,7 @@ def main() -> None:
             print(end="", flush=True)
     except SwarmletError as error:
         say_failure(error)
-        config = sys.modules.get("swarmlet.config")  # loaded, if that is where the mistake is
+        config = sys.modules.get("swarmlet.node.config")  # loaded, if that is where the mistake is
         sys.exit(USAGE_STATUS if config and isinstance(error, config.ConfigError) else FAILURE_STATUS)
     except typer.Exit as ended:  # of a command that ran without the parser
         sys.exit(ended.exit_code)

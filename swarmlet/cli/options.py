@@ -34,7 +34,7 @@ def confirm(question: str, yes: bool, *, in_cluster: bool = True) -> None:
     """Raises `Failed` unless the user agrees. The question names the context: it may be the wrong cluster."""
     if yes or DRY_RUN.get() or not all(each is not None and each.isatty() for each in (sys.stdin, sys.stderr)):
         return
-    from swarmlet.client.contexts import chosen_context
+    from swarmlet.api.client.contexts import chosen_context
 
     where = f"[context {name}] " if in_cluster and (name := chosen_context(CONTEXT.get())) else ""
     print(one_line(f"{where}{question} [y/N] "), end="", file=sys.stderr, flush=True)

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 
-from swarmlet.client.sessions.connection import OpenSession
-from swarmlet.sessions.frames import PAYLOAD_BYTES_MAX
-from swarmlet.sessions.requests import AttachRequest
+from swarmlet.api.client.sessions.connection import OpenSession
+from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
+from swarmlet.node.exec.requests import AttachRequest
 
 STDIN, STDOUT, STDERR = 0, 1, 2
 DETACH_KEYS = b"\x10\x11"

@@ -19,11 +19,11 @@ from typing import Annotated, TypeVar
 
 import typer
 
+from swarmlet.api.client import ApiClient, ApiError, may_pass
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.output import ProgressLines, counted, is_scheduled, tasks_counted
 from swarmlet.cli.words import tasks_of
-from swarmlet.client import ApiClient, ApiError, may_pass
 from swarmlet.errors import Failed, SwarmletError
 
 POLL_S = 0.2

@@ -7,9 +7,9 @@ from datetime import datetime
 
 from pydantic import ValidationError
 
+from swarmlet.api.client import ApiClient, ApiError
+from swarmlet.api.client.calls import ModelT
 from swarmlet.api.schema.services import TaskView
-from swarmlet.client import ApiClient, ApiError
-from swarmlet.client.calls import ModelT
 from swarmlet.errors import Failed, SwarmletError
 from swarmlet.model.quantities import BadQuantity
 from swarmlet.model.quantities import duration_s as parse_duration

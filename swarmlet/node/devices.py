@@ -20,8 +20,15 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import ALL_DEVICES
+from swarmlet.node.runtime.interface import (
+    Container,
+    ContainerFailed,
+    ContainerId,
+    ContainerSpec,
+    ContainerState,
+    Runtime,
+)
 from swarmlet.node.shared_answers import Inventory, SharedListing
-from swarmlet.runtime.interface import Container, ContainerFailed, ContainerId, ContainerSpec, ContainerState, Runtime
 
 Offered = Mapping[str, Mapping[str, str]]
 """By kind and id, the names of devices: paths, or CDI names."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import structlog
 
-from swarmlet.runtime.interface import ContainerRuntimeError, NetworkCut, Runtime, faults_logged
+from swarmlet.node.runtime.interface import ContainerRuntimeError, NetworkCut, Runtime, faults_logged
 
 INTERVAL_S = 3.0
 ANSWER_WITHIN_S = 5.0

@@ -17,8 +17,8 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import bounded, image_key, volume_key
 from swarmlet.model.observed import HostPorts
 from swarmlet.model.state import ClusterState
-from swarmlet.runtime.interface import Runtime, faults_logged
-from swarmlet.runtime.listeners import listening_sockets
+from swarmlet.node.runtime.interface import Runtime, faults_logged
+from swarmlet.node.runtime.listeners import listening_sockets
 
 CACHE_INTERVAL_S = 10.0
 CACHE_SLOW_S = 300.0

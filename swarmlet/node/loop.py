@@ -24,12 +24,7 @@ from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.devices import Devices, Offered
 from swarmlet.node.engine_watch import EngineWatch
-from swarmlet.node.settings import NodeSettings
-from swarmlet.node.shared_answers import Images, Inventory, SharedListing
-from swarmlet.node.tasks.events import Event, Found, Leased, RetryAsked
-from swarmlet.node.tasks.knowledge import TaskKnowledge
-from swarmlet.node.tasks.runner import RunnerContext, TaskRunner
-from swarmlet.runtime.interface import (
+from swarmlet.node.runtime.interface import (
     ENGINES_CHOICE,
     ContainerEvent,
     ContainerId,
@@ -39,6 +34,11 @@ from swarmlet.runtime.interface import (
     LogLine,
     Runtime,
 )
+from swarmlet.node.settings import NodeSettings
+from swarmlet.node.shared_answers import Images, Inventory, SharedListing
+from swarmlet.node.tasks.events import Event, Found, Leased, RetryAsked
+from swarmlet.node.tasks.knowledge import TaskKnowledge
+from swarmlet.node.tasks.runner import RunnerContext, TaskRunner
 
 log = structlog.get_logger()
 

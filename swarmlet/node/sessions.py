@@ -12,18 +12,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarmlet.channel import Channel, alongside
+from swarmlet._util.channel import Channel, alongside
+from swarmlet.cluster.transport.errors import in_words
+from swarmlet.cluster.transport.sockets import tune_peer_socket
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
+from swarmlet.node.exec.orders import SessionOrder
 from swarmlet.node.loop import NodeLoop
-from swarmlet.runtime.interface import LOOPBACK, ContainerId, Runtime
-from swarmlet.sessions.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
-from swarmlet.sessions.orders import SessionOrder
-from swarmlet.transport.errors import in_words
-from swarmlet.transport.sockets import tune_peer_socket
+from swarmlet.node.runtime.interface import LOOPBACK, ContainerId, Runtime
 
 if TYPE_CHECKING:
-    from swarmlet.runtime.podman.sessions.serving import PodmanSessions
+    from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
 
 SESSIONS_MAX, STACK_SESSIONS_MAX = 160, 40
 CONNECT_WITHIN_S = 2.0

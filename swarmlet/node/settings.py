@@ -2,7 +2,7 @@
 
 from msgspec import Struct
 
-from swarmlet.backoff import Backoff
+from swarmlet._util.backoff import Backoff
 
 MESSAGE_CHARS_MAX = 400
 """A status travels in one gossip datagram; an engine's error page does not fit there and nobody reads it whole."""

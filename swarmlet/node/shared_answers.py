@@ -21,7 +21,7 @@ from swarmlet.model.ids import RevisionHash, TaskId
 from swarmlet.model.image_cache import pinned
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck
-from swarmlet.runtime.interface import Container, ContainerState, ImageUnknown, Runtime
+from swarmlet.node.runtime.interface import Container, ContainerState, ImageUnknown, Runtime
 
 FRESH_S = 5.0
 """How long 'it is here' is believed: about as long as one deployment's tasks take to arrive."""

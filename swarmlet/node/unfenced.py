@@ -9,7 +9,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Desired, Service
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.state import ClusterState
-from swarmlet.runtime.interface import ContainerFailed
+from swarmlet.node.runtime.interface import ContainerFailed
 
 NAMED_MAX = 5
 CAUSE = "this node has no firewall rules for tasks, since it runs without root or without proxy.virtual_addresses"

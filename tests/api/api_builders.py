@@ -12,21 +12,27 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app
-from swarmlet.doctor.cluster.survey import Surveyor
-from swarmlet.drivers.audit.gathering import AuditCalls
-from swarmlet.drivers.audit.log import AuditLog
-from swarmlet.drivers.certificates.imports import Imports
-from swarmlet.drivers.certificates.records import AgreedRecords
-from swarmlet.drivers.gossip.memberlist import Memberlist
-from swarmlet.drivers.identity.authority_keeper import AuthorityKeeper
-from swarmlet.drivers.identity.trust_store import TrustStore
-from swarmlet.drivers.keyring import Keyring, KeyRotation
-from swarmlet.drivers.raft.consensus import Consensus
-from swarmlet.drivers.raft.log_positions import LogPositionCalls
-from swarmlet.drivers.voter_clocks import VoterClocks
-from swarmlet.gossip.core import Gossip
-from swarmlet.gossip.messages import Member
-from swarmlet.gossip.settings import GossipSettings
+from swarmlet.cluster.audit.gathering import AuditCalls
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.gossip.core.gossip import Gossip
+from swarmlet.cluster.gossip.core.messages import Member
+from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
+from swarmlet.cluster.identity.keyring import Keyring, KeyRotation
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.seal import DatagramSealer
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.core.settings import RaftSettings
+from swarmlet.cluster.raft.log_positions import LogPositionCalls
+from swarmlet.cluster.raft.storage import RaftStorage
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport.datagrams import DatagramEndpoint
+from swarmlet.machines.doctor.cluster.survey import Surveyor
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
@@ -34,16 +40,10 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Address
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
 from swarmlet.model.releases.versions import LEVEL
-from swarmlet.raft.settings import RaftSettings
-from swarmlet.runtime.interface import LogLine
-from swarmlet.security.keyring import ClusterKey, KeyRing
-from swarmlet.security.peer_certificates import PeerCredentials
-from swarmlet.security.seal import DatagramSealer
-from swarmlet.security.vault import Vault
-from swarmlet.storage import RaftStorage
-from swarmlet.traffic.shown import ShownPort
-from swarmlet.transport import PeerNetwork
-from swarmlet.transport.datagrams import DatagramEndpoint
+from swarmlet.network.certificates.imports import Imports
+from swarmlet.network.certificates.records import AgreedRecords
+from swarmlet.network.protocol.shown import ShownPort
+from swarmlet.node.runtime.interface import LogLine
 
 RING = KeyRing((ClusterKey(bytes(range(32))),))
 NODE = NodeId("node-1")

@@ -2,7 +2,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from cli_builders import RawPeer
+
+from tests.cli.cli_builders import RawPeer
 
 
 @pytest.fixture(autouse=True)

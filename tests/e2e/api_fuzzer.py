@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 import requests
 import schemathesis
-from api_valid_requests import Valid, ValidRequests, provider_in_a_thread
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis.errors import Unsatisfiable
 from hypothesis.internal.conjecture import providers
 from schemathesis.core.control import SkipTest
 
 from lab.cluster import Cluster, cluster, eventually
+from tests.e2e.api_valid_requests import Valid, ValidRequests, provider_in_a_thread
 
 EXAMPLES = int(os.environ.get("SWARMLET_FUZZ_EXAMPLES", "0"))
 ROLES = ("nobody", "viewer", "deployer", "operator", "admin")

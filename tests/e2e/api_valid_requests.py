@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from lab.cluster import Cluster, eventually
 from lab.openid import CLIENT_ID, an_openid_provider
 from lab.signing import KEY, public_pem
-from swarmlet.security.host_certificates import key_pem, signing_request
-from swarmlet.security.identity.authority import ClusterCa
+from swarmlet.cluster.pki.authority import ClusterCa
+from swarmlet.cluster.pki.host_certificates import key_pem, signing_request
 
 WITHIN_S = 60
 HOST = "shop.example"

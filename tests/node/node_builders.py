@@ -15,6 +15,15 @@ from swarmlet.model.spec import (
     RestartPolicy,
     TaskTemplate,
 )
+from swarmlet.node.runtime.interface import (
+    Container,
+    ContainerEvent,
+    ContainerId,
+    ContainerRuntimeError,
+    ContainerState,
+    EventKind,
+    target_ports,
+)
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import (
     Assigned,
@@ -41,15 +50,6 @@ from swarmlet.node.tasks.events import (
 )
 from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.machine import TaskMachine
-from swarmlet.runtime.interface import (
-    Container,
-    ContainerEvent,
-    ContainerId,
-    ContainerRuntimeError,
-    ContainerState,
-    EventKind,
-    target_ports,
-)
 
 NODE = NodeId("node-1")
 SETTINGS = NodeSettings(steady_s=0.0, restart_jitter=0.0)

@@ -9,9 +9,9 @@ import time
 from contextlib import aclosing
 from pathlib import Path
 
+from swarmlet.api.client import ApiClient, ApiError, AsyncApiClient
 from swarmlet.api.schema.services import ServiceState, TaskView
 from swarmlet.api.schema.stacks import DeployRequest
-from swarmlet.client import ApiClient, ApiError, AsyncApiClient
 
 
 def wait_until_converged(client: ApiClient, stack: str, timeout_s: float = 120) -> None:

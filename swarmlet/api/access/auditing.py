@@ -14,8 +14,8 @@ from swarmlet.api.access.callers import CALLER
 from swarmlet.api.access.rights import PRINCIPAL, Right, requirement_of
 from swarmlet.api.requests import COMMITTED_AS, PEER, is_dry_run
 from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem
-from swarmlet.drivers.audit.log import AuditLog
-from swarmlet.drivers.audit.records import KV_TARGETS, AuditOutcome
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.audit.records import KV_TARGETS, AuditOutcome
 from swarmlet.model.access import Principal
 from swarmlet.model.token_forms import API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX
 

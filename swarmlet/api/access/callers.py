@@ -14,8 +14,8 @@ from functools import lru_cache
 from aiohttp import web
 from msgspec import Struct
 
-from swarmlet.transport.listener import IPV4_MAPPED
-from swarmlet.transport.sockets import borrowed
+from swarmlet.cluster.transport.listener import IPV4_MAPPED
+from swarmlet.cluster.transport.sockets import borrowed
 
 PEER_CREDENTIALS = struct.Struct("iII")
 """`struct ucred` of Linux: process, user, group."""

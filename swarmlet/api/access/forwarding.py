@@ -19,6 +19,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from msgspec import Meta, Struct
 
+from swarmlet._util.channel import Channel
 from swarmlet.api.access.auditing import IS_RECORDED
 from swarmlet.api.access.callers import CALLER, ApiCaller
 from swarmlet.api.access.rights import catch_up, requirement_of
@@ -27,13 +28,12 @@ from swarmlet.api.problems import problem_response
 from swarmlet.api.requests import PEER, streamed
 from swarmlet.api.schema import Problem
 from swarmlet.api.sessions.upgrade import upgraded, wants_session
-from swarmlet.channel import Channel
+from swarmlet.cluster.transport import CallFailed, PeerNetwork, RemoteError
+from swarmlet.cluster.transport.errors import NoConnection
+from swarmlet.cluster.transport.rpc.handlers import UNKNOWN_METHOD
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
-from swarmlet.transport import CallFailed, PeerNetwork, RemoteError
-from swarmlet.transport.errors import NoConnection
-from swarmlet.transport.rpc.handlers import UNKNOWN_METHOD
 
 API_REQUEST, API_SESSION = "api.request", "api.session"
 READS = ("GET", "HEAD")

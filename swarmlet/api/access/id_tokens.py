@@ -16,7 +16,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned
 
 if TYPE_CHECKING:
-    from swarmlet.security.oidc.keys import ProviderKeys
+    from swarmlet.api.oidc.keys import ProviderKeys
 
 
 def provider_of(state: ClusterState) -> Versioned[OidcProvider] | None:
@@ -52,7 +52,5 @@ class IdTokenBearer:
         async with self._changing:
             if self._keys is None or self._keys.client != client:
                 await self.close()
-                self._keys = (await asyncio.to_thread(import_module, "swarmlet.security.oidc.keys")).ProviderKeys(
-                    client
-                )
+                self._keys = (await asyncio.to_thread(import_module, "swarmlet.api.oidc.keys")).ProviderKeys(client)
             return self._keys

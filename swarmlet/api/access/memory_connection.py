@@ -11,8 +11,8 @@ from collections.abc import AsyncGenerator
 import msgspec
 from httptools import HttpResponseParser
 
+from swarmlet._util.channel import Channel
 from swarmlet.api.access.callers import ApiCaller
-from swarmlet.channel import Channel
 from swarmlet.errors import SwarmletError
 
 PART_BYTES = 256 * 1024

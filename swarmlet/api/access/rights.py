@@ -15,13 +15,13 @@ from msgspec import Struct
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import NotFound
-from swarmlet.drivers.raft.leader_calls import NoLeader
+from swarmlet.cluster.raft.leader_calls import NoLeader
+from swarmlet.cluster.transport import RemoteError
 from swarmlet.model.access import Principal
 from swarmlet.model.access import Right as Right
 from swarmlet.model.ids import TaskId
 from swarmlet.model.service.job import RunId
 from swarmlet.model.state import ClusterState
-from swarmlet.transport import RemoteError
 
 PRINCIPAL = web.RequestKey("principal", Principal)
 """Set once a request is authenticated, also where it is then refused."""

@@ -18,16 +18,16 @@ from pathlib import Path
 import structlog
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from swarmlet.config import ApiSettings
-from swarmlet.drivers.identity.api_certificates import ApiCertificates
+from swarmlet.cluster.identity.api_certificates import ApiCertificates
+from swarmlet.cluster.pki.authority import CROSS_SIGNED_MAX, RENEW_AFTER_S, ClusterCa, roots_out_of_reach
+from swarmlet.cluster.pki.host_certificates import key_pem, read_key
+from swarmlet.cluster.pki.node_key import CURVE
+from swarmlet.cluster.pki.peer_tls import load_chain
+from swarmlet.cluster.pki.roots import AuthorityRefused, roots_of
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import CREDENTIALS
 from swarmlet.model.state import ClusterState
-from swarmlet.security.host_certificates import key_pem, read_key
-from swarmlet.security.identity.authority import CROSS_SIGNED_MAX, RENEW_AFTER_S, ClusterCa, roots_out_of_reach
-from swarmlet.security.identity.roots import AuthorityRefused, roots_of
-from swarmlet.security.node_key import CURVE
-from swarmlet.security.peer_tls import load_chain
+from swarmlet.node.config import ApiSettings
 
 LOOK_EVERY_S = 1.0
 """At most, at the files; and the pause after a failure."""

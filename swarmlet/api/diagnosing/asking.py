@@ -12,16 +12,16 @@ from statistics import median_low
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet._util.side_threads import to_side_thread
 from swarmlet.api.diagnosing.known import known_facts, service_facts, suspicion
 from swarmlet.api.peer import Moment, Peer
-from swarmlet.diagnosis.facts import DiagnosisFacts, DiagnosisScope, HostFacts, TaskFacts
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Principal, Right
 from swarmlet.model.evidence import ITEMS_MAX, EvidenceQuery, NodeEvidence, TaskEvidence, TaskSnapshot, printable
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Liveness
-from swarmlet.security.vault import Vault
-from swarmlet.side_threads import to_side_thread
+from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, DiagnosisScope, HostFacts, TaskFacts
 
 ANSWER_WITHIN_S = 1.6
 """A node gives what it has after 1.2 s, and the whole diagnosis may take 2 s."""

@@ -4,11 +4,17 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
-from swarmlet.admission.policies.summary import policy_changes, policy_summary
 from swarmlet.api.peer import Moment
 from swarmlet.api.resources.services import SHOWN_TO_VIEWERS, closed_ports
-from swarmlet.controllers.stacks.differences import field_changes
-from swarmlet.diagnosis.facts import (
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.access import Principal, Right
+from swarmlet.model.ids import NodeId, service_id
+from swarmlet.model.objects import Desired, Service, Task
+from swarmlet.model.observed import Liveness
+from swarmlet.model.revisions import Revision, RevisionOutcome
+from swarmlet.model.service.job import RunState
+from swarmlet.model.spec import Mode, ServiceSpec
+from swarmlet.monitoring.diagnosis.facts import (
     ENGINE_DOWN,
     BaselineFacts,
     DiagnosisFacts,
@@ -18,15 +24,9 @@ from swarmlet.diagnosis.facts import (
     ServiceFacts,
     TaskFacts,
 )
-from swarmlet.drivers.secrets.templates import opened_spec
-from swarmlet.model.access import Principal, Right
-from swarmlet.model.ids import NodeId, service_id
-from swarmlet.model.objects import Desired, Service, Task
-from swarmlet.model.observed import Liveness
-from swarmlet.model.revisions import Revision, RevisionOutcome
-from swarmlet.model.service.job import RunState
-from swarmlet.model.spec import Mode, ServiceSpec
-from swarmlet.security.vault import Vault
+from swarmlet.workloads.admission.policies.summary import policy_changes, policy_summary
+from swarmlet.workloads.controllers.stacks.differences import field_changes
+from swarmlet.workloads.secrets.templates import opened_spec
 
 SERVICES_MAX = 200
 TASKS_OF_A_SERVICE_MAX = 50

@@ -18,7 +18,7 @@ from swarmlet.api.resources import kv
 from swarmlet.api.schema import DRY_RUNS, PROBLEM_TYPE, Problem, WriteReply
 from swarmlet.api.schema.policies import PolicyReport
 from swarmlet.api.schema.stacks import PlanView
-from swarmlet.sessions.frames import UPGRADE
+from swarmlet.node.exec.frames import UPGRADE
 
 Json = dict[str, Any]
 VALUES = kv.ROOT + "{key}"

@@ -8,7 +8,6 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from swarmlet.admission import AdmissionRefusal, RefusalKind, Refused, unknown
 from swarmlet.api.access.gate import GATE, digest_of
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.access.tls import outdated_credentials, roots_in_use
@@ -23,13 +22,14 @@ from swarmlet.api.schema.access import (
     IssuedCredential,
     WhoAmIView,
 )
+from swarmlet.cluster.pki.authority import fingerprint
+from swarmlet.cluster.pki.roots import roots_of
 from swarmlet.model.access import CREDENTIALS, AccessGrant, Credential, CredentialKind
 from swarmlet.model.state import ClusterState
 from swarmlet.model.token_forms import API_TOKEN_PREFIX
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.transaction import write as written
-from swarmlet.security.identity.authority import fingerprint
-from swarmlet.security.identity.roots import roots_of
+from swarmlet.workloads.admission import AdmissionRefusal, RefusalKind, Refused, unknown
 
 SECRET_BYTES = 32
 CREDENTIALS_MAX = 1_000

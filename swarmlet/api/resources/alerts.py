@@ -8,14 +8,11 @@ from typing import Any
 
 from aiohttp import web
 
-from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind, Refused
 from swarmlet.api.access.rights import Right, Scope, catch_up, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, flag, write
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.alerts import IncidentView, ReceiverRequest, ReceiverView, SilenceRequest, SilenceView
-from swarmlet.controllers.alerts.deliveries import delivery_text, silence_of, stored_incidents
-from swarmlet.drivers.alerts.sending import TEST, AlertNotification, NotDelivered, notify
 from swarmlet.errors import one_line, shown
 from swarmlet.model import transaction
 from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident
@@ -23,6 +20,9 @@ from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
+from swarmlet.monitoring.alerts.core.deliveries import delivery_text, silence_of, stored_incidents
+from swarmlet.monitoring.alerts.sending import TEST, AlertNotification, NotDelivered, notify
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused
 
 RECEIVERS_MAX, SILENCES_MAX = 16, 100
 RETRIED_MAX = 100

@@ -12,8 +12,8 @@ from swarmlet.api.peer import Peer
 from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, answer, flag, seconds, streamed, whole_number
 from swarmlet.api.schema.audit import AUDIT_LINES_TYPE, AuditRecordView, AuditView
-from swarmlet.drivers.audit.gathering import GatheredRecords
-from swarmlet.drivers.audit.records import PAGE_MAX, TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
+from swarmlet.cluster.audit.gathering import GatheredRecords
+from swarmlet.cluster.audit.records import PAGE_MAX, TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
 from swarmlet.model.ids import NodeId
 
 POLL_S = 1.0

@@ -11,11 +11,11 @@ from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, lev
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
 from swarmlet.api.schema.stacks import PlanView
-from swarmlet.controllers.certificates import commands
-from swarmlet.controllers.certificates.hosts import hosts_of, own_authority, served, why_not_public
-from swarmlet.drivers.certificates.imports import CheckedCertificate
 from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, CertificateOrder, Source
 from swarmlet.model.state import ClusterState
+from swarmlet.network.certificates.core import commands
+from swarmlet.network.certificates.core.hosts import hosts_of, own_authority, served, why_not_public
+from swarmlet.network.certificates.imports import CheckedCertificate
 
 routes = ApiRoutes()
 

@@ -16,12 +16,12 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, answer, flag, read, whole_number
 from swarmlet.api.resources.tasks import named_task
 from swarmlet.api.schema.deaths import DeathsView, SnapshotView
-from swarmlet.controllers.stacks.differences import HIDDEN
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Principal
 from swarmlet.model.evidence import EvidenceQuery, TaskEvidence, TaskSnapshot, printable
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Liveness
+from swarmlet.workloads.controllers.stacks.differences import HIDDEN
 
 DEATHS_USUAL, DEATHS_MAX = 50, 500
 NODES_AT_ONCE = 16

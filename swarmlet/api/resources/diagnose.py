@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 import swarmlet
+from swarmlet._util.side_threads import to_side_thread
 from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.problems import NotFound
@@ -14,10 +15,9 @@ from swarmlet.api.schema.diagnose import CauseView, DiagnosisBundle, DiagnosisVi
 from swarmlet.errors import shown
 from swarmlet.model.access import AccessGrant, AccessRole, Principal
 from swarmlet.model.ids import ServiceId, TaskId
-from swarmlet.side_threads import to_side_thread
 
 if TYPE_CHECKING:
-    from swarmlet.diagnosis.facts import DiagnosisFacts, DiagnosisScope
+    from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, DiagnosisScope
 
 DIAGNOSES = web.AppKey("diagnoses at a time", asyncio.Semaphore)
 DIAGNOSES_MAX = 4
@@ -46,8 +46,8 @@ async def diagnose_with_facts(request: web.Request) -> web.Response:
 async def verdict_of(peer: Peer, service: ServiceId) -> str:
     """One line that quotes no log and examines no other stack; empty where nothing is wrong, or no cause is known."""
     from swarmlet.api.diagnosing.asking import gather_facts
-    from swarmlet.diagnosis.facts import DiagnosisScope
-    from swarmlet.diagnosis.findings import findings_of
+    from swarmlet.monitoring.diagnosis.facts import DiagnosisScope
+    from swarmlet.monitoring.diagnosis.findings import findings_of
 
     viewer = Principal("diagnosis", (AccessGrant(role=AccessRole.VIEWER, stacks=(service.partition(".")[0],)),))
     facts = await gather_facts(peer, peer.moment(), DiagnosisScope(services=(service,)), viewer)
@@ -56,8 +56,8 @@ async def verdict_of(peer: Peer, service: ServiceId) -> str:
 
 async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, DiagnosisView]":
     from swarmlet.api.diagnosing.asking import gather_facts
-    from swarmlet.diagnosis.findings import findings_of
-    from swarmlet.diagnosis.remarks import remarks_of
+    from swarmlet.monitoring.diagnosis.findings import findings_of
+    from swarmlet.monitoring.diagnosis.remarks import remarks_of
 
     async with request.app[DIAGNOSES]:
         moment, principal = await read(request), principal_of(request)
@@ -69,7 +69,7 @@ async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, Diagno
 
 def _scope(moment: Moment, principal: Principal, target: str) -> "DiagnosisScope":
     """A stack goes before a node of the same name. Raises where the target is unknown or forbidden."""
-    from swarmlet.diagnosis.facts import DiagnosisScope
+    from swarmlet.monitoring.diagnosis.facts import DiagnosisScope
 
     state = moment.state
     nodes = {node: moment.node_name(node) for node in state.nodes if principal.may(Right.READ)}

@@ -11,13 +11,13 @@ from swarmlet.api.resources.voters import voters_view
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.cluster import VoterView
 from swarmlet.api.schema.doctor import CheckResultView
-from swarmlet.controllers.certificates.problems import problems_of_certificates
-from swarmlet.doctor.cluster.checks import check_cluster
-from swarmlet.doctor.cluster.facts import ExaminedCluster, ExaminedNode, NodeSurvey
+from swarmlet.cluster.pki.authority import ALARM_AFTER_S, LIFE_S
+from swarmlet.machines.doctor.cluster.checks import check_cluster
+from swarmlet.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode, NodeSurvey
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
-from swarmlet.security.identity.authority import ALARM_AFTER_S, LIFE_S
+from swarmlet.network.certificates.core.problems import problems_of_certificates
 
 routes = ApiRoutes()
 

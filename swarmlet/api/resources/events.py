@@ -15,11 +15,12 @@ from itertools import pairwise
 
 from aiohttp import web
 
+from swarmlet._util.waiting import listening, wait_at_most
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Peer
 from swarmlet.api.requests import PEER, ApiRoutes, streamed, whole_number
 from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView
-from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.cluster.store import Change, Compacted
 from swarmlet.model.access import Principal
 from swarmlet.model.objects import ASLEEP, FILES, SERVICES, STACKS, TASKS, TEMPLATES
 from swarmlet.model.observed import Health, ObservedState
@@ -28,7 +29,6 @@ from swarmlet.model.revisions import HISTORY, ROLLOUTS
 from swarmlet.model.service.autoscale import AUTOSCALING
 from swarmlet.model.service.job import JOB_RUNS, JOBS
 from swarmlet.model.state import ClusterState
-from swarmlet.store import Change, Compacted
 
 KEEPALIVE_S = 15.0
 NAMED_BY_STACK = (STACKS, SERVICES, ROLLOUTS, HISTORY, AUTOSCALING, ASLEEP, JOBS)

@@ -9,10 +9,10 @@ from swarmlet.api.requests import ApiRoutes
 from swarmlet.api.resources.services import named_service, unplaceable_views
 from swarmlet.api.resources.tasks import named_task, task_view
 from swarmlet.api.schema.services import NodeVerdictView, PlacementExplanation, RecommendationView, ScalingView
-from swarmlet.controllers.placement.allocations import PlacementVerdicts, explain_place
-from swarmlet.controllers.scaling.autoscale import assess
 from swarmlet.model.objects import Desired
 from swarmlet.model.spec import autoscaled
+from swarmlet.workloads.controllers.placement.allocations import PlacementVerdicts, explain_place
+from swarmlet.workloads.controllers.scaling.autoscale import assess
 
 routes = ApiRoutes()
 

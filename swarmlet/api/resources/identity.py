@@ -20,13 +20,13 @@ from swarmlet.api.schema.identity import (
     RootView,
     RotationRequest,
 )
+from swarmlet.cluster.pki.join_tokens import TokenTerms, why_invalid
+from swarmlet.cluster.pki.lifecycle import without_certificate
+from swarmlet.cluster.pki.roots import roots_of, signing_root
+from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES
 from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import Liveness
-from swarmlet.security.identity.join_tokens import TokenTerms, why_invalid
-from swarmlet.security.identity.lifecycle import without_certificate
-from swarmlet.security.identity.roots import roots_of, signing_root
-from swarmlet.security.trust import TrustedNodes
 
 routes = ApiRoutes()
 

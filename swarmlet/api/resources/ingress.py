@@ -10,11 +10,11 @@ from swarmlet.api.requests import PEER, ApiRoutes, answer, aside
 from swarmlet.api.resources.services import why_closed
 from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
-from swarmlet.controllers.certificates.hosts import hosts_of, served
 from swarmlet.model.certificates import Certificate
 from swarmlet.model.objects import Desired, Service
 from swarmlet.model.observed import Liveness, ObservedNode, VipStatus
-from swarmlet.traffic.ingress.rules import ANY_HOST
+from swarmlet.network.certificates.core.hosts import hosts_of, served
+from swarmlet.network.ingress.rules import ANY_HOST
 
 NOT_CONFIGURED = VipStatus(problem="its ingress.vip lacks the address")
 
@@ -45,7 +45,7 @@ def show_ingress(moment: Moment, request: web.Request) -> IngressView:
 async def trace(request: web.Request) -> web.Response:
     """`url=`: as a browser has it."""
     # An agent that nobody asks for it does without the engine's modules.
-    from swarmlet.traffic.ingress.tracing import TracedRequest, trace_request
+    from swarmlet.network.routing.ingress_tracing import TracedRequest, trace_request
 
     url, node = request.query.get("url", ""), request.app[PEER].node_id
     try:

@@ -5,14 +5,12 @@ import time
 
 from aiohttp import web
 
-from swarmlet.admission.refusals import known_job, known_run
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, stack_asked_for, write
 from swarmlet.api.resources.services import mode_text
 from swarmlet.api.resources.tasks import task_views
 from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, RunReply, RunRequest, RunView
-from swarmlet.controllers.jobs import begin as jobs
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.service.job import Cause, Job, JobPolicy, JobRun, RunId
@@ -20,6 +18,8 @@ from swarmlet.model.service.schedule import BadSchedule, schedule_of
 from swarmlet.model.spec import Mode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.admission.refusals import known_job, known_run
+from swarmlet.workloads.controllers.jobs import begin as jobs
 
 routes = ApiRoutes()
 

@@ -7,7 +7,7 @@ from aiohttp import web
 from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, flag, is_dry_run, would
 from swarmlet.api.schema.cluster import KeyringView, KeyUse, NodeKeysView
-from swarmlet.drivers.keyring import NodeKeys
+from swarmlet.cluster.identity.keyring import NodeKeys
 
 routes = ApiRoutes()
 

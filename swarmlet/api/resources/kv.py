@@ -25,12 +25,12 @@ from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
 from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, streamed, whole_number
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView
-from swarmlet.drivers.secrets.templates import key_to_write_with
+from swarmlet.cluster.recovery.backup_file import MEDIA_TYPE, BackupHead, backup_parts
 from swarmlet.errors import SwarmletError
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.transaction import Compare, Delete, Put, RequestId, Transaction
-from swarmlet.recovery.backup_file import MEDIA_TYPE, BackupHead, backup_parts
-from swarmlet.security import state_keys
+from swarmlet.workloads.secrets import state_keys
+from swarmlet.workloads.secrets.templates import key_to_write_with
 
 ROOT = "/v1/kv/"
 PREFIX = "kv/"

@@ -9,8 +9,8 @@ from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.schema.services import NetworkMember
 from swarmlet.model.state import ClusterState
-from swarmlet.traffic.loopback.plan import LoopbackPlan
-from swarmlet.traffic.loopback.tracing import runs_processes
+from swarmlet.network.loopback.plan import LoopbackPlan
+from swarmlet.network.loopback.tracing import runs_processes
 
 routes = ApiRoutes()
 

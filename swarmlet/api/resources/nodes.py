@@ -6,16 +6,11 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from swarmlet.admission import unknown
 from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, body, commit, write
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import DrainView, NodeView
-from swarmlet.controllers.nodes import commands as nodes
-from swarmlet.controllers.nodes import roles
-from swarmlet.controllers.nodes.commands import UnwantedTaint
-from swarmlet.controllers.placement.rebalance import Rebalancing, rebalance
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NODES, Desired, Drain, Node, NodeStatus
@@ -23,7 +18,12 @@ from swarmlet.model.observed import Liveness, NodeProblems, Phase
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.traffic.table import PublishedAddress
+from swarmlet.network.protocol.table import PublishedAddress
+from swarmlet.workloads.admission import unknown
+from swarmlet.workloads.controllers.nodes import commands as nodes
+from swarmlet.workloads.controllers.nodes import roles
+from swarmlet.workloads.controllers.nodes.commands import UnwantedTaint
+from swarmlet.workloads.controllers.placement.rebalance import Rebalancing, rebalance
 
 routes = ApiRoutes()
 

@@ -2,9 +2,9 @@
 
 from aiohttp import web
 
-from swarmlet.admission.refusals import AdmissionRefusal, RefusalKind, Refused
 from swarmlet.api.access.id_tokens import provider_of
 from swarmlet.api.access.rights import Right, needs, public
+from swarmlet.api.oidc.discovery import discover
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, write
 from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest, ProviderView
@@ -12,7 +12,7 @@ from swarmlet.model import transaction
 from swarmlet.model.oidc import OIDC, PROVIDER, ClaimMapping, OidcClient, OidcProvider
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
-from swarmlet.security.oidc.discovery import discover
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused
 
 routes = ApiRoutes()
 

@@ -11,11 +11,8 @@ from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, aside
 from swarmlet.api.resources.services import job_progress, mode_text, port_views
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, ServicePlanView, TaskPlanView
-from swarmlet.controllers.stacks.commands import services_of
-from swarmlet.controllers.stacks.differences import ServiceChange, service_changes
-from swarmlet.controllers.stacks.dry_run import DryRun, simulate
-from swarmlet.controllers.view.task import SlotKey, slot_key
-from swarmlet.drivers.secrets.templates import opened_spec
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.store import check_transaction
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import SERVICES, Desired, Service, Task
 from swarmlet.model.observed import Phase
@@ -23,11 +20,14 @@ from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import Mode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
-from swarmlet.security.vault import Vault
-from swarmlet.store import check_transaction
+from swarmlet.workloads.controllers.stacks.commands import services_of
+from swarmlet.workloads.controllers.stacks.differences import ServiceChange, service_changes
+from swarmlet.workloads.controllers.stacks.dry_run import DryRun, simulate
+from swarmlet.workloads.controllers.view.task import SlotKey, slot_key
+from swarmlet.workloads.secrets.templates import opened_spec
 
 if TYPE_CHECKING:
-    from swarmlet.compose import ParsedStack
+    from swarmlet.workloads.compose import ParsedStack
 
 HAS_ITS_IMAGE = frozenset(Phase) - {Phase.PENDING, Phase.PULLING}
 

@@ -10,9 +10,6 @@ from collections.abc import Callable, Iterator
 
 from aiohttp import web
 
-from swarmlet.admission.change import FREE_PORTS, AdmissionContext
-from swarmlet.admission.policies import commands, notices
-from swarmlet.admission.policies.enforcement import PolicyChecker, effective_policy, stored_policy
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import ApiRoutes, answer, aside, body, commit, read
@@ -27,11 +24,14 @@ from swarmlet.api.schema.policies import (
     SignerRequest,
 )
 from swarmlet.errors import shown
+from swarmlet.images.signing.signatures import ImageUnverified, canonical_key
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES, CelRule, ImageSigner, PolicyException
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.security.images.signatures import ImageUnverified, canonical_key
+from swarmlet.workloads.admission.change import FREE_PORTS, AdmissionContext
+from swarmlet.workloads.admission.policies import commands, notices
+from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, effective_policy, stored_policy
 
 routes = ApiRoutes()
 

@@ -27,8 +27,8 @@ from swarmlet.api.schema.secrets import (
     SecretVersionView,
     SecretView,
 )
-from swarmlet.drivers.secrets import changes
-from swarmlet.drivers.secrets.changes import SecretWrites
+from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet.cluster.pki.vault import Vault, recipients_of
 from swarmlet.model import transaction
 from swarmlet.model.frozen import decode
 from swarmlet.model.kinds import KINDS
@@ -47,8 +47,8 @@ from swarmlet.model.secrets import (
     secret_id,
 )
 from swarmlet.model.state import ClusterState
-from swarmlet.security.envelope import Envelope
-from swarmlet.security.vault import Vault, recipients_of
+from swarmlet.workloads.secrets import changes
+from swarmlet.workloads.secrets.changes import SecretWrites
 
 routes = ApiRoutes()
 
@@ -175,7 +175,7 @@ def show_recipients(moment: Moment, _request: web.Request) -> RecipientsView:
 @needs(Right.ADMINISTER)
 async def set_recipients(request: web.Request) -> web.Response:
     """These open the backups that are taken from now on, and no others."""
-    from swarmlet.security.age import checked_recipient
+    from swarmlet.cluster.pki.age import checked_recipient
 
     vault, wanted = request.app[PEER].vault, await body(request, RecipientsRequest)
     people = tuple(sorted(set(map(checked_recipient, wanted.recipients))))

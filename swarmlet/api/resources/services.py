@@ -11,21 +11,12 @@ from collections.abc import Callable, Iterable, Iterator
 from aiohttp import web
 from msgspec import Struct
 
-from swarmlet.admission import HTTP_PORTS
-from swarmlet.admission.refusals import known_service, known_stack
-from swarmlet.admission.tenancy import within_own_stacks
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, body, stack_asked_for, write
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.services import PortView, RevisionView, RolloutView, ServiceState, ServiceView, UnplaceableView
-from swarmlet.controllers.dependencies import deployed_run
-from swarmlet.controllers.services import revision_history
-from swarmlet.controllers.services.rollout import is_stuck
-from swarmlet.controllers.stacks import commands as stacks
-from swarmlet.controllers.stacks.differences import HIDDEN, declared, field_changes
-from swarmlet.controllers.view.task import slot_key
-from swarmlet.drivers.secrets.templates import opened_spec
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
@@ -35,7 +26,16 @@ from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import Mode, ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.security.vault import Vault
+from swarmlet.workloads.admission import HTTP_PORTS
+from swarmlet.workloads.admission.refusals import known_service, known_stack
+from swarmlet.workloads.admission.tenancy import within_own_stacks
+from swarmlet.workloads.controllers.dependencies import deployed_run
+from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.services.rollout import is_stuck
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.controllers.stacks.differences import HIDDEN, declared, field_changes
+from swarmlet.workloads.controllers.view.task import slot_key
+from swarmlet.workloads.secrets.templates import opened_spec
 
 SALT_BYTES = 8
 """Nobody tries so many to guess what is in a revision."""

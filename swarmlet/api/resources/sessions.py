@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
-from swarmlet.admission.refusals import known_service
+from swarmlet._util.channel import Channel
+from swarmlet._util.waiting import listening, wait_at_most
 from swarmlet.api.access.auditing import IS_RECORDED, record_request
 from swarmlet.api.access.callers import CALLER
 from swarmlet.api.access.forwarding import NETWORK
@@ -19,16 +20,16 @@ from swarmlet.api.requests import PEER, ApiRoutes, body
 from swarmlet.api.resources.tasks import named_task
 from swarmlet.api.sessions.policy import admit_debug, admit_user
 from swarmlet.api.sessions.upgrade import check_upgrade, upgraded
-from swarmlet.channel import Channel
-from swarmlet.drivers.audit.records import AuditOutcome
-from swarmlet.drivers.waiting import listening, wait_at_most
+from swarmlet.cluster.audit.records import AuditOutcome
+from swarmlet.cluster.transport import PeerTimeout, RemoteError
+from swarmlet.cluster.transport.rpc.handlers import UNKNOWN_METHOD
 from swarmlet.errors import SwarmletError, one_line
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Desired, Task
-from swarmlet.sessions.frames import FrameType, SessionFailed
-from swarmlet.sessions.orders import SESSION, DebugOrder, SessionOrder
-from swarmlet.sessions.requests import (
+from swarmlet.node.exec.frames import FrameType, SessionFailed
+from swarmlet.node.exec.orders import SESSION, DebugOrder, SessionOrder
+from swarmlet.node.exec.requests import (
     IMAGE_WITHIN_S,
     AttachRequest,
     DebugRequest,
@@ -37,8 +38,7 @@ from swarmlet.sessions.requests import (
     ForwardRequest,
     UploadRequest,
 )
-from swarmlet.transport import PeerTimeout, RemoteError
-from swarmlet.transport.rpc.handlers import UNKNOWN_METHOD
+from swarmlet.workloads.admission.refusals import known_service
 
 ACCEPTED_WITHIN_S = 60.0
 FORWARDED_WITHIN_S, FORWARD_ATTEMPTS_MAX = 5.0, 3

@@ -9,11 +9,6 @@ from typing import TYPE_CHECKING
 import structlog
 from aiohttp import web
 
-from swarmlet.admission import AdmissionRefusal, Refused
-from swarmlet.admission.policies import notices
-from swarmlet.admission.ports import who_answers_http
-from swarmlet.admission.refusals import known_stack
-from swarmlet.admission.tenancy import check_certificates, within_own_stacks
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.deploying import DeployAdmission
 from swarmlet.api.peer import Moment, Peer
@@ -22,11 +17,8 @@ from swarmlet.api.resources.secrets import received
 from swarmlet.api.resources.services import SALT_BYTES, closed_ports, kept_by_data, service_views
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest, ExportView, SealedDeployRequest, StackView
-from swarmlet.controllers.stacks import commands as stacks
-from swarmlet.controllers.stacks.commands import services_of
-from swarmlet.drivers.certificates.imports import CheckedCertificate
-from swarmlet.drivers.secrets.changes import SecretWrites, sealed_stack
-from swarmlet.drivers.secrets.templates import key_to_write_with, opened_spec, sealed_templates
+from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet.cluster.pki.host_certificates import CertificateRefused
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, STACKS, Task
@@ -35,11 +27,19 @@ from swarmlet.model.service.sealed_fields import to_be_sealed
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.security.envelope import Envelope
-from swarmlet.security.host_certificates import CertificateRefused
+from swarmlet.network.certificates.imports import CheckedCertificate
+from swarmlet.workloads.admission import AdmissionRefusal, Refused
+from swarmlet.workloads.admission.policies import notices
+from swarmlet.workloads.admission.ports import who_answers_http
+from swarmlet.workloads.admission.refusals import known_stack
+from swarmlet.workloads.admission.tenancy import check_certificates, within_own_stacks
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.controllers.stacks.commands import services_of
+from swarmlet.workloads.secrets.changes import SecretWrites, sealed_stack
+from swarmlet.workloads.secrets.templates import key_to_write_with, opened_spec, sealed_templates
 
 if TYPE_CHECKING:
-    from swarmlet.compose import ComposeError, ParsedStack
+    from swarmlet.workloads.compose import ComposeError, ParsedStack
 
 YAML_TYPES = ("application/yaml", "application/x-yaml", "text/yaml")
 log = structlog.get_logger()
@@ -108,7 +108,7 @@ async def deploy_stack(request: web.Request) -> web.Response:
 
 def _checked_certificates(parsed: "ParsedStack") -> list[CheckedCertificate]:
     """Raises `Refused`."""
-    from swarmlet.compose.reading import refused
+    from swarmlet.workloads.compose.reading import refused
 
     by_host: dict[str, CheckedCertificate] = {}
     for each in parsed.certificates:
@@ -164,7 +164,7 @@ async def wanted_stack(request: web.Request) -> tuple["ParsedStack", dict[str, E
 
 def _parsed(stack: str, wanted: DeployRequest, sent: dict[str, Envelope], own_name: str, proxy: str) -> "ParsedStack":
     # An agent that nobody deploys to does without the reader.
-    from swarmlet.compose import ComposeError, ComposeSource, Given, Unbuilt, parse_stack
+    from swarmlet.workloads.compose import ComposeError, ComposeSource, Given, Unbuilt, parse_stack
 
     given = Given(
         sources=(
@@ -231,7 +231,7 @@ async def export_kubernetes(request: web.Request) -> web.Response:
 
 def _exported(spec: StackSpec) -> ExportView:
     # Hardly ever asked for: an agent at rest does without it.
-    from swarmlet.kubernetes import as_yaml, to_kubernetes
+    from swarmlet.workloads.kubernetes import as_yaml, to_kubernetes
 
     exported = to_kubernetes(spec, reveal=False)
     return ExportView.of(exported, stack=spec.name, text=as_yaml(exported))

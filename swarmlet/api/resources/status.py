@@ -3,7 +3,6 @@
 from aiohttp import web
 
 import swarmlet
-from swarmlet.admission.policies.notices import ending_exceptions
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
@@ -12,7 +11,8 @@ from swarmlet.api.resources.services import service_views
 from swarmlet.api.schema.cluster import LinkView, RaftRole, StatusView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.model.observed import Liveness
-from swarmlet.traffic.links.offers import way_to
+from swarmlet.network.links.offers import way_to
+from swarmlet.workloads.admission.policies.notices import ending_exceptions
 
 routes = ApiRoutes()
 

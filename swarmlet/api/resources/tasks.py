@@ -5,7 +5,6 @@ from contextlib import aclosing
 
 from aiohttp import web
 
-from swarmlet.admission.refusals import known_service, known_stack
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
@@ -25,16 +24,17 @@ from swarmlet.api.requests import (
 from swarmlet.api.resources.nodes import nodes_called
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.services import GAP, LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
+from swarmlet.cluster.transport import PeerUnavailable
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.state import ClusterState
+from swarmlet.network.loopback.tracing import runs_processes, trace_process
+from swarmlet.network.routing.tracing import Destination, trace
 from swarmlet.node.loop import WAITING, NothingToRetry, UnknownTask
-from swarmlet.runtime.interface import LogLine
-from swarmlet.traffic.loopback.tracing import runs_processes, trace_process
-from swarmlet.traffic.tracing import Destination, trace
-from swarmlet.transport import PeerUnavailable
+from swarmlet.node.runtime.interface import LogLine
+from swarmlet.workloads.admission.refusals import known_service, known_stack
 
 routes = ApiRoutes()
 

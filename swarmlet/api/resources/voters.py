@@ -6,13 +6,13 @@ from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, read
 from swarmlet.api.schema.cluster import RaftRole, VotersReply, VotersRequest, VotersView, VoterView
-from swarmlet.controllers import voters as voter_commands
-from swarmlet.drivers.raft.log_positions import LogPositions
+from swarmlet.cluster.raft.core.durable import Membership
+from swarmlet.cluster.raft.log_positions import LogPositions
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.raft.durable import Membership
+from swarmlet.workloads.controllers import voters as voter_commands
 
 BEHIND_ENTRIES = 1_000
 """A member that is further behind is called so; less is under way in a busy moment."""

@@ -8,9 +8,6 @@ import asyncio
 import time
 from collections.abc import Mapping
 
-from swarmlet.admission import AdmissionContext, Refused
-from swarmlet.admission.policies.enforcement import PolicyChecker, PolicyFinding, effective_policy
-from swarmlet.admission.refusals import known_service
 from swarmlet.errors import shown
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.objects import Task
@@ -19,8 +16,11 @@ from swarmlet.model.service.container import ContainerOptions, Logging, PullPoli
 from swarmlet.model.service.sealed_fields import PrivateField, as_opened
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.sessions.frames import SessionFailed
-from swarmlet.sessions.requests import DebugRequest
+from swarmlet.node.exec.frames import SessionFailed
+from swarmlet.node.exec.requests import DebugRequest
+from swarmlet.workloads.admission import AdmissionContext, Refused
+from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, PolicyFinding, effective_policy
+from swarmlet.workloads.admission.refusals import known_service
 
 KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
 
@@ -50,7 +50,7 @@ async def admit_debug(state: ClusterState, task: Task, wanted: DebugRequest) -> 
     }
     unverified: Mapping[str, str] = {}
     if policy.signers:
-        from swarmlet.security.images.verifier import verify_images
+        from swarmlet.images.signing.verifier import verify_images
 
         pins, unverified = await verify_images({wanted.image}, policy)
         changes.update(pins.get(wanted.image, {}))

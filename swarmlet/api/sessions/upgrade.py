@@ -13,9 +13,10 @@ from typing import Any
 
 from aiohttp import web
 
-from swarmlet.channel import Channel, alongside
+from swarmlet._util.channel import Channel, alongside
+from swarmlet.cluster.transport.sockets import is_lost
 from swarmlet.errors import SwarmletError
-from swarmlet.sessions.frames import (
+from swarmlet.node.exec.frames import (
     LENGTH,
     PAYLOAD_BYTES_MAX,
     PING_EVERY_S,
@@ -25,7 +26,6 @@ from swarmlet.sessions.frames import (
     length_of,
     with_length,
 )
-from swarmlet.transport.sockets import is_lost
 
 SWITCHING = f"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {UPGRADE}\r\n\r\n".encode()
 FRAMES_A_TURN = 64

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiError
 from swarmlet.api.schema.alerts import ReceiverRequest, SilenceRequest, SilenceView
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
@@ -15,7 +16,6 @@ from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import age, report
 from swarmlet.cli.words import checked_options, duration_s
-from swarmlet.client import ApiError
 from swarmlet.model.alerts import AlertRule, ReceiverAddress, ReceiverKind
 
 receiver_app = typer.Typer(no_args_is_help=True, help="Where alerts go: webhooks, ntfy and mail.")

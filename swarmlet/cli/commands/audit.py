@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.resources.access import AuditSearch
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import SELECTION, WATCHING, listing, show_table
 from swarmlet.cli.output import print_record
 from swarmlet.cli.words import moment
-from swarmlet.client import ApiClient
-from swarmlet.client.resources.access import AuditSearch
 from swarmlet.errors import Failed, one_line
 
 

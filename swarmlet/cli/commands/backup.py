@@ -7,13 +7,13 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+from swarmlet.api.client import ApiClient, ApiError
 from swarmlet.cli.commands.host import IdentityOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import counted, is_for_programs, print_record, report
-from swarmlet.client import ApiClient, ApiError
+from swarmlet.cluster.recovery import backup_file
 from swarmlet.errors import Failed
-from swarmlet.recovery import backup_file
 
 NO_FILES = {
     "-": "a backup is not written to standard output",
@@ -77,7 +77,7 @@ def verify(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="A backup.")], identity: IdentityOption = None
 ) -> None:
     """Check a backup, without a cluster. With --identity everything sealed in it is decrypted, and none is shown."""
-    from swarmlet.recovery.sealed import verified
+    from swarmlet.cluster.recovery.sealed import verified
 
     found = verified(file, identity)
     if is_for_programs():

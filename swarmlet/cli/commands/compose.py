@@ -22,8 +22,8 @@ from swarmlet.cli.compose_files import FilesOption, ProfilesOption, UnreadableFi
 from swarmlet.cli.connection import connect
 from swarmlet.cli.entry import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.output import counted, is_for_programs, told_programs
-from swarmlet.compose import ComposeError, ComposeSource, ComposeWarning, Unbuilt, check_stack, parse_stack
 from swarmlet.errors import Failed
+from swarmlet.workloads.compose import ComposeError, ComposeSource, ComposeWarning, Unbuilt, check_stack, parse_stack
 
 export_app = typer.Typer(no_args_is_help=True, help="Write stacks in others' formats.")
 compose_app = typer.Typer(no_args_is_help=True, help="Check Compose files, without an agent.")
@@ -164,8 +164,8 @@ def export_kubernetes(
 
 def _of_files(stack: str | None, paths: list[Path], profiles: list[str], unbuilt: Unbuilt) -> ExportView:
     # Only for this: whoever checks files does without it.
-    from swarmlet.kubernetes import as_yaml, to_kubernetes
     from swarmlet.model.service.bonds import as_stored
+    from swarmlet.workloads.kubernetes import as_yaml, to_kubernetes
 
     given = read_compose_files(paths, profiles, unbuilt, stack=stack)
     parsed = parse_stack(stack or stack_name(given), given)

@@ -7,15 +7,15 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.contexts import LOCAL
+from swarmlet.api.client.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
+from swarmlet.api.client.tls import TlsFiles
 from swarmlet.api.schema import Schema
 from swarmlet.cli.completion import context_names
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import YesOption, confirm
 from swarmlet.cli.output import report
-from swarmlet.client import ApiClient
-from swarmlet.client.contexts import LOCAL
-from swarmlet.client.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
-from swarmlet.client.tls import TlsFiles
 from swarmlet.errors import Failed
 from swarmlet.model.token_forms import mistaken_for_api_token
 

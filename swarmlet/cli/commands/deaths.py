@@ -8,13 +8,13 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient
 from swarmlet.api.schema.deaths import SnapshotView
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.output import age, counted, is_for_programs, megabytes, report
 from swarmlet.cli.words import NUMBERED, TASK_ID, the_task
-from swarmlet.client import ApiClient
 from swarmlet.errors import Failed, one_line
 from swarmlet.model.evidence import EndedBy, TaskEnd, TaskSnapshot
 

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util.atomic_file import write_atomically
 from swarmlet.api.schema.diagnose import CauseView, DiagnosisView
-from swarmlet.atomic_file import write_atomically
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import report

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient, ApiError, NoPeer
+from swarmlet.api.client.contexts import LOCAL, chosen_context
+from swarmlet.api.client.errors import ADDRESS_VARIABLE
 from swarmlet.api.schema.doctor import CheckResultView
 from swarmlet.cli.commands.host import SettingsOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.entry import FAILURE_STATUS
 from swarmlet.cli.options import CONTEXT
 from swarmlet.cli.output import counted, report
-from swarmlet.client import ApiClient, ApiError, NoPeer
-from swarmlet.client.contexts import LOCAL, chosen_context
-from swarmlet.client.errors import ADDRESS_VARIABLE
 from swarmlet.errors import SwarmletError, one_line
 
 if TYPE_CHECKING:
-    from swarmlet.config import Config
+    from swarmlet.node.config import Config
 
 COLOURS = {"ok": "green", "warning": "yellow", "failure": "red"}
 
@@ -49,7 +49,7 @@ def doctor(
         results.append(CheckResultView(scope="host", check="host", grade="skipped", message=told, fix=fix))
     own = _config(config, settings or []) if config or only is not DoctorScope.CLUSTER else None
     if own and only is not DoctorScope.CLUSTER:
-        from swarmlet.doctor.host.examination import examine_host
+        from swarmlet.machines.doctor.host.examination import examine_host
 
         results += [CheckResultView.of(each, scope="host") for each in examine_host(own)]
     if only is not DoctorScope.HOST:
@@ -67,7 +67,7 @@ def doctor(
 
 def _is_only_a_client() -> bool:
     """As an operator's own machine is, which needs no Podman."""
-    from swarmlet.install.config_file import usual_path
+    from swarmlet.machines.install.config_file import usual_path
 
     names_a_cluster = bool(os.environ.get(ADDRESS_VARIABLE)) or chosen_context(CONTEXT.get()) not in (None, LOCAL)
     return names_a_cluster and not usual_path().exists()
@@ -75,8 +75,8 @@ def _is_only_a_client() -> bool:
 
 def _config(file: Path | None, settings: list[str]) -> "Config":
     """Without any file, what `swarmlet init` would write."""
-    from swarmlet.config import Config
-    from swarmlet.install.config_file import PlannedConfig, usual_path
+    from swarmlet.machines.install.config_file import PlannedConfig, usual_path
+    from swarmlet.node.config import Config
 
     if file or usual_path().exists():
         return Config.load(file or usual_path(), settings)

@@ -14,6 +14,7 @@ from typing import Annotated, TypeVar
 import typer
 from pydantic import BaseModel
 
+from swarmlet.api.client import ApiClient, ApiError
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.cluster import NodeView
 from swarmlet.api.schema.stacks import StackView
@@ -21,7 +22,6 @@ from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import age, counted, megabytes, print_document, report, told_programs
 from swarmlet.cli.words import NUMBERED, TASK_ID, some_tasks, the_task
-from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import Failed
 from swarmlet.model.evidence import TaskSnapshot
 

@@ -40,7 +40,7 @@ def config_check(
     file: Annotated[Path, typer.Argument(help="The configuration file.")], settings: SettingsOption = None
 ) -> None:
     """Say whether an agent on this host could start with this file. Writes nothing."""
-    from swarmlet.config import Config, check_engine, check_host, is_running, load_secrets
+    from swarmlet.node.config import Config, check_engine, check_host, is_running, load_secrets
 
     loaded = Config.load(file, settings or [])
     running = is_running(loaded)
@@ -57,14 +57,14 @@ def config_check(
 @config_app.command("example")
 def config_example() -> None:
     """Print a commented configuration with every key."""
-    from swarmlet.config import example
+    from swarmlet.node.config import example
 
     print(example(), end="")
 
 
 def keygen() -> None:
     """Print a new cluster key. Put it into a file of mode 0600 on every host and name that as `key_file`."""
-    from swarmlet.security.keyring import generate_key
+    from swarmlet.cluster.pki.keyring import generate_key
 
     key = generate_key()
     print_record({"key": key}) if is_for_programs() else print(key)
@@ -89,8 +89,8 @@ def restore(
     dry_run: DryRunOption = False,
 ) -> None:
     """Make this node, which has no state yet, the first of a new cluster that holds a backup. Then start its agent."""
-    from swarmlet.config import Config
-    from swarmlet.recovery.recover import restore
+    from swarmlet.cluster.recovery.recover import restore
+    from swarmlet.node.config import Config
 
     loaded = Config.load(config, settings or [])
     head = restore(loaded, file, other_cluster, identity, without_secrets, dry_run=dry_run)
@@ -124,8 +124,8 @@ def recover(
     settings: SettingsOption = None,
 ) -> None:
     """Bring a cluster back from one survivor, or a node whose log is damaged into its cluster. Stop its agent first."""
-    from swarmlet.config import Config
-    from swarmlet.recovery.recover import recover_discard, recover_survivor
+    from swarmlet.cluster.recovery.recover import recover_discard, recover_survivor
+    from swarmlet.node.config import Config
 
     def confirmed(found: Sequence[str]) -> bool:
         print(*found, sep="\n", file=sys.stderr)

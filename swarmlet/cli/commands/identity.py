@@ -129,8 +129,8 @@ def adopt(yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
 @ca_app.command()
 def recover(config: ConfigOption, settings: SettingsOption = None) -> None:
     """Bring back a cluster that was off until its certificates ended. Run it on one voter, with its agent stopped."""
-    from swarmlet.config import Config
-    from swarmlet.recovery.recover import recover_certificates
+    from swarmlet.cluster.recovery.recover import recover_certificates
+    from swarmlet.node.config import Config
 
     until = recover_certificates(Config.load(config, settings or []), time.time())
     print(f"this node has a new certificate: start its agent. Until {_moment(until)} it renews the other members', too")

@@ -12,8 +12,8 @@ from swarmlet.cli.output import is_for_programs, print_record
 from swarmlet.errors import Failed, SwarmletError, one_line
 
 if TYPE_CHECKING:
-    from swarmlet.config import Config
-    from swarmlet.install.service import StartedAgent
+    from swarmlet.machines.install.service import StartedAgent
+    from swarmlet.node.config import Config
 
 FIRST_TOKEN_HOURS, FIRST_TOKEN_USES = 24, 2
 READY_WITHIN_S, POLL_S = 60.0, 0.03
@@ -40,11 +40,11 @@ def init(
     start: StartOption = True,
 ) -> None:
     """Make a new cluster on this host, and print the line that joins the next ones."""
-    from swarmlet.config import advertised_address, check_host, is_running
-    from swarmlet.install.config_file import PlannedConfig, usual_path
-    from swarmlet.install.founding import AlreadyMember, found_cluster
+    from swarmlet.cluster.identity.founding import AlreadyMember, found_cluster
+    from swarmlet.cluster.pki.join_tokens import TokenTerms
+    from swarmlet.machines.install.config_file import PlannedConfig, usual_path
     from swarmlet.model.identity import NodeRole
-    from swarmlet.security.identity.join_tokens import TokenTerms
+    from swarmlet.node.config import advertised_address, check_host, is_running
 
     planned = PlannedConfig(config or usual_path(), _settings(settings, name=name, address=address))
     own = planned.config
@@ -73,12 +73,12 @@ def join(
     """Make this host a member of a cluster. `swarmlet init` and `swarmlet token create` print the whole line."""
     import asyncio
 
-    from swarmlet.config import check_host, is_running
-    from swarmlet.config.values import parse_address
-    from swarmlet.install.config_file import PlannedConfig, usual_path
-    from swarmlet.install.joining import cluster_name, join_cluster
+    from swarmlet.cluster.pki.join_tokens import TokenText
+    from swarmlet.machines.install.config_file import PlannedConfig, usual_path
+    from swarmlet.machines.install.joining import cluster_name, join_cluster
     from swarmlet.model.ids import PEER_PORT
-    from swarmlet.security.identity.join_tokens import TokenText
+    from swarmlet.node.config import check_host, is_running
+    from swarmlet.node.config.values import parse_address
 
     parsed = TokenText.parse(sys.stdin.readline() if token == "-" else token)
     try:
@@ -101,8 +101,8 @@ def _settings(settings: list[str] | None, **given: str) -> list[str]:
 
 
 def _finish(config: "Config", start: bool, done: str, **fields: str) -> None:
-    from swarmlet.client.peers import SYSTEM_SOCKET, USER_SOCKETS
-    from swarmlet.install.service import start_agent
+    from swarmlet.api.client.peers import SYSTEM_SOCKET, USER_SOCKETS
+    from swarmlet.machines.install.service import start_agent
 
     _warn_of_flaws(config)
     command = f"swarmlet agent --config {config.file}"
@@ -123,9 +123,9 @@ def _finish(config: "Config", start: bool, done: str, **fields: str) -> None:
 
 def _warn_of_flaws(config: "Config") -> None:
     """The short form of `swarmlet doctor`."""
-    from swarmlet.doctor.host.basics import examine_basics
-    from swarmlet.doctor.host.checks import check_ports
-    from swarmlet.doctor.host.ports import tried_ports
+    from swarmlet.machines.doctor.host.basics import examine_basics
+    from swarmlet.machines.doctor.host.checks import check_ports
+    from swarmlet.machines.doctor.host.ports import tried_ports
 
     for result in (*examine_basics(config), *check_ports(tried_ports(config))):
         if result.needs_attention:
@@ -134,7 +134,7 @@ def _warn_of_flaws(config: "Config") -> None:
 
 def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
     """Until the agent knows the leader. Without a socket it can't be asked."""
-    from swarmlet.client import ApiClient
+    from swarmlet.api.client import ApiClient
 
     deadline = time.monotonic() + READY_WITHIN_S
     while config.api.unix is not None:

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient
 from swarmlet.api.schema.services import JobView, RunDetailView, RunReply, RunView
 from swarmlet.cli.commands.logs import printer
 from swarmlet.cli.completion import names_of
@@ -22,7 +23,6 @@ from swarmlet.cli.output import (
     told_programs,
 )
 from swarmlet.cli.waiting import polls
-from swarmlet.client import ApiClient
 from swarmlet.errors import Failed
 
 job_app = typer.Typer(no_args_is_help=True, help="Jobs: run one now, see what became of its runs, read their logs.")

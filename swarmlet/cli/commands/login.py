@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.contexts import LOCAL, chosen_context
+from swarmlet.api.client.contexts.file import SavedLogin, changing_contexts, read_contexts
 from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest
 from swarmlet.cli.commands.access import RightsOption, RoleOption, StacksOption
 from swarmlet.cli.commands.contexts import context_view
@@ -16,14 +19,11 @@ from swarmlet.cli.listing import listing, show_table
 from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import is_for_programs, report
 from swarmlet.cli.words import checked_request
-from swarmlet.client import ApiClient
-from swarmlet.client.contexts import LOCAL, chosen_context
-from swarmlet.client.contexts.file import SavedLogin, changing_contexts, read_contexts
 from swarmlet.errors import Failed, SwarmletError, one_line
 from swarmlet.model.access import AccessGrant
 
 if TYPE_CHECKING:
-    from swarmlet.security.oidc.device_flow import DeviceCode
+    from swarmlet.api.oidc.device_flow import DeviceCode
 
 oidc_app = typer.Typer(no_args_is_help=True, help="The OpenID provider by which people log in, and their roles.")
 
@@ -33,7 +33,7 @@ MappingArgument = Annotated[str, typer.Argument(metavar="NAME", help="The mappin
 
 def login() -> None:
     """Log in to the context's cluster: confirm a code in a browser, on any device."""
-    from swarmlet.security.oidc.device_flow import log_in
+    from swarmlet.api.oidc.device_flow import log_in
 
     name = _context_name()
     context = read_contexts().named(name).model_copy(update={"login": None})
@@ -55,7 +55,7 @@ def login() -> None:
 
 def logout() -> None:
     """Forget the context's login, and have the provider revoke its refresh token."""
-    from swarmlet.security.oidc.device_flow import revoke
+    from swarmlet.api.oidc.device_flow import revoke
 
     name = _context_name()
     with changing_contexts() as saved:

@@ -15,6 +15,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient, ApiError
 from swarmlet.api.schema.services import GAP, LogLineView, TaskView
 from swarmlet.cli.commands.deaths import deaths_of
 from swarmlet.cli.completion import names_of
@@ -23,7 +24,6 @@ from swarmlet.cli.log_streams.following import follow_tasks
 from swarmlet.cli.log_streams.reading import LogOptions, Say, last_runs, read_back, read_runs
 from swarmlet.cli.output import is_for_programs, print_record
 from swarmlet.cli.words import TASK_ID, moment, no_such_tasks, tasks_of
-from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import Failed, one_line
 from swarmlet.model.evidence import printable
 

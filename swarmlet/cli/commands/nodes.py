@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import cluster as schema
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
@@ -20,7 +21,6 @@ from swarmlet.cli.output import (
 )
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, polls
 from swarmlet.cli.words import BadWord, duration_s
-from swarmlet.client import ApiClient
 from swarmlet.errors import Failed
 
 DEADLINE_PATIENCE_S = 60.0

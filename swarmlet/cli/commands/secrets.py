@@ -13,6 +13,8 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.resources.secrets import SecretsApi
 from swarmlet.api.schema.secrets import (
     SealedValue,
     SecretGrant,
@@ -26,8 +28,6 @@ from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressLines, age, report
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged
 from swarmlet.cli.words import checked_options
-from swarmlet.client import ApiClient
-from swarmlet.client.resources.secrets import SecretsApi
 from swarmlet.errors import Failed
 from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, owner_of, secret_id
 from swarmlet.model.signals import signal_name, signal_number
@@ -171,7 +171,7 @@ def remove(context: typer.Context, name: NameArgument, yes: YesOption = False, _
 @secret_app.command()
 def reveal(context: typer.Context, name: NameArgument) -> None:
     """Print the current value. It takes the right read-secrets, and is audited."""
-    from swarmlet.client.sealing import revealed
+    from swarmlet.api.client.sealing import revealed
 
     sys.stdout.buffer.write(revealed(_of(connect().latest, context), name))
 
@@ -186,7 +186,7 @@ def _kind(context: typer.Context) -> SecretKind:
 
 
 def _sealed(client: ApiClient, kind: SecretKind, name: str, value: bytes) -> SealedValue:
-    from swarmlet.client.sealing import sealed, sealing_keys
+    from swarmlet.api.client.sealing import sealed, sealing_keys
 
     if not (keys := sealing_keys(client)):
         raise Failed("NeedsUpgrade", f"a {kind} can't be stored before all nodes are upgraded: see `swarmlet status`")

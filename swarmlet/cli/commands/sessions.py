@@ -11,16 +11,16 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.peers import PORT_MAX
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import counted, report
 from swarmlet.cli.terminal import STDIN, converse, terminal_size
 from swarmlet.cli.words import TASK_ID, checked_options
-from swarmlet.client import ApiClient
-from swarmlet.client.peers import PORT_MAX
 from swarmlet.errors import Failed, one_line, shown
 from swarmlet.model.quantities import size_bytes
-from swarmlet.sessions.requests import COPY_BYTES_USUAL_MAX, AttachRequest, DebugRequest, ExecRequest
+from swarmlet.node.exec.requests import COPY_BYTES_USUAL_MAX, AttachRequest, DebugRequest, ExecRequest
 
 DEBUG_IMAGE = "docker.io/library/busybox:1.37"
 IN_A_TASK = re.compile(rf"({TASK_ID.pattern}|[\w-]+\.[\w.-]+):(.+)", re.DOTALL)

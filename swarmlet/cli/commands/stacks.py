@@ -36,8 +36,8 @@ from swarmlet.cli.waiting import (
     wait_converged,
     wait_removed,
 )
-from swarmlet.compose import Unbuilt
 from swarmlet.errors import one_line
+from swarmlet.workloads.compose import Unbuilt
 
 CHANGES_STATUS = 2
 MARKS = {"add": "+", "change": "~", "remove": "-", "unchanged": " "}

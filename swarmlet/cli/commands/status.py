@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient, may_pass
+from swarmlet.api.client.resources.cluster import EventCursor
 from swarmlet.api.schema.cluster import EventView, LinkView
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import is_for_programs, print_record, told_programs
-from swarmlet.client import ApiClient, may_pass
-from swarmlet.client.resources.cluster import EventCursor
 from swarmlet.errors import SwarmletError
 
 RECONNECT_S = 1.0

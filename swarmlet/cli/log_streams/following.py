@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 
+from swarmlet.api.client import ApiClient, ApiError, may_pass
 from swarmlet.api.schema.services import LogLineView, TaskView
 from swarmlet.cli.log_streams.order import HOLD_S, LineMerger, LogCursor
 from swarmlet.cli.log_streams.reading import TASKS_MAX, LogOptions, Say, check_number, gap, has_no_log_yet
 from swarmlet.cli.waiting import ENDED
-from swarmlet.client import ApiClient, ApiError, may_pass
 from swarmlet.errors import SwarmletError
 
 RECONNECT_S = 0.5

@@ -15,9 +15,9 @@ from itertools import takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.api.client import ApiClient, ApiError
 from swarmlet.api.schema.deaths import SnapshotView
 from swarmlet.api.schema.services import GAP, LogLineView, TaskView
-from swarmlet.client import ApiClient, ApiError
 from swarmlet.errors import Failed, SwarmletError
 
 TASKS_MAX = 200

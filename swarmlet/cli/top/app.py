@@ -11,6 +11,7 @@ from textual.binding import Binding, BindingType
 from textual.screen import Screen
 from textual.widgets import DataTable, Footer, Input, Static, Tab, Tabs
 
+from swarmlet.api.client import AsyncApiClient
 from swarmlet.cli.listing import STYLES
 from swarmlet.cli.output import age
 from swarmlet.cli.top.command_screen import CommandScreen
@@ -26,7 +27,6 @@ from swarmlet.cli.top.rows import (
     service_rows,
     task_rows,
 )
-from swarmlet.client import AsyncApiClient
 from swarmlet.errors import Failed, SwarmletError, one_line
 
 REFRESH_S = 2.0

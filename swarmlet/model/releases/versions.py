@@ -6,7 +6,7 @@
 gossip (`LEVEL`); the leader writes the least of all known members' into the store (`releases.features`), where it only
 rises. What came with a later level than that is not written: an older node could not read the object that has it.
 
-Who adds to a stored or gossiped model registers it in `ADDED`; `tests/model/releases/test_model_features.py` says what
+Who adds to a stored or gossiped model registers it in `ADDED`; `tests/model/releases/test_features.py` says what
 is missing. The rules, since older releases read what this one writes:
 - A new field has a default, which means what was so before it; defaults are never written.
 - A default never changes, and nothing is renamed, removed or narrowed.

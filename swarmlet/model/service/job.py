@@ -11,7 +11,7 @@ from typing import NewType
 
 from pydantic import Field
 
-from swarmlet.backoff import Backoff
+from swarmlet._util.backoff import Backoff
 from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId
 

@@ -12,8 +12,8 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Endpoint, TaskStatus
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import HealthCheck, Probe
+from swarmlet.node.runtime.interface import Container, ContainerEvent, ContainerId, ContainerRuntimeError
 from swarmlet.node.tasks.health import ProbeVerdict
-from swarmlet.runtime.interface import Container, ContainerEvent, ContainerId, ContainerRuntimeError
 
 
 class Assigned(Struct, frozen=True):

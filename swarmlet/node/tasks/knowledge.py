@@ -21,11 +21,7 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.spec import CommandProbe, HealthCheck
-from swarmlet.node.settings import NodeSettings
-from swarmlet.node.tasks import events
-from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, check_of
-from swarmlet.node.tasks.restarts import CANT_BE_RUN, Restarts, end_in_words
-from swarmlet.runtime.interface import (
+from swarmlet.node.runtime.interface import (
     LAPSED,
     LOOPBACK,
     Container,
@@ -39,6 +35,10 @@ from swarmlet.runtime.interface import (
     NoSuchContainer,
     target_ports,
 )
+from swarmlet.node.settings import NodeSettings
+from swarmlet.node.tasks import events
+from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, check_of
+from swarmlet.node.tasks.restarts import CANT_BE_RUN, Restarts, end_in_words
 
 
 class TaskGoal(StrEnum):

@@ -26,11 +26,11 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.image_cache import image_key
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.spec import CommandProbe
+from swarmlet.node.runtime.interface import ContainerState
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import HealthTracker
 from swarmlet.node.tasks.knowledge import TaskGoal, TaskKnowledge
-from swarmlet.runtime.interface import ContainerState
 
 
 class TaskMachine:

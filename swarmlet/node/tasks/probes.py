@@ -12,12 +12,12 @@ import errno
 import time
 from contextlib import suppress
 
+from swarmlet.cluster.transport.proxy_protocol import OWN
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, TcpProbe
+from swarmlet.node.runtime.interface import LOOPBACK, ContainerFailed, ContainerRuntimeError, ExecTimedOut, Runtime
 from swarmlet.node.tasks.events import ProbeAnswered, RunProbe
 from swarmlet.node.tasks.health import ProbeVerdict
-from swarmlet.runtime.interface import LOOPBACK, ContainerFailed, ContainerRuntimeError, ExecTimedOut, Runtime
-from swarmlet.transport.proxy_protocol import OWN
 
 OWN_FAULTS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EADDRNOTAVAIL)
 LATE_S = 0.5

@@ -22,14 +22,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.devices import Devices
-from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
-from swarmlet.node.shared_answers import Images, Inventory
-from swarmlet.node.tasks import events
-from swarmlet.node.tasks.health import ProbeVerdict
-from swarmlet.node.tasks.knowledge import TaskKnowledge
-from swarmlet.node.tasks.machine import TaskMachine
-from swarmlet.node.tasks.probes import run_probe
-from swarmlet.runtime.interface import (
+from swarmlet.node.runtime.interface import (
     ContainerFailed,
     ContainerNetwork,
     ContainerRuntimeError,
@@ -37,6 +30,13 @@ from swarmlet.runtime.interface import (
     ImageUnavailable,
     Runtime,
 )
+from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
+from swarmlet.node.shared_answers import Images, Inventory
+from swarmlet.node.tasks import events
+from swarmlet.node.tasks.health import ProbeVerdict
+from swarmlet.node.tasks.knowledge import TaskKnowledge
+from swarmlet.node.tasks.machine import TaskMachine
+from swarmlet.node.tasks.probes import run_probe
 
 PLACEHOLDER = re.compile(r"\{\{ *\.([A-Z]\w+\.[A-Z]\w+) *\}\}")
 PLACEHOLDERS = {

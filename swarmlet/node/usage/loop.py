@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import NodeUsage, TaskStatus
 from swarmlet.model.service.autoscale import PrometheusMetric
+from swarmlet.node.runtime.interface import Runtime, faults_logged
 from swarmlet.node.usage.meter import MetricMeter, UsageMeter
 from swarmlet.node.usage.news import UsageNews
 from swarmlet.node.usage.scraper import Target, scrape
-from swarmlet.runtime.interface import Runtime, faults_logged
 
 FAST_S = 5.0
 SLOW_S = 15.0

@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Mapping, Set
 
 from swarmlet.model.ids import TaskId
+from swarmlet.node.runtime.interface import Used
 from swarmlet.node.usage.metric_text import Labels, MetricReading
-from swarmlet.runtime.interface import Used
 
 WINDOW_S = 15.0
 

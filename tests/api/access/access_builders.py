@@ -10,22 +10,22 @@ from typing import Any
 
 import aiohttp
 from aiohttp import web
-from api_builders import ANY_PORT, NODE, RING, TOKEN, a_peer
 
 from lab.ports import a_free_address
+from swarmlet._util.connection_budget import Account
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app, serve
-from swarmlet.config import ApiSettings
-from swarmlet.connection_budget import Account
-from swarmlet.drivers.identity.api_certificates import ApiCertificates
-from swarmlet.drivers.identity.trust_store import TrustStore
+from swarmlet.cluster.identity.api_certificates import ApiCertificates
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.roots import new_root, retirement
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import Address, NodeId
-from swarmlet.security.identity.roots import new_root, retirement
-from swarmlet.security.peer_certificates import PeerCredentials
-from swarmlet.security.vault import Vault
-from swarmlet.transport import PeerNetwork
+from swarmlet.node.config import ApiSettings
+from tests.api.api_builders import ANY_PORT, NODE, RING, TOKEN, a_peer
 
 WITHIN_S = 30.0
 

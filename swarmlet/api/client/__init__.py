@@ -1,0 +1,32 @@
+"""A typed client for the API, blocking and for asyncio. The `swarmlet` command uses it. See docs/operating/client.md.
+
+    client = ApiClient.from_environment()
+    client.services.scale("shop.web", 3)
+
+`resources/` describes each request once, as a value (`calls`). `peers` decides which peer is asked next. `blocking` and
+`asynchronous` only move the bytes.
+"""
+
+from typing import TYPE_CHECKING
+
+from swarmlet.api.client.blocking import ApiClient
+from swarmlet.api.client.errors import ApiError, BrokenOff, NoPeer, NotAPeer, OutcomeUnknown, may_pass
+from swarmlet.api.client.tls import TlsFiles
+
+if TYPE_CHECKING:
+    from swarmlet.api.client.asynchronous import AsyncApiClient
+else:
+
+    def __getattr__(name: str) -> object:
+        """Loading aiohttp takes longer than most commands do."""
+        if name != "AsyncApiClient":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from swarmlet.api.client.asynchronous import AsyncApiClient
+
+        return AsyncApiClient
+
+
+__all__ = [
+    "ApiClient", "ApiError", "AsyncApiClient", "BrokenOff", "NoPeer", "NotAPeer", "OutcomeUnknown", "TlsFiles",
+    "may_pass",
+]  # fmt: skip

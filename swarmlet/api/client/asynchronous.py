@@ -1,0 +1,103 @@
+"""The client for asyncio, on aiohttp. Each request has a connection of its own, which a cancellation closes."""
+
+import asyncio
+import http.client
+import socket
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from http import HTTPStatus
+
+import aiohttp
+from yarl import URL
+
+from swarmlet.api.client.blocking import ApiClient
+from swarmlet.api.client.calls import TIMEOUT_S, ApiRequest, Call, CallStream, StreamDecoder, T
+from swarmlet.api.client.peers import ApiAddress, ApiPeers, PeerAttempts, broken_off, notice_lost_host
+from swarmlet.api.client.resources import ApiResources
+from swarmlet.api.client.sessions.asynchronous import AsyncSessionsApi
+
+NOT_CONNECTED = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
+
+
+class AsyncApiClient(ApiPeers, ApiResources["AsyncApiClient"]):
+    """`await client.services.list()`: it has the methods of `ApiClient`."""
+
+    async def send(self, wanted: Call[T]) -> T:
+        async with self._open(wanted.request) as (address, response):
+            return wanted.read(await response.read(), address)
+
+    async def stream(self, wanted: CallStream[T]) -> AsyncGenerator[T, None]:
+        async with self._open(wanted.request) as (address, response):
+            decoder = StreamDecoder(wanted, address, response.content_type)
+            async for part in response.content.iter_any():
+                for item in decoder.feed(part):
+                    yield item
+            for item in decoder.end():
+                yield item
+
+    @property
+    def sessions(self) -> AsyncSessionsApi:
+        blocking = ApiClient.__new__(ApiClient)
+        vars(blocking).update(vars(self))  # the same peers and the same credential
+        return AsyncSessionsApi(blocking)
+
+    @asynccontextmanager
+    async def _open(self, request: ApiRequest) -> AsyncIterator[tuple[str, aiohttp.ClientResponse]]:
+        """The peer's address and its answer. Raises `ApiError`, `NoPeer`, `BrokenOff`, `OutcomeUnknown`."""
+        request, attempts = await asyncio.to_thread(self._prepared, request), PeerAttempts(request, self._ruled_out)
+        for address in self.addresses:
+            session = None
+            async with AsyncExitStack() as opened:
+                try:
+                    session = await opened.enter_async_context(await self._session(address, request))
+                    url = self._url(address, request)
+                    asked = session.request(request.method, url, data=request.content, allow_redirects=False)
+                    # aiohttp's own time-outs don't cover a peer that never reads the body.
+                    async with asyncio.timeout(request.silence_s and request.silence_s + TIMEOUT_S):
+                        response = await opened.enter_async_context(asked)
+                except NOT_CONNECTED as error:
+                    attempts.unanswered(address, error.__cause__ or error, was_connected=False)
+                    continue
+                except (OSError, aiohttp.ClientError, http.client.HTTPException) as error:
+                    attempts.unanswered(address, error, was_connected=session is not None)
+                    continue
+                try:
+                    if response.status < HTTPStatus.MULTIPLE_CHOICES:
+                        yield address.text, response
+                        return
+                    attempts.refused(address.text, response.status, response.reason or "", await response.read())
+                except (OSError, aiohttp.ClientError, aiohttp.http.HttpProcessingError) as error:
+                    raise broken_off(request, address.text, error) from error
+        raise attempts.exhausted()
+
+    async def _session(self, address: ApiAddress, request: ApiRequest) -> aiohttp.ClientSession:
+        connector: aiohttp.BaseConnector
+        if address.socket_path is not None:
+            connector = aiohttp.UnixConnector(address.socket_path)
+        elif self._uses_tls(address):
+            context = await asyncio.to_thread(self._tls.context, address.host, address.port, TIMEOUT_S)
+            connector = aiohttp.TCPConnector(ssl=context, socket_factory=_kept_alive)
+        else:
+            connector = aiohttp.TCPConnector(socket_factory=_kept_alive)
+        timeout = aiohttp.ClientTimeout(connect=TIMEOUT_S, sock_read=request.silence_s)
+        return aiohttp.ClientSession(connector=connector, timeout=timeout, headers=request.headers, middlewares=[_once])
+
+    def _url(self, address: ApiAddress, request: ApiRequest) -> URL:
+        origin = URL.build(scheme="https" if self._uses_tls(address) else "http", host=address.host, port=address.port)
+        return URL(f"{origin}{request.target}", encoded=True)
+
+
+def _kept_alive(found: aiohttp.AddrInfoType) -> socket.socket:
+    made = socket.socket(*found[:3])
+    notice_lost_host(made)
+    return made
+
+
+async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """aiohttp repeats a PUT or a DELETE after these errors. Only `PeerAttempts` may decide that."""
+    try:
+        return await send(request)
+    except NOT_CONNECTED:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise aiohttp.ClientConnectionError(str(error)) from error

@@ -1,0 +1,115 @@
+"""The blocking client, on `http.client`, which loads fast. Each request has a connection of its own."""
+
+import http.client
+import socket
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
+
+from swarmlet.api.client.calls import TIMEOUT_S, ApiRequest, Call, CallStream, StreamDecoder, T
+from swarmlet.api.client.errors import NotAPeer
+from swarmlet.api.client.peers import ApiAddress, ApiPeers, PeerAttempts, broken_off, notice_lost_host
+from swarmlet.api.client.resources import ApiResources
+
+if TYPE_CHECKING:
+    from swarmlet.api.client.sessions.blocking import SessionsApi
+
+PART_BYTES = 256 * 1024
+
+
+class ApiClient(ApiPeers, ApiResources["ApiClient"]):
+    """`client.services.list()`: see `resources` for all that it can ask."""
+
+    def send(self, wanted: Call[T]) -> T:
+        with self._open(wanted.request) as (address, response):
+            return wanted.read(b"".join(_parts(wanted.request, address, response)), address)
+
+    def stream(self, wanted: CallStream[T]) -> Generator[T, None, None]:
+        with self._open(wanted.request) as (address, response):
+            decoder = StreamDecoder(wanted, address, response.headers.get_content_type())
+            for part in _parts(wanted.request, address, response):
+                yield from decoder.feed(part)
+            yield from decoder.end()
+
+    @property
+    def sessions(self) -> "SessionsApi":
+        from swarmlet.api.client.sessions.blocking import SessionsApi
+
+        return SessionsApi(self)
+
+    @contextmanager
+    def upgrade(self, request: ApiRequest) -> Iterator[tuple[str, socket.socket]]:
+        """The peer's address, and the connection once it speaks the protocol of the request's `Upgrade` header."""
+        with self._open(request) as (address, response):
+            if response.status != HTTPStatus.SWITCHING_PROTOCOLS or not isinstance(response, _UpgradeResponse):
+                raise NotAPeer("it opens no session", address)
+            yield address, response.connected
+
+    @contextmanager
+    def _open(self, request: ApiRequest) -> Iterator[tuple[str, http.client.HTTPResponse]]:
+        """The peer's address and its answer. Raises `ApiError`, `NoPeer`, `OutcomeUnknown`."""
+        request, attempts = self._prepared(request), PeerAttempts(request, self._ruled_out)
+        for address in self.addresses:
+            is_connected = False
+            with ExitStack() as opened:
+                try:
+                    connection = opened.enter_context(closing(self._connection(address)))
+                    if "Upgrade" in request.headers:
+                        connection.response_class = _UpgradeResponse
+                    connection.connect()
+                    is_connected = True
+                    connection.sock.settimeout(request.silence_s)
+                    if request.silence_s is None:
+                        notice_lost_host(connection.sock)
+                    connection.request(request.method, request.target, request.content, request.headers)
+                    response = opened.enter_context(connection.getresponse())
+                except (OSError, http.client.HTTPException) as error:
+                    attempts.unanswered(address, error, is_connected)
+                    continue
+                if response.status < HTTPStatus.MULTIPLE_CHOICES:
+                    yield address.text, response
+                    return
+                body = b"".join(_parts(request, address.text, response))
+                attempts.refused(address.text, response.status, response.reason, body)
+        raise attempts.exhausted()
+
+    def _connection(self, address: ApiAddress) -> http.client.HTTPConnection:
+        """Not opened yet."""
+        if address.socket_path is not None:
+            return _UnixConnection(address.socket_path)
+        if not self._uses_tls(address):
+            return http.client.HTTPConnection(address.host, address.port, timeout=TIMEOUT_S)
+        context = self._tls.context(address.host, address.port, TIMEOUT_S)
+        return http.client.HTTPSConnection(address.host, address.port, timeout=TIMEOUT_S, context=context)
+
+
+class _UpgradeResponse(http.client.HTTPResponse):
+    """It does not read ahead: what follows its head is no HTTP."""
+
+    def __init__(self, connected: socket.socket, *args: Any, **kwargs: Any) -> None:
+        super().__init__(connected, *args, **kwargs)
+        self.fp.close()
+        self.fp, self.connected = connected.makefile("rb", buffering=1), connected
+
+
+class _UnixConnection(http.client.HTTPConnection):
+    def __init__(self, path: str) -> None:
+        super().__init__("localhost", timeout=TIMEOUT_S)
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.sock.settimeout(self.timeout)
+        self.sock.connect(self._path)
+
+
+def _parts(request: ApiRequest, address: str, response: http.client.HTTPResponse) -> Iterator[bytes]:
+    """A body to its end. Raises if the end does not come, so that nobody takes a part for the whole."""
+    try:
+        while part := response.read1(PART_BYTES):
+            yield part
+        if response.length:
+            raise ConnectionError(f"{response.length} bytes are missing")
+    except (OSError, http.client.HTTPException) as error:
+        raise broken_off(request, address, error) from error

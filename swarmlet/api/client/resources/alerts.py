@@ -1,0 +1,44 @@
+"""Incidents, their receivers, and silences."""
+
+from collections.abc import Sequence
+
+from swarmlet.api.client.calls import Call, Calls, ModeT, call, change, items, path_to
+from swarmlet.api.schema import WriteReply
+from swarmlet.api.schema.alerts import IncidentView, ReceiverRequest, ReceiverView, SilenceRequest, SilenceView
+
+TEST_WITHIN_S = 30.0
+
+
+class AlertsApi(Calls[ModeT]):
+    @call
+    def list(self, *, resolved: bool = False) -> Call[Sequence[IncidentView]]:
+        """`resolved`: also those that are over."""
+        return items(path_to("alerts"), IncidentView, all=resolved)
+
+    @call
+    def receivers(self) -> Call[Sequence[ReceiverView]]:
+        return items(path_to("receivers"), ReceiverView)
+
+    @call
+    def set_receiver(self, name: str, wanted: ReceiverRequest) -> Call[WriteReply]:
+        return change("PUT", path_to("receivers", name), WriteReply, wanted)
+
+    @call
+    def remove_receiver(self, name: str) -> Call[WriteReply]:
+        return change("DELETE", path_to("receivers", name), WriteReply)
+
+    @call
+    def test_receiver(self, name: str) -> Call[WriteReply]:
+        return change("POST", path_to("receivers", name, "test"), WriteReply).within(TEST_WITHIN_S)
+
+    @call
+    def silences(self) -> Call[Sequence[SilenceView]]:
+        return items(path_to("silences"), SilenceView)
+
+    @call
+    def add_silence(self, wanted: SilenceRequest) -> Call[SilenceView]:
+        return change("POST", path_to("silences"), SilenceView, wanted, shown_by="swarmlet silence list")
+
+    @call
+    def remove_silence(self, silence: str) -> Call[WriteReply]:
+        return change("DELETE", path_to("silences", silence), WriteReply)

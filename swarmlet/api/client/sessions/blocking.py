@@ -1,0 +1,149 @@
+"""`client.sessions`. A target is a task's id, or `STACK.SERVICE` for one of its tasks. See docs/operating/exec.md."""
+
+import os
+import posixpath
+import re
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import NamedTuple
+from weakref import WeakSet
+
+from pydantic import BaseModel
+
+from swarmlet.api.client.blocking import ApiClient
+from swarmlet.api.client.calls import JSON_HEADERS, ApiRequest, path_to
+from swarmlet.api.client.sessions.connection import OpenSession
+from swarmlet.api.client.sessions.files import CopyReport, Unpacker, packed
+from swarmlet.api.client.sessions.forwarding import PortForwarder
+from swarmlet.errors import Failed, shown
+from swarmlet.node.exec.frames import UPGRADE, SessionFailed
+from swarmlet.node.exec.requests import (
+    COPY_BYTES_USUAL_MAX,
+    IMAGE_WITHIN_S,
+    AttachRequest,
+    DebugRequest,
+    DownloadRequest,
+    ExecRequest,
+    ForwardRequest,
+    UploadRequest,
+)
+
+OPENED_WITHIN_S = 75.0
+"""Longer than a peer waits for the task's node."""
+RUN_OUTPUT_BYTES_MAX = 64 << 20
+SLOT_NAME = re.compile(r"([^.]+\.[^.]+)\.([0-9]{1,9})")
+"""`shop.web.2`, as listings name a task."""
+ANY_LOCAL_PORT = ("127.0.0.1", 0)
+HEADERS = {**JSON_HEADERS, "Connection": "Upgrade", "Upgrade": UPGRADE}
+
+
+class CommandResult(NamedTuple):
+    exit_code: int
+    stdout: bytes
+    stderr: bytes
+
+
+class SessionsApi:
+    def __init__(self, client: ApiClient) -> None:
+        self._client, self._lock = client, threading.Lock()
+        self._sessions = WeakSet[OpenSession]()
+        self._is_aborted = False
+
+    def run(self, target: str, command: Sequence[str], stdin: bytes = b"") -> CommandResult:
+        """Runs a command to its end, and collects its output."""
+        stdout, stderr = bytearray(), bytearray()
+
+        def collect(output: bytearray, data: bytes) -> None:
+            output += data
+            if len(output) > RUN_OUTPUT_BYTES_MAX:
+                raise SessionFailed(f"the command wrote more than {RUN_OUTPUT_BYTES_MAX} bytes: read it by `execute`")
+
+        with self.execute(target, ExecRequest(command=tuple(command), stdin=bool(stdin))) as session:
+            code = session.communicate([stdin], lambda data: collect(stdout, data), lambda data: collect(stderr, data))
+        return CommandResult(code, bytes(stdout), bytes(stderr))
+
+    def execute(self, target: str, wanted: ExecRequest) -> OpenSession:
+        return self._open(path_to("tasks", self.task_of(target), "exec"), wanted)
+
+    def attach(self, target: str, wanted: AttachRequest) -> OpenSession:
+        return self._open(path_to("tasks", self.task_of(target), "attach"), wanted)
+
+    def debug(self, target: str, wanted: DebugRequest) -> OpenSession:
+        return self._open(path_to("tasks", self.task_of(target), "debug"), wanted, IMAGE_WITHIN_S)
+
+    def connect(self, target: str, port: int, prefer: str = "") -> OpenSession:
+        """One TCP connection to a port of the target."""
+        target = self.task_of(target) if SLOT_NAME.fullmatch(target) else target
+        path = path_to("services" if "." in target else "tasks", target, "forward")
+        return self._open(path, ForwardRequest(port=port, prefer=prefer))
+
+    def forward(
+        self,
+        target: str,
+        port: int,
+        listen: tuple[str, int] = ANY_LOCAL_PORT,
+        tell: Callable[[str], object] = lambda _news: None,
+    ) -> PortForwarder:
+        """`tell` is called from its threads when it takes another task, and when a connection fails."""
+        return PortForwarder(SessionsApi(self._client), target, port, listen, tell)
+
+    def download(
+        self, target: str, source: str, destination: str | Path, size_bytes_max: int = COPY_BYTES_USUAL_MAX
+    ) -> CopyReport:
+        """As `cp -r`: into the destination if that is a directory. `DIRECTORY/.` copies only its contents."""
+        wanted, local = DownloadRequest(path=source), Path(destination).resolve()
+        if not source.endswith("/.") and (local.is_dir() or os.fspath(destination).endswith("/")):
+            local /= posixpath.basename(posixpath.normpath(source))
+        if not local.parent.is_dir():
+            raise Failed("NoSuchDirectory", f"there is no directory {shown(str(local.parent))} here: make it first")
+        path = path_to("tasks", self.task_of(target), "download")
+        with closing(Unpacker(local, size_bytes_max)) as unpacker, self._open(path, wanted) as session:
+            session.communicate((), unpacker.feed)
+            return unpacker.finish()
+
+    def upload(
+        self, target: str, source: str | Path, destination: str, size_bytes_max: int = COPY_BYTES_USUAL_MAX
+    ) -> CopyReport:
+        """Like `download`. The files belong to the task's user."""
+        if not Path(source).is_file() and not Path(source).is_dir():
+            raise Failed("NoSuchFile", f"there is no file or directory {shown(str(source))} here: check the path")
+        contents_only, report = posixpath.basename(source) == ".", CopyReport()
+        wanted = UploadRequest(path=destination, contents_only=contents_only, size_bytes_max=size_bytes_max)
+        with self._open(path_to("tasks", self.task_of(target), "upload"), wanted) as session:
+            session.communicate(packed(Path(source), report), lambda _output: None)
+        return report
+
+    def task_of(self, target: str) -> str:
+        """Of a service: the ready task of the lowest slot, or else one that runs, or else any."""
+        if "." not in target:
+            return target
+        service, slot = (found[1], int(found[2])) if (found := SLOT_NAME.fullmatch(target)) else (target, None)
+        if not (tasks := [each for each in self._client.tasks.list(service=service) if slot in (None, each.slot)]):
+            raise Failed("NoTask", f"{target} has no task: see 'swarmlet explain {service}'")
+        return min(tasks, key=lambda each: (not each.ready, each.phase != "running", each.slot)).id
+
+    def abort(self) -> None:
+        """From any thread: ends all sessions of this object, and those that it is opening."""
+        with self._lock:
+            self._is_aborted = True
+            for each in self._sessions:
+                each.abort()
+
+    def _open(self, path: str, wanted: BaseModel, more_s: float = 0.0) -> OpenSession:
+        shown_by = "swarmlet audit" if isinstance(wanted, ExecRequest) else None  # a command must not run twice
+        content = wanted.model_dump_json(exclude_defaults=True).encode()
+        request = ApiRequest("POST", path, {}, content, HEADERS, shown_by, OPENED_WITHIN_S + more_s)
+        opened = ExitStack()
+        try:
+            address, connected = opened.enter_context(self._client.upgrade(request))
+            session = OpenSession(connected, address, opened)
+            with self._lock:
+                if self._is_aborted:
+                    raise SessionFailed("the session was cancelled")
+                self._sessions.add(session)
+        except BaseException:
+            opened.close()
+            raise
+        return session

@@ -1,0 +1,137 @@
+"""A client's end of one session. One thread may read it while others write.
+
+The socket never blocks, and a lock guards each call of it: OpenSSL does not let two threads use one connection at once.
+"""
+
+import select
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from typing import Self
+
+from swarmlet.errors import one_line
+from swarmlet.node.exec.frames import (
+    LENGTH,
+    PAYLOAD_BYTES_MAX,
+    TERMINAL_SIZE,
+    FrameType,
+    SessionFailed,
+    SessionFrame,
+    length_of,
+    with_length,
+)
+
+SILENCE_S = 30.0
+"""A peer that lives pings much more often."""
+REASON_BYTES_MAX = 2000
+OutputSink = Callable[[bytes], object]
+
+
+class OpenSession:
+    """Closing it before its end kills the command."""
+
+    def __init__(self, connected: socket.socket, address: str, opened: ExitStack) -> None:
+        self._socket, self._address, self._opened = connected, address, opened
+        self._using, self._sending = threading.Lock(), threading.Lock()
+        self._failure: BaseException | None = None
+        self.exit_code: int | None = None
+        connected.setblocking(False)
+        self.task = one_line(self._receive().payload.decode(errors="replace"))
+        """Its id."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def write(self, data: bytes) -> bool:
+        """False once the connection is gone; `read` tells why."""
+        view, step = memoryview(data), PAYLOAD_BYTES_MAX
+        return all(self._send(FrameType.INPUT.frame(view[at : at + step])) for at in range(0, len(view), step))
+
+    def write_eof(self) -> None:
+        """Ends the input. The output goes on."""
+        self._send(FrameType.EOF.frame())
+
+    def resize(self, rows: int, columns: int) -> None:
+        self._send(FrameType.RESIZE.frame(TERMINAL_SIZE.pack(rows, columns)))
+
+    def read(self) -> SessionFrame | None:
+        """The next `OUTPUT`, `ERROR_OUTPUT` or `EOF`; None once there is an `exit_code`. Raises `SessionFailed`."""
+        while self.exit_code is None:
+            frame = self._receive()
+            if frame.type is FrameType.EXIT:
+                self.exit_code = frame.payload[0]
+            elif frame.type in (FrameType.OUTPUT, FrameType.ERROR_OUTPUT, FrameType.EOF):
+                return frame
+        return None
+
+    def communicate(self, stdin: Iterable[bytes], stdout: OutputSink, stderr: OutputSink | None = None) -> int:
+        """Returns the exit code. A thread sends `stdin` and its end; what that raises ends the session, and is raised.
+
+        `stdout` gets no bytes when a forwarded connection has no more to say.
+        """
+        threading.Thread(target=self._feed, args=[stdin], name="session input", daemon=True).start()
+        while (frame := self.read()) is not None:
+            (stderr or stdout if frame.type is FrameType.ERROR_OUTPUT else stdout)(frame.payload)
+        assert self.exit_code is not None
+        return self.exit_code
+
+    def abort(self) -> None:
+        """From any thread: whoever reads or writes wakes up."""
+        with self._using, suppress(OSError):  # it is gone already
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # `SSLSocket`'s own would go on without TLS
+
+    def close(self) -> None:
+        self.abort()
+        with self._sending, self._using:
+            self._opened.close()
+
+    def _feed(self, stdin: Iterable[bytes]) -> None:
+        try:
+            if all(map(self.write, stdin)):
+                self.write_eof()
+        except Exception as error:  # noqa: BLE001 - the reader raises it
+            self._failure = error
+            self.abort()
+
+    def _send(self, frame: bytes) -> bool:
+        rest = memoryview(with_length(frame))
+        with self._sending, suppress(OSError):
+            while rest:
+                rest = rest[self._when_ready(self._socket.send, rest, select.POLLOUT, None) :]
+        return not rest
+
+    def _receive(self) -> SessionFrame:
+        try:
+            frame = SessionFrame.parse(self._exactly(length_of(self._exactly(LENGTH.size))))
+        except OSError:
+            why = "that peer is gone, or your credential was revoked or has expired"
+            raise self._failure or SessionFailed(f"the session through {self._address} broke off: {why}") from None
+        if frame.type is FrameType.FAILED:
+            raise SessionFailed(one_line(frame.payload[:REASON_BYTES_MAX].decode(errors="replace")))
+        return frame
+
+    def _exactly(self, size_bytes: int) -> bytes:
+        whole = rest = memoryview(bytearray(size_bytes))
+        while rest:
+            if not (count := self._when_ready(self._socket.recv_into, rest, select.POLLIN, SILENCE_S * 1000)):
+                raise ConnectionResetError
+            rest = rest[count:]
+        return bytes(whole)
+
+    def _when_ready(
+        self, move: Callable[[memoryview], int], view: memoryview, event: int, timeout_ms: float | None
+    ) -> int:
+        while True:
+            with self._using:
+                try:
+                    return move(view)
+                except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                    waiting = select.poll()
+                    waiting.register(self._socket, event)
+            if not waiting.poll(timeout_ms):
+                raise TimeoutError

@@ -1,0 +1,94 @@
+"""A local TCP port that leads to a service or a task.
+
+Each connection is a session of its own. So the listener outlasts any task and any peer, and each new connection gets a
+task that is ready then. A connection that fails is reset, so that its client does not take a part for the whole.
+"""
+
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Self
+
+from swarmlet.errors import Failed, SwarmletError
+from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
+
+if TYPE_CHECKING:
+    from swarmlet.api.client.sessions.blocking import SessionsApi
+
+CONNECTIONS_MAX = 128
+"""More wait to be accepted."""
+ACCEPT_AGAIN_S = 0.1
+RESET_ON_CLOSE = struct.pack("ii", 1, 0)
+
+
+class PortForwarder:
+    """It listens, in threads of its own, until it is closed."""
+
+    def __init__(
+        self, sessions: "SessionsApi", target: str, port: int, listen: tuple[str, int], tell: Callable[[str], object]
+    ) -> None:
+        self._sessions, self._target, self._port, self._tell = sessions, target, port, tell
+        try:
+            self._listener = socket.create_server(
+                listen, family=socket.AF_INET6 if ":" in listen[0] else socket.AF_INET
+            )
+        except OSError as error:
+            raise Failed("CannotListen", f"{error.strerror}: choose another local port or address") from None
+        self.address: tuple[str, int] = self._listener.getsockname()[:2]
+        self.task = ""
+        """Where the last connection went."""
+        self._room, self._closed = threading.Semaphore(CONNECTIONS_MAX), threading.Event()
+        self._accepted: set[socket.socket] = set()
+        threading.Thread(target=self._keep_accepting, name="port-forward", daemon=True).start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Ends its connections, too."""
+        self._closed.set()
+        self._sessions.abort()
+        for each in (self._listener, *self._accepted):
+            with suppress(OSError):  # it has ended by itself
+                each.shutdown(socket.SHUT_RDWR)
+
+    def _keep_accepting(self) -> None:
+        with self._listener:
+            while self._room.acquire():
+                try:
+                    accepted, _ = self._listener.accept()
+                except OSError as error:
+                    self._room.release()
+                    if self._closed.wait(ACCEPT_AGAIN_S):
+                        return
+                    self._tell(f"a connection was not accepted: {error.strerror}")
+                else:
+                    self._accepted.add(accepted)
+                    threading.Thread(target=self._serve, args=[accepted], name="port-forward", daemon=True).start()
+
+    def _serve(self, accepted: socket.socket) -> None:
+        def to_client(data: bytes) -> None:
+            return accepted.sendall(data) if data else accepted.shutdown(socket.SHUT_WR)
+
+        try:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with self._sessions.connect(self._target, self._port, prefer=self.task) as session:
+                before, self.task = self.task, session.task
+                if before != session.task:
+                    self._tell(f"port {self.address[1]} leads to task {session.task}")
+                session.communicate(iter(partial(accepted.recv, PAYLOAD_BYTES_MAX), b""), to_client)
+        except (SwarmletError, OSError) as error:
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+            if isinstance(error, SwarmletError) and not self._closed.is_set():  # else the local client has left
+                self._tell(f"a connection to port {self.address[1]} failed: {error}")
+        finally:
+            with accepted, suppress(OSError):
+                accepted.shutdown(socket.SHUT_RD)  # wakes the thread that reads it
+            self._accepted.discard(accepted)
+            self._room.release()

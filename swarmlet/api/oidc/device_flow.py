@@ -1,0 +1,98 @@
+"""The command's side of a login: the device flow (RFC 8628), refresh (RFC 6749, §6) and revocation (RFC 7009).
+
+The command is a public client. It does not judge the ID token; each node does. All of this raises `HttpsFailed` and
+`GrantRefused`.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+
+from msgspec import Struct
+
+from swarmlet._util.https import HttpsFailed, https_request
+from swarmlet.api.oidc.discovery import discover, document
+from swarmlet.errors import SwarmletError, one_line
+from swarmlet.model.oidc import OidcClient
+
+DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
+SLOW_DOWN_S = 5.0
+INTERVAL_S_MIN, WAIT_S_MAX = 0.1, 1_800.0
+FAILURES_MAX = 3
+"""Of polls in a row that get no answer."""
+
+
+class DeviceCode(Struct, frozen=True):
+    device_code: str
+    user_code: str
+    verification_uri: str
+    expires_in: float
+    verification_uri_complete: str = ""
+    interval: float = 5.0
+
+
+class IssuedTokens(Struct, frozen=True):
+    id_token: str
+    refresh_token: str = ""
+
+
+class _Error(Struct):
+    error: str
+    error_description: str = ""
+
+
+class GrantRefused(SwarmletError):
+    def __init__(self, code: str, description: str = "") -> None:
+        super().__init__(one_line(f"the provider refuses: {code} {description}".strip()[:500]))
+        self.code = code
+
+
+async def log_in(
+    client: OidcClient, show: Callable[[DeviceCode], None], sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
+) -> IssuedTokens:
+    """`show` tells the person where to confirm."""
+    provider = await discover(client)
+    if not (url := provider.device_authorization_endpoint):
+        raise HttpsFailed(client.issuer, "the provider offers no device flow (RFC 8628); turn it on there")
+    code = document(url, *await _post(client, url, scope=" ".join(client.scopes)), DeviceCode)
+    show(code)
+    url, interval_s, failures = provider.token_endpoint, max(code.interval, INTERVAL_S_MIN), 0
+    deadline = time.monotonic() + min(code.expires_in, WAIT_S_MAX)
+    while time.monotonic() + interval_s < deadline:
+        await sleep(interval_s)
+        try:
+            answer = await _post(client, url, grant_type=DEVICE_GRANT, device_code=code.device_code)
+        except GrantRefused as refused:
+            if refused.code not in ("authorization_pending", "slow_down"):
+                raise
+            interval_s, failures = interval_s + (SLOW_DOWN_S if refused.code == "slow_down" else 0), 0
+        except HttpsFailed:
+            interval_s, failures = interval_s * 2, failures + 1
+            if failures >= FAILURES_MAX:
+                raise
+        else:
+            return document(url, *answer, IssuedTokens)
+    raise GrantRefused("expired_token", "(nobody has confirmed the code in time)")
+
+
+async def refresh(client: OidcClient, refresh_token: str) -> IssuedTokens:
+    url = (await discover(client)).token_endpoint
+    answer = await _post(client, url, grant_type="refresh_token", refresh_token=refresh_token)
+    issued = document(url, *answer, IssuedTokens)
+    return IssuedTokens(issued.id_token, issued.refresh_token or refresh_token)
+
+
+async def revoke(client: OidcClient, refresh_token: str) -> None:
+    if not (url := (await discover(client)).revocation_endpoint):
+        raise HttpsFailed(client.issuer, "the provider offers no revocation (RFC 7009)")
+    await _post(client, url, token=refresh_token)
+
+
+async def _post(client: OidcClient, url: str, **form: str) -> tuple[int, bytes]:
+    status, body = await https_request(url, client.ca, {"client_id": client.client_id, **form})
+    if 400 <= status < 500:
+        said = document(url, 200, body, _Error)
+        raise GrantRefused(said.error, said.error_description)
+    if status != 200:
+        raise HttpsFailed(url, f"it answers with status {status}")
+    return status, body

@@ -1,0 +1,77 @@
+"""A provider's signing keys, as one node remembers them (OpenID Connect Core 1.0, §10.1.1).
+
+Rules:
+- Keys are fetched when they are older than `FRESH_S`, so a withdrawn key ends, and when none of them verifies a token,
+  so a new key works. Strangers can cause the latter, so fetches are `PAUSE_S` apart.
+- A fetch belongs to no request: a client that hangs up does not end it, and so can't keep new keys away.
+- While the provider is away, the known keys hold for `USABLE_S`, and their tokens do not wait for further attempts.
+"""
+
+import asyncio
+from math import inf
+from typing import Any
+
+import structlog
+from msgspec import Struct
+
+from swarmlet._util.https import HttpsFailed, https_request
+from swarmlet.api.oidc.discovery import discover, document
+from swarmlet.api.oidc.id_token import IdToken, IdTokenRefused, ProviderKey, usable_keys
+from swarmlet.model.access import Principal
+from swarmlet.model.oidc import OidcClient, OidcProvider
+
+FRESH_S, PAUSE_S, USABLE_S = 300.0, 5.0, 3_600.0
+KEYS_MAX = 32
+log = structlog.get_logger()
+
+
+class _KeySet(Struct):
+    keys: list[dict[str, Any]]
+
+
+async def fetch_keys(client: OidcClient) -> list[ProviderKey]:
+    """Raises `HttpsFailed`."""
+    url = (await discover(client)).jwks_uri
+    return list(usable_keys(document(url, *await https_request(url, client.ca), _KeySet).keys[:KEYS_MAX]))
+
+
+class ProviderKeys:
+    def __init__(self, client: OidcClient) -> None:
+        self.client = client
+        self._keys: list[ProviderKey] = []
+        self._fetched_at = self._tried_at = -inf
+        self._has_failed = False
+        self._fetching: asyncio.Task[None] | None = None
+
+    async def authenticate(self, text: str, provider: OidcProvider, now: float, monotonic: float) -> Principal:
+        """Raises `IdTokenRefused`."""
+        token = IdToken(text)
+        is_signed = self._has_signed(token, monotonic)
+        if not is_signed or monotonic - self._fetched_at >= FRESH_S:
+            if self._fetching is None and monotonic - self._tried_at >= PAUSE_S:
+                self._tried_at, self._fetching = monotonic, asyncio.create_task(self._fetch(monotonic))
+            if self._fetching is not None and not (is_signed and self._has_failed):
+                await asyncio.wait([self._fetching])
+                is_signed = self._has_signed(token, monotonic)
+        if is_signed:
+            return token.principal(provider, now)
+        if self._has_failed:
+            raise IdTokenRefused("this node can't fetch the provider's keys; its log says why")
+        raise IdTokenRefused("no key of the provider has signed it")
+
+    async def close(self) -> None:
+        if self._fetching is not None:
+            self._fetching.cancel()
+            await asyncio.wait([self._fetching])
+
+    def _has_signed(self, token: IdToken, monotonic: float) -> bool:
+        return monotonic - self._fetched_at < USABLE_S and token.is_signed_by(self._keys)
+
+    async def _fetch(self, monotonic: float) -> None:
+        try:
+            self._keys, self._fetched_at, self._has_failed = await fetch_keys(self.client), monotonic, False
+        except HttpsFailed as error:
+            self._has_failed = True
+            log.warning("oidc_keys_not_fetched", error=str(error))
+        finally:
+            self._fetching = None

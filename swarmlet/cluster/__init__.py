@@ -1,0 +1,1 @@
+"""Cluster membership and consensus: Raft, the replicated store, gossip, peer transport, node identity and audit."""

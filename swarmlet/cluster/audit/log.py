@@ -1,0 +1,159 @@
+"""This node's audit log: `record` notes something at once, a thread writes in batches, `find` reads.
+
+Rules:
+- `record` never waits and never fails. A record is on disk `BATCH_S` later, or when `flush` returns.
+- A disk that takes no writes stops no change, since a change may be what frees it. Records then wait in memory and
+  can be found there; those beyond `WAITING_MAX` are counted, and a record `audit.lost` says how many they were.
+- Sequence numbers start at the clock's microseconds, so a crash that loses records reuses none that a reader has seen.
+"""
+
+import asyncio
+import heapq
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
+from operator import attrgetter
+from pathlib import Path
+
+import structlog
+
+from swarmlet._util.waiting import Signal, Watermark, wait_at_most
+from swarmlet.cluster.audit.files import TrailFiles
+from swarmlet.cluster.audit.records import (
+    TEXT_LENGTH_MAX,
+    TRAILS,
+    AuditOutcome,
+    AuditPage,
+    AuditQuery,
+    AuditRecord,
+    Trail,
+)
+from swarmlet.errors import one_line
+
+SIZE_BYTES_MAX = 160 * 1024 * 1024
+BATCH_S = 0.2
+RETRY_S = 1.0
+FLUSH_WITHIN_S = 1.0
+WAITING_MAX = 20_000
+"""Records of one trail in memory: a second of the fastest writes."""
+log = structlog.get_logger()
+
+
+class AuditLog:
+    def __init__(self, data_dir: Path, node: str, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
+        self.directory, self.node = data_dir / "audit", node
+        self.written = Signal()
+        """After each attempt to write a batch."""
+        self._files = {trail: TrailFiles(self.directory, trail, size_bytes_max // len(TRAILS)) for trail in TRAILS}
+        self._sequence = max(time.time_ns() // 1_000, *(files.last for files in self._files.values()))
+        self._waiting: dict[Trail, list[AuditRecord]] = {trail: [] for trail in TRAILS}
+        self._lost = Counter[Trail]()
+        self._tried = Watermark(self._sequence)
+        self._has_news, self._is_urgent = asyncio.Event(), asyncio.Event()
+        self._one_reader = asyncio.Lock()
+        self._failure = ""
+
+    def record(
+        self,
+        who: str,
+        action: str,
+        target: str,
+        outcome: AuditOutcome,
+        source: str = "",
+        revision: int = 0,
+        reason: str = "",
+    ) -> None:
+        """`who` is empty for a stranger. No text may hold a secret."""
+        texts = f"{who}{action}{target}{source}{reason}"
+        if len(texts) > TEXT_LENGTH_MAX or not texts.isprintable():
+            who, action, target, source, reason = map(_tamed, (who, action, target, source, reason))
+        self._sequence += 1
+        made = AuditRecord(
+            self._sequence, time.time(), self.node, who, action, target, outcome, source, revision, reason
+        )
+        waiting = self._waiting[made.trail]
+        if len(waiting) < WAITING_MAX:
+            waiting.append(made)
+        else:
+            self._lost[made.trail] += 1
+        self._has_news.set()
+
+    async def flush(self) -> None:
+        """Until all that is recorded is on disk, unless the disk fails or stalls."""
+        if not self._failure:
+            self._is_urgent.set()
+            await self._tried.reach(self._sequence, FLUSH_WITHIN_S)
+
+    async def find(self, query: AuditQuery) -> AuditPage:
+        await self._one_reader.acquire()
+        waiting = {trail: list(records) for trail, records in self._waiting.items()}
+        reading = asyncio.get_running_loop().run_in_executor(None, self._find, query, waiting, self._sequence)
+        # A thread can't be ended: the next reader waits for it also where this one has gone.
+        reading.add_done_callback(lambda _: self._one_reader.release())
+        return await asyncio.shield(reading)
+
+    def problems(self) -> list[str]:
+        if not self._failure:
+            return []
+        waiting, lost = sum(map(len, self._waiting.values())), self._lost.total()
+        return [
+            f"the audit log can't be written to {self.directory} ({self._failure}): "
+            f"{waiting} records wait in memory, {lost} are lost; make room on that disk"
+        ]
+
+    async def run(self) -> None:
+        """When it is cancelled, it writes what is left."""
+        writing: asyncio.Task[None] | None = None
+        try:
+            while True:
+                await self._has_news.wait()
+                await wait_at_most(self._is_urgent, RETRY_S if self._failure else BATCH_S)
+                await asyncio.shield(writing := asyncio.create_task(self._write()))
+        finally:
+            if writing is not None:
+                await writing
+            await self._write()
+
+    async def _write(self) -> None:
+        self._has_news.clear()
+        self._is_urgent.clear()
+        through, failure = self._sequence, ""
+        for trail, waiting in self._waiting.items():
+            if batch := list(waiting):
+                try:
+                    await asyncio.to_thread(self._files[trail].append, batch)
+                    del waiting[: len(batch)]
+                except OSError as error:
+                    failure = error.strerror or str(error)
+                    self._has_news.set()
+        if failure and not self._failure:
+            log.warning("audit_log_not_written", error=failure)
+        self._failure = failure
+        if not failure:
+            lost, self._lost = self._lost, Counter()
+            for trail, count in lost.items():
+                self.record(f"node:{self.node}", "audit.lost", trail, "unknown", reason=f"{count} records")
+        self._tried.advance(through)
+        self.written.set()
+
+    def _find(self, query: AuditQuery, waiting: Mapping[Trail, list[AuditRecord]], last: int) -> AuditPage:
+        """As of the moment at which `last` was the last record, whatever is written meanwhile."""
+
+        def of(trail: Trail) -> Iterator[AuditRecord]:
+            files, in_memory = self._files[trail], waiting[trail]
+            end = in_memory[0].sequence if in_memory else last + 1
+            if query.after is None:
+                return chain(reversed(in_memory), (each for each in files.backward() if each.sequence < end))
+            return chain((each for each in files.forward(query.after) if each.sequence < end), in_memory)
+
+        merged = heapq.merge(*map(of, TRAILS), key=attrgetter("sequence"), reverse=query.after is None)
+        found = list(islice(filter(query.matches, merged), query.limit))
+        if query.after is None:
+            return AuditPage(found[::-1], last)
+        has_gap = 0 < query.after < max(files.dropped_through for files in self._files.values())
+        return AuditPage(found, found[-1].sequence if found and len(found) == query.limit else last, has_gap)
+
+
+def _tamed(text: str) -> str:
+    return one_line(text[:TEXT_LENGTH_MAX])[:TEXT_LENGTH_MAX]

@@ -1,0 +1,77 @@
+"""Ships this node's audit records to an HTTPS endpoint, as JSON lines, in order and at least once.
+
+The cursor moves when the sink has answered with 2xx, and is kept on disk. A sink that is away holds up nothing: the
+records wait in the log for as long as it has room. `node` and `sequence` tell the sink what it has got twice.
+"""
+
+import asyncio
+from pathlib import Path
+
+import structlog
+
+from swarmlet._util.atomic_file import write_atomically
+from swarmlet._util.backoff import Backoff
+from swarmlet._util.https import HttpsFailed, https_request
+from swarmlet._util.waiting import listening
+from swarmlet.cluster.audit.files import ENCODER
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.audit.records import PAGE_MAX, AuditPage, AuditQuery
+
+BACKOFF = Backoff(first_s=0.5, longest_s=30.0)
+log = structlog.get_logger()
+
+
+class AuditSink:
+    def __init__(self, audit: AuditLog, url: str, token_file: Path | None, ca_file: Path | None) -> None:
+        """The files are read for each batch, so that they can be replaced."""
+        self._audit, self._url, self._token_file, self._ca_file = audit, url, token_file, ca_file
+        self._cursor_file = audit.directory / "shipped"
+        self._failure = ""
+
+    def problems(self) -> list[str]:
+        return [f"audit records do not reach audit.sink ({self._failure}); they wait here"] if self._failure else []
+
+    async def run(self) -> None:
+        cursor, failures, had_gap = await asyncio.to_thread(self._saved_cursor), 0, False
+        with listening(self._audit.written) as written:
+            while True:
+                written.clear()
+                try:
+                    page = await self._audit.find(AuditQuery(after=cursor, limit=PAGE_MAX))
+                    if page.records:
+                        await self._send(page)
+                except (HttpsFailed, OSError, UnicodeError) as error:
+                    self._failure, failures = (
+                        error.cause if isinstance(error, HttpsFailed) else str(error),
+                        failures + 1,
+                    )
+                    await asyncio.sleep(BACKOFF.delay_s(failures))
+                    continue
+                if page.has_gap and not had_gap:
+                    reason = f"records after {cursor} were deleted before the sink took them"
+                    self._audit.record(f"node:{self._audit.node}", "audit.lost", "sink", "unknown", reason=reason)
+                self._failure, cursor, failures, had_gap = "", page.cursor, 0, page.has_gap
+                if len(page.records) < PAGE_MAX:
+                    await written.wait()
+
+    async def _send(self, page: AuditPage) -> None:
+        token, ca = await asyncio.to_thread(lambda: (_text(self._token_file), _text(self._ca_file)))
+        headers = {"Content-Type": "application/x-ndjson"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        status, _ = await https_request(self._url, ca, ENCODER.encode_lines(page.records), headers)
+        if not 200 <= status < 300:
+            raise HttpsFailed(self._url, f"it answers with status {status}")
+        try:
+            await asyncio.to_thread(write_atomically, self._cursor_file, b"%d" % page.cursor)
+        except OSError as error:  # with a full disk the sink is the only place for records, so shipping goes on
+            log.warning("audit_cursor_not_saved", error=str(error))
+
+    def _saved_cursor(self) -> int:
+        """Without one, all records are sent."""
+        try:
+            return int(self._cursor_file.read_bytes())
+        except (OSError, ValueError):
+            return 0
+
+
+def _text(file: Path | None) -> str:
+    return file.read_text().strip() if file else ""

@@ -1,0 +1,389 @@
+"""Datagrams and exchanges as bytes: one msgpack list of protocol version, cluster, sender and what is said.
+
+In a datagram each message is a byte string of its own, a msgpack list that starts with its kind. News is encoded once
+when it arrives and copied into many datagrams; every agent hears each piece many times, and knows the bytes of what it
+decoded lately. Decoding trusts nothing: every field is checked for type and range and whatever does not fit makes the
+whole datagram `Malformed`; kinds that a newer agent may have added are passed over.
+
+An exchange has the five parts of an `ExchangeState`. It may come compressed (RFC 1950, zlib): then it begins with a
+byte that begins no msgpack value. Whether to compress is the sender's choice, every agent reads both. It grows to no
+more than an exchange may have, whatever it claims; one that is larger, cut off or followed by anything is `Malformed`.
+"""
+
+import zlib
+from collections.abc import Sequence
+from enum import IntEnum
+from functools import lru_cache
+from typing import Annotated, Any
+
+import msgpack
+from msgspec import Meta, MsgspecError, Struct
+from msgspec.msgpack import Decoder, encode
+from msgspec.structs import astuple
+
+from swarmlet.cluster.gossip.core import messages, settings
+from swarmlet.cluster.gossip.core.events import GossipError, Malformed
+from swarmlet.model.ids import NodeId, is_ip_address
+from swarmlet.model.observed import Address, Liveness
+
+
+class MessageKind(IntEnum):
+    PING = 1
+    PING_REQUEST = 2
+    ACK = 3
+    NACK = 4
+    ALIVE = 5
+    SUSPECT = 6
+    DEAD = 7
+    LEFT = 8
+    RECORD = 9
+    DIGEST = 10
+
+
+JUDGED = {MessageKind.SUSPECT: Liveness.SUSPECT, MessageKind.DEAD: Liveness.DEAD, MessageKind.LEFT: Liveness.LEFT}
+KIND_OF_VERDICT = {liveness: kind for kind, liveness in JUDGED.items()}
+SIGNED = 0x20
+"""Added to the kind of a piece of news that has a signature as its last field."""
+NEWS = frozenset(
+    bytes([kind + flag]) for kind in (MessageKind.ALIVE, *JUDGED, MessageKind.RECORD) for flag in (0, SIGNED)
+)
+"""Second byte of the messages that are passed on from node to node."""
+DECODED_NEWS_MAX = 512
+"""News is heard again within seconds or never, and each one that is kept takes 0.7 KB."""
+LIST_HEADER_BYTES = 3
+"""msgpack's for a list of 16 to 65,535 elements."""
+
+
+class ForeignCluster(GossipError):
+    """Well-formed, but of another cluster."""
+
+
+class ForeignVersion(GossipError):
+    """Of an agent of this cluster that speaks a protocol version which we don't."""
+
+    def __init__(self, sender: NodeId, version: int) -> None:
+        super().__init__(f"node {sender} speaks protocol version {version}")
+        self.sender, self.version = sender, version
+
+
+# What fields may be.
+
+Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Id = Annotated[str, Meta(min_length=1, max_length=settings.NODE_ID_LENGTH_MAX)]
+Name = Annotated[str, Meta(min_length=1, max_length=settings.NAME_LENGTH_MAX)]
+Port = Annotated[int, Meta(ge=1, le=65_535)]
+Key = Annotated[str, Meta(min_length=1, max_length=settings.RECORD_KEY_BYTES_MAX)]
+Value = Annotated[bytes, Meta(max_length=settings.RECORD_VALUE_BYTES_MAX)] | None
+Signature = Annotated[bytes, Meta(max_length=settings.SIGNATURE_BYTES_MAX)]
+
+
+class DigestRow(Struct, array_like=True, forbid_unknown_fields=True):
+    """Most copies have no gap, so that two of the versions are left out."""
+
+    node_id: Id
+    generation: Number
+    fingerprint: Annotated[int, Meta(ge=0)]
+    top: Number
+    base: Number | None = None
+    top_from: Number | None = None
+
+
+def _list_of(*types: Any) -> Decoder[Any]:
+    these: Any = tuple
+    return Decoder(these[types])
+
+
+_FIELDS_OF_NEWS: dict[MessageKind, tuple[Any, ...]] = {
+    MessageKind.ALIVE: (Id, Name, str, Port, Number, Number, Number, Number),
+    **dict.fromkeys(JUDGED, (Id, Number, Number, Id)),
+    MessageKind.RECORD: (Id, Number, Number, Key, Value),
+}
+_FORMS: dict[int, Decoder[Any]] = {
+    MessageKind.PING: _list_of(int, Number, Id),
+    MessageKind.PING_REQUEST: _list_of(int, Number, Id, str, Port),
+    MessageKind.ACK: _list_of(int, Number),
+    MessageKind.NACK: _list_of(int, Number),
+    **{kind: _list_of(int, *fields) for kind, fields in _FIELDS_OF_NEWS.items()},
+    **{kind + SIGNED: _list_of(int, *fields, Signature) for kind, fields in _FIELDS_OF_NEWS.items()},
+    MessageKind.DIGEST: _list_of(int, Annotated[list[DigestRow], Meta(max_length=settings.DIGEST_ENTRIES_MAX)]),
+}
+_ANYTHING = Decoder(list[Any])
+
+
+def _address(host: str, port: int) -> Address:
+    if not is_ip_address(host):
+        raise Malformed("not an IP address")
+    return Address(host, port)
+
+
+def _key(key: str) -> str:
+    if len(key.encode()) > settings.RECORD_KEY_BYTES_MAX:
+        raise Malformed("not a record key")
+    return key
+
+
+# Datagrams.
+
+
+def encode_message(message: messages.Message) -> bytes:
+    plain = _plain(message)
+    if isinstance(message, (messages.Member, messages.Verdict, messages.Record)) and message.signature:
+        plain = [plain[0] + SIGNED, *plain[1:], message.signature]
+    return encode(encode(plain))
+
+
+def packet_prefix(cluster: str, sender: NodeId, version: int = messages.SUPPORTED.highest) -> bytes:
+    """What every datagram of one agent has after the list's header."""
+    return b"".join(map(encode, (version, cluster, sender)))
+
+
+def encode_packet(prefix: bytes, encoded: Sequence[bytes]) -> bytes:
+    header = msgpack.Packer().pack_array_header(3 + len(encoded))
+    return b"".join((header, prefix, *encoded))
+
+
+def decode_packet(
+    payload: bytes, cluster: str, versions: messages.VersionRange = messages.SUPPORTED
+) -> messages.Packet:
+    if len(payload) > settings.DATAGRAM_SIZE_BYTES_MAX:
+        raise Malformed("longer than any agent sends")
+    parts = _anything(payload)
+    sender = check_header(parts, cluster, versions)
+    heard = [_news(part) if type(part) is bytes and part[1:2] in NEWS else _message(part) for part in parts[3:]]
+    return messages.Packet(sender, tuple([message for message in heard if message is not None]))
+
+
+def check_header(parts: Sequence[object], cluster: str, versions: messages.VersionRange) -> NodeId:
+    """The first three fields of datagrams and exchanges alike, in every version. Gives the sender."""
+    match parts:
+        case [int(version), str(said), str(sender), *_] if 0 < len(sender) <= settings.NODE_ID_LENGTH_MAX:
+            if said != cluster:
+                raise ForeignCluster("of another cluster")
+            if not versions.includes(version):
+                raise ForeignVersion(NodeId(sender), version)
+            return NodeId(sender)
+    raise Malformed("it does not say who sends it")
+
+
+def _anything(payload: bytes) -> list[Any]:
+    try:
+        return _ANYTHING.decode(payload)
+    except (MsgspecError, ValueError, RecursionError) as error:
+        raise Malformed(f"not msgpack: {type(error).__name__}") from error
+
+
+def digest_row(entry: messages.DigestEntry) -> list[Any]:
+    plain = [entry.node_id, entry.generation, entry.fingerprint, entry.top]
+    return plain if entry.base == entry.top else [*plain, entry.base, entry.top_from]
+
+
+def digest_entry(row: DigestRow) -> messages.DigestEntry:
+    base, top_from = (row.top, row.top) if row.base is None else (row.base, row.top_from)
+    if top_from is None or base > row.top or top_from > row.top or row.fingerprint >= 1 << 64:
+        raise Malformed("not a digest of a node")
+    return messages.DigestEntry(NodeId(row.node_id), row.generation, base, top_from, row.top, row.fingerprint)
+
+
+def _plain(message: messages.Message) -> list[Any]:
+    match message:
+        case messages.Ping(sequence, target):
+            return [MessageKind.PING, sequence, target]
+        case messages.PingRequest(sequence, target, address):
+            return [MessageKind.PING_REQUEST, sequence, target, *address]
+        case messages.Ack(sequence):
+            return [MessageKind.ACK, sequence]
+        case messages.Nack(sequence):
+            return [MessageKind.NACK, sequence]
+        case messages.Member(node_id, name, address, generation, incarnation, versions):
+            return [MessageKind.ALIVE, node_id, name, *address, generation, incarnation, *versions]
+        case messages.Verdict(node_id, liveness, generation, incarnation, accuser):
+            return [KIND_OF_VERDICT[liveness], node_id, generation, incarnation, accuser]
+        case messages.Record(node_id, generation, version, key, value):
+            return [MessageKind.RECORD, node_id, generation, version, key, value]
+        case messages.Digest(entries):
+            return [MessageKind.DIGEST, [digest_row(entry) for entry in entries]]
+
+
+def _message(packed: object) -> messages.Message | None:
+    """None for a kind that a newer agent added."""
+    if type(packed) is not bytes or len(packed) < 2:
+        raise Malformed("a message without a kind")
+    form = _FORMS.get(packed[1])
+    if form is None:
+        _anything(packed)
+        return None
+    try:
+        kind, *found = form.decode(packed)
+    except (MsgspecError, UnicodeDecodeError) as error:
+        raise Malformed("a message of another form than its kind has") from error
+    kind, signature = (kind - SIGNED, found.pop()) if kind > SIGNED else (kind, b"")
+    return _of_fields(kind, found, signature)
+
+
+def _of_fields(kind: MessageKind, found: list[Any], signature: bytes) -> messages.Message:
+    match kind:
+        case MessageKind.ACK:
+            return messages.Ack(*found)
+        case MessageKind.PING:
+            return messages.Ping(*found)
+        case MessageKind.DIGEST:
+            return messages.Digest(tuple([digest_entry(row) for row in found[0]]))
+        case MessageKind.NACK:
+            return messages.Nack(*found)
+        case MessageKind.PING_REQUEST:
+            sequence, target, host, port = found
+            return messages.PingRequest(sequence, target, _address(host, port))
+        case MessageKind.ALIVE:
+            node_id, name, host, port, generation, incarnation, *versions = found
+            address, spoken = _address(host, port), messages.VersionRange(*versions)
+            return messages.Member(node_id, name, address, generation, incarnation, spoken, signature=signature)
+        case MessageKind.RECORD:
+            node_id, generation, version, key, value = found
+            return messages.Record(node_id, generation, version, _key(key), value, signature)
+    node_id, generation, incarnation, accuser = found
+    return messages.Verdict(node_id, JUDGED[kind], generation, incarnation, accuser, signature)
+
+
+_news = lru_cache(maxsize=DECODED_NEWS_MAX)(_message)
+"""Raising is not remembered; equal bytes are equal messages, and these are never changed."""
+
+
+# Exchanges.
+
+COMPRESSED = b"\xc1"
+"""The one byte that msgpack never uses."""
+COMPRESSION_LEVEL = 1
+"""The fastest; the next ones save a twentieth more for twice the time."""
+COMPRESSED_SIZE_BYTES_MIN, COMPRESSED_SIZE_BYTES_MAX = 1 << 10, 1 << 20
+"""Of a body that is worth compressing, and of one that does not hold up the agent for longer than 50 ms."""
+
+LIVENESS_CODES = (Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT)
+SPANS_MAX = 4
+Code = Annotated[int, Meta(ge=0, lt=len(LIVENESS_CODES))]
+Age = Annotated[float, Meta(ge=0, lt=1e12)]
+SpanRow = tuple[Annotated[int, Meta(ge=1, le=(1 << 63) - 1)], Number]
+
+
+class MemberRow(Struct, array_like=True, forbid_unknown_fields=True):
+    node_id: Id
+    name: Name
+    host: str
+    port: Port
+    liveness: Code
+    generation: Number
+    incarnation: Number
+    age_s: Age
+    lowest: Number
+    highest: Number
+    signature: Signature = b""
+    """An empty one is left out, here and in an `EntryRow`: older releases know none."""
+
+
+class EntryRow(Struct, array_like=True, forbid_unknown_fields=True):
+    key: Key
+    version: Number
+    value: Value
+    signature: Signature = b""
+
+
+DeltaRow = tuple[
+    Id,
+    Number,
+    Annotated[list[SpanRow], Meta(max_length=SPANS_MAX)],
+    Annotated[list[EntryRow], Meta(max_length=settings.RECORDS_MAX + settings.TOMBSTONES_MAX)],
+    bool,
+    Number,
+]
+_ROWS_MAX = Meta(max_length=settings.MEMBERS_MAX)
+_EXCHANGE = _list_of(
+    int,
+    str,
+    Id,
+    bool,
+    Annotated[list[MemberRow], _ROWS_MAX],
+    Annotated[list[DigestRow], _ROWS_MAX],
+    Annotated[list[DeltaRow], _ROWS_MAX],
+    bool,
+)
+
+
+def encode_exchange(
+    state: messages.ExchangeState, cluster: str, version: int = messages.SUPPORTED.highest, compress: bool = False
+) -> bytes:
+    packed = encode(
+        (
+            version,
+            cluster,
+            state.sender,
+            state.wants_answer,
+            [_member_row(claim) for claim in state.members],
+            [digest_row(entry) for entry in state.digests],
+            [_delta_row(delta) for delta in state.deltas],
+            state.truncated,
+        )
+    )
+    if compress and COMPRESSED_SIZE_BYTES_MIN <= len(packed) <= COMPRESSED_SIZE_BYTES_MAX:
+        return COMPRESSED + zlib.compress(packed, COMPRESSION_LEVEL)
+    return packed
+
+
+def decode_exchange(
+    payload: bytes, cluster: str, versions: messages.VersionRange = messages.SUPPORTED
+) -> messages.ExchangeState:
+    if len(payload) > settings.EXCHANGE_SIZE_BYTES_MAX:
+        raise Malformed("longer than any agent sends")
+    body = _expanded(payload) if payload[:1] == COMPRESSED else payload
+    try:
+        parts = _EXCHANGE.decode(body)
+    except (MsgspecError, UnicodeDecodeError) as error:
+        check_header(_anything(body), cluster, versions)
+        raise Malformed(f"not an exchange: {error}") from error
+    sender = check_header(parts, cluster, versions)
+    _, _, _, wants_answer, members, digests, deltas, truncated = parts
+    return messages.ExchangeState(
+        sender,
+        wants_answer,
+        tuple([_claim(row) for row in members]),
+        tuple([digest_entry(row) for row in digests]),
+        tuple([_delta(*row) for row in deltas]),
+        truncated,
+    )
+
+
+def _expanded(payload: bytes) -> bytes:
+    expander = zlib.decompressobj()
+    try:
+        body = expander.decompress(payload[1:], settings.EXCHANGE_SIZE_BYTES_MAX + 1)
+    except zlib.error as error:
+        raise Malformed("not zlib") from error
+    if len(body) > settings.EXCHANGE_SIZE_BYTES_MAX or not expander.eof or expander.unused_data:
+        raise Malformed("a compressed body that is too long, cut off or followed by something")
+    return body
+
+
+def _member_row(claim: messages.MemberClaim) -> list[Any]:
+    member, age_s = claim.member, round(claim.age_s, 1)
+    located = [member.node_id, member.name, *member.address, LIVENESS_CODES.index(member.liveness)]
+    row = [*located, member.generation, member.incarnation, age_s, *member.versions]
+    return [*row, member.signature] if member.signature else row
+
+
+def _claim(row: MemberRow) -> messages.MemberClaim:
+    located = NodeId(row.node_id), row.name, _address(row.host, row.port)
+    versions, liveness = messages.VersionRange(row.lowest, row.highest), LIVENESS_CODES[row.liveness]
+    member = messages.Member(*located, row.generation, row.incarnation, versions, liveness, row.signature)
+    return messages.MemberClaim(member, row.age_s)
+
+
+def _delta_row(delta: messages.NodeDelta) -> list[Any]:
+    entries = [astuple(entry) if entry.signature else astuple(entry)[:-1] for entry in delta.entries]
+    return [delta.node_id, delta.generation, delta.spans, entries, delta.reset, delta.floor]
+
+
+def _delta(
+    node_id: NodeId, generation: int, spans: list[messages.Span], entries: list[EntryRow], reset: bool, floor: int
+) -> messages.NodeDelta:
+    if any(first > last for first, last in spans):
+        raise Malformed("a span that ends before it begins")
+    written = tuple([messages.RecordEntry(_key(row.key), row.version, row.value, row.signature) for row in entries])
+    return messages.NodeDelta(node_id, generation, tuple(spans), written, reset, floor)

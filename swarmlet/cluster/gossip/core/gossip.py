@@ -1,0 +1,246 @@
+"""The gossip core: events in, effects out. No clock, no socket, no randomness of its own.
+
+The parts, each with its own rules: `detector` probes, `verdicts` decides who is alive, `dissemination` spreads news,
+`exchange` compares whole states and notices differences, `reconnect` finds the cluster and looks after the dead,
+`screening` keeps lies out. This file hands events to them, and time: each part says when it next has something
+to do, so that a shell may sleep until `next_deadline`.
+
+Being woken much later than asked for means that this agent stood still. Then all running waits get that time back:
+a node that was stopped for seconds must not blame everyone else.
+"""
+
+from collections.abc import Mapping
+from random import Random
+
+from swarmlet.cluster.gossip.core import events, messages
+from swarmlet.cluster.gossip.core.conflicts import PacketDecoder
+from swarmlet.cluster.gossip.core.detector import Detector
+from swarmlet.cluster.gossip.core.dissemination import Broadcaster
+from swarmlet.cluster.gossip.core.events import Effect, Event
+from swarmlet.cluster.gossip.core.exchange import Digests, Exchanger
+from swarmlet.cluster.gossip.core.reconnect import Joining, Reaper
+from swarmlet.cluster.gossip.core.records import RecordNews, Records
+from swarmlet.cluster.gossip.core.screening import Screening
+from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.core.shared import GossipPart, Shared
+from swarmlet.cluster.gossip.core.signatures import Signers
+from swarmlet.cluster.gossip.core.verdicts import Turn, Verdicts
+from swarmlet.model.identity import TrustStage
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Address
+
+PROBE_MESSAGES = (messages.Ping, messages.PingRequest, messages.Ack, messages.Nack)
+SLEEP_S_MAX = 60.0
+"""The longest that a shell is told to sleep."""
+
+
+class Gossip(GossipPart):
+    """One node's view of the cluster.
+
+    `local` says who this node is. Its generation must be higher at each start of the agent: the wall clock in
+    milliseconds will do, a counter in its data directory is better. Should it be lower all the same, peers' answers are
+    noticed and outbid. Without `signers` it believes every peer.
+    """
+
+    def __init__(
+        self,
+        local: messages.Member,
+        cluster: str,
+        settings: GossipSettings,
+        rng: Random,
+        now: float,
+        signers: Signers | None = None,
+    ) -> None:
+        self._shared = shared = Shared(local, cluster, settings, rng, signers)
+        super().__init__(shared)
+        self.counters = shared.counters
+        self.records = records = Records(local.node_id, local.generation, shared.counters, signers)
+        self._broadcaster = broadcaster = Broadcaster(shared)
+        self._record_news = news = RecordNews(shared, records, broadcaster)
+        self._decoder = decoder = PacketDecoder(shared)
+        self._verdicts = verdicts = Verdicts(shared, broadcaster, news, decoder, now)
+        self._exchanger = exchanger = Exchanger(shared, verdicts, records, news, decoder, now)
+        self._digests = digests = Digests(shared, records, exchanger)
+        self._detector = Detector(shared, verdicts, broadcaster, digests, now)
+        self._joining = Joining(shared, exchanger)
+        self._reaper = reaper = Reaper(shared, records, news, broadcaster, now)
+        self._timed = (self._joining, self._detector, verdicts, digests, exchanger, reaper, broadcaster)
+        self._due_at = now
+        self._has_signed_all = signers is not None and signers.stage is not TrustStage.CLUSTER_KEY
+        verdicts.announce(now)
+
+    @property
+    def node_id(self) -> NodeId:
+        return self._local.node_id
+
+    def members(self) -> Mapping[NodeId, messages.Member]:
+        """All known nodes, this one included, whatever their liveness. A live view."""
+        return self._members.view
+
+    def heard_at(self, node_id: NodeId) -> float:
+        """When the last datagram came from that node itself."""
+        entry = self._members.get(node_id)
+        return entry.heard_at if entry else float("-inf")
+
+    def next_deadline(self, now: float) -> float:
+        """When `GossipTick` is due at the latest. Any event may bring it forward."""
+        return now + SLEEP_S_MAX if self._local.has_left else min(now + SLEEP_S_MAX, self._due_at)
+
+    def step(self, event: Event, now: float) -> list[Effect]:
+        """Raises nothing but `RecordRefused`, for a `SetRecord` that exceeds a limit."""
+        if not self._local.has_left:
+            self._notice_stall(now)
+            self._handle(event, now)
+        elif isinstance(event, events.ExchangeRequested):
+            self._effects.append(events.ExchangeReply(b""))
+        if not self._local.has_left:
+            self._pass_time(now)
+        effects = self._effects.copy()
+        self._effects.clear()
+        return effects
+
+    def _pass_time(self, now: float) -> None:
+        self._align_generation()
+        due_at = min([part.deadline() for part in self._timed])
+        if due_at <= now:
+            for part in self._timed:
+                part.on_time(now)
+            self._align_generation()
+            due_at = min([part.deadline() for part in self._timed])
+        self.counters.news_dropped = self._broadcaster.dropped
+        self._due_at = max(now, min(now + SLEEP_S_MAX, due_at))
+
+    def _notice_stall(self, now: float) -> None:
+        late_s = now - self._due_at
+        if late_s >= 0:
+            self._pace.woken(late_s)
+        if late_s >= self._settings.stall_s:
+            self.counters.stalls += 1
+            self._awareness.apply(1)
+            self._detector.postpone(late_s)
+            self._verdicts.postpone(late_s, now)
+
+    def _handle(self, event: Event, now: float) -> None:
+        """A `GossipTick` only brings the time."""
+        match event:
+            case events.DatagramReceived(source, payload, sender):
+                self._receive(source, payload, sender, now)
+            case events.ExchangeRequested(payload, sender):
+                self._verdicts.heard(now)
+                self._exchanger.on_requested(payload, sender, now)
+            case events.ExchangeAnswered(payload, sender):
+                self._verdicts.heard(now)
+                self._exchanger.on_answered(payload, sender, now)
+            case events.ExchangeFailed():
+                self.counters.exchanges_failed += 1
+            case events.PortUnreachable() | events.Missed() | events.StreamProbed():
+                self._tell_detector(event, now)
+            case events.SetRecord(key, value):
+                if not self._record_news.set_own(key, value, now):
+                    self._exchanger.want_some()
+            case events.DeleteRecord(key):
+                self._record_news.delete_own(key, now)
+            case events.Join(addresses):
+                self._joining.join(addresses)
+            case events.TrustChanged():
+                self._follow_trust(now)
+            case events.Moved() | events.Leave():
+                self._tell_of_itself(event, now)
+
+    def _tell_detector(self, event: events.PortUnreachable | events.Missed | events.StreamProbed, now: float) -> None:
+        match event:
+            case events.PortUnreachable(address):
+                self._detector.refused(address, now)
+            case events.Missed(node_id):
+                self._detector.probe(node_id, now)
+            case events.StreamProbed(probe, outcome):
+                self._detector.stream_probed(probe, outcome, now)
+
+    def _tell_of_itself(self, event: events.Moved | events.Leave, now: float) -> None:
+        if isinstance(event, events.Leave):
+            self._verdicts.leave(now)
+        else:
+            self._local.move(event.address)
+            self._verdicts.announce(now)
+
+    def _follow_trust(self, now: float) -> None:
+        signers, local = self._local.signers, self._local.member
+        if signers is None or signers.stage is TrustStage.CLUSTER_KEY:
+            return
+        if not self._has_signed_all:
+            self._has_signed_all = True
+            self._local.outbid(local.generation, local.incarnation)
+            self._verdicts.announce(now)
+            self._record_news.republish(local.generation)
+        for entry in self._members.entries():
+            if signers.is_removed(entry.node_id) and entry.node_id != local.node_id:
+                self._verdicts.expel(entry, now)
+                self._reaper.forget(entry.node_id)
+
+    # Datagrams
+
+    def _receive(self, source: Address, payload: bytes, sender: NodeId | None, now: float) -> None:
+        self.counters.received += 1
+        packet = self._decoder.datagram(payload, source, sender)
+        if packet is None:
+            return
+        if packet.sender == self._local.node_id:
+            self.counters.own_echoes += 1
+            return
+        self._hear_sender(packet.sender, source, now)
+        if signers := self._local.screens_by:
+            screening = Screening(self._shared, signers, self.records, packet.sender)
+            packet = screening.packet(packet)
+            for node_id in screening.doubts.accused:
+                self._detector.check(node_id, now)
+        # Claims before probes: an answer should tell what was just heard, a refutation above all.
+        for message in packet.messages:
+            if not isinstance(message, PROBE_MESSAGES):
+                self._hear(message, packet.sender, now)
+        self._align_generation()
+        for message in packet.messages:
+            self._answer(message, packet, source, now)
+
+    def _hear_sender(self, sender: NodeId, source: Address, now: float) -> None:
+        self._verdicts.heard(now)
+        entry = self._members.get(sender)
+        if entry is None:
+            self._exchanger.catch_up(sender, source)
+        else:
+            entry.heard_at = now
+
+    def _hear(self, message: messages.Message, sender: NodeId, now: float) -> None:
+        match message:
+            case messages.Member(node_id):
+                self._react(self._verdicts.hear_alive(message, now), node_id, now)
+            case messages.Verdict(node_id):
+                self._react(self._verdicts.hear_verdict(message, now), node_id, now)
+            case messages.Record(node_id, generation, version):
+                if node_id == self._local.node_id:
+                    self._exchanger.hear_of_own(generation, version, now)
+                else:
+                    self._record_news.hear(message, sender, now)
+            case messages.Digest():
+                self._digests.hear(message, sender, now)
+
+    def _answer(self, message: messages.Message, packet: messages.Packet, source: Address, now: float) -> None:
+        match message:
+            case messages.Ping():
+                self._detector.on_ping(packet.sender, source, message)
+            case messages.PingRequest():
+                self._detector.on_ping_request(packet.sender, source, message, now)
+            case messages.Ack():
+                self._detector.on_ack(packet.sender, message, now)
+            case messages.Nack():
+                self._detector.on_nack(packet.sender, message)
+
+    def _react(self, turn: Turn | None, node_id: NodeId, now: float) -> None:
+        if turn is Turn.SUSPECTED:
+            self._detector.prompt(node_id, now)
+        elif turn is Turn.RETURNED and self._members.is_one_of(self._settings.prompted_peers):
+            self._exchanger.want(node_id, self._members.view[node_id].address)
+
+    def _align_generation(self) -> None:
+        """Records follow the node into a new generation."""
+        if self.records.own.generation != self._local.member.generation:
+            self._record_news.republish(self._local.member.generation)

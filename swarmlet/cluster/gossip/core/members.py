@@ -1,0 +1,214 @@
+"""The table of members: every node this one knows of, itself included, and who may be talked to.
+
+Statements about a node are ordered totally by (generation, incarnation, rank of the liveness). A node raises its
+generation when its agent starts and its incarnation when it refutes, so what it says of itself beats whatever was
+said before; of equals the graver statement wins (SWIM, section 4.2). Hence peers agree, in whatever order they hear.
+"""
+
+from collections.abc import Callable, Mapping
+from random import Random
+from types import MappingProxyType
+
+from msgspec import Struct, field
+
+from swarmlet.cluster.gossip.core.messages import Member, VersionRange
+from swarmlet.cluster.gossip.core.settings import MEMBERS_MAX
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Address, Liveness
+from swarmlet.model.voting import scale_of
+
+GAIN = 1 / 8
+VARIATION_GAIN = 1 / 4
+VARIATIONS = 4.0
+
+
+class RoundTrip:
+    """A peer's round trip time, smoothed as TCP does it (RFC 6298, section 2): what its probe timeout adapts to."""
+
+    __slots__ = ("_mean_s", "_variation_s")
+
+    def __init__(self) -> None:
+        self._mean_s: float | None = None
+        self._variation_s = 0.0
+
+    def measured(self, sample_s: float) -> None:
+        if self._mean_s is None:
+            self._mean_s, self._variation_s = sample_s, sample_s / 2
+            return
+        error = sample_s - self._mean_s
+        self._variation_s += VARIATION_GAIN * (abs(error) - self._variation_s)
+        self._mean_s += GAIN * error
+
+    def timeout_s(self, min_s: float, max_s: float) -> float:
+        if self._mean_s is None:
+            return max_s
+        return min(max_s, max(min_s, self._mean_s + VARIATIONS * self._variation_s))
+
+
+LIVE = frozenset({Liveness.ALIVE, Liveness.SUSPECT})
+
+
+class MemberEntry(Struct):
+    member: Member
+    changed_at: float
+    heard_at: float = float("-inf")
+    """When a datagram of its own came last."""
+    round_trip: RoundTrip = field(default_factory=RoundTrip)
+    needs_stream: bool = False
+    """Its last probe was answered over a stream alone."""
+    moved_from: Address | None = None
+    moved_at: float = float("-inf")
+
+    @property
+    def node_id(self) -> NodeId:
+        return self.member.node_id
+
+    @property
+    def address(self) -> Address:
+        return self.member.address
+
+    @property
+    def liveness(self) -> Liveness:
+        return self.member.liveness
+
+
+class Members:
+    def __init__(self, local: NodeId, rng: Random) -> None:
+        self._local = local
+        self._rng = rng
+        self._entries: dict[NodeId, MemberEntry] = {}
+        self._found_by: dict[str | Address, tuple[NodeId, ...]] = {}
+        """Who has this name, and who this address."""
+        self._members: dict[NodeId, Member] = {}
+        self._live: list[MemberEntry] | None = None
+        self._dead: list[MemberEntry] | None = None
+        self._spoken: int | None = None
+        self.probe_order = ProbeOrder(rng)
+        self.view: Mapping[NodeId, Member] = MappingProxyType(self._members)
+
+    def get(self, node_id: NodeId) -> MemberEntry | None:
+        return self._entries.get(node_id)
+
+    def entries(self) -> list[MemberEntry]:
+        return list(self._entries.values())
+
+    @property
+    def full(self) -> bool:
+        return len(self._entries) >= MEMBERS_MAX
+
+    def put(self, member: Member, now: float) -> MemberEntry:
+        """Take over a statement that the caller found to be newer. Returns the member's entry."""
+        entry = self._entries.get(member.node_id)
+        if entry is None:
+            assert not self.full
+            entry = self._entries[member.node_id] = MemberEntry(member, now)
+            self._index(member)
+            if member.node_id != self._local:
+                self.probe_order.add(member.node_id)
+        else:
+            before = entry.member
+            if before.liveness is not member.liveness:
+                entry.changed_at = now
+            entry.member = member
+            if (before.name, before.address) != (member.name, member.address):
+                self._unindex(before)
+                self._index(member)
+        self._members[member.node_id] = member
+        self._live = self._dead = self._spoken = None
+        return entry
+
+    def remove(self, node_id: NodeId) -> None:
+        self._unindex(self._members[node_id])
+        del self._entries[node_id], self._members[node_id]
+        self._live = self._dead = self._spoken = None
+
+    @property
+    def live(self) -> list[MemberEntry]:
+        """The live and the suspected peers, without this node. Not to be changed."""
+        if self._live is None:
+            self._live = [e for e in self._entries.values() if e.liveness in LIVE and e.node_id != self._local]
+        return self._live
+
+    @property
+    def dead(self) -> list[MemberEntry]:
+        """Peers that were declared dead; not those that left. Not to be changed."""
+        if self._dead is None:
+            self._dead = [e for e in self._entries.values() if e.liveness is Liveness.DEAD]
+        return self._dead
+
+    def spoken_version(self, own: VersionRange) -> int:
+        """The highest protocol version that this node and all its live peers read."""
+        if self._spoken is None:
+            highest = min((entry.member.versions.highest for entry in self.live), default=own.lowest)
+            self._spoken = max(own.lowest, min(own.highest, highest))
+        return self._spoken
+
+    @property
+    def node_count(self) -> int:
+        """Live nodes, this one included: the N of every log(N)."""
+        return len(self.live) + 1
+
+    @property
+    def scale(self) -> float:
+        return scale_of(self.node_count)
+
+    def some_live(self, count: int, excluded: NodeId | None = None, alive_only: bool = False) -> list[MemberEntry]:
+        """Up to `count` random live peers."""
+        candidates = self.live
+        if excluded is not None or alive_only:
+            candidates = [
+                e for e in candidates if e.node_id != excluded and (not alive_only or e.liveness is Liveness.ALIVE)
+            ]
+        return self.sample(candidates, count)
+
+    def is_one_of(self, peers: float) -> bool:
+        """By lot: whether this node is among so many, on average, who turn to a node that all have heard of."""
+        return self._rng.random() < peers / max(1, len(self.live) - 1)
+
+    def sample(self, entries: list[MemberEntry], count: int) -> list[MemberEntry]:
+        return self._rng.sample(entries, min(count, len(entries)))
+
+    def at_address(self, address: Address) -> list[MemberEntry]:
+        """Live peers there."""
+        found = (self._entries[node_id] for node_id in self._found_by.get(address, ()))
+        return [entry for entry in found if entry.liveness in LIVE and entry.node_id != self._local]
+
+    def namesakes(self, member: Member) -> list[Member]:
+        """Other live nodes of this name."""
+        found = (self._members[node_id] for node_id in self._found_by.get(member.name, ()))
+        return [other for other in found if other.node_id != member.node_id and other.liveness in LIVE]
+
+    def _index(self, member: Member) -> None:
+        for key in (member.name, member.address):
+            self._found_by[key] = (*self._found_by.get(key, ()), member.node_id)
+
+    def _unindex(self, member: Member) -> None:
+        for key in (member.name, member.address):
+            others = tuple(other for other in self._found_by.pop(key) if other != member.node_id)
+            if others:
+                self._found_by[key] = others
+
+
+class ProbeOrder:
+    """Whom to probe next: round-robin over a shuffled list, shuffled anew each round (SWIM, section 4.3).
+
+    So each node is probed within two rounds at the latest, whatever the dice say. A new member enters at a random
+    place of the round that is under way.
+    """
+
+    def __init__(self, rng: Random) -> None:
+        self._rng = rng
+        self._round: list[NodeId] = []
+
+    def add(self, node_id: NodeId) -> None:
+        self._round.insert(self._rng.randint(0, len(self._round)), node_id)
+
+    def next(self, candidates: list[NodeId], probeable: Callable[[NodeId], bool]) -> NodeId | None:
+        """One of the candidates; `probeable` says whether a node of the round still is one."""
+        while self._round:
+            node_id = self._round.pop()
+            if probeable(node_id):
+                return node_id
+        self._round = list(candidates)
+        self._rng.shuffle(self._round)
+        return self._round.pop() if self._round else None

@@ -1,0 +1,88 @@
+"""Server certificates for the API, from the cluster's authority.
+
+A voter signs its own, for all its names. A worker asks a voter and chooses no name: its certificate is for the address
+that its peer connection comes from, unless another node has that address. So a stolen worker gets no certificate with
+which it could collect the tokens that clients mean for another host.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.authority import ClusterCa
+from swarmlet.cluster.pki.node_key import CURVE
+from swarmlet.cluster.pki.roots import AuthorityRefused, signer_of
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import CallFailed, PeerNetwork
+from swarmlet.model.identity import NodeRole, TrustStage
+from swarmlet.model.ids import Address, NodeId
+
+API_CERTIFICATE = "api.certificate"
+CALL_TIMEOUT_S = 2.0
+
+
+class ApiCertificates:
+    def __init__(
+        self,
+        consensus: Consensus,
+        network: PeerNetwork,
+        trust: TrustStore,
+        vault: Vault,
+        own_names: Callable[[], Sequence[str]],
+        address_of: Callable[[NodeId], Address | None],
+    ) -> None:
+        self._consensus, self._network, self._trust, self._vault = consensus, network, trust, vault
+        self._own_names, self._address_of = own_names, address_of
+        network.on_call(API_CERTIFICATE, self._on_asked)
+
+    @property
+    def root(self) -> str:
+        """The one that signs; empty in a cluster without an authority."""
+        return "".join(self._trust.roots[:1])
+
+    @property
+    def is_established(self) -> bool:
+        return self._trust.current.stage is TrustStage.CERTIFICATES
+
+    def authority(self) -> ClusterCa:
+        """Raises `AuthorityRefused`, and on a worker `SecretLost`."""
+        return signer_of(self._consensus.replica.state, self._vault)
+
+    async def obtain(self, key: ec.EllipticCurvePublicKey) -> tuple[str, str]:
+        """The root that has signed, and the chain. Raises `SwarmletError`."""
+        consensus = self._consensus
+        if self._trust.current.role_of(consensus.node_id) is NodeRole.VOTER:
+            await consensus.recall()
+            return self._sign(key, self._own_names())
+        point, why = key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint), "no voter is known"
+        for voter in sorted(consensus.raft.membership.voters, key=lambda each: each != consensus.leader_id):
+            try:
+                answer = await self._network.call(voter, API_CERTIFICATE, point, CALL_TIMEOUT_S)
+                return msgspec.msgpack.decode(answer, type=tuple[str, str])
+            except CallFailed as error:
+                why = str(error)
+        raise AuthorityRefused(why)
+
+    async def _on_asked(self, worker: NodeId, point: bytes) -> bytes:
+        try:
+            key = ec.EllipticCurvePublicKey.from_encoded_point(CURVE, point)
+        except ValueError as error:
+            raise AuthorityRefused("that is no key of P-256") from error
+        others = (id_ for id_, each in self._trust.current.identities.items() if id_ != worker and not each.is_removed)
+        taken = {*self._own_names(), *(address.host for address in map(self._address_of, others) if address)}
+        seen = {each.handshake.host for each in self._network.inbound.connections if each.peer == worker}
+        if not seen - taken:
+            raise AuthorityRefused(
+                f"this worker connects from {', '.join(sorted(seen))}, which is another node's address, too: remove "
+                "that node if it is gone, or set api.cert_file"
+            )
+        return msgspec.msgpack.encode(self._sign(key, sorted(seen - taken)))
+
+    def _sign(self, key: ec.EllipticCurvePublicKey, names: Sequence[str]) -> tuple[str, str]:
+        authority = self.authority()
+        return authority.certificate, authority.sign_server(key, names, time.time())

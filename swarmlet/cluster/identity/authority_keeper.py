@@ -1,0 +1,214 @@
+"""A voter's work for the certificate authority: it admits nodes, renews certificates, and does what admins ask.
+
+The leader also ends an adoption, replaces an exposed root and retires old ones (`security.identity.lifecycle`).
+It goes by the time of most voters, so one wrong clock neither ends a token nor dates a certificate.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+import structlog
+
+from swarmlet._util.waiting import next_multiple_of
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki import joining
+from swarmlet.cluster.pki.authority import CROSS_SIGNED_MAX, LIFE_S, read_node, verify_node
+from swarmlet.cluster.pki.join_tokens import TokenTerms, find_token, new_token
+from swarmlet.cluster.pki.lifecycle import is_due, next_change, stage_of
+from swarmlet.cluster.pki.roots import AuthorityRefused, new_root, roots_of, signer_of, signing_root
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.errors import SwarmletError
+from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, CertificateInUse, JoinToken
+from swarmlet.model.frozen import Frozen, decode
+from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys, Trust, TrustStage
+from swarmlet.model.ids import NodeId
+from swarmlet.model.kinds import KINDS
+from swarmlet.model.observed import Liveness, ObservedState
+from swarmlet.model.releases.features import NeedsUpgrade
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, write
+
+RENEW = "identity.renew"
+LOOK_EVERY_S = 1.0
+ATTEMPTS_MAX = 20
+LAGGARDS_S = 30.0
+"""How long live nodes can hold up a retirement: a stolen one would do so for ever."""
+
+log = structlog.get_logger()
+
+
+class RenewalRequest(Frozen):
+    """The answer is a new certificate; or nothing, where the one in use is good and now on record."""
+
+    keys: PublicKeys
+    certificate: str
+    relay_key: str = ""
+
+
+class AuthorityKeeper:
+    def __init__(self, consensus: Consensus, vault: Vault, trust: TrustStore, clocks: VoterClocks) -> None:
+        self._consensus, self._vault, self._trust, self._clocks = consensus, vault, trust, clocks
+        self._writing = asyncio.Lock()
+        self._failure = ""
+
+    @property
+    def _state(self) -> ClusterState:
+        return self._consensus.replica.state
+
+    async def run(self, observed: Callable[[], ObservedState]) -> None:
+        idle_at = time.monotonic()
+        while True:
+            await next_multiple_of(LOOK_EVERY_S)
+            try:
+                has_work = self._consensus.is_leader and next_change(self._state, self._vault, (), self._clocks.now())
+                if not has_work or await self._step(observed(), is_patient=time.monotonic() < idle_at + LAGGARDS_S):
+                    idle_at = time.monotonic()
+                self._failure = ""
+            except (SwarmletError, TimeoutError) as error:
+                self._failure = f"the certificate authority is not looked after: {error}"
+                log.info("authority_interrupted", problem=str(error))
+
+    def problems(self) -> list[str]:
+        return [self._failure] if self._failure else []
+
+    async def _step(self, observed: ObservedState, *, is_patient: bool) -> bool:
+        live = {node for node in observed.nodes if observed.liveness(node) in (Liveness.ALIVE, Liveness.SUSPECT)}
+        awaited = {node for node in live if is_patient and self._trust.current.role_of(node)}
+        return await self._change(lambda state, now: next_change(state, self._vault, awaited, now))
+
+    # What admins ask. Each raises `AuthorityRefused` and what `Consensus.submit` does. A dry run stores nothing.
+
+    async def create_token(self, terms: TokenTerms, *, dry_run: bool = False) -> tuple[str, JoinToken]:
+        await self._need_certificates()
+        text, stored = new_token(self._state, terms, await self._now())
+        await self._change(lambda _state, _now: write(stored, None, f"make join token {stored.id}"), dry_run=dry_run)
+        return text, stored
+
+    async def revoke_token(self, id_: str) -> bool:
+        """Whether there is such a token."""
+
+        def revoked(state: ClusterState, _now: float) -> Transaction | None:
+            found = state.tables[JOIN_TOKENS].objects.get(id_)
+            return found.changed(f"revoke join token {id_}", is_revoked=True) if found else None
+
+        return await self._change(revoked)
+
+    async def rotate(self, overlap_s: float, *, dry_run: bool = False) -> None:
+        await self._need_certificates()
+        if len(roots_of(self._state)) >= (CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1):
+            raise AuthorityRefused("too many roots overlap: wait until one has retired (`swarmlet ca status`)")
+        await self._change(lambda state, now: new_root(state, self._vault, now, overlap_s), dry_run=dry_run)
+
+    async def adopt(self, *, dry_run: bool = False) -> bool:
+        """False where the adoption had begun before."""
+
+        def begun(state: ClusterState, now: float) -> Transaction | None:
+            if stage_of(state) is not TrustStage.CLUSTER_KEY:
+                return None
+            if state.level < KINDS[ROOTS].since:
+                raise NeedsUpgrade("a certificate authority", KINDS[ROOTS].since)
+            changing = write(Trust(stage=TrustStage.CHANGING), None)
+            return self._vault.needs(state) or new_root(state, self._vault, now).plus(changing)
+
+        is_new = await self._change(begun, dry_run=dry_run)
+        await self._change(begun, dry_run=dry_run)  # the first may have made only the data key
+        return is_new
+
+    # What nodes ask
+
+    async def admit(self, request: joining.JoinRequest) -> str:
+        """Its certificate. Raises `JoinRefused` where that is final."""
+
+        def admitted(state: ClusterState, now: float) -> Transaction | None:
+            return None if self._is_member(request, now) else joining.admission(state, self._vault, request, now)
+
+        if not self._is_member(request, self._clocks.now()):
+            if find_token(self._state, request.secret) is None:
+                # Outside the lock, so that strangers hold nobody up.
+                await self._catch_up()
+                admitted(self._state, self._clocks.now())
+            await self._change(admitted)
+        identity = self._trust.current.identities[request.node]
+        return signer_of(self._state, self._vault).sign_node(identity, self._clocks.now())
+
+    async def on_renewal(self, sender: NodeId, body: bytes) -> bytes:
+        try:
+            request = decode(RenewalRequest, body)
+        except ValueError as error:
+            raise AuthorityRefused("the request for a certificate is malformed") from error
+        joining.check_keys(request.keys, request.relay_key)
+        await self._change(lambda state, _now: self._registered(state, sender, request))
+        now, identity = self._clocks.now(), self._trust.current.identities.get(sender)
+        if identity is None or identity.is_removed or identity.keys != request.keys:
+            raise AuthorityRefused(f"the cluster knows no node {sender} with these keys")
+        root = signing_root(self._state)
+        if not request.certificate or is_due(read_node(request.certificate), self._trust.current, root.id, now):
+            return signer_of(self._state, self._vault).sign_node(identity, now).encode()
+        shown = verify_node(request.certificate, [root.certificate])
+        if shown.node != sender:
+            raise AuthorityRefused("that is the certificate of another node")
+        in_use = CertificateInUse(node=sender, root=shown.root, ends_at=shown.ends_at)
+        before = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
+        if before is not None and shown.ends_at < before.value.ends_at <= now + LIFE_S:
+            # The record never goes back, or a node could fill the log by showing two certificates in turn.
+            return signer_of(self._state, self._vault).sign_node(identity, now).encode()
+        if before is None or before.value != in_use:
+            await self._consensus.submit(write(in_use, before, f"node {identity.name} uses a new certificate"))
+        return b""
+
+    def _is_member(self, request: joining.JoinRequest, now: float) -> bool:
+        is_current = self._state.revision >= self._trust.bundle.revision
+        known = joining.member_asking(request, self._trust.current)
+        return is_current and known is not None and joining.has_certificate(self._state, request.node, now)
+
+    def _registered(self, state: ClusterState, node: NodeId, request: RenewalRequest) -> Transaction | None:
+        """A holder of the shared key had all rights, and keeps them. A member may add its relay key, once."""
+        trusted, known, keys = self._trust.current, state.identities.get(node), request.keys
+        if known is not None and known.value.keys == keys and request.relay_key and not known.value.relay_key:
+            return known.changed(f"node {known.value.name} gets a key for relays", relay_key=request.relay_key)
+        if trusted.stage is not TrustStage.CHANGING or node in trusted.identities or node not in state.nodes:
+            return None
+        identity = NodeIdentity(
+            node=node, name=state.nodes[node].value.name, role=NodeRole.VOTER, keys=keys, relay_key=request.relay_key
+        )
+        return joining.registration(state, self._vault, identity)
+
+    # Writing
+
+    async def _change(
+        self, plan: Callable[[ClusterState, float], Transaction | None], *, dry_run: bool = False
+    ) -> bool:
+        """Whether there was something to write. It plans anew where another write came between."""
+        await self._catch_up()
+        now = await self._now()
+        async with self._writing:
+            for _ in range(ATTEMPTS_MAX):
+                if (change := plan(self._state, now)) is None:
+                    return False
+                if dry_run:
+                    return True
+                result = await self._consensus.submit(change)
+                self._trust.follow(self._state)
+                if result.succeeded:
+                    return True
+        raise AuthorityRefused("other changes came between again and again: try again")
+
+    async def _catch_up(self) -> None:
+        await self._consensus.barrier()
+        self._trust.follow(self._state)
+
+    async def _now(self) -> float:
+        try:
+            await self._clocks.compare()
+        except TimeoutError as error:
+            raise AuthorityRefused(f"{error}: try again") from error
+        return self._clocks.now()
+
+    async def _need_certificates(self) -> None:
+        await self._catch_up()
+        signing_root(self._state)
+        if stage_of(self._state) is not TrustStage.CERTIFICATES:
+            raise AuthorityRefused("`swarmlet ca adopt` has not finished: `swarmlet ca status` says whom it waits for")

@@ -1,0 +1,80 @@
+"""A node that hears no leader asks the voters that it knows whom to trust.
+
+It may have been away while the present leader joined or was promoted, and it takes no log from a node that it holds for
+a worker. Or it was removed, and the others cut it off before the log told it so.
+"""
+
+import asyncio
+from collections.abc import Callable
+from itertools import count
+
+import structlog
+from msgspec import msgpack
+
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.trust_file import TrustBundle
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.storage import NO_LINEAGE, Lineage
+from swarmlet.cluster.transport import CallFailed, PeerNetwork, RemoteError
+from swarmlet.cluster.transport.errors import REMOVED
+from swarmlet.model.identity import NodeRole, TrustStage
+from swarmlet.model.ids import NodeId
+
+TRUSTED = "identity.trusted"
+ASK_EVERY_S = 1.0
+ANSWER_WITHIN_S = 2.0
+
+log = structlog.get_logger()
+
+
+class TrustCatchUp:
+    def __init__(
+        self, trust: TrustStore, consensus: Consensus, network: PeerNetwork, lineage: Callable[[], Lineage]
+    ) -> None:
+        self._trust, self._consensus, self._network, self._lineage = trust, consensus, network, lineage
+        self._is_refused = False
+        network.on_call(TRUSTED, self._tell)
+
+    async def run(self) -> None:
+        for turn in count():
+            await asyncio.sleep(ASK_EVERY_S)
+            trusted = self._trust.current
+            if self._consensus.hears_leader:
+                self._is_refused = False
+            elif trusted.stage is TrustStage.CERTIFICATES and not self._is_removed:
+                others = sorted(trusted.identities.keys() - {self._network.node_id})
+                if voters := [node for node in others if trusted.role_of(node) is NodeRole.VOTER]:
+                    await self._ask(voters[turn % len(voters)])
+
+    def problems(self) -> list[str]:
+        if not self._is_removed:
+            return []
+        return [
+            "this node was removed from the cluster, and all others refuse it: stop its agent and its containers; to "
+            "use the host again, delete its data directory and run `swarmlet join` with a new token"
+        ]
+
+    @property
+    def _is_removed(self) -> bool:
+        own = self._trust.current.identities.get(self._network.node_id)
+        return self._is_refused or (own is not None and own.is_removed)
+
+    async def _ask(self, voter: NodeId) -> None:
+        asked = msgpack.encode((self._lineage(), max(self._trust.bundle.revision, self._consensus.store.revision)))
+        try:
+            answer = await self._network.call(voter, TRUSTED, asked, ANSWER_WITHIN_S)
+            if answer and self._trust.current.role_of(voter) is NodeRole.VOTER:
+                self._trust.learn(TrustBundle.model_validate_json(answer))
+        except (CallFailed, ValueError) as error:
+            if isinstance(error, RemoteError) and error.code == REMOVED:
+                self._is_refused = True
+                log.error("node_removed", told_by=voter)
+            else:
+                log.debug("trust_not_fetched", voter=voter, problem=str(error))
+
+    async def _tell(self, _sender: NodeId, body: bytes) -> bytes:
+        """Nothing where this node knows no more. Revisions of two logs can't be compared."""
+        lineage, revision = msgpack.decode(body, type=tuple[Lineage, int])
+        if lineage not in (NO_LINEAGE, self._lineage()) or revision >= self._trust.bundle.revision:
+            return b""
+        return self._trust.bundle.model_dump_json(exclude={"recovery"}, exclude_defaults=True).encode()

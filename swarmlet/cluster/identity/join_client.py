@@ -1,0 +1,124 @@
+"""The side of a join that asks: a new host with its token, or a member that lost touch (`security.identity.joining`).
+
+It sends the token's secret to a voter of the token's cluster only. A worker names the voters instead.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from swarmlet.cluster.pki.authority import NodeCertificate, fingerprint, read_node
+from swarmlet.cluster.pki.join_tokens import TokenText
+from swarmlet.cluster.pki.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest, check_greeting
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.trust_file import TrustBundle
+from swarmlet.cluster.transport.errors import in_words
+from swarmlet.cluster.transport.join_stream import JoinStream, join_context, join_stream
+from swarmlet.errors import SwarmletError
+from swarmlet.model.frozen import decode, encode
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import API_PORT, PEER_PORT, Address, NodeId
+
+GREETING_WITHIN_S, ANSWER_WITHIN_S = 3.0, 10.0
+GREETING_BYTES_MAX, ANSWER_BYTES_MAX = 64 * 1024, 8 * 1024 * 1024
+REFERRALS_MAX = 7
+T = TypeVar("T")
+
+
+class JoinUnanswered(SwarmletError):
+    """No voter has decided. Asking again may help."""
+
+
+class JoinClient:
+    def __init__(self, addresses: Sequence[Address], anchor: TokenText | TrustBundle) -> None:
+        """`anchor`: by what it recognises the cluster."""
+        self._addresses, self._anchor = list(dict.fromkeys(addresses)), anchor
+        self._addresses_max = len(self._addresses) + REFERRALS_MAX
+        self.voters: dict[NodeId, Address] = {}
+        """Those that have greeted."""
+
+    async def cluster_name(self) -> str:
+        """Raises `JoinRefused` and `JoinUnanswered`."""
+        return await self._first(self._name_at)
+
+    async def join(self, cluster: str, request: JoinRequest, key: NodeKey) -> TrustBundle:
+        """Raises `JoinRefused` and `JoinUnanswered`."""
+        return await self._first(partial(self._join_at, cluster, request, key))
+
+    async def _first(self, ask: Callable[[Address], Awaitable[T]]) -> T:
+        refusals, failures = [], []
+        for address in self._addresses:  # referrals add to it
+            try:
+                return await ask(address)
+            except JoinRefused as error:
+                refusals.append(f"{address}: {error}")
+            except TimeoutError:
+                failures.append(f"{address}: no answer in time{_port_advice(address)}")
+            except OSError as error:
+                failures.append(f"{address}: {in_words(error)}{_port_advice(address)}")
+            except JoinUnanswered as error:
+                failures.append(f"{address}: {error}")
+            except ValueError:
+                failures.append(f"{address}: its answer is malformed")
+        if refusals:
+            raise JoinRefused(refusals[0])
+        raise JoinUnanswered(f"no voter has answered ({'; '.join(failures)})")
+
+    async def _name_at(self, address: Address) -> str:
+        async with self._voter_at(address) as (_, greeting):
+            return greeting.cluster
+
+    async def _join_at(self, cluster: str, request: JoinRequest, key: NodeKey, address: Address) -> TrustBundle:
+        async with self._voter_at(address) as (stream, greeting):
+            if greeting.cluster != cluster:
+                raise JoinRefused(f'its cluster has another name: set cluster = "{greeting.cluster}"')
+            if read_node(greeting.certificate).has_relay_certificate:  # else the voter may not know the field
+                request = request.model_copy(update={"relay_key": key.public_relay})
+            stream.send(encode(request.signed(key, greeting.nonce)))
+            answer = decode(JoinAnswer, await stream.receive(ANSWER_BYTES_MAX))
+        if answer.bundle is None:
+            raise (JoinRefused if answer.is_final else JoinUnanswered)(answer.problem)
+        return answer.bundle
+
+    @asynccontextmanager
+    async def _voter_at(self, address: Address) -> AsyncIterator[tuple[JoinStream, JoinGreeting]]:
+        async with asyncio.timeout(GREETING_WITHIN_S) as deadline, join_stream(address, join_context()) as stream:
+            if stream.is_other_protocol:
+                raise JoinUnanswered(f"it takes no joins{_port_advice(address, speaks_tls=True)}")
+            tls_key = stream.server_key
+            greeting = decode(JoinGreeting, await stream.receive(GREETING_BYTES_MAX))
+            shown = self._checked(greeting, tls_key)
+            if shown.role is not NodeRole.VOTER:
+                referred = [each for each in greeting.voters if each not in self._addresses]
+                self._addresses += referred[: self._addresses_max - len(self._addresses)]
+                raise JoinUnanswered(f"{shown.name} is no voter")
+            self.voters[shown.node] = address
+            deadline.reschedule(asyncio.get_running_loop().time() + ANSWER_WITHIN_S)
+            yield stream, greeting
+
+    def _checked(self, greeting: JoinGreeting, tls_key: str) -> NodeCertificate:
+        anchor = self._anchor
+        if isinstance(anchor, TokenText):
+            roots = [each for each in greeting.roots if fingerprint(each) == anchor.root_hash]
+            return check_greeting(greeting, tls_key, roots, time.time())
+        shown = check_greeting(greeting, tls_key, anchor.roots, time.time())
+        known = anchor.trusted.identities.get(shown.node)
+        if known is not None and (known.is_removed or known.keys.signing != tls_key):
+            raise JoinRefused(f"{shown.name} was removed from the cluster, or has another key")
+        if anchor.trusted.role_of(shown.node) is not NodeRole.VOTER and anchor.trusted.may_be_forged(anchor.roots):
+            # Its answer would replace all that this node knows about whom to trust.
+            return replace(shown, role=NodeRole.NODE)
+        return shown
+
+
+def _port_advice(address: Address, *, speaks_tls: bool = False) -> str:
+    """The number alone counts, too: an API that listens on loopback shows another host nothing."""
+    if address.port == API_PORT or (speaks_tls and address.port != PEER_PORT):
+        meant = f"{Address(address.host, PEER_PORT)}, or the address that `swarmlet token create` prints"
+        return f"; that looks like the API's port, and a join uses the peers' port: write {meant}"
+    return ""

@@ -1,0 +1,102 @@
+"""The side of a join that answers, on the peers' port (`security.identity.joining`).
+
+Rules:
+- Whoever asks is a stranger to the listener throughout, with its limits of number and rate.
+- A token is spent in the log before its certificate is signed. A member's renewal needs no quorum.
+"""
+
+import asyncio
+import secrets
+import socket
+import time
+from base64 import b64decode
+from collections.abc import Callable
+from functools import lru_cache
+
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
+from swarmlet.cluster.identity.join_client import ANSWER_WITHIN_S, GREETING_WITHIN_S, REFERRALS_MAX
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.authority import ClusterCa, read_node
+from swarmlet.cluster.pki.host_certificates import key_pem
+from swarmlet.cluster.pki.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest, member_asking
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.trust_file import RECOVERY_PURPOSE
+from swarmlet.cluster.transport.join_stream import join_context, join_stream
+from swarmlet.errors import SwarmletError
+from swarmlet.model.frozen import decode, encode
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import Address, NodeId
+
+REQUEST_BYTES_MAX = 2_048
+NONCE_BYTES = 16
+
+
+class JoinServer:
+    def __init__(
+        self,
+        cluster: str,
+        key: NodeKey,
+        trust: TrustStore,
+        authority: AuthorityKeeper,
+        audit: AuditLog,
+        address_of: Callable[[NodeId], Address | None],
+    ) -> None:
+        self._cluster, self._key, self._trust = cluster, key, trust
+        self._authority, self._audit, self._address_of = authority, audit, address_of
+        self._context = lru_cache(maxsize=1)(join_context)
+
+    async def serve(self, accepted: socket.socket, source: str) -> None:
+        """Raises `OSError`."""
+        if not self._trust.certificate:
+            raise ConnectionError("it wants to join with a token, and this cluster has a shared key")
+        context = self._context(self._trust.certificate.encode() + key_pem(self._key.signing))
+        async with asyncio.timeout(GREETING_WITHIN_S) as deadline, join_stream(accepted, context) as stream:
+            greeting = self._greeting()
+            stream.send(encode(greeting))
+            try:
+                request = decode(JoinRequest, await stream.receive(REQUEST_BYTES_MAX))
+            except ConnectionResetError:
+                return  # the greeting was all that it wanted
+            except ValueError as error:
+                raise ConnectionError("its request to join is malformed") from error
+            deadline.reschedule(asyncio.get_running_loop().time() + ANSWER_WITHIN_S)
+            stream.send(encode(await self._answer(request, greeting.nonce, source)))
+            await stream.wait_closed()
+
+    def _greeting(self) -> JoinGreeting:
+        trust, trusted = self._trust, self._trust.current
+        others = () if read_node(trust.certificate).role is NodeRole.VOTER else trusted.identities
+        voters = (self._address_of(node) for node in others if trusted.role_of(node) is NodeRole.VOTER)
+        return JoinGreeting(
+            cluster=self._cluster,
+            certificate=trust.certificate,
+            roots=trust.roots,
+            now=time.time(),
+            nonce=secrets.token_hex(NONCE_BYTES),
+            voters=tuple(filter(None, voters))[:REFERRALS_MAX],
+        )
+
+    async def _answer(self, request: JoinRequest, nonce: str, source: str) -> JoinAnswer:
+        try:
+            request.check(nonce)
+            certificate = self._recovered(request) or await self._authority.admit(request)
+        except JoinRefused as error:
+            self._audit.record("", "node.join", request.name, "denied", source=source, reason=str(error))
+            return JoinAnswer(problem=str(error), is_final=True)
+        except (SwarmletError, TimeoutError) as error:
+            return JoinAnswer(problem=str(error))
+        its_own = {"certificate": certificate, "former_certificate": "", "recovery": None}
+        bundle = self._trust.bundle.model_copy(update=its_own)
+        if request.secret:
+            who = f"node:{request.name}"
+            self._audit.record(who, "node.join", request.name, "done", source=source, revision=bundle.revision)
+        return JoinAnswer(bundle=bundle)
+
+    def _recovered(self, request: JoinRequest) -> str:
+        """After `ca recover` a member gets a certificate, however long ago its own ended."""
+        recovery, member = self._trust.bundle.recovery, member_asking(request, self._trust.current)
+        if member is None or recovery is None or time.time() > recovery.until or recovery.root not in self._trust.roots:
+            return ""
+        private_key = self._key.unwrap(RECOVERY_PURPOSE, b64decode(recovery.wrapped_key))
+        return ClusterCa(recovery.root, private_key, recovery.cross_signed).sign_node(member, time.time())

@@ -1,0 +1,150 @@
+"""Keeps this node's certificate fresh.
+
+Rules:
+- It looks at the wall clock every second, since a timer knows nothing of a suspended host or a clock that was set.
+- It asks the leader for a certificate when one is due, uses it at once, and then has it put on record.
+- Without a leader it may be this node that nobody accepts. It then asks as a joining host does, with its key instead of
+  a token. The answer brings it up to date, or says what is wrong: a removal, a clock, an ended certificate.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from random import SystemRandom
+
+import structlog
+
+from swarmlet._util.waiting import next_multiple_of
+from swarmlet.cluster.identity.authority_keeper import LOOK_EVERY_S, RENEW, RenewalRequest
+from swarmlet.cluster.identity.join_client import JoinClient, JoinUnanswered
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.authority import NodeCertificate, read_node, verify_node
+from swarmlet.cluster.pki.joining import JoinRefused, JoinRequest
+from swarmlet.cluster.pki.lifecycle import is_due, own_alarm
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.roots import signing_root
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.errors import SwarmletError
+from swarmlet.model.authority import NODE_CERTIFICATES, CertificateInUse
+from swarmlet.model.frozen import encode
+from swarmlet.model.identity import RELAY_KEYS_SINCE, TrustStage
+from swarmlet.model.ids import Address, NodeId
+
+CALL_TIMEOUT_S = 5.0
+PAUSE_FIRST_S, PAUSE_MAX_S = 2.0, 15.0
+"""Without a leader: before it first asks others, and between two attempts at most."""
+ASKED_MAX = 3
+
+log = structlog.get_logger()
+
+
+class NodeRenewal:
+    def __init__(
+        self,
+        cluster: str,
+        key: NodeKey,
+        trust: TrustStore,
+        consensus: Consensus,
+        network: PeerNetwork,
+        peers: Callable[[], Sequence[Address]],
+    ) -> None:
+        self._cluster, self._key, self._trust = cluster, key, trust
+        self._consensus, self._network, self._peers = consensus, network, peers
+        self._read = lru_cache(maxsize=1)(read_node)
+        self._is_certain = False
+        self._failure = self._refusal = ""
+
+    @property
+    def shown(self) -> NodeCertificate | None:
+        return self._read(self._trust.certificate) if self._trust.certificate else None
+
+    async def run(self) -> None:
+        asked_at, pause_s = time.monotonic(), PAUSE_FIRST_S
+        while True:
+            await next_multiple_of(LOOK_EVERY_S)
+            if self._trust.current.stage is TrustStage.CLUSTER_KEY:
+                continue
+            is_in_touch = await self._renew()
+            shown = self.shown
+            if shown is None or (is_in_touch and shown.is_valid_at(time.time())):
+                asked_at, pause_s, self._refusal = time.monotonic(), PAUSE_FIRST_S, ""
+            elif time.monotonic() >= asked_at + pause_s:
+                await self._rejoin(shown)
+                asked_at, pause_s = time.monotonic(), min(2 * pause_s, PAUSE_MAX_S)
+
+    def problems(self) -> list[str]:
+        if self._refusal:
+            return [self._refusal]
+        alarm = own_alarm(self.shown, time.time()) if self.shown else ""
+        if self._failure and (alarm or self.shown is None):
+            return [f"{alarm or 'this node has no certificate yet'} ({self._failure})"]
+        return [alarm] if alarm else []
+
+    async def _renew(self) -> bool:
+        """Whether this node is in touch with a leader."""
+        try:
+            if (leader := self._consensus.leader_id) is None:
+                self._fall_back()
+                return False
+            if not self._is_certain:
+                before = self._trust.bundle
+                await self._consensus.barrier()
+                self._is_certain = self._trust.bundle is before  # else it may be newer than the barrier
+                self._trust.follow(self._consensus.replica.state, is_certain=self._is_certain)
+            if self._has_to_ask():
+                await self._ask(leader)
+        except SwarmletError as error:
+            self._failure = str(error)
+            log.info("certificate_not_renewed", problem=str(error))
+            return False
+        self._failure = ""
+        return True
+
+    def _fall_back(self) -> None:
+        """If most clocks were far ahead for a while, all certificates are from the future, and nobody can connect."""
+        former, now = self._trust.bundle.former_certificate, time.time()
+        if former and self.shown and not self.shown.is_valid_at(now) and read_node(former).is_valid_at(now):
+            self._use(former)
+
+    def _has_to_ask(self) -> bool:
+        state, shown = self._consensus.replica.state, self.shown
+        if shown is None or is_due(shown, self._trust.current, signing_root(state).id, time.time()):
+            return True
+        if state.level >= RELAY_KEYS_SINCE and not shown.has_relay_certificate:
+            return True
+        if self._trust.current.stage is TrustStage.CHANGING and not self._trust.is_saved:
+            return False  # after a restart it would have nothing but the shared key
+        recorded = state.tables[NODE_CERTIFICATES].objects.get(shown.node)
+        in_use = CertificateInUse(node=shown.node, root=shown.root, ends_at=shown.ends_at)
+        return recorded is None or recorded.value != in_use
+
+    async def _ask(self, leader: NodeId) -> None:
+        relay_key = self._key.public_relay if self._consensus.replica.state.level >= RELAY_KEYS_SINCE else ""
+        request = RenewalRequest(keys=self._key.public, certificate=self._trust.certificate, relay_key=relay_key)
+        if answer := await self._network.call(leader, RENEW, encode(request), CALL_TIMEOUT_S):
+            self._use(answer.decode())
+
+    async def _rejoin(self, shown: NodeCertificate) -> None:
+        peers = list(set(self._peers()))
+        client = JoinClient(SystemRandom().sample(peers, min(len(peers), ASKED_MAX)), self._trust.bundle)
+        request = JoinRequest(node=shown.node, name=shown.name, keys=self._key.public, has_log=True)
+        try:
+            told = await client.join(self._cluster, request, self._key)
+            self._refusal, self._is_certain = "", False
+            self._trust.learn(told)
+            if is_due(shown, told.trusted, read_node(told.certificate).root, time.time()):
+                self._use(told.certificate)
+        except JoinUnanswered as error:
+            self._failure, self._refusal = str(error), ""
+        except SwarmletError as error:
+            self._refusal = f"this node gets no certificate: {error}"
+            log.warning("certificate_refused", problem=str(error))
+
+    def _use(self, certificate: str) -> None:
+        new = verify_node(certificate, self._trust.roots)
+        if (new.node, new.signing_key) != (self._consensus.node_id, self._key.public.signing):
+            raise JoinRefused("it was given the certificate of another node")
+        both = {"certificate": certificate, "former_certificate": self._trust.certificate}
+        self._trust.take(self._trust.bundle.model_copy(update=both))
+        log.info("certificate_renewed", root=new.root, ends_at=new.ends_at)

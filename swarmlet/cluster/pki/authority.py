@@ -1,0 +1,230 @@
+"""The cluster's certificate authority: it signs certificates, and reads those of nodes (X.509, RFC 5280; ECDSA P-256).
+
+Rules:
+- A node's certificate has its id in a URI, its name as the common name, and its role as the organisational unit.
+- Its traffic process gets a second one, with the unit `relay` and another key. It is the last of the node's chain.
+- No other certificate has such a URI, so none passes as a node's. A node's names no real host and no client.
+- A new root is also signed by the one before it. Whoever trusts only the older root accepts the newer one's
+  certificates, so nodes need not change at the same moment.
+
+Decision record 0165.
+"""
+
+import datetime
+from collections.abc import Iterable, Sequence
+from typing import Self
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from msgspec import Struct
+
+from swarmlet.cluster.pki.host_certificates import key_pem, named, read_key
+from swarmlet.cluster.pki.node_key import CURVE, curve_key
+from swarmlet.cluster.pki.peer_certificates import VALID_FROM, VALID_UNTIL
+from swarmlet.cluster.pki.peer_tls import NODE_URI_PREFIX, RELAY_ROLE, ROOT_NAME_PREFIX, signing_key_in
+from swarmlet.errors import SwarmletError
+from swarmlet.model.identity import NodeIdentity, NodeRole
+from swarmlet.model.ids import NodeId
+
+DAY_S = 86_400.0
+LIFE_S = 30 * DAY_S
+RENEW_AFTER_S, ALARM_AFTER_S = LIFE_S / 3, 2 * LIFE_S / 3
+CLOCK_SKEW_S = 2 * DAY_S
+"""A certificate is valid from so long before it was signed: clocks differ."""
+CLIENT_URI_PREFIX = "swarmlet:client:"
+NO_HOST = "invalid"
+"""Clients take the common name for the host's where a certificate has no host name (RFC 6125, 6.4.4)."""
+ROOT_ID_DIGITS = 12
+CROSS_SIGNED_MAX = 4
+"""A node can catch up with so many rotations."""
+SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+
+
+class UntrustedCertificate(SwarmletError):
+    """It is not a certificate that this cluster gave to a node."""
+
+
+class NodeCertificate(Struct, frozen=True):
+    """What a node's certificate says."""
+
+    node: NodeId
+    name: str
+    role: NodeRole
+    signing_key: str
+    """As `PublicKeys.signing`."""
+    root: str
+    ends_at: float
+    has_relay_certificate: bool = False
+
+    @property
+    def signed_at(self) -> float:
+        return self.ends_at - LIFE_S
+
+    def is_valid_at(self, now: float) -> bool:
+        return self.signed_at - CLOCK_SKEW_S <= now <= self.ends_at
+
+
+class ClusterCa:
+    """One root with its key. It returns chains as PEM: the new certificate, then the cross-signed roots."""
+
+    def __init__(self, certificate: str, private_key: bytes, cross_signed: Sequence[str] = ()) -> None:
+        self.certificate, self.private_key, self.cross_signed = certificate, private_key, tuple(cross_signed)
+        self._root, self._key = x509.load_pem_x509_certificate(certificate.encode()), read_key(private_key)
+        self.id = _root_id(self._root.subject)
+
+    @classmethod
+    def generate(cls, predecessor: "ClusterCa | None" = None) -> Self:
+        key = ec.generate_private_key(CURVE)
+        key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
+        name = _name(ROOT_NAME_PREFIX + key_id.digest.hex()[:ROOT_ID_DIGITS])
+        root = (
+            _builder(name, key.public_key(), VALID_FROM, VALID_UNTIL)
+            .add_extension(x509.BasicConstraints(ca=True, path_length=None), True)
+            .add_extension(_usage(is_ca=True), True)
+            .add_extension(key_id, False)
+        )
+        crossed = (predecessor._sign(root), *predecessor.cross_signed) if predecessor else ()
+        return cls(_pem(root.issuer_name(name).sign(key, SHA256())), key_pem(key), crossed[:CROSS_SIGNED_MAX])
+
+    def sign_node(self, identity: NodeIdentity, now: float) -> str:
+        chain = self._node_leaf(identity, identity.role.value, identity.keys.signing, now)
+        if identity.relay_key:
+            chain += self._node_leaf(identity, RELAY_ROLE, identity.relay_key, now).removesuffix(
+                "".join(self.cross_signed)
+            )
+        return chain
+
+    def _node_leaf(self, identity: NodeIdentity, role: str, key: str, now: float) -> str:
+        name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, role), *_name(identity.name)])
+        names = x509.SubjectAlternativeName([*_uri(NODE_URI_PREFIX + identity.node), x509.DNSName(NO_HOST)])
+        return self._leaf(name, curve_key(key), names, (SERVER, CLIENT), now, LIFE_S)
+
+    def sign_server(self, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], now: float) -> str:
+        """For the API under these host names and addresses."""
+        return self._leaf(_name("swarmlet API"), key, named(hosts), (SERVER,), now, LIFE_S)
+
+    def sign_client(self, key: ec.EllipticCurvePublicKey, name: str, now: float, life_s: float) -> str:
+        """For a client of the API. Its name is the common name, and follows `CLIENT_URI_PREFIX` in its URI."""
+        return self._leaf(_name(name), key, _uri(CLIENT_URI_PREFIX + name), (CLIENT,), now, life_s)
+
+    def _leaf(
+        self,
+        subject: x509.Name,
+        key: ec.EllipticCurvePublicKey,
+        names: x509.SubjectAlternativeName,
+        purposes: Sequence[x509.ObjectIdentifier],
+        now: float,
+        life_s: float,
+    ) -> str:
+        begins, ends = (datetime.datetime.fromtimestamp(now + by, datetime.UTC) for by in (-CLOCK_SKEW_S, life_s))
+        leaf = (
+            _builder(subject, key, begins, ends)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
+            .add_extension(_usage(is_ca=False), True)
+            .add_extension(x509.ExtendedKeyUsage(purposes), False)
+            .add_extension(names, False)
+        )
+        return "".join((self._sign(leaf), *self.cross_signed))
+
+    def _sign(self, builder: x509.CertificateBuilder) -> str:
+        by = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
+        return _pem(builder.issuer_name(self._root.subject).add_extension(by, False).sign(self._key, SHA256()))
+
+
+def fingerprint(certificate: str) -> bytes:
+    """SHA-256, as `openssl x509 -fingerprint -sha256` gives it. Raises `ValueError`."""
+    return x509.load_pem_x509_certificate(certificate.encode()).fingerprint(SHA256())
+
+
+def verify_node(chain: str, roots: Sequence[str]) -> NodeCertificate:
+    """Raises `UntrustedCertificate`. The caller checks the time (`is_valid_at`), so that it can tell a wrong clock."""
+    try:
+        certificates = x509.load_pem_x509_certificates(chain.encode())[: 1 + CROSS_SIGNED_MAX]
+        trusted = {root.subject: root for root in (x509.load_pem_x509_certificate(each.encode()) for each in roots)}
+        for certificate, following in zip(certificates, [*certificates[1:], None], strict=True):
+            issuer = trusted.get(certificate.issuer, following)
+            if issuer is None or not issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:
+                break
+            certificate.verify_directly_issued_by(issuer)
+            if certificate.issuer in trusted:
+                return read_node(chain)
+    except _MALFORMED as error:
+        raise UntrustedCertificate("the certificate is malformed or forged") from error
+    raise UntrustedCertificate("the certificate is of another authority")
+
+
+def read_node(chain: str) -> NodeCertificate:
+    """Checks no signature. Raises `UntrustedCertificate`."""
+    try:
+        leaf = x509.load_pem_x509_certificate(chain.encode())
+        names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        uris = names.get_values_for_type(x509.UniformResourceIdentifier)
+        (node,) = (each.removeprefix(NODE_URI_PREFIX) for each in uris if each.startswith(NODE_URI_PREFIX))
+        return NodeCertificate(
+            NodeId(node),
+            _attribute(leaf.subject, NameOID.COMMON_NAME),
+            NodeRole(_attribute(leaf.subject, NameOID.ORGANIZATIONAL_UNIT_NAME)),
+            signing_key_in(leaf.public_bytes(Encoding.DER)),
+            _root_id(leaf.issuer),
+            leaf.not_valid_after_utc.timestamp(),
+            bool(split_chain(chain)[1]),
+        )
+    except _MALFORMED as error:
+        raise UntrustedCertificate("the certificate is not a node's") from error
+
+
+def split_chain(chain: str) -> tuple[str, str]:
+    """The agent's chain, and that of its traffic process, which may be empty. Raises `ValueError`."""
+    own, *others = x509.load_pem_x509_certificates(chain.encode())
+    if not others or x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, RELAY_ROLE) not in others[-1].subject:
+        return chain, ""
+    cross_signed = "".join(map(_pem, others[:-1]))
+    return _pem(own) + cross_signed, _pem(others[-1]) + cross_signed
+
+
+_MALFORMED = (
+    ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm,
+    x509.ExtensionNotFound, x509.DuplicateExtension, x509.InvalidVersion, x509.UnsupportedGeneralNameType,
+)  # fmt: skip
+
+
+def _builder(
+    subject: x509.Name, key: ec.EllipticCurvePublicKey, begins: datetime.datetime, ends: datetime.datetime
+) -> x509.CertificateBuilder:
+    builder = x509.CertificateBuilder().subject_name(subject).public_key(key)
+    return builder.serial_number(x509.random_serial_number()).not_valid_before(begins).not_valid_after(ends)
+
+
+def _usage(*, is_ca: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(not is_ca, False, False, False, False, is_ca, is_ca, False, False)
+
+
+def _name(text: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
+
+
+def _uri(text: str) -> x509.SubjectAlternativeName:
+    return x509.SubjectAlternativeName([x509.UniformResourceIdentifier(text)])
+
+
+def _attribute(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
+    (found,) = name.get_attributes_for_oid(oid)
+    return str(found.value)
+
+
+def _root_id(name: x509.Name) -> str:
+    return _attribute(name, NameOID.COMMON_NAME).removeprefix(ROOT_NAME_PREFIX)
+
+
+def _pem(certificate: x509.Certificate) -> str:
+    return certificate.public_bytes(Encoding.PEM).decode()
+
+
+def roots_out_of_reach(roots: Iterable[str], cross_signed: Sequence[str]) -> list[str]:
+    """The earlier roots by which a client can't verify a chain that ends with `cross_signed`."""
+    issuers = {x509.load_pem_x509_certificate(each.encode()).issuer for each in cross_signed}
+    return [each for each in roots if x509.load_pem_x509_certificate(each.encode()).subject not in issuers]

@@ -1,0 +1,88 @@
+"""Join tokens: `swjoin1-HASH-SECRET`. The hash is of the cluster's root, so a host knows the cluster before it speaks.
+
+The log holds the secret's hash only. A token ends with its time, with its uses, with its root, when somebody revokes
+it, and when a node that joined with it is removed: that node may have kept it.
+"""
+
+import hashlib
+import hmac
+import re
+import secrets
+from collections.abc import Mapping
+from typing import NamedTuple, Self
+
+from swarmlet.cluster.pki.authority import fingerprint
+from swarmlet.cluster.pki.roots import AuthorityRefused, signing_root
+from swarmlet.cluster.pki.trust import TrustedNodes
+from swarmlet.errors import SwarmletError
+from swarmlet.model.authority import JOIN_TOKENS, ROOTS, JoinToken
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.state import ClusterState
+from swarmlet.model.token_forms import JOIN_TOKEN_PREFIX
+from swarmlet.model.transaction import Versioned
+
+PREFIX = JOIN_TOKEN_PREFIX + "1"
+SECRET_BYTES, ID_DIGITS = 16, 12
+TOKENS_MAX = 1_000
+
+
+class BadJoinToken(SwarmletError):
+    def __init__(self) -> None:
+        super().__init__(f"that is no join token: copy all of the word {PREFIX}-… that `swarmlet token create` prints")
+
+
+class TokenText(NamedTuple):
+    root_hash: bytes
+    secret: str
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raises `BadJoinToken`."""
+        if (found := re.fullmatch(PREFIX + "-([0-9a-f]{64})-([0-9a-f]{32})", text.strip())) is None:
+            raise BadJoinToken
+        return cls(bytes.fromhex(found[1]), found[2])
+
+
+class TokenTerms(NamedTuple):
+    role: NodeRole
+    ttl_s: float
+    uses: int
+    labels: Mapping[str, str] = {}
+
+
+def new_token(state: ClusterState, terms: TokenTerms, now: float) -> tuple[str, JoinToken]:
+    """What people get, and what is stored. Raises `AuthorityRefused`."""
+    if len(state.tables[JOIN_TOKENS].objects) >= TOKENS_MAX:
+        raise AuthorityRefused(f"the cluster has {TOKENS_MAX} join tokens: make fewer, with more --uses each")
+    root, secret = signing_root(state), secrets.token_hex(SECRET_BYTES)
+    stored = JoinToken(
+        id=_hashed(secret)[:ID_DIGITS],
+        secret_hash=_hashed(secret),
+        root=root.id,
+        role=terms.role,
+        labels=dict(terms.labels),
+        ends_at=now + terms.ttl_s,
+        uses=terms.uses,
+    )
+    return f"{PREFIX}-{fingerprint(root.certificate).hex()}-{secret}", stored
+
+
+def find_token(state: ClusterState, secret: str) -> Versioned[JoinToken] | None:
+    found = state.tables[JOIN_TOKENS].objects.get(_hashed(secret)[:ID_DIGITS])
+    return found if found and hmac.compare_digest(found.value.secret_hash, _hashed(secret)) else None
+
+
+def why_invalid(token: JoinToken, state: ClusterState, trusted: TrustedNodes, now: float) -> str:
+    """Completes "the token is …"; empty for one that works."""
+    reasons = {
+        "revoked": token.is_revoked,
+        "known to a removed node": any(trusted.role_of(node) is None for node in token.used_by),
+        "expired": now >= token.ends_at,
+        "used up": len(token.used_by) >= token.uses,
+        "of a retired root": token.root not in state.tables[ROOTS].objects,
+    }
+    return next((reason for reason, holds in reasons.items() if holds), "")
+
+
+def _hashed(secret: str) -> str:
+    return hashlib.sha256(secret.encode()).hexdigest()

@@ -1,0 +1,189 @@
+"""The three messages of a join, and how each side judges the other.
+
+1. The voter greets with its certificate, the roots, its time and a nonce. The host checks them against its token.
+2. The host sends its id, name, keys and the token's secret, and signs them together with the nonce.
+3. The voter answers with a certificate and whom to trust, or with a refusal.
+
+A member needs no token until its certificate ends. So a join can be repeated, and a node that was away during a
+rotation catches up the same way. Decision record 0166.
+"""
+
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from functools import reduce
+
+from pydantic import Field
+
+from swarmlet.cluster.pki.authority import (
+    CLOCK_SKEW_S,
+    DAY_S,
+    LIFE_S,
+    NodeCertificate,
+    UntrustedCertificate,
+    verify_node,
+)
+from swarmlet.cluster.pki.join_tokens import find_token, why_invalid
+from swarmlet.cluster.pki.node_key import NodeKey, curve_key, is_signed_by, wrap_for
+from swarmlet.cluster.pki.roots import signing_root
+from swarmlet.cluster.pki.trust import TrustedNodes
+from swarmlet.cluster.pki.trust_file import TrustBundle
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.errors import SwarmletError
+from swarmlet.model.authority import NODE_CERTIFICATES, CertificateInUse
+from swarmlet.model.frozen import Frozen, encode
+from swarmlet.model.identity import TRUST, NodeIdentity, NodeRole, PublicKeys
+from swarmlet.model.ids import NAME_PATTERN, Address, NodeId
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, write
+
+PURPOSE = "join"
+POINT_BYTES = 33
+NEW_TOKEN = "`swarmlet token create` on a voter makes a new one"
+AS_NEW = "empty its data directory, and it can join as a new node"
+RECOVER = "if all nodes' certificates have ended, run `swarmlet ca recover` on a voter"
+
+
+class JoinRefused(SwarmletError):
+    """One side does not accept the other. Asking again changes nothing."""
+
+
+class JoinGreeting(Frozen):
+    cluster: str = Field(pattern=NAME_PATTERN)
+    certificate: str
+    roots: tuple[str, ...]
+    now: float = Field(ge=0, lt=2**36)
+    nonce: str
+    voters: tuple[Address, ...] = ()
+    """From a worker: whom to ask instead."""
+
+
+class JoinRequest(Frozen):
+    node: NodeId = Field(pattern="^[0-9a-f]{16}$")
+    name: str = Field(pattern=NAME_PATTERN)
+    keys: PublicKeys
+    secret: str = Field(default="", repr=False)
+    has_log: bool = False
+    """Such a node must not bring its log into another cluster."""
+    relay_key: str = ""
+    signature: str = ""
+
+    def signed(self, key: NodeKey, nonce: str) -> "JoinRequest":
+        return self.model_copy(update={"signature": key.sign(PURPOSE, self._text(nonce)).hex()})
+
+    def check(self, nonce: str) -> None:
+        """Raises `JoinRefused`."""
+        check_keys(self.keys, self.relay_key)
+        try:
+            is_signed = is_signed_by(self.keys, PURPOSE, self._text(nonce), bytes.fromhex(self.signature))
+        except ValueError:
+            is_signed = False
+        if not is_signed:
+            raise JoinRefused("the request is not signed by the node's key for this connection")
+
+    def _text(self, nonce: str) -> bytes:
+        return encode(self.model_copy(update={"signature": nonce}))
+
+
+class JoinAnswer(Frozen):
+    bundle: TrustBundle | None = None
+    problem: str = ""
+    is_final: bool = False
+
+
+def check_greeting(greeting: JoinGreeting, tls_key: str, roots: Sequence[str], now: float) -> NodeCertificate:
+    """Who has greeted. `tls_key` is the key that it proved in the handshake. Raises `JoinRefused`."""
+    try:
+        shown = verify_node(greeting.certificate, roots)
+    except UntrustedCertificate as error:
+        told = f"it is of another cluster, or the token is older than a rotation of the CA ({error})"
+        raise JoinRefused(told) from error
+    if shown.signing_key != tls_key:
+        raise JoinRefused("it shows the certificate of another node")
+    if abs(ahead_s := now - greeting.now) > CLOCK_SKEW_S:
+        raise JoinRefused(
+            f"this host's clock is {abs(ahead_s) / DAY_S:.0f} days {'ahead of' if ahead_s > 0 else 'behind'} "
+            f"{shown.name}'s ({day(now)} here, {day(greeting.now)} there): set the wrong one (timedatectl, or chrony)"
+        )
+    if not shown.is_valid_at(now):
+        raise JoinRefused(f"the certificate of {shown.name} is not valid on {day(now)}: {RECOVER}")
+    return shown
+
+
+def check_keys(keys: PublicKeys, relay_key: str) -> None:
+    """A bad key in the log would break every later use of it. Raises `JoinRefused`."""
+    try:
+        curve_key(keys.signing)
+        if relay_key:
+            curve_key(relay_key)
+        for each in (keys.wrapping, keys.link):
+            wrap_for(keys.model_copy(update={"wrapping": each}), PURPOSE, b"")
+        if any(b64encode(b64decode(each)[:POINT_BYTES]).decode() != each for each in (*dict(keys).values(), relay_key)):
+            raise ValueError("a key has one spelling, or a copy of it would pass for another key")
+    except ValueError as error:
+        raise JoinRefused("the node's keys are malformed") from error
+
+
+def member_asking(request: JoinRequest, trusted: TrustedNodes) -> NodeIdentity | None:
+    """None for a new node. Raises `JoinRefused`."""
+    known = trusted.identities.get(request.node)
+    if known is not None and (known.keys, known.name) != (request.keys, request.name):
+        raise JoinRefused(f"the id {request.node} belongs to a node with other keys or another name: {AS_NEW}")
+    if known is not None and known.is_removed:
+        raise JoinRefused(f"node {request.name} was removed from the cluster: {AS_NEW}")
+    return known
+
+
+def has_certificate(state: ClusterState, node: NodeId, now: float) -> bool:
+    in_use = state.tables[NODE_CERTIFICATES].objects.get(node)
+    return in_use is not None and now < in_use.value.ends_at
+
+
+def admission(state: ClusterState, vault: Vault, request: JoinRequest, now: float) -> Transaction:
+    """Spends a use of the token on a new node, or on a member whose certificate has ended. Raises `JoinRefused`."""
+    trusted = TrustedNodes.of(state)
+    known, token = member_asking(request, trusted), find_token(state, request.secret)
+    if known is None and request.has_log:
+        raise JoinRefused(f"node {request.name} holds a log and is no member of this cluster: {AS_NEW}")
+    if known is not None and not request.secret:
+        raise JoinRefused("this node's certificate has ended: stop its agent and run `swarmlet join` with a new token")
+    if token is None:
+        raise JoinRefused(f"the token is unknown: {NEW_TOKEN}")
+    if reason := why_invalid(token.value, state, trusted, now):
+        raise JoinRefused(f"the token is {reason}: {NEW_TOKEN}")
+    in_use = CertificateInUse(node=request.node, root=signing_root(state).id, ends_at=int(now + LIFE_S))
+    spent = token.changed(f"node {request.name} joins", used_by=(*token.value.used_by, request.node))
+    spent = spent.plus(write(in_use, state.tables[NODE_CERTIFICATES].objects.get(request.node)))
+    if known is None:
+        role, labels = token.value.role, token.value.labels
+        new = NodeIdentity(
+            node=request.node,
+            name=request.name,
+            role=role,
+            keys=request.keys,
+            labels=labels,
+            relay_key=request.relay_key,
+        )
+        return spent.plus(registration(state, vault, new))
+    if known.role is NodeRole.VOTER and token.value.role is not NodeRole.VOTER:
+        raise JoinRefused(f"node {request.name} is a voter: it needs a token made with --role voter")
+    return spent
+
+
+def registration(state: ClusterState, vault: Vault, new: NodeIdentity) -> Transaction:
+    """Raises `JoinRefused`."""
+    for other in TrustedNodes.of(state).identities.values():
+        if other.name == new.name and not other.is_removed:
+            raise JoinRefused(
+                f"the name {new.name} is taken: choose another one, or run `swarmlet node remove {new.name}` first"
+            )
+        if not set(other.keys).isdisjoint(new.keys):
+            raise JoinRefused(f"the keys of {new.name} are those of another node: {AS_NEW}")
+    # Each registration writes the same object, so that of two at once one fails and then sees the other's name.
+    steps = [write(new, None, f"node {new.name} gets its identity"), state.tables[TRUST].objects["cluster"].changed()]
+    shared = vault.shared(state, new.keys) if new.role is NodeRole.VOTER else None
+    return reduce(Transaction.plus, [*steps, shared] if shared else steps)
+
+
+def day(moment: float) -> str:
+    return time.strftime("%Y-%m-%d", time.gmtime(moment))

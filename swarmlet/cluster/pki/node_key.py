@@ -1,0 +1,113 @@
+"""A node's own private keys, which never leave its data directory: one signs, the other opens what is wrapped for it.
+
+Each use names its purpose, so that what was signed or wrapped for one is worthless for another.
+Signatures are ECDSA P-256 with SHA-256; wrapping is HPKE (RFC 9180, base mode) with X25519 and AES-256-GCM.
+"""
+
+import hmac
+from base64 import b64decode, b64encode
+from pathlib import Path
+from typing import Self
+
+from cryptography.exceptions import InvalidSignature, InvalidTag
+from cryptography.hazmat.primitives import hashes, hpke
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from swarmlet._util.atomic_file import write_atomically
+from swarmlet.errors import SwarmletError
+from swarmlet.model.identity import PublicKeys
+
+NODE_KEY_FILE = "node.key"
+KEY_BYTES = 32
+CURVE = ec.SECP256R1()
+SIGNATURE = ec.ECDSA(hashes.SHA256())
+WRAPPING = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
+
+
+class BadNodeKey(SwarmletError):
+    """The key's file can't be used."""
+
+
+class NotForThisNode(SwarmletError):
+    """Something was wrapped for another key or purpose, or was changed since."""
+
+
+class NodeKey:
+    def __init__(self, signing: ec.EllipticCurvePrivateKey, wrapping: X25519PrivateKey) -> None:
+        self.signing, self.wrapping = signing, wrapping
+        self.link = X25519PrivateKey.from_private_bytes(
+            hmac.digest(wrapping.private_bytes_raw(), _label("links"), "sha256")
+        )
+        """For the traffic process and the kernel. It tells nothing of the key that it is derived from."""
+        seed = hmac.digest(wrapping.private_bytes_raw(), _label("relays"), "sha512")
+        self.relay = ec.derive_private_key(int.from_bytes(seed) % (CURVE.group_order - 1) + 1, CURVE)
+        """Likewise, for the TLS of relays (FIPS 186-5, A.2.1)."""
+        self.public_relay = _point_of(self.relay)
+        self.public = PublicKeys(
+            signing=_point_of(signing),
+            wrapping=b64encode(wrapping.public_key().public_bytes_raw()).decode(),
+            link=b64encode(self.link.public_key().public_bytes_raw()).decode(),
+        )
+
+    @classmethod
+    def generate(cls) -> Self:
+        return cls(ec.generate_private_key(CURVE), X25519PrivateKey.generate())
+
+    @classmethod
+    def load_or_make(cls, data_dir: Path) -> Self:
+        """Raises `BadNodeKey`."""
+        path = data_dir / NODE_KEY_FILE
+        try:
+            if not path.exists():
+                write_atomically(path, cls.generate()._encoded())
+            if path.stat().st_mode & 0o077:
+                raise BadNodeKey(f"{path} is open to other users: chmod 600 {path}")
+            raw = b64decode(path.read_bytes())
+            signing = ec.derive_private_key(int.from_bytes(raw[:KEY_BYTES]), CURVE)
+            return cls(signing, X25519PrivateKey.from_private_bytes(raw[KEY_BYTES:]))
+        except OSError as error:
+            raise BadNodeKey(f"{path} can't be used: {error.strerror}") from error
+        except ValueError as error:
+            raise BadNodeKey(f"{path} is damaged: remove this node from the cluster and join it again") from error
+
+    def sign(self, purpose: str, message: bytes) -> bytes:
+        return self.signing.sign(_label(purpose) + message, SIGNATURE)
+
+    def unwrap(self, purpose: str, wrapped: bytes) -> bytes:
+        """Raises `NotForThisNode`."""
+        try:
+            return WRAPPING.decrypt(wrapped, self.wrapping, _label(purpose))
+        except (InvalidTag, ValueError) as error:
+            raise NotForThisNode(f"this node's key does not open the {purpose}") from error
+
+    def _encoded(self) -> bytes:
+        scalar = self.signing.private_numbers().private_value.to_bytes(KEY_BYTES)
+        return b64encode(scalar + self.wrapping.private_bytes_raw()) + b"\n"
+
+
+def curve_key(point: str) -> ec.EllipticCurvePublicKey:
+    """Raises `ValueError` for what is no key."""
+    return ec.EllipticCurvePublicKey.from_encoded_point(CURVE, b64decode(point))
+
+
+def is_signed_by(keys: PublicKeys, purpose: str, message: bytes, signature: bytes) -> bool:
+    try:
+        curve_key(keys.signing).verify(signature, _label(purpose) + message, SIGNATURE)
+    except InvalidSignature:
+        return False
+    return True
+
+
+def wrap_for(keys: PublicKeys, purpose: str, secret: bytes) -> bytes:
+    """Raises `ValueError` for what is no key."""
+    return WRAPPING.encrypt(secret, X25519PublicKey.from_public_bytes(b64decode(keys.wrapping)), _label(purpose))
+
+
+def _point_of(key: ec.EllipticCurvePrivateKey) -> str:
+    return b64encode(key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)).decode()
+
+
+def _label(purpose: str) -> bytes:
+    return f"swarmlet {purpose}\0".encode()

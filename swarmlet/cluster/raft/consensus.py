@@ -1,0 +1,459 @@
+"""Drives the Raft core: messages, the durable log, the clock; hands what is committed to the state machine.
+
+The rules of this shell:
+- `_post` is the way into the core. All events of one turn of the event loop are one step: what they write is
+  synced together, and what they send goes out together. Effects are carried out in their order, at once.
+- Nothing here waits for anything else: ticks, persistence (its own thread) and sends never block each other.
+- When the disk fails, the core is given up as in a crash, and a new one is made of what is really on the disk as soon
+  as that can be written again. The state machine stays, so reads and all that runs go on meanwhile (`state_refresh`).
+- Messages say which log they are about (`storage.lineage`); those of other logs never reach the core.
+- A write is retried with the same request id through whoever leads until its deadline; it is applied at most once.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+import structlog
+
+from swarmlet._util.waiting import Alarm, Signal, Watermark
+from swarmlet.cluster.raft.core import events
+from swarmlet.cluster.raft.core.codec import VersionUnknown
+from swarmlet.cluster.raft.core.durable import RestoredState, bootstrap_state
+from swarmlet.cluster.raft.core.messages import Heartbeat, HeartbeatAnswer
+from swarmlet.cluster.raft.core.raft import Raft
+from swarmlet.cluster.raft.core.settings import RaftSettings
+from swarmlet.cluster.raft.leader_calls import LeaderCalls, NoLeader, NotTaken, Sessions
+from swarmlet.cluster.raft.log_filter import LogFilter, LogSuperseded
+from swarmlet.cluster.raft.requests import Requests
+from swarmlet.cluster.raft.snapshots import SnapshotKeeper
+from swarmlet.cluster.raft.state_machine import StateMachine
+from swarmlet.cluster.raft.storage import NO_LINEAGE, RaftStorage, StorageFailed, new_lineage
+from swarmlet.cluster.raft.storage.raft_storage import OnDone
+from swarmlet.cluster.raft.write_gate import WorkerCannotWrite, only_the_leader_writes, passed
+from swarmlet.cluster.store import STORE_SIZE_BYTES_MAX, Quota, Store, TransactionResult, check_transaction
+from swarmlet.cluster.store.codec import decode_result, decode_transaction, encode_transaction
+from swarmlet.cluster.transport import PeerNetwork, RemoteError
+from swarmlet.cluster.transport.mux import Urgency
+from swarmlet.model.ids import NodeId
+from swarmlet.model.transaction import Transaction
+from swarmlet.model.voting import MembershipChange
+
+RECALL_S = 3.0
+"""After a start: longer than an election takes. Without a quorum nobody will say more than this node knows."""
+FIRST_PAUSE_S, PAUSE_MAX_S = 0.25, 5.0
+"""Between two looks at a disk that failed; it doubles."""
+RAFT, SUBMIT, READ_INDEX = "raft", "store.submit", "store.read_index"
+
+log = structlog.get_logger()
+
+
+class Consensus:
+    def __init__(
+        self,
+        node_id: NodeId,
+        settings: RaftSettings,
+        storage: RaftStorage,
+        network: PeerNetwork,
+        rng: Random,
+        snapshot_every: int,
+        store_size_bytes_max: int = STORE_SIZE_BYTES_MAX,
+    ) -> None:
+        self.node_id = node_id
+        self.role_changed = Signal()
+        self.on_silent: Callable[[NodeId], object] = lambda _: None
+        """Is called with a follower that has just stopped answering this leader."""
+        self.may_lead: Callable[[NodeId], bool] = lambda _: True
+        self.quota = Quota(store_size_bytes_max)
+        self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
+        self._failure: BaseException | None = None
+        """Why there is no core at present, or soon won't be."""
+        self._alarm = Alarm()
+        """Rings when the core has to be told the time, and when it fails."""
+        self._writes_under_way = 0
+        self._rests = False
+        self.disk_failures = 0
+        self._not_understood: set[NodeId] = set()
+        self._sessions = Sessions(f"{node_id}-{time.time_ns():x}")
+        self._inbox: list[events.Event] = []
+        self._requests = Requests(lambda: self.leader_id)
+        restored = storage.load()
+        self._recalls_until = time.monotonic() + RECALL_S if restored.entries else 0.0
+        """Until then what is here may be older than before the start; 0 where it is known not to be."""
+        self._logs = LogFilter(storage)
+        self.machine = StateMachine(restored.snapshot, self._requests.applied)
+        self.replica, self.applied = self.machine.replica, self.machine.applied
+        self.snapshots = SnapshotKeeper(self.machine, snapshot_every, self._stage, self._compact)
+        self.leader_calls = LeaderCalls(node_id, network, lambda: self.leader_id)
+        self.raft = Raft(node_id, settings, restored, rng, time.monotonic())
+        network.on_notify(RAFT, self._on_raft_message)
+        network.on_refused(lambda peer: self._post(events.LeaderUnreachable(peer)))
+        network.on_call(SUBMIT, self._on_submit)
+        network.on_call(READ_INDEX, lambda _sender, _body: self._read_index())
+
+    # What others ask
+
+    @property
+    def store(self) -> Store:
+        return self.machine.store
+
+    @property
+    def applied_index(self) -> int:
+        return self.machine.applied_index
+
+    @property
+    def formed(self) -> bool:
+        """Whether this node belongs to a cluster: it has seen a configuration with voters."""
+        return bool(self.raft.membership.voters)
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether it may form a cluster. One whose log was put aside waits to be added to another."""
+        return not self.formed and self._storage.lineage == NO_LINEAGE
+
+    @property
+    def votes(self) -> bool:
+        return self.raft.membership.is_voter(self.node_id)
+
+    @property
+    def is_leader(self) -> bool:
+        return self.raft.role is events.Role.LEADER
+
+    @property
+    def leader_id(self) -> NodeId | None:
+        return self._logs.leader_heard() if self._rests else self.raft.leader_id
+
+    @property
+    def hears_leader(self) -> bool:
+        return self.is_leader or self._logs.leader_heard() is not None
+
+    @property
+    def counters(self) -> dict[str, int]:
+        return {
+            "disk_failures": self.disk_failures,
+            "messages_of_other_logs": self._logs.dropped,
+            "messages_not_permitted": self._logs.not_permitted,
+        }
+
+    @property
+    def takes_part(self) -> bool:
+        """False while the disk takes no writes."""
+        return self._failure is None
+
+    def problems(self) -> list[str]:
+        """What keeps this node from its part in consensus, a line each."""
+        return [*self._logs.problems(), *self.disk_problems()]
+
+    def disk_problems(self) -> list[str]:
+        told = []
+        if self._failure is not None:
+            told.append(
+                f"{self._failure}; until then this node neither leads nor votes nor acknowledges anything; it tries "
+                "again every few seconds"
+            )
+        elif self.raft.disk_is_stalled:
+            told.append("the disk has not finished a write for seconds: this node neither leads nor campaigns")
+        if (lost := self.raft.lost_tail) is not None:
+            told.append(
+                f"the disk has lost the end of the log, of what was acknowledged up to entry {lost.last_index}: this "
+                "node votes for nobody until it has caught up; if it is the only voter, see `swarmlet recover`"
+            )
+        return told
+
+    async def bootstrap(self) -> None:
+        """Make this node the only voter of a new cluster. Only for a node that has no state at all."""
+        assert self.is_blank, "a node that belongs to a cluster must not form another"
+        restored = bootstrap_state(self.node_id)
+        await asyncio.to_thread(self._storage.initialize, restored, new_lineage())
+        self._logs.refresh()
+        self.raft = Raft(self.node_id, self._settings, restored, self._rng, time.monotonic())
+        self._alarm.ring()
+        log.info("cluster_bootstrapped", node=self.node_id)
+
+    async def run(self) -> None:
+        """Until cancelled. Raises `DamagedLog`: without its log a node may say nothing, so it stops. Raises
+        `LogSuperseded` when the log has to be put aside."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.snapshots.run())
+            group.create_task(self.leader_calls.run())
+            while True:
+                while self._failure is None:
+                    self._post(events.Tick())
+                    await self._alarm.wait()
+                if not isinstance(self._failure, StorageFailed):
+                    raise self._failure
+                await self._rest(self._failure)
+
+    async def _rest(self, failure: StorageFailed) -> None:
+        """From a failure of the disk until there is a new core. Raises `DamagedLog`."""
+        self.disk_failures += 1
+        log.error("disk_failed", error=str(failure), role=self.raft.role)
+        if self._decides_alone:
+            await self._apply_own_log()
+        for effect in self.raft.step(events.DiskFailed(), time.monotonic()):
+            self._carry_out(effect)
+        self._rests = True
+        self._inbox.clear()
+        self._requests.refuse_all()
+        self._tell_role()
+        self._begin_anew(await self._reopened())
+
+    @property
+    def _decides_alone(self) -> bool:
+        """Nothing is agreed but what is on this node's own disk, and all of that is."""
+        members = self.raft.membership
+        return members.voters == {self.node_id} and not members.outgoing and self.raft.lost_tail is None
+
+    async def _apply_own_log(self) -> None:
+        """After a start it would have to lead first, which it can't without writing."""
+        log, step = self.raft.log, self._settings.apply_entries_max
+        for first in range(max(self.applied_index, log.base_index) + 1, log.persisted_index + 1, step):
+            self.machine.apply(log.slice(first, min(first + step - 1, log.persisted_index)))
+            await asyncio.sleep(0)
+
+    async def _reopened(self) -> RestoredState:
+        pause_s = FIRST_PAUSE_S
+        while True:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            if self._writes_under_way:
+                continue  # the disk still owes an answer: it can't be used before
+            try:
+                return await asyncio.to_thread(self._storage.reopen)
+            except StorageFailed as error:
+                self._failure = error
+                log.info("disk_still_fails", error=str(error), again_in_s=pause_s)
+
+    def _begin_anew(self, restored: RestoredState) -> None:
+        snapshot, machine = restored.snapshot, self.machine
+        if snapshot is not None and machine.received is None:
+            machine.receive(snapshot)
+        self._logs.refresh()
+        self.raft = Raft(self.node_id, self._settings, restored, self._rng, time.monotonic())
+        self._failure, self._rests = None, False
+        log.info("disk_works_again", last_index=self.raft.last_index, term=self.raft.term)
+        self._tell_role()
+
+    def _tell_role(self) -> None:
+        self.leader_calls.leader_changed()
+        self.role_changed.set()
+
+    async def submit(self, transaction: Transaction, timeout_s: float = 5.0) -> TransactionResult:
+        """Commit a transaction through whoever leads.
+
+        Returns when this peer has applied it too, so that a read here sees it. Raises `NoLeader` when no leader
+        took it in time; it is then unknown whether it will be applied. Raises the store's limit errors at once.
+        A transaction that carries a request id of its own is its client's to repeat; others get one here. Raises
+        `NeedsUpgrade` for what an older member could not read.
+        """
+        if not self.may_lead(self.node_id):
+            raise WorkerCannotWrite
+        began = time.monotonic()
+        transaction = passed(transaction, self.replica.state, self.store)
+        if transaction.request is not None:
+            result = await self._submit(transaction, timeout_s)
+        else:
+            request = self._sessions.take()
+            try:
+                named = Transaction(transaction.compares, transaction.operations, request, transaction.reason)
+                result = await self._submit(named, timeout_s)
+            finally:
+                self._sessions.give_back(request)
+        await self._wait_applied(self.machine.revision_reached, result.revision, began, timeout_s)
+        return result
+
+    async def _submit(self, transaction: Transaction, timeout_s: float) -> TransactionResult:
+        body = encode_transaction(transaction)
+        check_transaction(transaction, len(body))
+        answer = await self.leader_calls.call(SUBMIT, body, lambda: self._propose(transaction, body), timeout_s)
+        return decode_result(answer)
+
+    async def barrier(self, timeout_s: float = 5.0) -> int:
+        """After it, this peer's replica holds every write acknowledged before the call (Raft thesis §6.4)."""
+        if self._rests and self._decides_alone:
+            return self.store.revision
+        began = time.monotonic()
+        answer = await self.leader_calls.call(READ_INDEX, b"", self._read_index, timeout_s)
+        await self._wait_applied(self.machine.index_reached, int.from_bytes(answer), began, timeout_s)
+        self._recalls_until = 0.0
+        return self.store.revision
+
+    async def recall(self) -> None:
+        """Before a read of this peer's own copy: just after a start the end of its log is not applied, since only a
+        leader can say what of it is committed. Waits for that, but not for long."""
+        if self._recalls_until and (left_s := self._recalls_until - time.monotonic()) > 0:
+            with suppress(NoLeader, RemoteError):
+                await self.barrier(left_s)
+
+    async def change_membership(self, change: MembershipChange, timeout_s: float = 5.0) -> None:
+        """Leader only. Raises `NotTaken` where the core refuses it, with its reason."""
+        async with asyncio.timeout(timeout_s):
+            self._check_takes_part()
+            request, result = self._requests.propose(None)
+            self._post(events.ProposeMembership(request, change))
+            await result
+
+    def transfer_leadership(self, successor: NodeId | None = None) -> None:
+        """To the voter with the longest log, where none is named."""
+        self._post(events.TransferLeadership(successor))
+
+    # As the leader, for itself and for others
+
+    def _on_submit(self, _sender: NodeId, body: bytes) -> asyncio.Future[bytes]:
+        """Raises what is wrong with it."""
+        transaction = decode_transaction(body)
+        check_transaction(transaction, len(body))
+        if only_the_leader_writes(transaction):
+            raise NotTaken(events.Refusal.NOT_LEADER, self.leader_id)  # its sender led when it made that
+        return self._propose(transaction, body)
+
+    def _propose(self, transaction: Transaction, body: bytes) -> asyncio.Future[bytes]:
+        """The future gets the result once it is applied, or `NotTaken`. `body` is the transaction as bytes.
+
+        Raises what the store has no room for.
+        """
+        self._check_takes_part()
+        growth_bytes = self.quota.take(self.store, transaction)
+        request, result = self._requests.propose(transaction)
+        if growth_bytes:
+            result.add_done_callback(lambda _: self.quota.release(growth_bytes))
+        # Under load this makes fewer and larger steps, writes and messages; a lone write waits for nothing.
+        offer = self._requests.gather if self._writes_under_way else self._post
+        offer(events.Propose(request, body))
+        return result
+
+    def _check_takes_part(self) -> None:
+        if self._failure is not None:
+            raise NotTaken(events.Refusal.NOT_LEADER, self.leader_id)
+
+    def _read_index(self) -> asyncio.Future[bytes]:
+        self._check_takes_part()
+        request, ready = self._requests.read()
+        self._post(events.ReadRequest(request))
+        return ready
+
+    async def _wait_applied(self, mark: Watermark, value: int, began: float, timeout_s: float) -> None:
+        if mark.value < value and not await mark.reach(value, began + timeout_s - time.monotonic()):
+            raise NoLeader(timeout_s, "the write is committed, but this peer has not caught up with it")
+
+    # The core's effects
+
+    def _on_raft_message(self, sender: NodeId, body: bytes) -> None:
+        try:
+            if self.may_lead(sender):
+                message = self._logs.accepted(sender, body, is_new=self.raft.last_index == 0)
+            else:
+                message = self._logs.answer_of_worker(sender, body, self.raft.term)
+        except LogSuperseded as superseded:
+            self._fail(superseded)
+            return
+        except VersionUnknown as error:
+            if sender not in self._not_understood:
+                self._not_understood.add(sender)
+                log.warning("raft_version_unknown", peer=sender, error=str(error))
+            self._network.notify(sender, RAFT, self._logs.wire.notice())
+            return
+        if message is not None and self._failure is None:
+            self._post(events.MessageReceived(sender, message))
+
+    def _post(self, event: events.Event) -> None:
+        if self._failure is not None:
+            return
+        self._inbox.append(event)
+        if len(self._inbox) == 1:
+            asyncio.get_running_loop().call_soon(self._step_posted)
+
+    def _step_posted(self) -> None:
+        try:
+            self._step()
+        except Exception as error:
+            # A core whose rules were broken must not go on.
+            log.exception("raft_step_failed")
+            self._fail(error)
+
+    def _step(self) -> None:
+        posted, self._inbox = self._inbox, []
+        if posted and self._failure is None:
+            had_lost = self.raft.lost_tail is not None
+            for effect in self.raft.step_all(posted, time.monotonic()):
+                self._carry_out(effect)
+            if had_lost and self.raft.lost_tail is None:
+                log.info("lost_tail_regained", index=self.raft.applied_index)
+                self._storage.forget_lost_tail()
+            self._alarm.set(time.monotonic() + self.raft.tick_within_s)
+
+    def _fail(self, error: BaseException) -> None:
+        self._failure = self._failure or error
+        self._alarm.ring()
+
+    def _carry_out(self, effect: events.Effect) -> None:
+        match effect:  # what is frequent comes first
+            case events.ProposalAccepted(_, index, term):
+                if (transaction := self._requests.accepted(effect)) is not None:
+                    self.machine.expect(index, term, transaction)
+            case events.Send(to, message):
+                # They take part in no order, so they may overtake entries and snapshots that are being sent.
+                urgency = Urgency.URGENT if isinstance(message, Heartbeat | HeartbeatAnswer) else Urgency.NORMAL
+                self._network.notify(to, RAFT, self._logs.wire.encode(to, message), urgency)
+            case events.Persist():
+                self._persist(effect)
+            case events.ApplyEntries(entries):
+                self.machine.apply(entries)
+            case events.ApplySnapshot(snapshot):
+                self.machine.receive(snapshot)
+                self._requests.skipped(snapshot.last_index)
+            case events.RequestRefused():
+                self._requests.refused(effect)
+            case events.ReadReady(request, index):
+                self._requests.read_ready(request, index)
+            case events.FollowerSilent(node_id):
+                self.on_silent(node_id)
+            case events.RoleChanged(role, term, leader_id):
+                log.info("raft_role_changed", role=role, term=term, leader=leader_id)
+                self._tell_role()
+
+    def _persist(self, effect: events.Persist) -> None:
+        # All that the storage's thread needs is given to it here: a write that it could not report would hold up every
+        # later one.
+        self._storage.write(effect, partial(_report_from_thread, asyncio.get_running_loop(), self._persisted))
+        self._writes_under_way += 1
+
+    def _persisted(self, sequence: int, error: BaseException | None) -> None:
+        self._writes_under_way -= 1
+        if error is not None:
+            self._fail(error)
+            return
+        self._post(events.PersistDone(sequence))
+        if not self._writes_under_way:
+            for proposal in self._requests.take_gathered():
+                self._post(proposal)
+
+    async def _stage(self, index: int, position: int, pieces: Sequence[bytes]) -> None:
+        """Write pieces of a coming snapshot. Raises the storage's errors."""
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[None] = loop.create_future()
+        self._storage.stage(index, position, pieces, lambda error: loop.call_soon_threadsafe(_settle, done, error))
+        await done
+
+    def _compact(self, snapshot: events.Compact) -> None:
+        """A new core does not know yet how far the state machine is: the snapshot is then left, the next one serves."""
+        if snapshot.index <= self.raft.applied_index:
+            self._post(snapshot)
+
+
+def _report_from_thread(
+    loop: asyncio.AbstractEventLoop, persisted: OnDone, sequence: int, error: BaseException | None
+) -> None:
+    loop.call_soon_threadsafe(persisted, sequence, error)
+
+
+def _settle(waiting: asyncio.Future[None], error: BaseException | None) -> None:
+    if waiting.done():
+        return
+    if error is None:
+        waiting.set_result(None)
+    else:
+        waiting.set_exception(error)

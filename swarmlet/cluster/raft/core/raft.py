@@ -1,0 +1,173 @@
+"""The core's one door: events in, effects out.
+
+`Raft` keeps the role that the server is in, and the two rules that hold in every role (§5.1): who hears of a later
+term enters it as a follower, and what comes from an earlier term is answered with the current one or not at all.
+What a role does is in `follower`, `elections` and `leader`; what a server is, in `server`.
+Source: Ongaro and Ousterhout, Raft (extended version), cited as §; Ongaro's dissertation, cited as thesis §.
+"""
+
+from collections.abc import Iterable, Mapping
+from random import Random
+
+from swarmlet.cluster.raft.core import events, messages
+from swarmlet.cluster.raft.core.durable import Entry, RestoredState
+from swarmlet.cluster.raft.core.elections import Candidate, answer_pre_vote, answer_vote
+from swarmlet.cluster.raft.core.events import Effect, Event, Refusal, RequestRefused, Role, RoleChanged
+from swarmlet.cluster.raft.core.follower import Follower
+from swarmlet.cluster.raft.core.leader import Leader
+from swarmlet.cluster.raft.core.replication import PeerProgress
+from swarmlet.cluster.raft.core.server import Lead, Server, StartElection, StepDown, Transition
+from swarmlet.cluster.raft.core.settings import RaftSettings
+from swarmlet.model.ids import NodeId
+
+
+class Raft(Server):
+    """One server and its role. Shells call `step` and read; what changes a server is for its roles.
+
+    Deterministic: the same events at the same times, with an equal generator, do the same.
+    """
+
+    def __init__(
+        self, node_id: NodeId, settings: RaftSettings, restored: RestoredState, rng: Random, now: float
+    ) -> None:
+        super().__init__(node_id, settings, restored, rng, now)
+        self._role: Follower | Candidate | Leader = Follower(self, None)
+        self._told = RoleChanged(self.role, self.term, self.leader_id)
+
+    # What others ask
+
+    @property
+    def role(self) -> Role:
+        return self._role.role
+
+    @property
+    def last_index(self) -> int:
+        return self.log.last_index
+
+    @property
+    def tick_within_s(self) -> float:
+        """When `Tick` is due at the latest, if nothing happens before. Any event may change it."""
+        if self.applied_index < self.applicable_index:
+            return 0.0
+        return min(max(self._role.due_at - self.now, 0.0), self.awake_max_s / 2)
+
+    def applied_entries(self, after: int) -> tuple[Entry, ...] | None:
+        """What was handed to the state machine after an index; None where that is compacted in part."""
+        return self.log.slice(after + 1, self.applied_index) if after >= self.log.base_index else None
+
+    def progress(self) -> Mapping[NodeId, PeerProgress]:
+        """How far the other members are, as their leader knows it; empty on any other server."""
+        return self._role.progress() if isinstance(self._role, Leader) else {}
+
+    # Events
+
+    def step(self, event: Event, now: float) -> list[Effect]:
+        return self.step_all((event,), now)
+
+    def step_all(self, happened: Iterable[Event], now: float) -> list[Effect]:
+        """Several events as one step: what they write goes to disk together, what they send goes out together."""
+        self.advance_clock(now)
+        for event in happened:
+            self._handle(event)
+        self._follow_up()
+        self.apply_committed()
+        return self.outbox.flush(self._role_change(), self.now)
+
+    def _handle(self, event: Event) -> None:
+        match event, self._role:  # what is frequent comes first
+            case events.Propose(request, data), Leader() as leader:
+                leader.propose(request, data)
+            case events.MessageReceived(sender, message), _:
+                self._receive(sender, message)
+            case events.PersistDone(sequence), _:
+                self.take_persisted(sequence)
+            case events.Tick(), role:
+                self._become(role.tick())
+            case events.Compact(index, data), _:
+                self.compact(index, data)
+            case events.LeaderUnreachable(leader_id), _:
+                self.suspect_leader(leader_id)
+            case events.ProposeMembership(request, change), Leader() as leader:
+                leader.propose_membership(request, change)
+            case events.ReadRequest(request), Leader() as leader:
+                leader.read(request)
+            case events.TransferLeadership(target), Leader() as leader:
+                leader.hand_over(target)
+            case events.DiskFailed(), Leader() as leader:
+                self._become(leader.abdicate())
+            case (events.Propose() | events.ProposeMembership() | events.ReadRequest()) as asked, _:
+                self.outbox.answer(RequestRefused(asked.request, Refusal.NOT_LEADER, self.leader_id))
+
+    def _follow_up(self) -> None:
+        """Until nothing changes any more: an election may be won, and a term begun, within one step."""
+        while True:
+            for message in self.outbox.take_own():
+                self._receive(self.node_id, message)
+            transition = self._role.finish()
+            if transition is None:
+                return
+            self._become(transition)
+
+    # Messages
+
+    def _receive(self, sender: NodeId, message: messages.Message) -> None:
+        match message:
+            case messages.PreVoteRequest():
+                granted = answer_pre_vote(self, self._sticks_to_leader, sender, message)
+                if granted and isinstance(self._role, Candidate):
+                    self._become(self._role.meet(sender, message))
+                return
+            case messages.PreVoteResponse(granted=True):
+                # Its term is the one asked for, which nobody is in yet.
+                self._become(self._role.receive(sender, message))
+                return
+            case messages.VoteRequest(by_transfer=False) if message.term > self.term and self._sticks_to_leader:
+                return
+        if message.term < self.term:
+            self._answer_stale(sender, message)
+            return
+        from_leader = isinstance(message, messages.FromLeader)
+        if message.term > self.term or (from_leader and isinstance(self._role, Candidate)):
+            self._become(StepDown(message.term, sender if from_leader else None))
+        if isinstance(message, messages.VoteRequest):
+            answer_vote(self, sender, message)
+        else:
+            self._become(self._role.receive(sender, message))
+
+    @property
+    def _sticks_to_leader(self) -> bool:
+        """A leader hears itself for as long as a quorum answers it."""
+        return self.role is Role.LEADER or self.hears_leader
+
+    def _answer_stale(self, sender: NodeId, message: messages.Message) -> None:
+        if isinstance(message, messages.VoteRequest):
+            self.outbox.send(sender, messages.VoteResponse(self.term, granted=False))
+        elif isinstance(message, messages.FromLeader):
+            self.outbox.send(sender, messages.StaleTerm(self.term))
+
+    # Roles
+
+    def _become(self, transition: Transition | None) -> None:
+        if transition is None:
+            return
+        before = self._role
+        match transition:
+            case StepDown(term, leader_id):
+                if term > self.term:
+                    self.enter_term(term)
+                if isinstance(before, Leader):
+                    self.restart_election_timer()
+                self._role = Follower(self, leader_id)
+            case StartElection():
+                self._role = Candidate(self, transition)
+            case Lead():
+                self._role = Leader(self)
+        if isinstance(before, Leader):
+            before.resign()
+
+    def _role_change(self) -> RoleChanged | None:
+        current = RoleChanged(self.role, self.term, self.leader_id)
+        if current == self._told:
+            return None
+        self._told = current
+        return current

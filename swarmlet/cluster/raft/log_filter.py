@@ -1,0 +1,158 @@
+"""Keeps messages about other logs from the Raft core: those of an epoch that a recovery ended, and of other clusters.
+
+Terms and indices say nothing across logs of different lineage (`storage.lineage`), so every Raft message is preceded by
+its sender's. Rules:
+- The same lineage: let in. A node without any log takes that of the first leader it hears from.
+- An older epoch: dropped. Its sender learns of the newer one when the leader adds it.
+- A newer epoch, from a leader: this node's log was ended by a recovery; it is put aside (`LogSuperseded`).
+- A foreign log: dropped, and said in `problems`.
+- The right log, in a format that only a newer release reads (`newer_formats`): likewise.
+- A worker may only answer its leader, and with no later term: that would depose the leader.
+Decision 0016.
+"""
+
+import time
+
+import structlog
+from msgspec import MsgspecError
+from msgspec.msgpack import Decoder, encode
+
+from swarmlet.cluster.raft.core.codec import MessageInvalid, Wire
+from swarmlet.cluster.raft.core.durable import EntryKind
+from swarmlet.cluster.raft.core.messages import (
+    AppendEntries,
+    FromFollower,
+    FromLeader,
+    Heartbeat,
+    InstallSnapshot,
+    Message,
+)
+from swarmlet.cluster.raft.storage import NO_LINEAGE, Lineage, RaftStorage, Relation
+from swarmlet.cluster.store import other_format
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId
+from swarmlet.model.releases.versions import SNAPSHOT_FORMAT, TRANSACTION_FORMAT
+
+FOREIGN_SHOWN_S = 10.0
+FOREIGN_MAX = 100
+LEADER_HEARD_S = 3.0
+
+_LINEAGE = Decoder(Lineage)
+
+log = structlog.get_logger()
+
+
+class LogSuperseded(SwarmletError):
+    """The cluster was recovered from another node: this node's log belongs to its past."""
+
+    def __init__(self, own: Lineage, newer: Lineage) -> None:
+        super().__init__(f"the log of epoch {own.epoch} was ended by a recovery, which began epoch {newer.epoch}")
+        self.newer = newer
+
+
+class LogFilter:
+    def __init__(self, storage: RaftStorage) -> None:
+        self._storage = storage
+        self._foreign: dict[NodeId, float] = {}
+        self._leader: tuple[NodeId, float] | None = None
+        self._newer: tuple[str, float] | None = None
+        """What came last in a newer format, and when."""
+        self.dropped = self.not_permitted = 0
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Look again which log this is."""
+        self._lineage = self._storage.lineage
+        encoded = encode(self._lineage)
+        self._envelope = bytes((len(encoded),)) + encoded
+        self.wire = Wire(envelope=self._envelope)
+
+    def accepted(self, sender: NodeId, body: bytes, is_new: bool) -> Message | None:
+        """The message, if it is about this log; `is_new` when this node has none. None also for a notice.
+
+        Raises `LogSuperseded`, and what `Wire.decode` raises.
+        """
+        if body.startswith(self._envelope):
+            message = self.wire.decode(sender, body[len(self._envelope) :])
+            if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
+                self._leader = (sender, time.monotonic())
+            return self._readable(message)
+        lineage, rest = _opened(body)
+        message = self.wire.decode(sender, rest)
+        is_from_leader = isinstance(message, FromLeader)
+        if is_new and self._lineage == NO_LINEAGE and is_from_leader:
+            self._storage.adopt(lineage)
+            self.refresh()
+            return self._readable(message)
+        match self._lineage.relation_of(lineage):
+            case Relation.NEWER if is_from_leader:
+                raise LogSuperseded(self._lineage, lineage)
+            case Relation.FOREIGN if self._lineage != NO_LINEAGE:
+                self._note_foreign(sender, lineage)
+        self.dropped += 1
+        return None
+
+    def answer_of_worker(self, sender: NodeId, body: bytes, term: int) -> Message | None:
+        """As `accepted`, of a node that may not lead. `term`: this node's."""
+        message = self.wire.decode(sender, body[len(self._envelope) :]) if body.startswith(self._envelope) else None
+        if isinstance(message, FromFollower) and message.term <= term:
+            return message
+        self.not_permitted += 1
+        return None
+
+    def leader_heard(self) -> NodeId | None:
+        """Who leads, for a node without a core: who was heard leading just now."""
+        if self._leader is None or time.monotonic() - self._leader[1] > LEADER_HEARD_S:
+            return None
+        return self._leader[0]
+
+    def problems(self) -> list[str]:
+        since = time.monotonic() - FOREIGN_SHOWN_S
+        told = [
+            f"node {node} has the log of another cluster, or of another recovery of this one: they are not mixed; "
+            "move the data directory of the one that is to give way"
+            for node, heard_at in sorted(self._foreign.items())
+            if heard_at > since
+        ]
+        if self._newer is not None and self._newer[1] > since:
+            told.append(f"{self._newer[0]}, which this version can't read: it takes no more before it is upgraded")
+        return told
+
+    def _readable(self, message: Message | None) -> Message | None:
+        problem = newer_format(message) if message is not None else None
+        if problem is None:
+            return message
+        if self._newer is None:
+            log.error("newer_format", problem=problem)
+        self._newer = (problem, time.monotonic())
+        self.dropped += 1
+        return None
+
+    def _note_foreign(self, sender: NodeId, lineage: Lineage) -> None:
+        if sender not in self._foreign:
+            log.error("foreign_log", node=sender, own=self._lineage, other=lineage)
+        if sender in self._foreign or len(self._foreign) < FOREIGN_MAX:
+            self._foreign[sender] = time.monotonic()
+
+
+def _opened(body: bytes) -> tuple[Lineage, bytes]:
+    """Which log a message is about, and the message. Raises `MessageInvalid`."""
+    try:
+        size = body[0]
+        lineage = _LINEAGE.decode(body[1 : 1 + size])
+    except (MsgspecError, UnicodeDecodeError, IndexError) as error:
+        raise MessageInvalid(f"it does not say which log it is about ({error})") from error
+    return lineage, body[1 + size :]
+
+
+def newer_format(message: Message) -> str | None:
+    """What it brings that can't be read; None where all can be."""
+    match message:
+        case AppendEntries(entries=entries):
+            for entry in entries:
+                found = other_format(entry.data, TRANSACTION_FORMAT) if entry.kind is EntryKind.NORMAL else None
+                if found is not None:
+                    return f"entry {entry.index} of the log has format {found}"
+        case InstallSnapshot(offset=0, data=data) if (found := other_format(data, SNAPSHOT_FORMAT)) is not None:
+            return f"the snapshot at entry {message.last_index} has format {found}"
+    return None

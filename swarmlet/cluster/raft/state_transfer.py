@@ -1,0 +1,103 @@
+"""How a peer is given the state that another one holds, where the log does not tell it: as a whole, in pieces.
+
+Who asks says which entry has to be in it, and who gives waits a moment for that. Both go on with their work meanwhile.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+import msgpack
+
+from swarmlet._util.waiting import listening
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.core.durable import EntryKind
+from swarmlet.cluster.store import Restoring, Store, decode_transaction
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId
+
+STATE = "store.state"
+REACH_TIMEOUT_S = 5.0
+"""A peer that has not applied within it what the asker wants is no help."""
+TRANSFER_TIMEOUT_S = 120.0
+CATCH_UP_STEP = 50
+"""Entries applied between two turns of the event loop."""
+
+
+class StateNotGiven(SwarmletError):
+    """A peer can't give its state, or what it gave can't be used. Another peer, or a later attempt, may do."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"no state to be had: {reason}")
+
+
+class StateTransfer:
+    def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
+        self._consensus, self._network = consensus, network
+        network.on_stream(STATE, self._give)
+
+    async def fetch(self, peer: NodeId, from_index: int) -> tuple[Store, int]:
+        """The peer's state, and the index up to which it is applied: `from_index` at least, for which it waits a while.
+
+        Raises `StateNotGiven`, `UnreadableSnapshot`, `TimeoutError` and the network's errors.
+        """
+        request = msgpack.packb(from_index)
+        async with asyncio.timeout(TRANSFER_TIMEOUT_S), aclosing(self._network.stream(peer, STATE, request)) as items:
+            index, state_hash = _head(peer, await anext(items, b""))
+            restoring = Restoring()
+            async for piece in items:
+                restoring.feed(piece)
+                await asyncio.sleep(0)
+        store = restoring.finish()
+        if store.state_hash() != state_hash:
+            raise StateNotGiven(f"what {peer} sent is not what it holds")
+        return store, index
+
+    async def bring_up(self, store: Store, index: int) -> None:
+        """Apply what follows `index` until the store is exactly as far as this peer. Raises `StateNotGiven`."""
+        consensus = self._consensus
+        async with asyncio.timeout(REACH_TIMEOUT_S):
+            await self._reach(index)
+        while index < consensus.applied_index:
+            entries = consensus.raft.applied_entries(index)
+            if entries is None:
+                raise StateNotGiven(f"the log after {index} was compacted meanwhile")
+            for entry in entries[:CATCH_UP_STEP]:
+                if entry.index <= consensus.applied_index:
+                    if entry.kind is EntryKind.NORMAL:
+                        store.apply(entry.index, decode_transaction(entry.data))
+                    index = entry.index
+            if index < consensus.applied_index:
+                await asyncio.sleep(0)
+
+    async def _reach(self, index: int) -> None:
+        with listening(self._consensus.applied) as applied:
+            while self._consensus.applied_index < index:
+                applied.clear()
+                await applied.wait()
+
+    async def _give(self, _sender: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
+        wanted = int(msgpack.unpackb(body))
+        try:
+            async with asyncio.timeout(REACH_TIMEOUT_S):
+                await self._reach(wanted)
+        except TimeoutError as error:
+            raise StateNotGiven(f"this peer has not applied entry {wanted} yet") from error
+        machine = self._consensus.machine
+        if machine.distrusted:
+            raise StateNotGiven("this peer's own state is in doubt")
+        view = machine.store.view()
+        head = msgpack.packb((machine.applied_index, machine.store.state_hash()))
+        yield head
+        for piece in view.pieces():
+            yield piece
+            await asyncio.sleep(0)
+
+
+def _head(peer: NodeId, item: bytes) -> tuple[int, str]:
+    try:
+        index, state_hash = msgpack.unpackb(item)
+        return int(index), str(state_hash)
+    except (msgpack.UnpackException, ValueError, TypeError) as error:
+        raise StateNotGiven(f"{peer} answers with something else") from error

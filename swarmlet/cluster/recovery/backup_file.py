@@ -1,0 +1,160 @@
+"""A backup as a file: what the cluster has agreed on at one moment, checked from its first byte to its last.
+
+Format 1, all numbers big-endian: the 8 bytes `SWLTBKUP`; then frames, each its kind (1 byte), length (4 bytes), CRC-32
+of kind and content (4 bytes) and content; at the end the SHA-256 of all before it. Kinds, in this order: one head (a
+JSON object), any number of pieces of the state (as in a snapshot, `store.codec`), one end (JSON with the number of
+bytes).
+"""
+
+import hashlib
+import json
+import os
+import struct
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from swarmlet._util.atomic_file import replacing
+from swarmlet.errors import SwarmletError
+from swarmlet.model.releases.versions import BACKUP_FORMAT
+
+MAGIC = b"SWLTBKUP"
+MEDIA_TYPE = "application/vnd.swarmlet.backup"
+FRAME = struct.Struct(">BII")
+HEAD, PIECE, END = 1, 2, 3
+PIECE_BYTES_MAX = 16 * 1024 * 1024
+JSON_BYTES_MAX = 64 * 1024
+DIGEST_BYTES = 32
+FORMAT_WITHOUT_KEYS = 1
+"""Older releases read it."""
+
+
+class BadBackup(SwarmletError):
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"this backup can't be used: {problem}")
+
+
+class BackupHead(Struct, frozen=True):
+    cluster: str
+    node: str
+    """The name of the peer that gave it."""
+    revision: int
+    index: int
+    term: int
+    taken_at: float
+    """Wall time, seconds since the epoch."""
+    version: str
+    """Of the agent that made it."""
+    state_keys: dict[str, str] = {}
+    """By their ids, in hex (`security.state_keys.keys_for_backup`)."""
+
+    def shown(self) -> dict[str, object]:
+        return {name: value for name, value in asdict(self).items() if name != "state_keys"}
+
+
+def backup_parts(head: BackupHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """The file in its order, each piece when it is asked for."""
+    digest, size_bytes = hashlib.sha256(), 0
+    keys = {"format": BACKUP_FORMAT, "state_keys": head.state_keys} if head.state_keys else {}
+    begin = MAGIC + _frame(HEAD, json.dumps({"format": FORMAT_WITHOUT_KEYS, **head.shown(), **keys}).encode())
+    digest.update(begin)
+    yield begin
+    for piece in pieces:
+        size_bytes += len(piece)
+        part = _frame(PIECE, piece)
+        digest.update(part)
+        yield part
+    end = _frame(END, _end(size_bytes))
+    digest.update(end)
+    yield end + digest.digest()
+
+
+def read_backup(path: Path) -> tuple[BackupHead, list[bytes]]:
+    """And the pieces of the state, as in a snapshot. Raises `BadBackup`, also where the file can't be read."""
+    pieces: list[bytes] = []
+    try:
+        with path.open("rb") as file:
+            return _checked(file, pieces.append), pieces
+    except OSError as error:
+        raise BadBackup(f"{path}: {error.strerror or error}") from error
+
+
+def save(path: Path, parts: Iterable[bytes]) -> BackupHead:
+    """Write a backup, checked, whole or not at all, for its owner only. Raises `BadBackup`, `OSError`."""
+    beside = path.with_name(f".{path.name}.{os.getpid()}.new")
+    with replacing(path, beside) as file:
+        file.writelines(parts)
+        file.flush()
+        with beside.open("rb") as written:
+            return _checked(written, len)
+
+
+def _checked(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHead:
+    """All of it is read; `take` gets each piece. Raises `BadBackup`."""
+    if file.read(len(MAGIC)) != MAGIC:
+        raise BadBackup("it is no backup of swarmlet")
+    digest = hashlib.sha256(MAGIC)
+    kind, content = _next_frame(file, digest)
+    if kind != HEAD:
+        raise BadBackup("it is damaged: its head is missing")
+    head, size_bytes = _head(content), 0
+    while (frame := _next_frame(file, digest))[0] == PIECE:
+        size_bytes += len(frame[1])
+        take(frame[1])
+    kind, content = frame
+    if kind != END or content != _end(size_bytes):
+        raise BadBackup("it is damaged: pieces are missing, or there are two heads")
+    if _exactly(file, DIGEST_BYTES) != digest.digest():
+        raise BadBackup("it is damaged: its checksum is another")
+    if file.read(1):
+        raise BadBackup("something follows its end")
+    return head
+
+
+def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
+    header = _exactly(file, FRAME.size)
+    kind, length, stored = FRAME.unpack(header)
+    if kind not in (HEAD, PIECE, END) or length > (PIECE_BYTES_MAX if kind == PIECE else JSON_BYTES_MAX):
+        raise BadBackup("it is damaged: what should be a frame is none")
+    content = _exactly(file, length)
+    if _checksum(kind, content) != stored:
+        raise BadBackup("it is damaged: a checksum is another")
+    digest.update(header)
+    digest.update(content)
+    return kind, content
+
+
+def _exactly(file: BinaryIO, length: int) -> bytes:
+    content = file.read(length)
+    if len(content) < length:
+        raise BadBackup("its end is missing: it was not written or copied to the end")
+    return content
+
+
+def _head(content: bytes) -> BackupHead:
+    try:
+        fields = json.loads(content)
+        found = fields.pop("format")
+        if found > BACKUP_FORMAT:
+            raise BadBackup(
+                f"it is of format {found}, this version reads {BACKUP_FORMAT}: use the version that wrote it"
+            )
+        return BackupHead(**fields)
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise BadBackup(f"its head can't be read ({error})") from error
+
+
+def _end(size_bytes: int) -> bytes:
+    return json.dumps({"size_bytes": size_bytes}).encode()
+
+
+def _frame(kind: int, content: bytes) -> bytes:
+    return FRAME.pack(kind, len(content), _checksum(kind, content)) + content
+
+
+def _checksum(kind: int, content: bytes) -> int:
+    return zlib.crc32(content, zlib.crc32(bytes((kind,))))

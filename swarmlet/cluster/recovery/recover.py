@@ -1,0 +1,272 @@
+"""Restores a backup, goes on from one node when no quorum is left, or gives up a node's damaged log.
+
+The node's agent must not run.
+
+Rules:
+- Nothing is changed before `confirmed` has been asked with what was found, and has said yes.
+- A survivor keeps all of its log: whatever was committed and is in it, is kept; what is in it and was never
+  committed may be kept too, which is a right outcome of a write whose answer nobody got.
+- It becomes the only voter in a new epoch of the log (`storage.lineage`), so no log of an older one can win over it.
+  A list of voters that people chose is taken back.
+- A node that gives up its log keeps its id, its term and its vote, and has no say in elections until it has caught up
+  beyond what it may have acknowledged (`LostTail`). Where that is not known, it can't keep its id.
+"""
+
+import time
+from base64 import b64encode
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from swarmlet.cluster.identity.founding import Founding
+from swarmlet.cluster.pki.node_key import NodeKey, wrap_for
+from swarmlet.cluster.pki.roots import signer_of
+from swarmlet.cluster.pki.trust import TrustedNodes
+from swarmlet.cluster.pki.trust_file import RECOVERY_PURPOSE, CaRecovery, TrustBundle, save_trust
+from swarmlet.cluster.pki.vault import Vault, recipients_of
+from swarmlet.cluster.raft.core.durable import (
+    Entry,
+    EntryKind,
+    HardState,
+    Membership,
+    RestoredState,
+    Snapshot,
+    decode_membership,
+    encode_membership,
+)
+from swarmlet.cluster.raft.core.events import Persist
+from swarmlet.cluster.raft.state_machine import Replica
+from swarmlet.cluster.raft.storage import DataDirectory, Lineage, finish_setting_aside, new_lineage, set_log_aside
+from swarmlet.cluster.raft.storage.errors import REJOIN
+from swarmlet.cluster.raft.storage.identity import check_owner
+from swarmlet.cluster.raft.storage.log_database import LogDatabase, last_known_progress
+from swarmlet.cluster.recovery.backup_file import BackupHead
+from swarmlet.cluster.recovery.sealed import loaded, resealed, state_of, vault_of
+from swarmlet.cluster.store import Store, decode_transaction, encode_transaction
+from swarmlet.errors import SwarmletError
+from swarmlet.model.frozen import decode
+from swarmlet.model.identity import TRUST, NodeRole
+from swarmlet.model.ids import NodeId
+from swarmlet.model.kinds import KINDS
+from swarmlet.model.objects import NODES, VOTERS, Node
+from swarmlet.model.pieces import joined
+from swarmlet.model.secrets import SECRETS, STATE_KEYS
+from swarmlet.model.transaction import Delete, Transaction
+from swarmlet.node.config import Config
+
+RENEWS_OTHERS_S = 86_400.0
+Confirmed = Callable[[Sequence[str]], bool]
+"""Shows people these lines, and says whether to go on."""
+
+
+class RecoveryRefused(SwarmletError):
+    """Nothing was changed."""
+
+
+def recover_survivor(config: Config, confirmed: Confirmed) -> None:
+    """Raises `RecoveryRefused`, `DamagedLog` and what opening a data directory raises."""
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        finish_setting_aside(directory.raft_log)
+        with closing(LogDatabase.open(directory.raft_log)) as database:
+            restored, node = database.load(), directory.node_id
+            if restored.snapshot is None and not restored.entries:
+                raise _no_state(config)
+            store, voters = _replayed(restored)
+            if Replica(store).state.role_of(node) is not NodeRole.VOTER:
+                raise RecoveryRefused(
+                    f"node {config.name} does not have the role voter, so no other node would follow it: run this on "
+                    "a node with that role; if none is left, `swarmlet restore` a backup"
+                )
+            if confirmed(_findings(node, restored, database.lineage, store, voters)):
+                (last_index, _), term = _end(restored), restored.hard_state.term + 1
+                membership = encode_membership(Membership(voters=frozenset({node})))
+                entries = [Entry(last_index + 1, term, EntryKind.MEMBERSHIP, membership)]
+                if listed := tuple(Delete(found.key) for found in store.scan(VOTERS)):
+                    # Who is on it may never come back, and till then nobody else would vote.
+                    data = encode_transaction(Transaction((), listed, reason="voters: chosen by the leader again"))
+                    entries.append(Entry(last_index + 2, term, EntryKind.NORMAL, data))
+                change = Persist(0, HardState(term, None), None, tuple(entries), None, None)
+                database.change(change, database.lineage.recovered())
+
+
+def _no_state(config: Config) -> RecoveryRefused:
+    return RecoveryRefused(
+        f"data directory {config.data_dir} holds no cluster's state, so there is nothing to go on with: run this on a "
+        "node that was part of the cluster, or restore a backup"
+    )
+
+
+def _end(restored: RestoredState) -> tuple[int, int]:
+    """Index and term of the last entry, which may be in the snapshot only."""
+    if restored.entries:
+        return restored.entries[-1].index, restored.entries[-1].term
+    return (restored.snapshot.last_index, restored.snapshot.last_term) if restored.snapshot else (0, 0)
+
+
+def _replayed(restored: RestoredState) -> tuple[Store, Membership]:
+    """What the log comes to."""
+    snapshot = restored.snapshot or Snapshot(0, 0, Membership(), b"")
+    store = Store.restore(snapshot.data) if restored.snapshot else Store()
+    membership = snapshot.membership
+    for entry in restored.entries:
+        if entry.kind is EntryKind.NORMAL and entry.index > snapshot.last_index:
+            store.apply(entry.index, decode_transaction(entry.data))
+        elif entry.kind is EntryKind.MEMBERSHIP and entry.index > snapshot.last_index:
+            membership = decode_membership(entry.data)
+    return store, membership
+
+
+def _findings(
+    node: NodeId, restored: RestoredState, lineage: Lineage, store: Store, membership: Membership
+) -> list[str]:
+    names = {found.key.removeprefix(NODES): decode(Node, found.value).name for found in store.scan(NODES)}
+    voters = {voter: names.get(voter, voter) for voter in membership.voters | membership.outgoing}
+    others = sorted(name for voter, name in voters.items() if voter != node)
+    last_index, last_term = _end(restored)
+    certain = restored.snapshot.last_index if restored.snapshot else 0
+    found = [
+        f"this node has the log up to entry {last_index} of term {last_term}, store revision {store.revision}, "
+        f"epoch {lineage.epoch}; it knew of term {restored.hard_state.term}",
+        f"entries up to {certain} are certainly committed; the later ones are kept too",
+        f"the voters were: {', '.join(sorted(voters.values())) or 'none'}",
+        f"LOST is whatever {', '.join(others)} agreed on after entry {last_index}, if anything: "
+        "compare `swarmlet recover --survivor` without --yes on the other survivors, and take the one whose last "
+        "entry has the highest term, and of those the highest number"
+        if others
+        else "nothing is lost: there was no other voter",
+        "this node will be the only voter; other survivors put their logs aside when they hear of it, and join "
+        "again by themselves. Nodes taken for dead do so too when they come back",
+    ]
+    if any(store.scan(VOTERS)):
+        found.append("the list of voters that people chose is taken back: the leader chooses them again")
+    if (lost := restored.lost_tail) is not None:
+        found.insert(
+            1,
+            f"its disk has LOST acknowledged entries: they went up to {lost.last_index}, in term {lost.term} at the "
+            "latest; another survivor may have them",
+        )
+    return found
+
+
+def recover_discard(config: Config, confirmed: Confirmed) -> Path | None:
+    """Where the old log is kept; None where it was not confirmed. Raises `RecoveryRefused`."""
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        finish_setting_aside(directory.raft_log)
+        if not directory.raft_log.exists():
+            raise _no_state(config)
+        known = last_known_progress(directory.raft_log)
+        if known is None:
+            raise RecoveryRefused(
+                f"{directory.raft_log} and its mark are both unreadable, so nobody knows what this node has promised, "
+                f"and it can't come back under its id: {REJOIN}"
+            )
+        last_index, term = max(known.last_index, known.lost_index), max(known.term, known.lost_term)
+        found = [
+            f"this node had acknowledged the log up to entry {last_index}, and was in term {term}",
+            "its log is moved to `aside/` in the data directory; it gets it anew from its peers and votes for nobody "
+            f"before it has entry {last_index} again",
+            "if it is the only voter, there is nobody to get it from: restore a backup instead",
+        ]
+        if not confirmed(found):
+            return None
+        return set_log_aside(directory.raft_log, "damaged", known._replace(lost_index=last_index, lost_term=term))
+
+
+def restore(
+    config: Config,
+    file: Path,
+    other_cluster: bool = False,
+    key_file: Path | None = None,
+    without_secrets: bool = False,
+    *,
+    dry_run: bool = False,
+) -> BackupHead:
+    """Make an empty data directory the first node of a new cluster that holds a backup's state.
+
+    What people declared comes back: stacks, services, and objects of their own. Nodes and the tasks bound to them are
+    left out: the new leader would first wait for them, as for hosts that were lost. Without them it places every task
+    anew, at once. Raises `BadBackup`, `RecoveryRefused` and what opening a data directory raises.
+    """
+    head, store = loaded(file)
+    if head.cluster != config.cluster and not other_cluster:
+        raise RecoveryRefused(
+            f"the backup is of cluster '{head.cluster}', the configuration is of '{config.cluster}': set `cluster` to "
+            f"'{head.cluster}', or give --other-cluster to restore it under the configured name"
+        )
+    state = state_of(store)
+    vault = vault_of(state, key_file) if key_file is not None else None
+    needs_key = state.tables[SECRETS].objects or (state.tables[STATE_KEYS].objects and recipients_of(state))
+    if vault is None and state.has_certificates and needs_key and not without_secrets:
+        raise RecoveryRefused(
+            "the backup has sealed values: give --identity with a recipient's age key or a voter's "
+            "node.key, or give --without-secrets and bring them again afterwards"
+        )
+    if dry_run:
+        _check_restorable(config)
+        return head
+    index = head.index + 1
+    of_old_nodes = (found.key for kind in KINDS.values() if kind.of_nodes for found in store.scan(kind.prefix))
+    store.apply(index, Transaction((), tuple(map(Delete, of_old_nodes)), reason="restored from a backup"))
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        finish_setting_aside(directory.raft_log)
+        with closing(LogDatabase.open(directory.raft_log)) as database:
+            _check_empty(config, database)
+            if vault and (handed := vault.handed_to(state, (NodeKey.load_or_make(directory.path).public,))):
+                index += 1
+                store.apply(index, handed)
+            if vault is None and head.state_keys:
+                index += 1
+                store.apply(index, resealed(state, head, NodeKey.load_or_make(directory.path)))
+            if any(store.scan(TRUST)):
+                # A new authority, so that no node of the old cluster gets in.
+                founding = Founding(store, index)
+                founding.make_authority(directory, config.name, time.time())
+                index = founding.index
+            membership = Membership(voters=frozenset({directory.node_id}))
+            snapshot = Snapshot(index, head.term, membership, joined(store.view().pieces()))
+            database.initialize(RestoredState(HardState(head.term, None), snapshot, ()), new_lineage())
+    return head
+
+
+def _check_restorable(config: Config) -> None:
+    """It makes neither a directory, nor an identity, nor a log."""
+    if check_owner(config.data_dir, config.cluster, config.name) is None:
+        return
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        if directory.raft_log.exists():
+            with closing(LogDatabase.open(directory.raft_log)) as database:
+                _check_empty(config, database)
+
+
+def _check_empty(config: Config, database: LogDatabase) -> None:
+    database.load()
+    if not database.is_empty():
+        raise RecoveryRefused(
+            f"data directory {config.data_dir} holds a cluster's state already: a backup is restored into an "
+            "empty one; give this node another `data_dir`, or move this one away"
+        )
+
+
+def recover_certificates(config: Config, now: float) -> float:
+    """Sign this voter's certificate with the root in its log; until when it will do so for the other members.
+
+    The log does not change. Raises `RecoveryRefused`, `AuthorityRefused` and what opening a data directory raises.
+    """
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
+        if not directory.raft_log.exists():
+            raise _no_state(config)
+        with closing(LogDatabase.open(directory.raft_log)) as database:
+            state = Replica(_replayed(database.load())[0]).state
+        trusted, key = TrustedNodes.of(state), NodeKey.load_or_make(directory.path)
+        if trusted.role_of(directory.node_id) is not NodeRole.VOTER:
+            raise RecoveryRefused(f"node {config.name} is no voter, so it has no key to sign with: run this on a voter")
+        signer = signer_of(state, Vault(lambda: None, key))
+        recovery = CaRecovery(
+            until=now + RENEWS_OTHERS_S,
+            root=signer.certificate,
+            cross_signed=signer.cross_signed,
+            wrapped_key=b64encode(wrap_for(key.public, RECOVERY_PURPOSE, signer.private_key)).decode(),
+        )
+        certificate = signer.sign_node(trusted.identities[directory.node_id], now)
+        save_trust(directory.path, TrustBundle(certificate=certificate, recovery=recovery).following(state))
+    return recovery.until

@@ -1,0 +1,14 @@
+"""How agents reach each other: sealed datagrams, and mutually authenticated streams on one port."""
+
+from swarmlet.cluster.transport.errors import (
+    BUSY,
+    NOT_PERMITTED,
+    CallFailed,
+    CannotListen,
+    PeerBusy,
+    PeerTimeout,
+    PeerUnavailable,
+    RemoteError,
+)
+from swarmlet.cluster.transport.peers import PeerNetwork
+from swarmlet.cluster.transport.sockets import lacks_resources, takes_connections

@@ -1,1 +1,0 @@
-"""Drives the Raft core, and applies its log to the store."""

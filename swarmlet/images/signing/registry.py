@@ -1,0 +1,132 @@
+"""Reads manifests and small blobs of one repository. The registry is not trusted.
+
+Rules:
+- A digest is computed here from the bytes, never taken from a header.
+- Answers have a size limit and are not decompressed. The caller sets the deadline.
+- The token goes to the registry alone, never along a redirect to another origin. Nothing falls back to plain HTTP
+  unless the host calls the registry insecure.
+- Errors never quote an answer: a deployer chooses the address, and must not read what only nodes can reach.
+
+Sources: the OCI distribution specification, and Docker's token authentication.
+"""
+
+import hashlib
+import re
+from http import HTTPStatus
+from typing import NamedTuple
+from urllib.parse import urlencode, urljoin, urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+import aiohttp
+import msgspec
+
+from swarmlet.images.signing.host_settings import RegistryAccess
+from swarmlet.images.signing.signatures import ImageUnverified
+from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
+
+ANSWER_BYTES_MAX = 1024 * 1024
+REDIRECTS_MAX = 5
+DOCKER_HUB_API = "registry-1.docker.io"
+ACCEPTED = (
+    "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, "
+    "application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json"
+)
+
+
+class _RegistryAnswer(NamedTuple):
+    status: int
+    challenge: str
+    content: bytes
+
+
+class _RegistryToken(msgspec.Struct):
+    token: str = ""
+    access_token: str = ""
+
+
+def digest_of(content: bytes) -> str:
+    return f"sha256:{hashlib.sha256(content).hexdigest()}"
+
+
+class RegistryClient:
+    def __init__(self, session: aiohttp.ClientSession, image: ImageReference, access: RegistryAccess) -> None:
+        self._session, self._image, self._access = session, image, access
+        self._scheme, self._authorization = "https", ""
+
+    async def fetch(self, kind: str, name: str) -> bytes | None:
+        """One of the `manifests` or `blobs`, by tag or digest; None where there is none. Raises `ImageUnverified`."""
+        registry = self._image.registry
+        try:
+            answer = await self._ask(f"{kind}/{name}")
+            if answer.status == HTTPStatus.UNAUTHORIZED:
+                self._authorization = await self._log_in(answer.challenge)
+                answer = await self._ask(f"{kind}/{name}")
+        except aiohttp.ClientSSLError as error:
+            where = f"/etc/containers/certs.d/{registry}/ca.crt"
+            raise ImageUnverified(f"{registry} shows no trusted certificate (its CA belongs in {where})") from error
+        except (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError, RecursionError) as error:
+            raise ImageUnverified(f"{registry} can't be asked ({type(error).__name__})") from error
+        if answer.status == HTTPStatus.NOT_FOUND:
+            return None
+        content = self._content(answer)
+        if name.startswith("sha256:") and digest_of(content) != name:
+            raise ImageUnverified(f"{registry} gives other content than {name}")
+        return content
+
+    def _content(self, answer: _RegistryAnswer) -> bytes:
+        if answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            raise ImageUnverified(f"{self._image.registry} denies access (run 'podman login' on the nodes)")
+        if answer.status != HTTPStatus.OK:
+            raise ImageUnverified(f"{self._image.registry} answers with status {answer.status}")
+        return answer.content
+
+    async def _ask(self, path: str) -> _RegistryAnswer:
+        host = DOCKER_HUB_API if self._image.registry == DOCKER_HUB else self._image.registry
+        try:
+            return await self._get(f"{self._scheme}://{host}/v2/{self._image.path}/{path}", self._authorization)
+        except aiohttp.ClientConnectionError:
+            if self._access.tls is not None or self._scheme == "http":
+                raise
+        self._scheme = "http"
+        return await self._ask(path)
+
+    async def _log_in(self, challenge: str) -> str:
+        basic = f"Basic {self._access.login_base64}" if self._access.login_base64 else ""
+        if not challenge.lower().startswith("bearer "):
+            return basic
+        told = dict(re.findall(r'\b(realm|service)="([^"]*)"', challenge))
+        realm = told.pop("realm", "")
+        query = urlencode({**told, "scope": f"repository:{self._image.path}:pull"})
+        answer = await self._get(f"{realm}{'&' if '?' in realm else '?'}{query}", basic)
+        given = msgspec.json.decode(self._content(answer), type=_RegistryToken)
+        return f"Bearer {given.token or given.access_token}"
+
+    async def _get(self, url: str, authorization: str) -> _RegistryAnswer:
+        origin = urlsplit(url)[:2]
+        for _ in range(REDIRECTS_MAX + 1):
+            scheme, host = urlsplit(url)[:2]
+            if scheme != "https" and (scheme != "http" or self._access.tls is not None):
+                raise ImageUnverified(f"{self._image.registry} refers to an address without TLS")
+            is_origin = (scheme, host) == origin
+            headers = {"Accept": ACCEPTED, "Accept-Encoding": "identity"}
+            async with self._session.get(
+                url,
+                headers={**headers, "Authorization": authorization} if authorization and is_origin else headers,
+                ssl=self._access.tls or False,
+                proxy=None if proxy_bypass(host) else getproxies().get(scheme),
+                allow_redirects=False,
+                auto_decompress=False,
+            ) as response:
+                if response.status // 100 != 3:
+                    challenge = response.headers.get("WWW-Authenticate", "") if is_origin else ""
+                    return _RegistryAnswer(response.status, challenge, await self._read(response))
+                url = urljoin(url, response.headers.get("Location", ""))
+        raise ImageUnverified(f"{self._image.registry} redirects more than {REDIRECTS_MAX} times")
+
+    async def _read(self, response: aiohttp.ClientResponse) -> bytes:
+        content = bytearray()
+        async for chunk in response.content.iter_any():
+            content += chunk
+            if len(content) > ANSWER_BYTES_MAX:
+                raise ImageUnverified(f"{self._image.registry} answers with more than {ANSWER_BYTES_MAX:,} bytes")
+        return bytes(content)

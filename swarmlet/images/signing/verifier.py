@@ -1,0 +1,132 @@
+"""Before a deploy is admitted: resolve each tag to a digest, verify its signature, and pin the template to both.
+
+This module refuses nothing. An image that fails stays as it was written, and admission refuses it with the reason.
+Of an index, each Linux image needs a signature too, since a host's Podman verifies the one for its platform.
+
+Decision record 0181.
+"""
+
+import asyncio
+from collections.abc import Sequence, Set
+from typing import Annotated, NamedTuple
+
+import aiohttp
+import msgspec
+from msgspec import Struct, field
+
+from swarmlet.images.signing.host_settings import access_to
+from swarmlet.images.signing.registry import RegistryClient, digest_of
+from swarmlet.images.signing.signatures import ImageUnverified, is_signed_by, mismatch
+from swarmlet.model.image_reference import DIGEST_PATTERN, ImageReference
+from swarmlet.model.policy import SecurityPolicy
+from swarmlet.workloads.admission.policies.requirements import signers_of
+
+DEADLINE_S = 10.0
+"""For all images of a deploy: the command waits 15 s for its answer."""
+IMAGES_AT_ONCE = 8
+SIGNATURES_MAX = 32
+"""The latest ones of an image are tried."""
+PLATFORMS_MAX = 64
+PAYLOAD_TYPE = "application/vnd.dev.cosign.simplesigning.v1+json"
+SIGNATURE_ANNOTATION = "dev.cosignproject.cosign/signature"
+
+
+class _OciPlatform(Struct, frozen=True):
+    os: str = "linux"
+
+
+class _OciDescriptor(Struct, rename="camel"):
+    digest: Annotated[str, msgspec.Meta(pattern=rf"\A{DIGEST_PATTERN}\Z")]
+    media_type: str = ""
+    annotations: dict[str, str] = field(default_factory=dict)
+    platform: _OciPlatform = _OciPlatform()
+
+
+class _OciManifest(Struct):
+    layers: tuple[_OciDescriptor, ...] = ()
+    manifests: Annotated[tuple[_OciDescriptor, ...], msgspec.Meta(max_length=PLATFORMS_MAX)] = ()
+
+
+class VerifiedImages(NamedTuple):
+    pins: dict[str, dict[str, str]]
+    """By image: the fields that its templates get."""
+    unverified: dict[str, str]
+    """Why, by image."""
+
+
+async def verify_images(names: Set[str], policy: SecurityPolicy, deadline_s: float = DEADLINE_S) -> VerifiedImages:
+    pins, unverified = dict[str, dict[str, str]](), dict[str, str]()
+    turns = asyncio.Semaphore(IMAGES_AT_ONCE)
+
+    async def verify(name: str, image: ImageReference, keys: Sequence[str]) -> None:
+        try:
+            async with asyncio.timeout(deadline_s), turns:
+                digest, key = await verify_image(image, keys)
+            pins[name] = {"image": image.pinned_to(digest), "signed_by": key}
+        except TimeoutError:
+            unverified[name] = f"{image.registry} did not answer within {deadline_s:g} s"
+        except ImageUnverified as error:
+            unverified[name] = str(error)
+
+    async with asyncio.TaskGroup() as group:
+        for name in names:
+            image = ImageReference.parse(name)
+            if image is None or not image.registry:
+                continue
+            if policy.registries and not any(map(image.is_within, policy.registries)):
+                unverified[name] = "only allowed registries are asked"
+            elif keys := [each.public_key for each in signers_of(image, policy.signers)]:
+                group.create_task(verify(name, image, keys))
+    return VerifiedImages(pins, unverified)
+
+
+async def verify_image(image: ImageReference, keys: Sequence[str]) -> tuple[str, str]:
+    """Its digest, and the key that signed it. The caller sets the deadline. Raises `ImageUnverified`."""
+    access = await asyncio.to_thread(access_to, image)
+    async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
+        return await _verified(RegistryClient(session, image, access), image, keys)
+
+
+async def _verified(client: RegistryClient, image: ImageReference, keys: Sequence[str]) -> tuple[str, str]:
+    content = await client.fetch("manifests", image.digest or image.effective_tag)
+    if content is None:
+        raise ImageUnverified("the registry has no such image")
+    digest = digest_of(content)
+    keys = await _signing_keys(client, image, digest, keys)
+    for platform in _manifest(content).manifests:
+        if platform.platform.os == "linux":
+            try:
+                keys = await _signing_keys(client, image, platform.digest, keys)
+            except ImageUnverified as error:
+                raise ImageUnverified(f"for one of its platforms {error} (sign with --recursive)") from error
+    return digest, keys[0]
+
+
+async def _signing_keys(client: RegistryClient, image: ImageReference, digest: str, keys: Sequence[str]) -> list[str]:
+    """At least one, in the order of the policy: a further signature then replaces no task."""
+    content = await client.fetch("manifests", f"{digest.replace(':', '-')}.sig")
+    layers = [each for each in _manifest(content or b"{}").layers if each.media_type == PAYLOAD_TYPE]
+    found, why = set[str](), "no signature fits the key" if layers else "the registry has no signature"
+    for layer in reversed(layers[-SIGNATURES_MAX:]):
+        payload = await client.fetch("blobs", layer.digest) or b""
+        if key := await asyncio.to_thread(_signer, keys, payload, layer.annotations.get(SIGNATURE_ANNOTATION, "")):
+            if problem := mismatch(payload, image, digest):
+                why = problem
+            else:
+                found.add(key)
+        if found.issuperset(keys):
+            break
+    if not found:
+        raise ImageUnverified(why)
+    return [key for key in keys if key in found]
+
+
+def _signer(keys: Sequence[str], payload: bytes, signature: str) -> str | None:
+    return next((key for key in keys if is_signed_by(key, payload, signature)), None)
+
+
+def _manifest(content: bytes) -> _OciManifest:
+    try:
+        return msgspec.json.decode(content, type=_OciManifest)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise ImageUnverified("the registry gives a malformed manifest") from error

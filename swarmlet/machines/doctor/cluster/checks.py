@@ -1,0 +1,138 @@
+"""Judges the cluster: quorum, nodes, lag, versions, clocks, certificates and links. Pure."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+
+from swarmlet.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode
+from swarmlet.machines.doctor.results import CheckResult, Flaw, judged
+
+DAY_S = 86_400
+CLOCK_WARNING_S, CLOCK_FAILURE_S = 1.0, 60.0
+"""Beyond the first, merged logs are out of order; beyond the second, tokens and schedules go wrong."""
+NAMES_MAX = PROBLEMS_MAX = 5
+
+
+def check_cluster(cluster: ExaminedCluster) -> list[CheckResult]:
+    nodes = cluster.nodes
+    alive, voters = [each for each in nodes if each.is_alive], [each for each in nodes if each.votes]
+    tried = sum(len(each.survey.links) for each in nodes)
+    return [
+        *judged("quorum", _quorum(voters, cluster.leader), f"{cluster.leader} leads, all {len(voters)} voters answer"),
+        *judged("nodes", _nodes(nodes), f"{len(alive)} of {len(nodes)} alive"),
+        *judged("lag", _lag(alive), "every living node keeps up with the log"),
+        *judged("versions", _versions(alive), f"all run {_listed({each.version for each in alive})}"),
+        *judged("clocks", _clocks(alive), f"none is more than {CLOCK_WARNING_S:g} s off"),
+        *judged("certificates", _certificates(cluster), "none is near its end"),
+        *judged("links", _links(alive), f"TCP and UDP pass in all {tried} directions that were tried"),
+    ]
+
+
+def _quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterator[Flaw]:
+    away = [each.name for each in voters if not each.is_alive or each.health == "silent"]
+    present, needed = len(voters) - len(away), len(voters) // 2 + 1
+    told, fix = f"{present} of {len(voters)} voters answer, and {needed} are needed", f"bring {_listed(away)} back"
+    if not voters:
+        yield Flaw("failure", "this node belongs to no cluster yet", "`swarmlet status` says what it waits for")
+    elif present < needed:
+        yield Flaw("failure", told, f"{fix}; if they are lost for good, see `swarmlet recover --help`")
+    elif leader is None:
+        yield Flaw("failure", "the voters have no leader", "mend their links, and run `swarmlet doctor` on each")
+    elif away:
+        yield Flaw("warning", told, f"{fix}, or join another voter (`swarmlet token create --role voter`)")
+    elif present == needed:
+        fix = "join hosts until three vote (`swarmlet token create --role voter`)"
+        yield Flaw("note", "nothing can be changed once a single voter fails", fix)
+
+
+def _nodes(nodes: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+    for node in nodes:
+        fix = f"run `swarmlet doctor` on {node.name}"
+        if node.is_alive:
+            yield from (Flaw("warning", f"{node.name}: {each}", fix) for each in node.problems[:PROBLEMS_MAX])
+        else:
+            yield Flaw("warning", f"{node.name} is down", f"{fix}; if it is lost, `swarmlet node remove {node.name}`")
+
+
+def _lag(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+    if all(each.lag is None for each in alive):
+        yield Flaw("skipped", "no leader says how far the nodes' logs are", "mend the quorum and the links first")
+    for node in alive:
+        fix = f"run `swarmlet doctor` on {node.name}, for its disk and its links"
+        if node.health == "behind":
+            yield Flaw("warning", f"{node.name} is {node.lag} entries behind the leader", fix)
+        elif node.health == "silent":
+            yield Flaw("warning", f"{node.name} is alive, but does not answer the leader", fix)
+
+
+def _versions(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+    names = defaultdict(list)
+    for node in alive:
+        if node.version:
+            names[node.level, node.version].append(node.name)
+    if len(names) > 1:
+        each = (f"{version} (level {level}) on {_listed(names[level, version])}" for level, version in sorted(names))
+        yield Flaw("warning", f"releases differ: {'; '.join(each)}", "upgrade the older nodes, one at a time")
+
+
+def _clocks(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+    """The voters' median counts as right: the asking node may be the wrong one, and workers may lie."""
+    known = [(node, node.survey.ahead_s) for node in alive if node.survey.ahead_s is not None]
+    if unknown := [node.name for node in alive if node.survey.ahead_s is None]:
+        yield Flaw("skipped", f"{_listed(unknown)} did not tell the time", "mend the links first")
+    if not known:
+        return
+    trusted = sorted([each for each in known if each[0].votes] or known, key=lambda each: each[1])
+    reference, right_s = trusted[len(trusted) // 2]
+    for node, ahead_s in known:
+        off_s = abs(ahead_s - right_s)
+        certain_s = off_s - node.survey.uncertainty_s - reference.survey.uncertainty_s
+        if certain_s > CLOCK_WARNING_S:
+            side = "ahead of" if ahead_s > right_s else "behind"
+            yield Flaw(
+                "failure" if certain_s > CLOCK_FAILURE_S else "warning",
+                f"the clock of {node.name} is {off_s:.0f} s {side} that of {reference.name}",
+                "run a time service on both: timedatectl set-ntp true, or apt-get install chrony",
+            )
+
+
+def _certificates(cluster: ExaminedCluster) -> Iterator[Flaw]:
+    for node in cluster.nodes:
+        left_s, subject = node.certificate_left_s, f"the certificate of {node.name}"
+        if left_s is not None and left_s <= 0:
+            fix = f"if the clocks are right, join {node.name} again with a new token (`swarmlet token create`)"
+            yield Flaw("failure", f"{subject} has expired", fix)
+        elif left_s is not None and left_s < cluster.certificate_alarm_s:
+            fix = f"start the agent of {node.name}; if it runs, `swarmlet status` there says why"
+            yield Flaw("warning", f"{subject} was not renewed, and expires in {left_s / DAY_S:.1f} days", fix)
+    for problem in cluster.certificate_problems:
+        yield Flaw("warning", problem, "`swarmlet cert renew` asks again, and `swarmlet cert import` takes your own")
+
+
+def _links(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
+    """One flaw for each closed port, with all the nodes that it is closed to."""
+    nodes, passes = {each.id: each for each in alive}, {}
+    for node in alive:
+        if node.survey.problem:
+            told = f"{node.name} has not tried its links: {node.survey.problem}"
+            yield Flaw("skipped", told, f"run `swarmlet status` on {node.name}")
+        for other in node.survey.links.keys() & nodes.keys():
+            trial = node.survey.links[other]
+            passes[node.id, other, "TCP", 0] = trial.reaches_agent
+            passes[node.id, other, "TCP", 1] = trial.reaches_traffic
+            passes[other, node.id, "UDP", 0] = trial.hears
+    closed = defaultdict(list)
+    for (source, target, protocol, offset), has_passed in passes.items():
+        if not has_passed:
+            is_one_way = passes.get((target, source, protocol, offset), False)
+            closed[nodes[target].name, protocol, nodes[target].port, offset, is_one_way].append(nodes[source].name)
+    for (name, protocol, agent_port, offset, is_one_way), sources in sorted(closed.items()):
+        port = agent_port + offset
+        told = f"{_listed(sources)} can't reach {name} at {protocol} port {port}"
+        fix = f"let {protocol} port {port} of {name} pass the firewalls of the hosts and of the network"
+        told += ", though the other direction works" if is_one_way else ""
+        yield Flaw("warning" if offset else "failure", told, fix)  # traffic falls back to the agent's port
+
+
+def _listed(names: Iterable[str]) -> str:
+    ordered = sorted(names)
+    return ", ".join(ordered[:NAMES_MAX]) + (f" and {len(ordered) - NAMES_MAX} more" if ordered[NAMES_MAX:] else "")

@@ -1,0 +1,88 @@
+"""The short form, for `init`, `join` and the agent's start: it takes about a millisecond, and stops none of them."""
+
+import os
+import resource
+import shutil
+import socket
+from pathlib import Path
+
+from swarmlet.machines.doctor.host.checks import PROGRAMS, check_basics
+from swarmlet.machines.doctor.host.facts import BasicFacts, DiskFacts, RangeClash
+from swarmlet.machines.doctor.results import CheckResult
+from swarmlet.network.host.host_networks import ROUTES, network_within
+from swarmlet.node.config import Config
+from swarmlet.node.config.checks import ELSEWHERE
+from swarmlet.node.config.rules import is_loopback
+from swarmlet.node.runtime.cgroups import kernel_controllers
+
+MOUNTS = Path("/proc/self/mounts")
+HELPERS = "/usr/sbin:/sbin:/usr/libexec/podman:/usr/lib/podman"
+CONTAINER_LINKS = ("docker", "cni0", "flannel", "cilium_host", "vxlan.calico", "kube-", "weave", "lxdbr", "incusbr")
+MTU_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 14), socket.AF_INET6: (socket.IPPROTO_IPV6, 24)}
+"""IP_MTU and IPV6_MTU: ip(7), ipv6(7)."""
+
+
+def examine_basics(config: Config) -> list[CheckResult]:
+    try:
+        return check_basics(_facts(config))
+    except OSError as error:
+        return [CheckResult("host", "warning", f"this host can't be examined: {error}", "run this as root")]
+
+
+def search_path() -> str:
+    return f"{os.environ.get('PATH', os.defpath)}:{HELPERS}"
+
+
+def wanted_ranges(config: Config) -> dict[str, str]:
+    """By their keys; none for a node that programs no kernel."""
+    proxy = config.proxy
+    if config.runtime.kind != "podman" or os.geteuid() != 0 or not proxy.virtual_addresses:
+        return {}
+    both = {"proxy.virtual_addresses": proxy.virtual_addresses, "proxy.task_addresses": proxy.task_addresses}
+    return {key: addresses for key, addresses in both.items() if addresses}
+
+
+def nearest_existing(path: Path) -> Path:
+    return next(each for each in (path, *path.parents) if os.access(each, os.F_OK)).resolve()
+
+
+def disk_space(path: Path) -> DiskFacts:
+    """Of the disk that has the path, or would have it. Raises `OSError`."""
+    existing = nearest_existing(path)
+    found = os.statvfs(existing)
+    mounts = (line.split(b" ") for line in MOUNTS.read_bytes().split(b"\n") if line)
+    kinds = {each[1].replace(rb"\040", b" "): each[2] for each in mounts}
+    kind = next((kinds[bytes(each)] for each in (existing, *existing.parents) if bytes(each) in kinds), b"")
+    inodes, block_bytes = found.f_favail if found.f_files else None, found.f_frsize
+    return DiskFacts(str(path), found.f_blocks * block_bytes, found.f_bavail * block_bytes, inodes, os.fsdecode(kind))
+
+
+def _facts(config: Config) -> BasicFacts:
+    ranges = wanted_ranges(config)
+    needed = [each for each in PROGRAMS if ranges or each not in ("nft", "ip")]
+    return BasicFacts(
+        disk=disk_space(config.data_dir),
+        descriptors=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+        mtu=_mtu(config),
+        controllers=frozenset(kernel_controllers()) if config.runtime.kind == "podman" else None,
+        missing_programs=tuple(each for each in needed if not shutil.which(each, path=search_path())),
+        clashes=tuple(
+            RangeClash(key, addresses, f"this host's route to {other}")
+            for key, addresses in ranges.items()
+            if (other := network_within(addresses, ROUTES.read_text()))
+        ),
+        container_links=tuple(name for _, name in socket.if_nameindex() if name.startswith(CONTAINER_LINKS)),
+    )
+
+
+def _mtu(config: Config) -> int | None:
+    """Nothing is sent."""
+    own = config.address
+    family = socket.AF_INET6 if ":" in own.host else socket.AF_INET
+    peers = (each for each in config.join if each.host != own.host)
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(tuple(own if is_loopback(own.host) else next(peers, ELSEWHERE[family])))
+            return probe.getsockopt(*MTU_OPTIONS[family])
+    except OSError:
+        return None

@@ -1,0 +1,71 @@
+"""The whole examination of this host. A part that can't be made says so, and the other parts go on."""
+
+import os
+from collections.abc import Callable
+
+from swarmlet.cluster.raft.storage.identity import read_identity
+from swarmlet.errors import SwarmletError
+from swarmlet.machines.doctor.host import checks, kernel
+from swarmlet.machines.doctor.host.basics import examine_basics, wanted_ranges
+from swarmlet.machines.doctor.host.podman import podman_facts
+from swarmlet.machines.doctor.host.podman_checks import check_podman
+from swarmlet.machines.doctor.host.ports import tried_ports
+from swarmlet.machines.doctor.results import CheckResult
+from swarmlet.node.config import Config, ConfigError, check_engine, is_running, load_secrets
+from swarmlet.node.config.checks import check_addresses, check_data_dir
+from swarmlet.node.runtime.engine_check import PodmanSlow
+
+Part = Callable[[], list[CheckResult]]
+
+
+def examine_host(config: Config) -> list[CheckResult]:
+    """Blocks for about a second, and leaves nothing behind."""
+    election_s = config.raft.election_min_s
+    parts: dict[str, Part] = {
+        "agent": lambda: _agent(config),
+        "ports": lambda: checks.check_ports(tried_ports(config)),
+        "clock": lambda: checks.check_clock(kernel.is_clock_synchronised()),
+        "disk speed": lambda: checks.check_disk_speed(kernel.timed_syncs_s(config.data_dir), election_s),
+        "host": lambda: examine_basics(config),
+    }
+    if wanted_ranges(config):
+        parts["kernel"] = lambda: checks.check_kernel(kernel.kernel_facts(config))
+        parts["firewall"] = lambda: checks.check_firewall(kernel.firewall_facts(config))
+    if config.runtime.kind == "podman":
+        parts["podman"] = lambda: _podman(config)
+    return [result for check, part in parts.items() for result in _attempt(check, part)]
+
+
+def _attempt(check: str, part: Part) -> list[CheckResult]:
+    try:
+        return part()
+    except ConfigError as error:
+        # Such a message ends in its remedy.
+        problem, _, fix = error.message.rpartition(": ")
+        if not problem or error.message.startswith("can't"):
+            problem, fix = error.message, f"mend that, or change {error.key} in {error.file}"
+        return [CheckResult(check, "failure", f"{error.key} = {error.value} {problem}", fix)]
+    except PodmanSlow as error:
+        return [CheckResult(check, "failure", str(error), "if `podman ps` hangs too, restart Podman's service")]
+    except (OSError, SwarmletError) as error:
+        fix = "run this as root" if os.geteuid() else "mend that, and run this again"
+        return [CheckResult(check, "skipped", f"it can't be examined: {error}", fix)]
+
+
+def _agent(config: Config) -> list[CheckResult]:
+    load_secrets(config)
+    if config.api.unix is None:
+        return [CheckResult("agent", "skipped", "without its socket, it is not known whether it runs", "set api.unix")]
+    if is_running(config):
+        return [CheckResult("agent", "ok", f"it runs as {config.name}, at {config.address}")]
+    check_addresses(config)
+    check_data_dir(config)
+    if read_identity(config.data_dir) is None:
+        return [CheckResult("agent", "ok", f"one can listen at {config.address} and {config.api.listen}")]
+    fix = f"systemctl start swarmlet, or swarmlet agent --config {config.file}"
+    return [CheckResult("agent", "failure", f"this host is the node {config.name}, but its agent does not run", fix)]
+
+
+def _podman(config: Config) -> list[CheckResult]:
+    check_engine(config)
+    return check_podman(podman_facts(config))

@@ -1,0 +1,100 @@
+"""Asks the kernel what it can do. All here blocks, and raises `OSError`.
+
+A feature is tried, with the traffic path's own rules, in a network namespace that ends with the attempt. Lists of
+modules and version numbers would be wrong for built-in features and for backports.
+"""
+
+import ctypes
+import os
+import socket
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from swarmlet._util.nftables import Nftables
+from swarmlet.machines.doctor.host.basics import nearest_existing, search_path
+from swarmlet.machines.doctor.host.facts import FirewallFacts, KernelFacts
+from swarmlet.network.host.host_networks import OWN
+from swarmlet.network.host.return_routes import by_way_of_the_host, foreign
+from swarmlet.network.service_ips.kernel import firewall_problem, is_forwarding_shut, rules
+from swarmlet.node.config import Config
+from swarmlet.node.runtime.podman.networks import OWN_BRIDGE
+
+NET = Path("/proc/sys/net")
+TRIED_WITHIN_S = 20.0
+SYNCS, SYNCS_WITHIN_S, PAGE_BYTES = 50, 1.0, 4_096
+TIME_ERROR, TIMEX_BYTES_MAX = 5, 512
+"""See adjtimex(2)."""
+PODMANS_RANGE, SUBNET = "10.88.0.0/16", "10.88.1.0/24"
+NFT, IP = "nft --file -", "ip -batch -"
+TRIALS = {
+    "bridges": (IP, "link add t0 type bridge\nlink add t1 type veth peer name t2"),
+    "NAT": (NFT, f"table ip t {{ {rules(SUBNET, 1, 2)} }}"),
+    "bridge filters": (NFT, f"table bridge t {{ {by_way_of_the_host(SUBNET, '02:00:00:00:00:01')} }}"),
+    "socket matches": (NFT, f"table ip t {{ {foreign(SUBNET, PODMANS_RANGE)} }}"),
+}
+DIRECT_TRIALS = {
+    "VXLAN": (IP, "link add t0 type vxlan id 1 dstport 1"),
+    "WireGuard": (IP, "link add t0 type wireguard"),
+}
+
+
+def kernel_facts(config: Config) -> KernelFacts:
+    for program in (IP, NFT):  # without them, every feature would seem to be missing
+        if refusal := _refusal(program, ""):
+            raise OSError(refusal)
+    trials = TRIALS | (DIRECT_TRIALS if config.proxy.direct else {})
+    count, limit = NET / "netfilter/nf_conntrack_count", NET / "netfilter/nf_conntrack_max"
+    entries_max = int(limit.read_text()) if limit.exists() else 0
+    return KernelFacts(
+        {name: _refusal(*trial) for name, trial in trials.items()},
+        is_forwarding_off=bool(_task_subnets()) and not int((NET / "ipv4/ip_forward").read_text()),
+        conntrack_used=int(count.read_text()) / entries_max if entries_max else 0.0,
+    )
+
+
+def firewall_facts(config: Config) -> FirewallFacts:
+    """Raises `CannotProgram`. Podman writes its exceptions for forwarding with the first container."""
+    ruleset, port = Nftables().ruleset(), config.address.port + 2
+    subnet = next(iter(_task_subnets()), config.proxy.task_addresses or PODMANS_RANGE)
+    drops_forwarded = bool(_task_subnets()) and is_forwarding_shut(ruleset, subnet)
+    return FirewallFacts(subnet, port, bool(firewall_problem(ruleset, port, subnet)), drops_forwarded)
+
+
+def is_clock_synchronised() -> bool:
+    """Every time service tells the kernel. A request of zeros changes nothing."""
+    state: int = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.create_string_buffer(TIMEX_BYTES_MAX))
+    if state < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return state != TIME_ERROR
+
+
+def timed_syncs_s(directory: Path) -> list[float]:
+    """Appends pages as the Raft log does, to a file without a name."""
+    took_s: list[float] = []
+    with tempfile.TemporaryFile(dir=nearest_existing(directory), buffering=0) as file:
+        while len(took_s) < SYNCS and sum(took_s) < SYNCS_WITHIN_S:
+            page, began = os.urandom(PAGE_BYTES), time.monotonic()
+            file.write(page)
+            os.fdatasync(file.fileno())
+            took_s.append(time.monotonic() - began)
+    return took_s
+
+
+def _task_subnets() -> list[str]:
+    """A bridge of tasks is named after its subnet."""
+    bridges = (name for _, name in socket.if_nameindex() if OWN_BRIDGE.fullmatch(name))
+    return [name.removeprefix(OWN).replace("-", ".") + ".0/24" for name in bridges]
+
+
+def _refusal(program: str, commands: str) -> str:
+    words, path = ["unshare", "--net", *program.split()], {"PATH": search_path()}
+    try:
+        done = subprocess.run(
+            words, input=commands + "\n", env=path, capture_output=True, text=True, timeout=TRIED_WITHIN_S, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise OSError(str(error)) from None
+    reason = done.stderr.partition("\n")[0].rpartition("Error: ")[2].rstrip(".")
+    return (reason or f"exit status {done.returncode}") if done.returncode else ""

@@ -1,0 +1,97 @@
+"""Asks Podman's service about itself, and reads from its process what the API does not tell. Blocks."""
+
+import os
+import re
+import socket
+import struct
+import time
+import tomllib
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Any
+
+from swarmlet.machines.doctor.host.basics import disk_space, wanted_ranges
+from swarmlet.machines.doctor.host.facts import PodmanFacts, RangeClash
+from swarmlet.network.host.host_networks import OWN
+from swarmlet.node.config import Config
+from swarmlet.node.runtime.cgroups import CGROUPS
+from swarmlet.node.runtime.engine_check import ANSWER_WITHIN_S, ask_podman, is_tried
+
+API = "/v4.0.0/libpod"
+CREDENTIALS = struct.Struct("3i")
+"""SO_PEERCRED: process, user, group."""
+IDLE_TIMEOUT_S = 5
+"""Podman's default."""
+
+
+def podman_facts(config: Config) -> PodmanFacts:
+    """Raises `ContainerRuntimeError` and `OSError`."""
+    url = config.runtime.podman_socket
+    info = ask_podman(url, f"{API}/info")
+    began = time.monotonic()
+    ask_podman(url, f"{API}/containers/json?all=true")
+    listing_s = time.monotonic() - began
+    host, store, version = info["host"], info["store"], info["version"]["Version"]
+    command, environment = _listener(url)
+    settings, unified = _settings(environment), CGROUPS / "unified/cgroup.controllers"
+    is_delegated = host["cgroupManager"] == "systemd" and {"memory", "pids"} <= {*(host["cgroupControllers"] or ())}
+    return PodmanFacts(
+        version=version,
+        is_tried=is_tried(version),
+        oci_runtime=Path(host["ociRuntime"]["name"]).name,
+        has_hybrid_cgroups=unified.exists() and bool(unified.read_text().strip()),
+        has_limits=not host["security"]["rootless"] or (host["cgroupVersion"] == "v2" and is_delegated),
+        network_backend=host.get("networkBackend", ""),
+        storage_driver=store["graphDriverName"],
+        event_logger=host.get("eventLogger", ""),
+        free_locks=host.get("freeLocks"),
+        copies_hosts_file=settings.get("base_hosts_file", "") in ("", "/etc/hosts"),
+        idle_timeout_s=idle_timeout_s(command, settings.get("service_timeout", IDLE_TIMEOUT_S)),
+        listing_s=listing_s,
+        disk=disk_space(Path(store["graphRoot"])),
+        clashes=tuple(
+            RangeClash(key, addresses, f"Podman's network {network['name']} ({each['subnet']})")
+            for network in ask_podman(url, f"{API}/networks/json")
+            if not network.get("network_interface", "").startswith(OWN)
+            for each in network.get("subnets") or ()
+            for key, addresses in wanted_ranges(config).items()
+            if ip_network(each["subnet"], strict=False).overlaps(ip_network(addresses))
+        ),
+    )
+
+
+def idle_timeout_s(command: str, configured_s: int) -> int | None:
+    """None where another program has made the socket, as systemd does."""
+    if " system service" not in command:
+        return None
+    given = re.search(r" (?:--time(?:out)?|-t)[= ]?(\d+)", command)
+    return int(given[1]) if given else configured_s
+
+
+def _listener(url: str) -> tuple[str, list[str]]:
+    """The command line and the environment of the process that has made the socket; empty where they are hidden."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(ANSWER_WITHIN_S)
+        probe.connect(url.removeprefix("unix://"))
+        pid, _, _ = CREDENTIALS.unpack(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size))
+    try:
+        command, environment = (os.fsdecode(Path(f"/proc/{pid}", each).read_bytes()) for each in ("cmdline", "environ"))
+    except (FileNotFoundError, PermissionError):
+        return "", []
+    return command.replace("\0", " "), environment.split("\0")
+
+
+def _settings(environment: list[str]) -> dict[str, Any]:
+    """The keys of [containers] and [engine], from the files of containers.conf(5) in their order."""
+    files = [Path("/usr/share/containers/containers.conf")]
+    for folder in (Path("/etc/containers"), *([Path.home() / ".config/containers"] if os.geteuid() else [])):
+        files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
+    named = [Path(each.partition("=")[2]) for each in environment if each.startswith("CONTAINERS_CONF=")]
+    found: dict[str, Any] = {}
+    for file in filter(Path.is_file, named or files):
+        try:
+            sections = tomllib.loads(file.read_text(errors="replace"))
+        except tomllib.TOMLDecodeError as error:
+            raise OSError(f"{file}: {error}") from error
+        found |= sections.get("containers", {}) | sections.get("engine", {})
+    return found

@@ -1,0 +1,66 @@
+"""The configuration file that `swarmlet init` and `swarmlet join` write. One that is there already is used as it is."""
+
+import os
+import re
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from swarmlet._util.atomic_file import write_atomically
+from swarmlet.model.ids import Address
+from swarmlet.node.config import Config, ConfigError
+from swarmlet.node.config.checks import ELSEWHERE
+from swarmlet.node.config.reading import ConfigFile, override
+from swarmlet.node.config.values import toml_text
+
+HEADER = "# This host's swarmlet agent. `swarmlet config example` prints every key there is.\n"
+NAME_LENGTH_MAX = 63
+
+
+def usual_path() -> Path:
+    return (Path("/etc") if os.geteuid() == 0 else Path.home() / ".config") / "swarmlet/node.toml"
+
+
+class PlannedConfig:
+    def __init__(self, path: Path, settings: Sequence[str], cluster: str = "", join: Sequence[Address] = ()) -> None:
+        """`settings`: `KEY=VALUE`, as people gave them. Writes nothing. Raises `ConfigError`."""
+        self._text = "" if path.exists() else _text(path, settings, cluster, join)
+        self.config = Config.parse(ConfigFile(path, self._text)) if self._text else Config.load(path)
+        if not self._text and dict(Config.load(path, settings)) != dict(self.config):
+            raise ConfigError(path, "", "", "is there already and differs from the options: edit it, or delete it")
+        if self.config.key_file is not None:
+            raise self.config.error("key_file", "is for a cluster with a shared key: remove it")
+
+    def write(self) -> None:
+        if self._text:
+            self.config.file.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(self.config.file, self._text.encode())
+
+
+def _text(path: Path, settings: Sequence[str], cluster: str, join: Sequence[Address]) -> str:
+    document: dict[str, Any] = {"name": _host_name(), "address": None, "cluster": cluster or None, "join": join or None}
+    override(document, settings)
+    document["address"] = document["address"] or _own_address(path, join[0] if join else ELSEWHERE[socket.AF_INET])
+    sections = {name: document.pop(name) for name, value in list(document.items()) if isinstance(value, dict)}
+    return HEADER + _lines(document) + "".join(f"\n[{name}]\n{_lines(keys)}" for name, keys in sections.items())
+
+
+def _lines(keys: dict[str, Any]) -> str:
+    named = {key if re.fullmatch(r"[\w-]+", key, re.ASCII) else toml_text(key): value for key, value in keys.items()}
+    return "".join(f"{key} = {toml_text(value)}\n" for key, value in named.items() if value is not None)
+
+
+def _host_name() -> str:
+    return re.sub(r"[^a-z0-9_-]", "-", socket.gethostname().partition(".")[0].lower())[:NAME_LENGTH_MAX].strip("-_")
+
+
+def _own_address(path: Path, toward: Address) -> str:
+    """The one from which this host would send there. Nothing is sent."""
+    with socket.socket(socket.AF_INET6 if ":" in toward.host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(tuple(toward))
+        except OSError as error:
+            told = f"can't be found out ({error.strerror}): give this host's own with --address"
+            raise ConfigError(path, "address", "", told) from error
+        return str(probe.getsockname()[0])

@@ -1,0 +1,39 @@
+"""Makes a data directory a member's: for `swarmlet join`, and for an agent with `join_token` before its parts run."""
+
+import asyncio
+from collections.abc import Sequence
+
+from swarmlet.cluster.identity.join_client import JoinClient
+from swarmlet.cluster.pki.authority import NodeCertificate, read_node
+from swarmlet.cluster.pki.join_tokens import TokenText
+from swarmlet.cluster.pki.joining import JoinRefused, JoinRequest
+from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, NodeKey
+from swarmlet.cluster.pki.trust_file import save_trust
+from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, DataDirectory, read_identity
+from swarmlet.model.ids import Address
+from swarmlet.node.config import Config
+
+
+async def cluster_name(token: TokenText, addresses: Sequence[Address]) -> str:
+    """Raises `JoinRefused` and `JoinUnanswered`."""
+    return await JoinClient(addresses, token).cluster_name()
+
+
+async def join_cluster(config: Config, token: TokenText, addresses: Sequence[Address]) -> NodeCertificate:
+    """Raises `JoinRefused`, `JoinUnanswered` and what opening a data directory raises."""
+    is_new = read_identity(config.data_dir) is None
+    with DataDirectory.open(config.data_dir, config.cluster, config.name) as data:
+        key, client, has_log = NodeKey.load_or_make(data.path), JoinClient(addresses, token), data.raft_log.exists()
+        request = JoinRequest(
+            node=data.node_id, name=config.name, keys=key.public, secret=token.secret, has_log=has_log
+        )
+        try:
+            bundle = await client.join(config.cluster, request, key)
+        except JoinRefused:
+            if is_new and not has_log:  # so that it may try under another name
+                (data.path / IDENTITY_FILE).unlink()
+                (data.path / NODE_KEY_FILE).unlink()
+            raise
+        await asyncio.to_thread(data.save_peers, data.load_peers() | client.voters)
+        await asyncio.to_thread(save_trust, data.path, bundle)
+    return read_node(bundle.certificate)

@@ -1,0 +1,70 @@
+"""Starts a host's agent and leaves it running: as a service where systemd runs, else as a detached process.
+
+Only the agent of the usual configuration file becomes the host's service; a host has one unit of that name.
+"""
+
+import json
+import os
+import re
+import subprocess
+import sys
+from importlib.resources import files
+from pathlib import Path
+from typing import NamedTuple
+
+from swarmlet.errors import SwarmletError
+from swarmlet.machines.install.config_file import usual_path
+from swarmlet.node.config import Config
+
+SYSTEMCTL_TIMEOUT_S = 30.0
+LOG_FILE = "agent.log"
+
+
+class NotStarted(SwarmletError):
+    """The host is a member, but its agent does not run."""
+
+
+class StartedAgent(NamedTuple):
+    log: str
+    """Where people read it."""
+    pid: int | None = None
+    """Of a detached process."""
+
+    def has_ended(self) -> bool:
+        return self.pid is not None and os.waitpid(self.pid, os.WNOHANG)[0] != 0
+
+
+def start_agent(config: Config) -> StartedAgent:
+    """Raises `NotStarted` and `OSError`."""
+    argv = [str(Path(sys.argv[0]).absolute()), "agent", "--config", str(config.file.absolute())]
+    is_root = os.geteuid() == 0
+    sign_of_systemd = Path("/run/systemd/system" if is_root else f"/run/user/{os.geteuid()}/systemd")
+    if config.file.absolute() != usual_path() or not sign_of_systemd.is_dir():
+        return _detached(argv, config.data_dir / LOG_FILE)
+    if is_root:
+        return _as_service(argv, "swarmlet.service", Path("/etc/systemd/system"))
+    return _as_service(argv, "swarmlet-user.service", Path.home() / ".config/systemd/user", "--user")
+
+
+def _as_service(argv: list[str], template: str, units: Path, *scope: str) -> StartedAgent:
+    unit = units / "swarmlet.service"
+    if not unit.exists():
+        text = (files("swarmlet.node.config") / "systemd" / template).read_text()
+        command = " ".join(json.dumps(word, ensure_ascii=False) if " " in word else word for word in argv)
+        units.mkdir(parents=True, exist_ok=True)
+        unit.write_text(re.sub(r"(?m)^ExecStart=.*$", lambda _: f"ExecStart={command.replace('%', '%%')}", text))
+    enable = ["systemctl", *scope, "enable", "--now", "swarmlet"]  # it reads the units anew by itself
+    try:
+        subprocess.run(enable, check=True, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S)
+    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
+        raise NotStarted(f"this host is a member, but `{' '.join(enable)}` failed: {error.stderr!s}") from error
+    return StartedAgent(" ".join(("journalctl", *scope, "-u", "swarmlet")))
+
+
+def _detached(argv: list[str], log: Path) -> StartedAgent:
+    streams = [
+        (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+        (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
+        (os.POSIX_SPAWN_DUP2, 1, 2),
+    ]
+    return StartedAgent(str(log), os.posix_spawn(argv[0], argv, os.environ, file_actions=streams, setsid=True))

@@ -1,0 +1,1 @@
+"""Alerts, crash records and diagnosis of failing applications."""

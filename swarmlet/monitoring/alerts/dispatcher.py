@@ -1,0 +1,111 @@
+"""Keeps the incidents of one book, and delivers them.
+
+An attempt is recorded before it is made, by compare-and-swap, so of two leaders one sends. The sender records the
+outcome also when it leads no more. Only a sender that is lost between the two causes a repeat, which has the same id.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection
+
+import structlog
+
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.errors import SwarmletError
+from swarmlet.model.alerts import RECEIVERS, AlertDelivery, Incident
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.state import ClusterState
+from swarmlet.monitoring.alerts.books import IncidentBook
+from swarmlet.monitoring.alerts.core.deliveries import DeliveryAttempt, DeliverySchedule
+from swarmlet.monitoring.alerts.core.incidents import AlertCondition, IncidentTracker, clipped
+from swarmlet.monitoring.alerts.sending import AlertNotification, NotDelivered, notify
+
+CHANGES_AT_ONCE = 8
+SENT_AT_ONCE = 4
+"""To one receiver: a slow one holds up no other."""
+VERDICT_WITHIN_S = 2.0
+RECORD_ATTEMPTS_MAX, RECORD_AGAIN_S = 1000, 0.2
+"""Without a leader each takes five seconds: an outcome outlasts an hour without a quorum."""
+
+VerdictOf = Callable[[ServiceId], Awaitable[str]]
+log = structlog.get_logger()
+
+
+class AlertDispatcher:
+    def __init__(
+        self, book: IncidentBook, state: Callable[[], ClusterState], vault: Vault, cluster: str, verdict: VerdictOf
+    ) -> None:
+        self._book, self._state, self._vault, self._cluster, self._verdict = book, state, vault, cluster, verdict
+        self._sending: set[tuple[str, str]] = set()
+        self.begin_term()
+
+    def begin_term(self) -> None:
+        self._tracker, self._schedule = IncidentTracker(), DeliverySchedule()
+
+    async def look(self, conditions: Collection[AlertCondition], wall: float, senders: asyncio.TaskGroup) -> None:
+        """Raises `SwarmletError`."""
+        book, before = self._book, {each.id: each for each in self._book.all()}
+        changes = self._tracker.step(conditions, list(before.values()), time.monotonic(), wall)
+        for each in await asyncio.gather(*map(self._with_verdict, changes.opened[:CHANGES_AT_ONCE])):
+            if await book.swap(None, each):
+                log.warning("incident_opened", rule=each.rule.value, subject=each.subject, summary=each.summary)
+        for each in changes.changed[:CHANGES_AT_ONCE]:
+            await book.swap(before[each.id], each)
+        for each in changes.forgotten[:CHANGES_AT_ONCE]:
+            await book.swap(each, None)
+        incidents, holding = {each.id: each for each in book.all()}, {each.key for each in conditions}
+        for due in self._schedule.due(self._state(), incidents.values(), holding, time.monotonic(), wall):
+            if due[:2] not in self._sending and sum(to == due.receiver for _, to in self._sending) < SENT_AT_ONCE:
+                self._sending.add(due[:2])
+                senders.create_task(self._deliver(due, incidents[due.incident]))
+
+    async def _with_verdict(self, incident: Incident) -> Incident:
+        if not incident.stack:
+            return incident
+        try:
+            async with asyncio.timeout(VERDICT_WITHIN_S):
+                verdict = await self._verdict(ServiceId(incident.subject))
+        except Exception as error:  # the alert must go out without it
+            log.warning("alert_without_verdict", subject=incident.subject, exc_info=not isinstance(error, TimeoutError))
+            return incident
+        return incident.model_copy(update={"verdict": clipped(verdict)})
+
+    async def _deliver(self, due: DeliveryAttempt, incident: Incident) -> None:
+        try:
+            if await self._record(due, incident.deliveries.get(due.receiver), due.delivery):
+                problem = await self._send(due, incident)
+                outcome = due.delivery.model_copy(update={"is_sent": not problem, "problem": problem})
+                await self._record(due, due.delivery, outcome)
+        except Exception:  # no receiver may end the agent; the attempt stays in doubt
+            log.exception("alert_delivery_broke", incident=due.incident, receiver=due.receiver)
+        finally:
+            self._sending.discard(due[:2])
+
+    async def _send(self, due: DeliveryAttempt, incident: Incident) -> str:
+        """Why it failed; empty where it did not."""
+        receiver = self._state().tables[RECEIVERS].objects.get(due.receiver)
+        if receiver is None:
+            return "the receiver was removed"
+        notification = AlertNotification.of(incident, self._cluster, due.delivery.is_resolution)
+        try:
+            await notify(self._vault, self._state(), receiver.value, notification)
+        except NotDelivered as error:
+            log.warning("alert_not_delivered", notification=notification.id, receiver=due.receiver, problem=str(error))
+            return clipped(str(error))
+        log.info("alert_delivered", notification=notification.id, receiver=due.receiver)
+        return ""
+
+    async def _record(self, due: DeliveryAttempt, before: AlertDelivery | None, after: AlertDelivery) -> bool:
+        """False where somebody else has gone on with this delivery."""
+        for _ in range(RECORD_ATTEMPTS_MAX):
+            incident = self._book.get(due.incident)
+            if incident is None or incident.deliveries.get(due.receiver) != before:
+                return False
+            changed = incident.model_copy(update={"deliveries": {**incident.deliveries, due.receiver: after}})
+            try:
+                if await self._book.swap(incident, changed):
+                    return True
+            except (SwarmletError, TimeoutError) as error:
+                log.info("delivery_not_recorded", incident=due.incident, problem=str(error))
+            await asyncio.sleep(RECORD_AGAIN_S)
+        return False

@@ -1,0 +1,85 @@
+"""Measures this node's disks, clock and tasks' memory for the alert rules.
+
+Only readings beyond their thresholds are gossiped, and their figures are renewed once a minute.
+"""
+
+import asyncio
+import shutil
+import time
+from collections.abc import Iterable
+from itertools import islice
+from math import inf
+from pathlib import Path
+
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.model.ids import TaskId
+from swarmlet.model.observed import DiskReading, NodeReadings
+from swarmlet.monitoring.alerts.core.readings import CLOCK_OFF_S, DiskTrend, clock_ahead_s, near_limit
+from swarmlet.node.runtime.interface import Runtime, faults_logged
+
+RENEWED_EVERY_S = 60.0
+MEMORY_WITHIN_S = 2.0
+TASKS_MAX = 16
+"""They have to fit into a datagram."""
+
+
+class NodeGauges:
+    def __init__(
+        self, consensus: Consensus, clocks: VoterClocks, runtime: Runtime, disks: Iterable[Path], horizon_s: float
+    ) -> None:
+        self._consensus, self._clocks, self._runtime = consensus, clocks, runtime
+        self._trends = {path: DiskTrend(horizon_s) for path in disks}
+        self._renewed_at = self._doubted_until = -inf
+        self._epoch = time.time() - time.monotonic()
+        self.readings = NodeReadings()
+        self.problems: list[str] = []
+
+    async def look(self) -> None:
+        is_old = time.monotonic() >= self._renewed_at + RENEWED_EVERY_S
+        found = NodeReadings(
+            disk=await asyncio.to_thread(self._disk),
+            memory_percent=await self._memory(),
+            clock_ahead_s=await self._clock(is_old),
+        )
+        if is_old or _outline(found) != _outline(self.readings):
+            self.readings, self._renewed_at = found, time.monotonic()
+
+    def _disk(self) -> DiskReading | None:
+        """The one that will be full first."""
+        found, problems = [], []
+        for path, trend in self._trends.items():
+            try:
+                usage = shutil.disk_usage(path)
+            except FileNotFoundError:
+                continue  # not every host has the default
+            except OSError as error:
+                problems.append(f"alerts.disks: {path} can't be measured: {error.strerror}")
+                continue
+            if (full_in_s := trend.full_in_s(usage.free, usage.used + usage.free, time.monotonic())) is not None:
+                found.append(DiskReading(path=str(path), free_bytes=usage.free, full_in_s=full_in_s))
+        self.problems = problems
+        return min(found, key=lambda each: each.full_in_s, default=None)
+
+    async def _memory(self) -> dict[TaskId, int]:
+        tasks = self._consensus.replica.state.tasks_on(self._consensus.node_id)
+        limits = {each.id: limit for each in tasks if (limit := each.template.limits.memory_bytes)}
+        found = self.readings.memory_percent
+        with faults_logged("memory_not_measured"):
+            async with asyncio.timeout(MEMORY_WITHIN_S):
+                used = await self._runtime.usage() if limits else {}
+            found = near_limit({task: each.memory_bytes for task, each in used.items()}, limits, found)
+        return dict(islice(found.items(), TASKS_MAX))
+
+    async def _clock(self, is_old: bool) -> int:
+        """The voters are asked once a minute, while this clock is off, and for a minute after it has leapt."""
+        before, self._epoch = self._epoch, time.time() - time.monotonic()
+        if abs(self._epoch - before) > CLOCK_OFF_S / 2:
+            self._doubted_until = time.monotonic() + RENEWED_EVERY_S  # a voter may not answer just now
+        if not (is_old or self.readings.clock_ahead_s or time.monotonic() < self._doubted_until):
+            return 0
+        return clock_ahead_s(await self._clocks.all_ahead_s(), len(self._consensus.raft.membership.voters))
+
+
+def _outline(readings: NodeReadings) -> object:
+    return readings.disk is None, set(readings.memory_percent), not readings.clock_ahead_s

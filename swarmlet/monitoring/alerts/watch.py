@@ -1,0 +1,70 @@
+"""Evaluates the alert rules: all of them while this node leads, and `quorum-lost` while it votes and nobody leads."""
+
+import asyncio
+from collections.abc import Callable
+
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.model.state import ClusterState
+from swarmlet.monitoring.alerts.books import LocalIncidents, StoredIncidents
+from swarmlet.monitoring.alerts.core.cluster_rules import AlertFacts, cluster_conditions, quorum_lost
+from swarmlet.monitoring.alerts.core.deliveries import delivery_problems
+from swarmlet.monitoring.alerts.core.service_rules import service_conditions
+from swarmlet.monitoring.alerts.dispatcher import AlertDispatcher, VerdictOf
+
+
+class AlertWatch:
+    def __init__(
+        self,
+        consensus: Consensus,
+        state: Callable[[], ClusterState],
+        membership: Memberlist,
+        clocks: VoterClocks,
+        vault: Vault,
+        verdict: VerdictOf,
+        cluster: str,
+        agent_grace_s: float,
+    ) -> None:
+        self._consensus, self._membership, self._clocks = consensus, membership, clocks
+        self._state, self._agent_grace_s, self._term = state, agent_grace_s, 0
+        self._stored, self._local = StoredIncidents(consensus), LocalIncidents()
+        self._as_leader, self._as_voter = (
+            AlertDispatcher(book, state, vault, cluster, verdict) for book in (self._stored, self._local)
+        )
+
+    async def look(self, senders: asyncio.TaskGroup) -> None:
+        """Raises `SwarmletError` and `TimeoutError`."""
+        consensus = self._consensus
+        is_leaderless = consensus.votes and consensus.leader_id is None
+        if not is_leaderless:
+            self._local.drop_untold()
+        await self._as_voter.look([*quorum_lost(self._facts())] if is_leaderless else [], self._clocks.now(), senders)
+        if not consensus.is_leader:
+            return
+        if self._term != (term := consensus.raft.term):
+            await consensus.barrier()
+            self._term = term
+            self._as_leader.begin_term()
+        await self._clocks.compare()
+        if consensus.is_leader:
+            facts = self._facts()
+            await self._as_leader.look([*cluster_conditions(facts), *service_conditions(facts)], facts.now, senders)
+
+    def problems(self) -> list[str]:
+        return list(delivery_problems(self._state(), [*self._stored.all(), *self._local.all()]))
+
+    def _facts(self) -> AlertFacts:
+        consensus = self._consensus
+        silent = {node for node, each in consensus.raft.progress().items() if not each.recently_active}
+        return AlertFacts(
+            self._state(),
+            self._membership.observed(),
+            consensus.node_id,
+            self._clocks.now(),
+            consensus.raft.membership.voters,
+            frozenset(silent - {consensus.node_id}),
+            self._agent_grace_s,
+            self._clocks.leapt_at,
+        )

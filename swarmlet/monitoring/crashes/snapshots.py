@@ -1,0 +1,201 @@
+"""Takes one snapshot of a run, living or dead, from the runtime, the traffic process and the host.
+
+Rules:
+- What the agent has in memory is taken at once, in the constructor. The rest is asked for side by side.
+- A source that fails or is late costs its own facts only, and `missing` says so.
+- Of a run that ended while no agent was there, the node's present state is left out: it is not that of the death.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from typing import Any
+
+from msgspec import Struct, field
+
+from swarmlet._util.side_threads import to_side_thread
+from swarmlet.errors import SwarmletError
+from swarmlet.model.evidence import (
+    ITEMS_MAX,
+    LINES_MAX,
+    DependencyState,
+    EndedBy,
+    NameLookup,
+    OutputLine,
+    RefusedCall,
+    TaskEnd,
+    TaskSnapshot,
+)
+from swarmlet.model.objects import Task
+from swarmlet.model.spec import MountKind
+from swarmlet.monitoring.crashes.host import DiskMeter, node_pressure
+from swarmlet.monitoring.crashes.journal import RunJournal
+from swarmlet.monitoring.crashes.masking import Mask
+from swarmlet.monitoring.crashes.signal_trace import SignalTrace, sender_of
+from swarmlet.network.proxy.call_notes import Notes
+from swarmlet.node.runtime.gauges import listening_ports
+from swarmlet.node.runtime.interface import ContainerId, LogLine, Runtime, RunVitals
+from swarmlet.node.tasks.knowledge import RunEnd, TaskKnowledge
+from swarmlet.node.tasks.restarts import SIGNALLED
+
+LINES_OF_THE_NEXT_RUN_MAX = 200
+"""It may have begun to write before the log is read."""
+START_NOTED_WITHIN_S = 0.1
+"""An engine notes a start after the program has begun."""
+UNSEEN = "the node's state, probes and calls at that time: the run ended while the agent was away"
+
+
+class EvidenceSources(Struct, frozen=True):
+    runtime: Runtime
+    data_dir: str
+    dependencies: Callable[[Task], tuple[DependencyState, ...]]
+    secrets: Callable[[Task], list[bytes] | None]
+    """As `Mask` takes them."""
+    notes: Callable[[str, float], Awaitable[Notes | None]]
+    """Of an address since a wall time; None without a traffic process."""
+    disks: DiskMeter = field(default_factory=DiskMeter)
+    signals: SignalTrace = field(default_factory=SignalTrace)
+
+
+async def sample(
+    sources: EvidenceSources, task: Task, container: ContainerId, journal: RunJournal, *, with_ports: bool
+) -> RunVitals:
+    """Notes in the journal what will vanish with the run. Raises `ContainerRuntimeError`."""
+    vitals = await sources.runtime.vitals(container)
+    journal.measured(vitals.gauges, time.time())
+    if vitals.pid:
+        targets = (each.target for each in task.template.mounts if each.kind is MountKind.TMPFS)
+        inside = {target: f"/proc/{vitals.pid}/root{target}" for target in targets}
+        journal.tmpfs = await sources.disks.measure(inside) or journal.tmpfs
+        if with_ports and journal.address:
+            journal.listening_ports = await to_side_thread(listening_ports, vitals.pid)
+    return vitals
+
+
+class SnapshotTaker:
+    def __init__(self, sources: EvidenceSources, known: TaskKnowledge, journal: RunJournal, end: RunEnd | None) -> None:
+        assert known.task is not None
+        self._sources, self._task, self._journal, self._end = sources, known.task, journal, end
+        self._at, self._secrets = time.time(), sources.secrets(known.task)
+        has_run = end.has_run if end is not None else journal.sample_at is not None
+        self._container = known.container if has_run else None
+        self._is_unseen = has_run and journal.asked_at is None and journal.sample_at is None
+        self._vitals = RunVitals(started_at=journal.asked_at if has_run else None)
+        self._lines: list[LogLine] = []
+        self._notes: Notes = (), ()
+        self._missing = [UNSEEN] if self._is_unseen else []
+        self._found: dict[str, Any] = {
+            "restarts": known.restarts.count,
+            "image": known.task.template.image,
+            "image_id": known.image_id,
+            "image_digest": known.image_digest or known.task.image_digest,
+            "dependencies": () if self._is_unseen else sources.dependencies(known.task)[:ITEMS_MAX],
+        }
+
+    async def take(self, within_s: float) -> TaskSnapshot:
+        end = asyncio.get_running_loop().time() + within_s
+        deadline = end - within_s / 4  # the second round needs the first one's paths and times
+
+        async def ask(what: str, source: Callable[[], Awaitable[None]]) -> None:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await source()
+            except (SwarmletError, OSError) as error:
+                self._missing.append(f"{what}: {str(error) or 'no answer in time'}")
+
+        await asyncio.gather(ask("memory, processes and files", self._read_vitals), ask("its lines", self._read_lines))
+        deadline = end
+        if not self._is_unseen:
+            await asyncio.gather(ask("disks", self._read_host), ask("names and connections", self._read_calls))
+        return await to_side_thread(self._snapshot)
+
+    def _mask(self) -> Mask:
+        given = dict(each.partition("=")[::2] for each in self._vitals.environment)  # the template's may be sealed
+        values = {name: given.get(name, value) for name, value in self._task.template.environment.items()}
+        return Mask(values, self._secrets if given or not values else None)
+
+    @property
+    def _since(self) -> float:
+        return self._journal.asked_at or (self._vitals.started_at or 0.0) - START_NOTED_WITHIN_S
+
+    async def _read_vitals(self) -> None:
+        if self._container is not None:
+            self._vitals = await sample(self._sources, self._task, self._container, self._journal, with_ports=True)
+            if self._end is not None and self._vitals.gauges.memory_peak_bytes is None:
+                self._missing.append("its last figures: it had no control group by the time that the agent looked")
+
+    async def _read_lines(self) -> None:
+        if self._container is not None:
+            tail = LINES_MAX + (LINES_OF_THE_NEXT_RUN_MAX if self._end else 0)
+            async with aclosing(self._sources.runtime.logs(self._container, tail, False)) as lines:
+                self._lines = [line async for line in lines]
+
+    async def _read_host(self) -> None:
+        template = self._task.template
+        self._found["pressure"] = node_pressure()
+        disks = await self._sources.disks.measure({"": self._sources.data_dir, **self._vitals.paths})
+        read_only = {"/": template.read_only} | {each.target: each.read_only for each in template.mounts}
+        self._found["disks"] = [
+            each.model_copy(update={"read_only": read_only.get(each.path, False)})
+            for each in (*disks, *self._journal.tmpfs)
+        ]
+
+    async def _read_calls(self) -> None:
+        if not self._journal.address:
+            if self._container is not None:
+                self._missing.append("names and connections: the agent knows no address that is the task's own")
+        elif (notes := await self._sources.notes(self._journal.address, self._since)) is None:
+            self._missing.append("names and connections: the traffic process does not run")
+        else:
+            self._notes = notes
+
+    def _quoted(self, mask: Mask) -> tuple[OutputLine, ...]:
+        own = [each for each in self._lines if each.at >= self._since and (not self._end or each.at <= self._at)]
+        if own and not mask.is_complete:
+            self._missing.append("its lines: the node could not take its secrets out of them")
+            return ()
+        self._missing += [each.text for each in own[-LINES_MAX:] if each.stream == "gap"][:1]
+        return tuple(
+            OutputLine(at=each.at, stream=each.stream, text=mask(each.text))
+            for each in own[-LINES_MAX:]
+            if each.stream != "gap"
+        )
+
+    def _with_sender(self, end: TaskEnd, mask: Mask) -> TaskEnd:
+        if end.by is not EndedBy.SIGNAL or end.exit_code is None or self._vitals.ended is None:
+            return end
+        try:
+            trace = self._sources.signals.read()
+        except OSError as error:
+            self._missing.append(f"the signal's sender: {error}")
+            return end
+        is_init = self._task.template.options.init
+        if sender := sender_of(end.exit_code - SIGNALLED, self._vitals.ended, trace, is_init=is_init):
+            sender = sender.model_copy(update={"name": mask(sender.name) if mask.is_complete else ""})
+        return end.model_copy(update={"sender": sender})
+
+    def _snapshot(self) -> TaskSnapshot:
+        mask, (lookups, refused) = self._mask(), self._notes
+        template, journal, vitals = self._task.template, self._journal, self._vitals
+        limits = {
+            "memory_limit_bytes": journal.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
+            "pids_limit": journal.gauges.pids_limit or template.limits.pids or None,
+        }
+        command = vitals.command or (*(template.entrypoint or ()), *(template.command or ()))
+        return TaskSnapshot(
+            at=(vitals.finished_at if self._is_unseen else None) or self._at,
+            end=self._with_sender(journal.end(self._end, mask), mask) if self._end else None,
+            started_at=vitals.started_at,
+            was_ready=journal.was_ready,
+            command=tuple(map(mask, command[:ITEMS_MAX])),
+            gauges=journal.gauges.model_copy(update=limits),
+            memory_history=journal.memory_history(),
+            listening_ports=journal.listening_ports,
+            lines=self._quoted(mask),
+            lookups=tuple(NameLookup(**each | {"name": mask(each["name"], is_lower_case=True)}) for each in lookups),
+            refused=tuple(RefusedCall(**each) for each in refused),
+            probes=journal.probes(mask),
+            missing=tuple(self._missing),
+            **self._found,
+        )

@@ -1,0 +1,244 @@
+"""One task under examination: its symptom, the run that shows it, and the clues in what that run printed.
+
+Rules:
+- A task has recovered when it is ready and has clearly outlived the runs that failed. Programs that crash until their
+  database is up are common, and nothing is wrong with them afterwards.
+- A line counts the more, the nearer it is to the end. A line after which the program went on working does not count.
+- Healthy programs print errors, too. In a task that serves, only an error that still repeats is a clue, or a recent
+  shortage: a server may say that once, and refuse its clients from then on.
+- Ages are differences of times of one node, so a wrong clock does not change them.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from enum import IntEnum
+from functools import cached_property
+
+from msgspec import Struct
+
+from swarmlet.model.evidence import EndedBy, OutputLine, ProbeResult, TaskEnd, TaskSnapshot
+from swarmlet.model.observed import Health, Phase
+from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, HostFacts, RevisionFacts, ServiceFacts, TaskFacts
+from swarmlet.monitoring.diagnosis.hypotheses import Grounds, RootCause
+from swarmlet.monitoring.diagnosis.phrases import meanings
+
+USUAL_START_S = 5.0
+"""A task that is not ready sooner is not late."""
+SINGLE_DEATH_MATTERS_S = 600.0
+LOOP_RESTARTS = 2
+LOOP_RUN_S_MAX = 60.0
+"""A worker that exits with status 0 after a longer run probably means to."""
+LAST_WORDS_S = 5.0
+REPEATS_MIN = 3
+RECENT_S = 60.0
+QUOTE_CHARS_MAX = 240
+SHORTAGES = (RootCause.DISK_FULL, RootCause.OUT_OF_MEMORY, RootCause.OPEN_FILES_LIMIT, RootCause.READ_ONLY_PATH)
+BY_PROBE = "its probe answered"
+
+_HARMLESS = re.compile(r"(?i)\b(ignor(ed|ing)|continuing|skipping|falling back|using (the )?defaults?|optional)\b")
+_MINOR = re.compile(r"(?i)\b(warn|warning|info|notice|debug)\b")
+_SUCCESS = re.compile(r"(?i)(?<!not )\b((re)?connected|connection established|listening on|ready to accept)\b")
+
+
+class Symptom(IntEnum):
+    """The worse, the higher."""
+
+    NONE = 0
+    KILLED_AT_STOP = 1
+    UNREADY = 2
+    DIES = 3
+    NOT_STARTED = 4
+
+
+class Clue(Struct, frozen=True):
+    cause: RootCause
+    text: str
+    source: str
+    """As the beginning of a sentence."""
+    weight: int = Grounds.SAID
+    is_dominant: bool = True
+    """The task prints little else."""
+
+    @property
+    def quote(self) -> str:
+        return quoted(self.text)
+
+    def __str__(self) -> str:
+        return f"{self.source}: {self.quote}"
+
+
+class TaskCase(Struct, frozen=True, dict=True):
+    facts: DiagnosisFacts
+    service: ServiceFacts
+    task: TaskFacts
+    symptom: Symptom
+    run: TaskSnapshot
+
+    @property
+    def host(self) -> HostFacts:
+        return self.facts.hosts.get(self.task.node) or HostFacts(name=self.task.node)
+
+    @property
+    def revision(self) -> RevisionFacts | None:
+        return next((each for each in self.service.revisions if each.revision == self.task.revision), None)
+
+    @property
+    def fails(self) -> bool:
+        return self.symptom >= Symptom.UNREADY
+
+    @property
+    def ran_s(self) -> float:
+        return _ran_s(self.run)
+
+    @property
+    def ended_by(self) -> EndedBy | None:
+        return self.run.end.by if self.run.end else None
+
+    @property
+    def reason(self) -> str:
+        """In its node's words."""
+        if self.run.end is not None:
+            return self.run.end.reason
+        return self.task.status.message if self.task.status else ""
+
+    @property
+    def logs_command(self) -> str:
+        if self.symptom is Symptom.NOT_STARTED:
+            return f"swarmlet inspect {self.service.id}"
+        return f"swarmlet {'deaths' if self.run.end else 'logs'} {self.task.id}"
+
+    @property
+    def failed_probe(self) -> ProbeResult | None:
+        """The last answer, where probes are what is wrong with the task."""
+        if self.symptom is not Symptom.UNREADY and self.ended_by is not EndedBy.HEALTH_CHECK:
+            return None
+        return next((each for each in reversed(self.run.probes) if each.verdict == "failed"), None)
+
+    @cached_property
+    def clues(self) -> dict[RootCause, Clue]:
+        """The best one for each cause."""
+        found = [*self._last_words(), *self._words_of_others()] if self.fails else self._complaints()
+        return {clue.cause: clue for clue in sorted(found, key=lambda clue: clue.weight)}
+
+    def _last_words(self) -> Iterator[Clue]:
+        lines = self.run.lines
+        for distance, (line, cause) in enumerate(reversed(_read(lines))):
+            if cause is None and _SUCCESS.search(line.text) and self.run.end is not None and not self.failed_probe:
+                return
+            is_stale = distance >= REPEATS_MIN and lines[-1].at - line.at > LAST_WORDS_S
+            is_minor = _MINOR.search(line.text[:60]) is not None
+            if cause is not None and not is_stale and not (is_minor and distance and not self.failed_probe):
+                yield Clue(cause, line.text, "it printed", Grounds.SAID - min(distance, 10) - 10 * is_minor)
+
+    def _words_of_others(self) -> Iterator[Clue]:
+        if (probe := self.failed_probe) is not None:
+            lines = [probe.message, *probe.output.splitlines()[-10:]]
+            for text, cause in zip(lines, meanings(lines), strict=True):
+                if cause is not None:
+                    yield Clue(cause, text, BY_PROBE, Grounds.SAID - 15)
+        elif self.ended_by not in (None, EndedBy.HEALTH_CHECK) and (cause := meanings([self.reason])[0]):
+            yield Clue(cause, self.reason, "its node says", Grounds.CONFIRMED)
+
+    def _complaints(self) -> Iterator[Clue]:
+        read = _read([line for line in self.run.lines if self.run.at - line.at <= RECENT_S])
+        for cause in sorted({cause for _, cause in read if cause is not None}):
+            lines = [line for line, meant in read if meant is cause]
+            first, last = lines[0], lines[-1]
+            pause_s = (last.at - first.at) / max(len(lines) - 1, 1)
+            is_over = any(line.at > last.at and not meant and _SUCCESS.search(line.text) for line, meant in read)
+            if len(lines) >= REPEATS_MIN and self.run.at - last.at <= 2 * pause_s + 2 and not is_over:
+                since = sum(line.at >= first.at for line, _ in read)
+                is_dominant = 2 * len(lines) + 1 >= since and not _MINOR.search(last.text[:60])
+                yield Clue(cause, last.text, f"it printed {len(lines)} lines like", Grounds.SAID - 10, is_dominant)
+            elif cause in SHORTAGES and not is_over:
+                yield Clue(cause, last.text, "it printed", Grounds.SAID - 15, is_dominant=False)
+
+
+def case_of(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskCase | None:
+    """None where there is nothing to examine."""
+    found = _of_wanted(task, facts.at) if task.is_wanted else _of_stopped(task)
+    return TaskCase(facts, service, task, *found) if found else None
+
+
+def _symptom_of(end: TaskEnd) -> Symptom:
+    return Symptom.NOT_STARTED if end.by is EndedBy.NOT_STARTED else Symptom.DIES
+
+
+def quoted(text: str) -> str:
+    """On one line. Of a long line the beginning and the end say most."""
+    text, half = " ".join(text.split()), QUOTE_CHARS_MAX // 2
+    return text if len(text) <= QUOTE_CHARS_MAX else f"{text[:half]} … {text[-half:]}"
+
+
+def failed_runs(task: TaskFacts) -> list[TaskSnapshot]:
+    """Newest first."""
+    loops = task.status is not None and task.status.restarts >= LOOP_RESTARTS
+    return [
+        run
+        for run in task.deaths
+        if run.end is not None
+        and run.end.by not in (EndedBy.STOP, EndedBy.LEASE)
+        and (run.end.is_failure or (loops and _ran_s(run) < LOOP_RUN_S_MAX))
+    ]
+
+
+def _of_wanted(task: TaskFacts, at: float) -> tuple[Symptom, TaskSnapshot] | None:
+    status, now = task.status, task.now or TaskSnapshot(at=at)
+    if status is None or (status.phase is Phase.EXITED and status.exit_code == 0):
+        return None
+    if status.waits and status.message and not status.message.startswith("waits for task"):
+        end = TaskEnd(by=EndedBy.NOT_STARTED, reason=status.message)
+        return Symptom.NOT_STARTED, now.model_copy(update={"end": end})
+    failed = failed_runs(task)
+    if failed and failed[0].end and not _has_outlived(task, now, failed):
+        return _symptom_of(failed[0].end), _clearest(failed)
+    if status.phase in (Phase.BACKOFF, Phase.EXITED) and status.exit_code != 0:
+        end = TaskEnd(by=EndedBy.UNKNOWN, exit_code=status.exit_code, reason=status.message)
+        return Symptom.DIES, now.model_copy(update={"end": end})
+    if status.ready:
+        return (Symptom.NONE, now) if task.now else None
+    waited_s = _ran_s(now) if task.now else at - status.changed_at
+    is_late = waited_s >= USUAL_START_S or now.was_ready or status.health is Health.UNHEALTHY
+    return (Symptom.UNREADY, now) if status.phase is Phase.RUNNING and is_late else None
+
+
+def _clearest(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
+    """The latest run, unless its record has gaps: a busy node may come too late to see the OOM killer, or the log."""
+    latest = failed[0]
+    alike = [run for run in failed if run.end and latest.end and run.end.exit_code == latest.end.exit_code]
+    if "oom_kill" not in latest.gauges.memory_events:
+        latest = next((run for run in alike if run.end and run.end.by is EndedBy.OUT_OF_MEMORY), latest)
+    if latest.missing and not latest.lines:
+        return next((run for run in alike if run.lines and run.end == latest.end), latest)
+    return latest
+
+
+def _has_outlived(task: TaskFacts, now: TaskSnapshot, failed: Sequence[TaskSnapshot]) -> bool:
+    if task.status is None or task.status.phase is not Phase.RUNNING:
+        return False
+    latest = failed[:2]
+    if task.is_ready and not any(run.was_ready for run in latest):
+        return True
+    enough_s = 2 * max(map(_ran_s, latest)) + 2
+    is_rare = len(failed) == 1 or enough_s > 86_400
+    return _ran_s(now) > (min(enough_s, SINGLE_DEATH_MATTERS_S) if is_rare else enough_s)
+
+
+def _of_stopped(task: TaskFacts) -> tuple[Symptom, TaskSnapshot] | None:
+    if task.is_of_failed_attempt and (failed := failed_runs(task)) and failed[0].end:
+        return _symptom_of(failed[0].end), _clearest(failed)
+    if not task.deaths or (end := task.deaths[0].end) is None or end.by is not EndedBy.STOP:
+        return None
+    last = task.deaths[0]
+    if task.is_of_failed_attempt and not last.was_ready:
+        return Symptom.UNREADY, last
+    return (Symptom.KILLED_AT_STOP, last) if end.ignored_stop_signal and last.was_ready else None
+
+
+def _ran_s(run: TaskSnapshot) -> float:
+    return 0.0 if run.started_at is None else run.at - run.started_at
+
+
+def _read(lines: Sequence[OutputLine]) -> list[tuple[OutputLine, RootCause | None]]:
+    read = zip(lines, meanings([line.text for line in lines]), strict=True)
+    return [(line, cause if cause and not _HARMLESS.search(line.text) else None) for line, cause in read]

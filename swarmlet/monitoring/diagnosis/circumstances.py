@@ -1,0 +1,130 @@
+"""The circumstances of a failure: which revisions and nodes it hits, since when, what changed, what else began then."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from swarmlet.monitoring.diagnosis.cases import Symptom, TaskCase, failed_runs, quoted
+from swarmlet.monitoring.diagnosis.facts import RevisionFacts, ServiceFacts, TaskFacts
+from swarmlet.monitoring.diagnosis.hypotheses import RootCause, span_in_words
+
+COINCIDENCE_S = 120.0
+PRESSURE_PERCENT = 50.0
+NAMED_MAX = 5
+MAY_BE_STARVATION = (
+    RootCause.FAILING_PROBE,
+    RootCause.PROBE_TOO_EARLY,
+    RootCause.SLOW_START,
+    RootCause.UPSTREAM_TIMEOUT,
+    RootCause.UNKNOWN,
+)
+
+
+def circumstances(cases: Sequence[TaskCase], cause: RootCause) -> Iterator[str]:
+    """`cases`: of one service and one cause, the clearest first."""
+    first = cases[0]
+    ran = f" after {span_in_words(first.ran_s)}" if first.ran_s else ""
+    restarts = f" (restarts: {first.task.status.restarts})" if first.task.status and first.task.status.restarts else ""
+    yield f"task {first.task.id} on {first.task.node}{ran}: {quoted(first.reason) or 'it runs'}{restarts}"
+    if not first.fails:
+        return
+    yield from _spread(cases)
+    if first.revision is not None:
+        yield from _changes(first.revision, first.facts.at)
+        yield from _new_nodes(cases, first.revision)
+    if (began_at := onset(cases)) is not None:
+        yield f"it began {span_in_words(first.facts.at - began_at)} ago"
+        if events := list(_coincidences(first, began_at)):
+            yield f"shortly before: {_some(events)}"
+    for resource, percent in first.run.pressure if cause in MAY_BE_STARVATION else ():
+        if percent is not None and percent >= PRESSURE_PERCENT:
+            yield f"processes on {first.task.node} waited for {resource} {percent:.0f}% of the time"
+
+
+def changes_of_service(service: ServiceFacts, cause: RootCause, now: float) -> Iterator[str]:
+    """Where no task shows the failure: none could be placed, or those of a rolled back revision have left no trace."""
+    if cause in (RootCause.UNSCHEDULABLE, RootCause.UNKNOWN):
+        is_undone = service.failure and not service.is_job and not service.is_unplaceable
+        for revision in service.revisions[1:2] if is_undone else service.revisions[:1]:
+            yield from _changes(revision, now)
+
+
+def _changes(revision: RevisionFacts, now: float) -> Iterator[str]:
+    if revision.healthy_before is None:
+        yield f"revision {revision.number} {'was ready at first' if revision.was_healthy else 'has never been healthy'}"
+    else:
+        subject = f"revision {revision.number} ({span_in_words(now - revision.begun_at)} old)"
+        changes = "; ".join(revision.changes) or "at most the value of a variable"
+        yield f"{subject} differs from healthy revision {revision.healthy_before}: {changes}"
+    if then := next((each for each in revision.baselines if each.policy_changes), None):
+        changes = "; ".join(then.policy_changes)
+        yield f"its security policy changed since revision {then.number} became healthy: {changes}"
+
+
+def onset(cases: Iterable[TaskCase]) -> float | None:
+    """The earliest failure on record, by the cluster's clock."""
+    times = []
+    for case in cases:
+        if case.symptom >= Symptom.DIES and (runs := failed_runs(case.task)):
+            times.append(runs[-1].at - case.host.clock_ahead_s)
+        elif case.fails and case.task.status and case.task.status.changed_at:
+            times.append(case.task.status.changed_at - case.host.clock_ahead_s)
+    return min(times, default=None)
+
+
+def rollback_command(case: TaskCase) -> str:
+    """Where the present revision has never worked and an earlier one has."""
+    revision = case.revision
+    if revision is None or revision.was_healthy or revision.healthy_before is None:
+        return ""
+    return f"swarmlet rollback {case.service.id}" if revision.revision == case.service.revision else ""
+
+
+def _is_well(task: TaskFacts) -> bool:
+    return task.is_wanted and task.is_ready and task.status is not None and not task.status.restarts
+
+
+def _spread(cases: Sequence[TaskCase]) -> Iterator[str]:
+    first, hit = cases[0], {case.task.id for case in cases}
+    well = [task for task in first.service.tasks if task.id not in hit and _is_well(task)]
+    revisions, nodes = {case.task.revision for case in cases}, {case.task.node for case in cases}
+    peers = [task for task in well if task.revision in revisions]
+    if len(revisions) > 1:
+        yield f"tasks of {len(revisions)} revisions fail alike, so the last deploy is not the cause"
+    elif well and not peers:
+        yield "only this revision fails: tasks of another one are healthy"
+    if peers and nodes.isdisjoint(task.node for task in peers):
+        yield f"it fails only on {_some(nodes)}: the same revision is healthy on {_some(task.node for task in peers)}"
+        images = {task.status.image_id for task in peers if task.status} - {""}
+        if images and first.run.image_id and first.run.image_id not in images:
+            yield f"{first.task.node} has another image under that name: {first.run.image_id}, not {_some(images)}"
+    elif len(nodes) > 1:
+        yield f"it fails alike on {_some(nodes)}, so no single node is the cause"
+
+
+def _new_nodes(cases: Sequence[TaskCase], revision: RevisionFacts) -> Iterator[str]:
+    nodes = {case.task.node for case in cases}
+    for then in revision.baselines:
+        if then.nodes and (new := nodes.difference(then.nodes)):
+            yield f"revision {then.number} became healthy on {_some(then.nodes)}, not on {_some(new)}"
+            return
+    if not revision.baselines and revision.healthy_before is not None:
+        before = {task.node for task in cases[0].service.tasks if task.revision != revision.revision}
+        if before and (new := nodes - before):
+            yield f"earlier revisions ran on {_some(before)}, not on {_some(new)}"
+
+
+def _coincidences(case: TaskCase, began_at: float) -> Iterator[str]:
+    own = case.revision
+    for service in case.facts.services.values():
+        if service.id != case.service.id and not service.networks.keys().isdisjoint(case.service.networks):
+            for each in service.revisions[:1]:
+                came_together = each.number == 1 and own is not None and own.number == 1
+                if 0 <= began_at - each.begun_at <= COINCIDENCE_S and not came_together:
+                    yield f"{service.id} got revision {each.number}"
+    for host in case.facts.hosts.values():
+        if 0 <= began_at - host.changed_at <= COINCIDENCE_S and (own is None or host.changed_at > own.begun_at):
+            yield f"{host.name} {'came up' if host.is_alive else 'went down'}"
+
+
+def _some(names: Iterable[str]) -> str:
+    found = sorted(set(names))
+    return ", ".join(found[:NAMED_MAX]) + (f" and {len(found) - NAMED_MAX} more" if len(found) > NAMED_MAX else "")

@@ -1,0 +1,62 @@
+"""All rules. Each is asked, and the highest score wins; of equal scores, the rule that stands first."""
+
+from collections.abc import Iterable
+
+from swarmlet.model.evidence import EndedBy, TaskSnapshot
+from swarmlet.model.objects import Task
+from swarmlet.monitoring.diagnosis.cases import Symptom, TaskCase
+from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, HostFacts, ServiceFacts, TaskFacts
+from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis
+from swarmlet.monitoring.diagnosis.rules import cluster, lifecycle, network, resources, setup
+
+TASK_RULES = (
+    setup.BadImageRule(), setup.WrongArchitectureRule(),
+    resources.MemoryLeakRule(), resources.OutOfMemoryRule(), resources.PidsLimitRule(), resources.DiskFullRule(),
+    resources.OpenFilesLimitRule(),
+    setup.MissingLibraryRule(), setup.MissingSecretRule(), setup.MissingVariableRule(), setup.WrongCommandRule(),
+    setup.ReadOnlyPathRule(), setup.PermissionDeniedRule(), setup.PortClashRule(), setup.BadCredentialsRule(),
+    setup.CertificateExpiredRule(), setup.BadConfigurationRule(), setup.LostSecretRule(), setup.LostVariableRule(),
+    setup.ChangedFileRule(),
+    network.ForbiddenCallRule(), network.DependencyFullRule(), network.DependencyAbsentRule(), network.WrongNameRule(),
+    network.UpstreamTimeoutRule(), setup.ClockOffRule(),
+    lifecycle.SignalRule(), lifecycle.ExitZeroLoopRule(), lifecycle.ProbeTooEarlyRule(), lifecycle.SlowStartRule(),
+    lifecycle.FailingProbeRule(), lifecycle.CrashAtStartRule(), lifecycle.CrashAfterRunningRule(),
+    lifecycle.UnknownCauseRule(),
+)  # fmt: skip
+SERVICE_RULES = (
+    cluster.UnschedulableRule(), cluster.NoTasksRule(), cluster.AwaitedDependencyRule(),
+    cluster.PublishedPortTakenRule(), cluster.FailedAttemptRule(),
+)  # fmt: skip
+HOST_RULES = (
+    cluster.NodeDownRule(), cluster.EngineDownRule(), cluster.NodeDiskFullRule(), cluster.NodeClockRule(),
+    cluster.NodeProblemRule(),
+)  # fmt: skip
+
+
+def explain_task(case: TaskCase) -> Hypothesis | None:
+    if case.symptom is Symptom.KILLED_AT_STOP:
+        return lifecycle.StopSignalIgnoredRule().examine(case)
+    return _best(rule.examine(case) for rule in TASK_RULES)
+
+
+def explain_service(service: ServiceFacts) -> Hypothesis | None:
+    return _best(rule.examine(service) for rule in SERVICE_RULES)
+
+
+def explain_host(host: HostFacts) -> Hypothesis | None:
+    return _best(rule.examine(host) for rule in HOST_RULES)
+
+
+def verdict_of_death(task: Task, death: TaskSnapshot) -> str:
+    """What the task's node can tell by itself, for its gossip. Empty where its status says as much."""
+    if death.end is None or not death.end.is_failure or death.end.by is EndedBy.NOT_STARTED:
+        return ""
+    facts, service = DiagnosisFacts(at=death.at), ServiceFacts(id=task.service)
+    found = explain_task(TaskCase(facts, service, TaskFacts.of(task, "", None), Symptom.DIES, death))
+    if found is None or found.score <= Grounds.SYMPTOM:
+        return ""
+    return f"{'perhaps ' if found.confidence == 'low' else ''}{found.lies_in or 'it'} {found.summary}"
+
+
+def _best(offered: Iterable[Hypothesis | None]) -> Hypothesis | None:
+    return max(filter(None, offered), key=lambda each: (not each.is_latent, each.score), default=None)

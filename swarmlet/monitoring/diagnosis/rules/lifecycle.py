@@ -1,0 +1,183 @@
+"""Rules about how a task starts and ends. Most of them describe a symptom, and win only where no cause is known."""
+
+import re
+
+from msgspec.structs import replace
+
+from swarmlet.model.evidence import EndedBy
+from swarmlet.monitoring.diagnosis.cases import BY_PROBE, Symptom, TaskCase, quoted
+from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause, span_in_words
+from swarmlet.monitoring.diagnosis.rules.resources import throttling
+from swarmlet.monitoring.diagnosis.rules.rule import TaskRule
+
+AT_START_S = 3.0
+FAULTS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGSYS")
+"""The kernel sends these for what the program did. A program that aborts has usually said why."""
+_STARTING = re.compile(r"(?i)\b(starting|loading|initiali[sz]ing|warm(ing|-?up)|migrati|booting|recovering|replaying)")
+_ERROR = re.compile(r"(?i)^(?!.{0,60}warn).*(error|exception|fatal|panic|fail|assert|abort)")
+_CLOSED = re.compile(r"(?i)refused|connect call failed|(can't|couldn't|failed to) connect")
+
+
+class SignalRule(TaskRule):
+    cause = RootCause.SIGNAL
+    advice = "swarmlet did not send it: look for a bug in native code, or for a process that sends it"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        end = case.run.end
+        if end is None or not end.signal or end.by not in (EndedBy.ITSELF, EndedBy.SIGNAL):
+            return None
+        if end.sender is not None:  # a container may have chosen the name, so the summary leaves it out
+            found = self.offer(case, Grounds.CONFIRMED, f"is killed by {end.signal}", f"{end.sender} sent it")
+            return replace(found, advice="find out who runs the process that sent the signal, and why")
+        if end.signal == "SIGKILL" and "oom_kill" not in case.run.gauges.memory_events:
+            doubt = "its node could not read whether the OOM killer sent it: check its memory limit first"
+            return self.offer(case, Grounds.CIRCUMSTANTIAL, "is killed by SIGKILL", doubt)
+        score = Grounds.CONFIRMED if end.signal in FAULTS else Grounds.CIRCUMSTANTIAL + 1
+        return _with_last_error(case, self.offer(case, score, f"is killed by {end.signal}"))
+
+
+class CrashAtStartRule(TaskRule):
+    cause = RootCause.CRASH_AT_START
+    advice = "no rule knows this error: read what the program printed last"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        if not _has_crashed(case) or _has_worked(case):
+            return None
+        return _with_last_error(case, self.offer(case, Grounds.SYMPTOM, "crashes as it starts"))
+
+
+class CrashAfterRunningRule(TaskRule):
+    cause, advice = RootCause.CRASH_AFTER_RUNNING, CrashAtStartRule.advice
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        if not _has_crashed(case) or not _has_worked(case):
+            return None
+        summary = f"crashes after it has run for {span_in_words(case.ran_s)}"
+        return _with_last_error(case, self.offer(case, Grounds.SYMPTOM, summary))
+
+
+class ExitZeroLoopRule(TaskRule):
+    cause, command = RootCause.EXIT_ZERO_LOOP, "swarmlet inspect {service}"
+    advice = "keep a server in the foreground; give work that ends `restart: on-failure`, or make it a job"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        if case.symptom is not Symptom.DIES or case.ended_by is not EndedBy.ITSELF or _has_crashed(case):
+            return None
+        return self.offer(case, Grounds.CIRCUMSTANTIAL + 1, "exits with status 0, and is started again and again")
+
+
+class StopSignalIgnoredRule(TaskRule):
+    cause = RootCause.STOP_SIGNAL_IGNORED
+    advice = (
+        "handle SIGTERM (`exec` the program in a script), or set `init: true`, `stop_signal` or `stop_grace_period`"
+    )
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        grace_s = case.task.template.stop_grace_s
+        if case.symptom is not Symptom.KILLED_AT_STOP or not grace_s:
+            return None
+        return self.offer(case, Grounds.MEASURED, f"ignores its stop signal, and is killed after {grace_s:g} s")
+
+
+class FailingProbeRule(TaskRule):
+    cause = RootCause.FAILING_PROBE
+    advice = "make the probe's command, port and path fit the program, or mend what its answer says"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        probe = case.failed_probe
+        if probe is None and case.ended_by is not EndedBy.HEALTH_CHECK:
+            return None
+        answer = quoted(probe.message if probe else case.reason)
+        output = f"{BY_PROBE}: {quoted(probe.output)}" if probe and probe.output.strip() else ""
+        if mistake := _mistake_of_probe(case):
+            return replace(self.offer(case, Grounds.SAID, f"fails its probe, which {mistake}", output), quote=answer)
+        return replace(
+            self.offer(case, Grounds.SYMPTOM, "fails its probe", output, throttling(case.run.gauges)), quote=answer
+        )
+
+
+class ProbeTooEarlyRule(TaskRule):
+    cause, command = RootCause.PROBE_TOO_EARLY, "swarmlet inspect {service}"
+    advice = "set `healthcheck.start_period` to more than the program needs to start"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        if not _is_condemned(case) or not (sign := _sign_of_starting(case)):
+            return None
+        period = f"its start period is {case.task.template.start_period_s:g} s"
+        summary = "is ended by its health check before it has started"
+        return self.offer(case, Grounds.SYMPTOM + 5, summary, sign, period, throttling(case.run.gauges))
+
+
+class SlowStartRule(TaskRule):
+    cause = RootCause.SLOW_START
+    advice = "wait, or see in its log what takes so long"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        if case.symptom is not Symptom.UNREADY or case.run.was_ready or _is_condemned(case) or not case.ran_s:
+            return None
+        period_s = case.task.template.start_period_s
+        period = f"its start period of {period_s:g} s is not over" if case.ran_s < period_s else ""
+        if not (sign := _sign_of_starting(case) or period):
+            return None
+        summary = f"is still starting after {span_in_words(case.ran_s)}"
+        return self.offer(case, Grounds.SYMPTOM + 5, summary, sign, throttling(case.run.gauges))
+
+
+class UnknownCauseRule(TaskRule):
+    cause = RootCause.UNKNOWN
+    advice = "no rule explains this: 'swarmlet diagnose --bundle FILE' writes all facts"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        if not case.fails:
+            return None
+        return replace(self.offer(case, Grounds.NONE, "fails for an unknown reason"), quote=quoted(case.reason))
+
+
+def _has_crashed(case: TaskCase) -> bool:
+    return case.run.end is not None and case.run.end.by is EndedBy.ITSELF and case.run.end.exit_code != 0
+
+
+def _has_worked(case: TaskCase) -> bool:
+    return case.run.was_ready and case.ran_s >= AT_START_S
+
+
+def _with_last_error(case: TaskCase, found: Hypothesis) -> Hypothesis:
+    lines = [line.text for line in case.run.lines if line.text.strip()]
+    if not lines:
+        return found
+    last = quoted(next((text for text in lines[:-30:-1] if not text[0].isspace() and _ERROR.search(text)), lines[-1]))
+    return replace(found, quote=last, evidence=(*found.evidence, f"it printed: {last}"))
+
+
+def _is_condemned(case: TaskCase) -> bool:
+    is_unhealthy = case.task.status is not None and case.task.status.health == "unhealthy"
+    return case.ended_by is EndedBy.HEALTH_CHECK or (case.symptom is Symptom.UNREADY and is_unhealthy)
+
+
+def _mistake_of_probe(case: TaskCase) -> str:
+    probe, port, listening = case.failed_probe, case.task.template.probed_port, case.run.listening_ports
+    if probe is None or case.run.was_ready:
+        return ""
+    clue = case.clues.get(RootCause.WRONG_COMMAND)
+    if "a program that it needs" in probe.message or (clue and clue.source == BY_PROBE):
+        return "needs a program that the image can't run"
+    if "404 not found" in probe.message.lower():
+        return "asks for a path that the program does not have"
+    reachable = [each for each in listening if each.endswith(f":{port}") and not each.startswith(("127.", "[::1]"))]
+    if port and listening and not reachable:
+        return f"asks at port {port} from outside while the program listens at {', '.join(listening[:3])}"
+    return ""
+
+
+def _sign_of_starting(case: TaskCase) -> str:
+    run, probe = case.run, case.failed_probe
+    if run.was_ready:
+        return ""
+    if probe is not None and _STARTING.search(probe.output):
+        return f"{BY_PROBE}: {quoted(probe.output)}"
+    if run.listening_ports:
+        return ""
+    if run.lines and any(_STARTING.search(line.text) for line in run.lines[-2:]):
+        return f"its last line was: {quoted(run.lines[-1].text)}"
+    is_closed = _CLOSED.search(probe.message) if probe else case.task.template.probed_port
+    return "it has not begun to listen" if is_closed else ""

@@ -1,0 +1,137 @@
+"""Rules about what runs out: memory, processes, descriptors, disk space. A task that only uses much is not at fault."""
+
+from abc import abstractmethod
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from swarmlet.model.evidence import DiskSpace, EndedBy, TaskGauges
+from swarmlet.monitoring.diagnosis.cases import Clue, TaskCase
+from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCause, size_in_words, span_in_words
+from swarmlet.monitoring.diagnosis.rules.rule import PhraseRule, TaskRule, score_of
+
+LEAK_S_MIN = 4.0
+"""What fills its memory faster needs that memory to start."""
+LIVING_LEAK_S_MIN = 30.0
+"""Caches grow, too, at first."""
+NEARLY_ALL = 0.9
+THROTTLED_SHARE = 0.25
+FULL_BYTES = 4 * 2**20
+
+
+class OutOfMemoryRule(PhraseRule):
+    cause = RootCause.OUT_OF_MEMORY
+    summary = "runs out of memory"
+    advice = "raise `deploy.resources.limits.memory`, or fit the program's heap and workers to it"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        gauges = case.run.gauges
+        kills, limit = gauges.memory_events.get("oom_kill", 0), gauges.memory_limit_bytes
+        if not kills and case.ended_by is not EndedBy.OUT_OF_MEMORY:
+            return super().examine(case)
+        peak = f"its peak was {size_in_words(gauges.memory_peak_bytes)}" if gauges.memory_peak_bytes else ""
+        where = f"at its limit of {size_in_words(limit)}" if limit else "on its node"
+        killed = f"the kernel's OOM killer ended {kills or 1} of its processes"
+        score = Grounds.MEASURED if case.ended_by is EndedBy.OUT_OF_MEMORY else Grounds.SAID
+        return replace(self.offer(case, score, f"{self.summary} {where}", killed, peak), is_latent=not case.fails)
+
+
+class MemoryLeakRule(TaskRule):
+    """Memory grew in each third of the run, and has run out or is about to."""
+
+    cause = RootCause.MEMORY_LEAK
+    advice = "find what the program keeps (a heap profile), or bound its cache; a higher limit only delays the end"
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        history, limit = case.run.memory_history, case.run.gauges.memory_limit_bytes
+        if len(history) < 3:
+            return None
+        marks = [history[at].memory_bytes for at in sorted({(len(history) - 1) * third // 3 for third in range(4)})]
+        grown, span_s = marks[-1] - marks[0], history[-1].at - history[0].at
+        if grown <= marks[-1] / 4 or span_s < LEAK_S_MIN or any(b - a < grown / 10 for a, b in pairwise(marks)):
+            return None
+        growth = f"its memory grew steadily from {size_in_words(marks[0])} to {size_in_words(marks[-1])}"
+        growth += f" in {span_in_words(span_s)}"
+        end = f"its limit of {size_in_words(limit)}" if limit else "all that it can get"
+        if case.fails and (shortage := OutOfMemoryRule().examine(case)):
+            return self.offer(case, shortage.score + 1, f"leaks memory up to {end}", growth, *shortage.evidence)
+        still_grows = history[-1].memory_bytes > history[-3].memory_bytes
+        if case.run.end or not limit or span_s < LIVING_LEAK_S_MIN or limit - marks[-1] > grown / 2 or not still_grows:
+            return None
+        left = span_in_words((limit - marks[-1]) / grown * span_s)
+        return self.offer(case, Grounds.CIRCUMSTANTIAL, f"seems to leak memory, and reaches {end} in {left}", growth)
+
+
+class ExhaustionRule(PhraseRule):
+    """A program that meets a limit may not say so."""
+
+    harms_serving = True
+
+    @abstractmethod
+    def confirmation(self, case: TaskCase, clue: Clue | None) -> str: ...
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        clue = case.clues.get(self.cause)
+        if not (fact := self.confirmation(case, clue)):
+            return super().examine(case)
+        found = self.offer(case, score_of(clue, is_confirmed=True), self.summary, fact, clue=clue)
+        return replace(found, is_latent=not case.fails and clue is None)
+
+
+class PidsLimitRule(ExhaustionRule):
+    cause = RootCause.PIDS_LIMIT
+    summary = "starts more processes or threads than its limit allows"
+    advice = "find what forks without end (`init: true` reaps zombies), or raise `pids_limit`"
+
+    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+        refused, limit = case.run.gauges.forks_refused, case.run.gauges.pids_limit
+        return (
+            f"the kernel refused {refused} of its forks; its limit is {limit or 'that of its node'}" if refused else ""
+        )
+
+    def examine(self, case: TaskCase) -> Hypothesis | None:
+        found, gauges = super().examine(case), case.run.gauges
+        if found is None or not gauges.forks_refused:
+            return found
+        if is_near(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues:  # as .NET calls it
+            return replace(found, score=Grounds.CONFIRMED, is_latent=False)
+        return found
+
+
+class OpenFilesLimitRule(ExhaustionRule):
+    cause = RootCause.OPEN_FILES_LIMIT
+    summary = "opens more files and connections than its limit allows"
+    advice = "find what the program does not close, or raise `ulimits.nofile`"
+
+    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+        used, limit = case.run.gauges.open_files, case.run.gauges.open_files_limit
+        return f"it had {used} of {limit} files open" if is_near(used, limit) else ""
+
+
+class DiskFullRule(ExhaustionRule):
+    cause = RootCause.DISK_FULL
+    summary = "has no space left on a disk"
+    advice = "free space there, or give the volume or `tmpfs` more"
+
+    def confirmation(self, case: TaskCase, clue: Clue | None) -> str:
+        return next(filter(None, map(fullness, case.run.disks)), "")
+
+
+def fullness(disk: DiskSpace) -> str:
+    """Empty where the disk has room."""
+    name = disk.path or "the disk of the agent's data"
+    if disk.read_only or not disk.size_bytes:
+        return ""
+    if disk.free_bytes <= min(FULL_BYTES, disk.size_bytes // 100):
+        return f"{name} has {size_in_words(disk.free_bytes)} of {size_in_words(disk.size_bytes)} free"
+    return f"{name} has no free inodes" if disk.free_inodes == 0 else ""
+
+
+def is_near(used: int | None, limit: int | None) -> bool:
+    return bool(used and limit and used >= NEARLY_ALL * limit)
+
+
+def throttling(gauges: TaskGauges) -> str:
+    """Empty where its CPU limit seldom holds a task back."""
+    share = (gauges.cpu_periods_throttled or 0) / (gauges.cpu_periods or 1)
+    return f"its CPU limit throttled it {share:.0%} of the time" if share >= THROTTLED_SHARE else ""

@@ -1,0 +1,72 @@
+"""Proofs by DNS: a program of the user's puts records into the zone, and takes them out again.
+
+It is called as lego calls its own (https://go-acme.github.io/lego/dns/exec), `PROGRAM present|cleanup NAME VALUE`, and
+ends when everybody can see the record, or when it is gone.
+"""
+
+import asyncio
+from asyncio.subprocess import DEVNULL, PIPE, STDOUT
+from collections.abc import Iterable
+from hashlib import sha256
+from pathlib import Path
+
+import structlog
+
+from swarmlet.cluster.pki.host_certificates import base64_url
+from swarmlet.errors import SwarmletError, one_line
+from swarmlet.model.certificates import Challenge, Method
+from swarmlet.network.certificates.core.hosts import WILDCARD
+
+ENDS_WITHIN_S = 600.0
+"""Some zones take minutes to spread."""
+SAID_MAX = 200
+
+log = structlog.get_logger()
+
+
+class DnsFailed(SwarmletError):
+    """The program did not do it."""
+
+
+class DnsRecords:
+    def __init__(self, program: Path | None) -> None:
+        self._program = program
+
+    async def present(self, challenges: Iterable[Challenge]) -> None:
+        """Raises `DnsFailed`."""
+        for each in challenges:
+            if each.method is Method.DNS:
+                await self._call("present", each)
+
+    async def clean_up(self, challenges: Iterable[Challenge]) -> None:
+        """What stays there does no harm."""
+        for each in challenges:
+            if each.method is Method.DNS:
+                try:
+                    await self._call("cleanup", each)
+                except DnsFailed as error:
+                    log.warning("dns_record_left", host=each.name, problem=str(error))
+
+    async def _call(self, action: str, challenge: Challenge) -> None:
+        if self._program is None:
+            raise DnsFailed("this node has no ingress.acme.dns_command")
+        name = f"_acme-challenge.{challenge.name.removeprefix(WILDCARD)}."
+        value = base64_url(sha256(challenge.answer.encode()).digest())
+        try:
+            process = await asyncio.create_subprocess_exec(
+                self._program, action, name, value, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
+            )
+        except OSError as error:
+            raise DnsFailed(f"{self._program} can't be started: {error.strerror}") from error
+        try:
+            async with asyncio.timeout(ENDS_WITHIN_S):
+                said, _ = await process.communicate()
+        except TimeoutError:
+            raise DnsFailed(f"{self._program} does not end") from None
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+        if process.returncode:
+            last = one_line(said.decode(errors="replace").strip().rpartition("\n")[2])[:SAID_MAX]
+            raise DnsFailed(f"{self._program} {action} ended with {process.returncode}: {last}")

@@ -1,0 +1,78 @@
+"""The cluster's own authority, for hosts that no other one has given a certificate; and certificates for challenges.
+
+- It is made once, and its key is kept sealed in the store. It does not follow from the cluster key, as the peers'
+  authority does (`peer_certificates`): else each rotation of that one would undo what people had their browsers trust.
+- What it signs each agent makes for itself, in memory.
+"""
+
+import datetime
+import hashlib
+from collections.abc import Sequence
+
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from swarmlet.cluster.pki.host_certificates import ServerKey, key_pem, named, new_key, read_key
+from swarmlet.cluster.pki.peer_certificates import VALID_FROM, VALID_UNTIL
+
+DAY = datetime.timedelta(days=1)
+SIGNED_FOR = 397 * DAY
+"""Browsers take no certificate for much longer, though some make an exception for private authorities."""
+COMMON_NAME_MAX = 64
+ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
+DIGEST_IN_DER = b"\x04\x20"
+"""An octet string of 32 bytes follows."""
+
+
+def new_authority(cluster: str) -> tuple[str, bytes]:
+    """Its certificate and its key, as PEM."""
+    key, name = new_key(), _name(f"swarmlet cluster {cluster}")
+    certificate = (
+        _builder(name, name, key, VALID_FROM, VALID_UNTIL)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
+        .add_extension(x509.KeyUsage(False, False, False, False, False, True, True, False, False), True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+        .sign(key, SHA256())
+    )
+    return certificate.public_bytes(Encoding.PEM).decode(), key_pem(key)
+
+
+class HostAuthority:
+    def __init__(self, certificate_pem: str, private_key_pem: bytes) -> None:
+        self._name = x509.load_pem_x509_certificate(certificate_pem.encode()).subject
+        self._key = read_key(private_key_pem)
+
+    def sign(self, hosts: Sequence[str], now: float) -> bytes:
+        """A certificate with its key, as PEM. Valid since yesterday: clocks differ."""
+        key, begins = new_key(), datetime.datetime.fromtimestamp(now, datetime.UTC) - DAY
+        certificate = (
+            _builder(_name(hosts[0]), self._name, key, begins, begins + SIGNED_FOR)
+            .add_extension(named(hosts), False)
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
+            .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), False)
+            .sign(self._key, SHA256())
+        )
+        return certificate.public_bytes(Encoding.PEM) + key_pem(key)
+
+
+def challenge_certificate(host: str, answer: str) -> bytes:
+    """With its key, as PEM: what an authority is shown that asks by TLS (RFC 8737, 3)."""
+    key, name = new_key(), _name(host)
+    proof = x509.UnrecognizedExtension(ACME_IDENTIFIER, DIGEST_IN_DER + hashlib.sha256(answer.encode()).digest())
+    builder = _builder(name, name, key, VALID_FROM, VALID_UNTIL)
+    certificate = builder.add_extension(named([host]), False).add_extension(proof, True).sign(key, SHA256())
+    return certificate.public_bytes(Encoding.PEM) + key_pem(key)
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ServerKey, begins: datetime.datetime, ends: datetime.datetime
+) -> x509.CertificateBuilder:
+    builder = x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key.public_key())
+    return builder.serial_number(x509.random_serial_number()).not_valid_before(begins).not_valid_after(ends)
+
+
+def _name(text: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:COMMON_NAME_MAX])])

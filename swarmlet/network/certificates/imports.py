@@ -1,0 +1,135 @@
+"""Certificates that people bring: by the API, in secrets of a stack, or in files that a program renews on a node."""
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import structlog
+
+from swarmlet.cluster.pki.host_certificates import CertificateRefused, Chain, ServerKey, key_pem, read_chain, read_key
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.errors import SwarmletError
+from swarmlet.model.certificates import CERTIFICATES, Certificate, Source
+from swarmlet.model.transaction import Versioned, write
+from swarmlet.network.certificates.core.hosts import pattern_of
+from swarmlet.network.certificates.records import CertificateRecords
+
+ATTEMPTS_MAX = 5
+"""When others write the same objects meanwhile."""
+LOOK_EVERY_S = 10.0
+FILE_BYTES_MAX = 256 * 1024
+
+log = structlog.get_logger()
+
+
+class CheckedCertificate(NamedTuple):
+    host: str
+    """It is stored under this name."""
+    chain: Chain
+    key: ServerKey
+
+    @classmethod
+    def of(cls, hosts: Sequence[str], certificates: bytes, private_key: bytes, now: float) -> "CheckedCertificate":
+        """Raises `CertificateRefused` unless it can be served for all these hosts."""
+        key = read_key(private_key)
+        chain = read_chain(certificates, key)
+        for host in hosts:
+            if not {host, pattern_of(host)} & set(chain.names):
+                raise CertificateRefused(f"the certificate is not for {host}, but for {', '.join(chain.names)}")
+        if chain.ends_at <= now:
+            raise CertificateRefused("the certificate has ended")
+        return cls((hosts or chain.names)[0], chain, key)
+
+
+class Imports:
+    def __init__(self, records: CertificateRecords, vault: Vault) -> None:
+        self._records, self._vault = records, vault
+
+    async def take(self, host: str, certificates: bytes, private_key: bytes, now: float) -> Chain:
+        """Serve it from now on. Raises `CertificateRefused`."""
+        checked = CheckedCertificate.of((host,), certificates, private_key, now)
+        await self._keep(*checked)
+        return checked.chain
+
+    async def take_if_changed(self, checked: CheckedCertificate) -> bool:
+        """Whether it has changed. A deploy that brings the same certificate again writes nothing."""
+        before = self._stored(checked.host)
+        if before is not None and before.value.chain == checked.chain.pem and not self._is_lost(before.value):
+            return False
+        await self._keep(*checked)
+        return True
+
+    async def take_if_newer(self, chain: Chain, key: ServerKey) -> None:
+        """Nodes whose files differ for a while don't undo each other's."""
+        before = self._stored(chain.names[0])
+        if before is None or before.value.begins_at < chain.begins_at or self._is_lost(before.value):
+            await self._keep(chain.names[0], chain, key)
+
+    def _stored(self, host: str) -> Versioned[Certificate] | None:
+        return self._records.state.tables[CERTIFICATES].objects.get(f"{Source.IMPORTED}/{host}")
+
+    def _is_lost(self, certificate: Certificate) -> bool:
+        return self._vault.is_lost(self._records.state, certificate.private_key)
+
+    async def _keep(self, host: str, chain: Chain, key: ServerKey) -> None:
+        for _ in range(ATTEMPTS_MAX):
+            state = self._records.state
+            if (first := self._vault.needs(state)) is not None:
+                await self._records.commit(first)
+                continue
+            certificate = Certificate(
+                source=Source.IMPORTED,
+                name=host,
+                names=chain.names,
+                chain=chain.pem,
+                private_key=self._vault.seal(state, key_pem(key)),
+                issuer=chain.issuer,
+                begins_at=chain.begins_at,
+                ends_at=chain.ends_at,
+            )
+            if await self._records.commit(write(certificate, self._stored(host), "a certificate is imported")):
+                log.info("certificate_imported", hosts=chain.names, issuer=chain.issuer)
+                return
+        raise CertificateRefused("others changed the certificate at the same time: try again")
+
+
+class CertificateFilesLoop:
+    """Looks after the files that this node's configuration names (`ingress.certificates`)."""
+
+    def __init__(self, files: Sequence[tuple[Path, Path]], imports: Imports) -> None:
+        """Each certificate with its key."""
+        self._files, self._imports = files, imports
+        self._seen: dict[Path, tuple[bytes, bytes]] = {}
+        """Contents that are in the store."""
+        self._problems: dict[Path, str] = {}
+
+    async def run(self) -> None:
+        while self._files:
+            for certificate, key in self._files:
+                try:
+                    await self._look(certificate, key)
+                    self._problems.pop(certificate, None)
+                except (OSError, SwarmletError) as error:
+                    self._tell(certificate, str(error))
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    def problems(self) -> list[str]:
+        return [f"{path} is not imported: {problem}" for path, problem in self._problems.items()]
+
+    def _tell(self, path: Path, problem: str) -> None:
+        if self._problems.get(path) != problem:
+            log.warning("certificate_not_imported", path=str(path), problem=problem)
+        self._problems[path] = problem
+
+    async def _look(self, certificate: Path, key: Path) -> None:
+        found = await asyncio.to_thread(lambda: (_content(certificate), _content(key)))
+        if found != self._seen.get(certificate):
+            private = read_key(found[1])
+            await self._imports.take_if_newer(read_chain(found[0], private), private)
+            self._seen[certificate] = found
+
+
+def _content(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(FILE_BYTES_MAX)

@@ -1,0 +1,129 @@
+"""The leader's part in certificates: those of an authority (`ordering`), its own one, and the keys of secrets."""
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+
+from swarmlet._util.waiting import Signal, listening, wait_at_most
+from swarmlet.cluster.pki.peer_certificates import VALID_FROM, VALID_UNTIL
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken
+from swarmlet.model.certificates import CERTIFICATES, Certificate, Source
+from swarmlet.model.kinds import KINDS
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, write
+from swarmlet.network.certificates.core.hosts import certificates_of, hosts_of, own_authority
+from swarmlet.network.certificates.host_authority import new_authority
+from swarmlet.network.certificates.ordering import AT_REST_S, Ordering
+from swarmlet.network.certificates.records import AgreedRecords, CertificateRecords
+
+REST_S, STEP_S = 1.0, 0.05
+"""Between two looks, however much changes; and where one has just written something, and another one goes on."""
+OWN = "own"
+"""What the cluster's own authority is stored as."""
+
+log = structlog.get_logger()
+
+
+class CertificateKeeper:
+    def __init__(
+        self,
+        consensus: Consensus,
+        vault: Vault,
+        cluster: str,
+        make_ordering: Callable[[CertificateRecords], Ordering] | None,
+        clock: Callable[[], float],
+    ) -> None:
+        """`make_ordering`: for each term in office; None where no authority is to be asked."""
+        self._consensus, self._vault, self._cluster, self._clock = consensus, vault, cluster, clock
+        self._make_ordering = make_ordering
+        self._records = AgreedRecords(consensus)
+        self._ordering: Ordering | None = None
+        self._term = 0
+        self._failure = ""
+        self.ring_changed = Signal()
+
+    async def run(self) -> None:
+        try:
+            with listening(self._consensus.role_changed, self._consensus.replica.changed, self.ring_changed) as woken:
+                while True:
+                    woken.clear()
+                    wait_s = await self._round()
+                    await asyncio.sleep(REST_S if wait_s else STEP_S)
+                    await wait_at_most(woken, wait_s)
+        finally:
+            await self._end_term()
+
+    def problems(self) -> list[str]:
+        if not self._consensus.is_leader:
+            return []
+        told = [f"certificates are not looked after: {self._failure}"] if self._failure else []
+        if self._make_ordering is None and self._are_renewals_due():
+            told.append("no certificate is renewed: this node leads, and its configuration has no ingress.acme")
+        return told
+
+    def _are_renewals_due(self) -> bool:
+        state, now = self._records.state, self._clock()
+        due = [name for each in certificates_of(state, Source.ACME) if each.renew_at < now for name in each.names]
+        return not hosts_of(state).isdisjoint(due)
+
+    async def _round(self) -> float:
+        """After how many seconds to look again."""
+        if not self._consensus.is_leader or self._records.state.level < KINDS[CERTIFICATES].since:
+            await self._end_term()
+            return AT_REST_S
+        try:
+            wait_s = await self._look()
+        except (NoLeader, NotTaken, TimeoutError) as error:
+            log.info("certificates_interrupted", problem=str(error))
+            return REST_S
+        except Exception as error:
+            self._failure = f"{type(error).__name__}: {error}"
+            log.error("certificates_failed", exc_info=error)
+            await asyncio.sleep(AT_REST_S)
+            return 0.0
+        self._failure = ""
+        return wait_s
+
+    async def _look(self) -> float:
+        if self._term != self._consensus.raft.term:
+            await self._end_term()
+            await self._consensus.barrier()
+            self._term = self._consensus.raft.term
+        state = self._records.state
+        opens_all = self._vault.is_ready(state)
+        if change := self._vault.tended(state) or (self._own_authority(state) if opens_all else None):
+            await self._records.commit(change)
+            return 0.0
+        if not opens_all:
+            return AT_REST_S
+        if self._ordering is None and self._make_ordering is not None:
+            self._ordering = self._make_ordering(self._records)
+        return await self._ordering.look() if self._ordering is not None else AT_REST_S
+
+    async def _end_term(self) -> None:
+        self._term, ordering, self._ordering = 0, self._ordering, None
+        if ordering is not None:
+            await ordering.close()
+
+    def _own_authority(self, state: ClusterState) -> Transaction | None:
+        """It is made with the first route, and again where the key of the one before is lost."""
+        own = own_authority(state)
+        if (own is not None and not self._vault.is_lost(state, own.private_key)) or not hosts_of(state):
+            return None
+        if (first := self._vault.needs(state)) is not None:
+            return first
+        pem, key = new_authority(self._cluster)
+        made = Certificate(
+            source=Source.AUTHORITY,
+            name=OWN,
+            chain=pem,
+            private_key=self._vault.seal(state, key),
+            issuer=self._cluster,
+            begins_at=VALID_FROM.timestamp(),
+            ends_at=VALID_UNTIL.timestamp(),
+        )
+        before = state.tables[CERTIFICATES].objects.get(made.key.removeprefix(CERTIFICATES))
+        return write(made, before, "make the cluster's own certificate authority")

@@ -1,0 +1,340 @@
+"""Gets and renews certificates at one authority, for as long as this node leads.
+
+Rules:
+- What is to be asked is written down before; what the authority says is asked anew by each leader. So a new one goes on
+  where the last one stopped (`controllers.certificates.orders`).
+- An authority that gives no answer is asked less and less often, and after a while people are told. Meanwhile all
+  certificates are served as they are.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from itertools import islice
+from random import Random
+from typing import Protocol
+
+import structlog
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+
+from swarmlet._util.backoff import Backoff
+from swarmlet.cluster.pki.host_certificates import (
+    CertificateRefused,
+    key_pem,
+    new_key,
+    read_chain,
+    read_key,
+    renewal_id,
+    signing_request,
+)
+from swarmlet.cluster.pki.vault import SecretLost, Vault
+from swarmlet.model.certificates import (
+    ACCOUNTS,
+    CERTIFICATES,
+    ORDERS,
+    AcmeAccount,
+    Certificate,
+    CertificateOrder,
+    Source,
+)
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned, write
+from swarmlet.network.certificates.acme import (
+    NO_ACCOUNT,
+    AuthorityRefuses,
+    AuthorityUnreachable,
+    Renewal,
+    thumbprint_of,
+)
+from swarmlet.network.certificates.core import wishes
+from swarmlet.network.certificates.core.hosts import certificates_of, hosts_of
+from swarmlet.network.certificates.core.orders import (
+    Finish,
+    GiveUp,
+    OrderStatus,
+    Prove,
+    PublishChallenges,
+    Step,
+    Take,
+    failed,
+    next_step,
+    renewal_time,
+    succeeded,
+    suggested_time,
+)
+from swarmlet.network.certificates.dns import DnsFailed, DnsRecords
+from swarmlet.network.certificates.records import CertificateRecords
+
+AT_REST_S = 30.0
+"""Nothing that is due waits longer."""
+POLL_S = 2.0
+SPREAD_S = 2.0
+"""Until each host answers what has just been written down. One that is behind costs another attempt."""
+RETRIES = Backoff(10.0, 3600.0)
+TOLD_AFTER = 4
+"""Failures, which take a minute."""
+RENEWALS_ASKED_EVERY_S = (3600.0, 86_400.0)
+"""At most, and at least, whatever the authority says."""
+RENEWALS_AT_ONCE = 5
+
+log = structlog.get_logger()
+
+
+class Authority(Protocol):
+    """`acme.AcmeClient`."""
+
+    async def register(self, email: str) -> str: ...
+    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus: ...
+    async def look(self, url: str) -> OrderStatus: ...
+    async def prove(self, url: str) -> None: ...
+    async def finish(self, url: str, signing_request: bytes) -> None: ...
+    async def take(self, url: str) -> bytes: ...
+    async def renewal(self, certificate: str) -> Renewal | None: ...
+    async def close(self) -> None: ...
+
+
+class Ordering:
+    def __init__(
+        self,
+        acme: wishes.Acme,
+        email: str,
+        connect: Callable[[EllipticCurvePrivateKey, str], Authority],
+        dns: DnsRecords,
+        records: CertificateRecords,
+        vault: Vault,
+        clock: Callable[[], float],
+        rng: Random,
+    ) -> None:
+        """`connect`: to the authority, with an account's key and URL. `clock`: wall time, as all times here."""
+        self._acme, self._email, self._connect, self._dns = acme, email, connect, dns
+        self._records, self._vault, self._clock, self._rng = records, vault, clock, rng
+        self._authority: Authority | None = None
+        self._proved: set[str] = set()
+        """Offers that the authority was told to look at."""
+        self._look_at: dict[str, float] = {}
+        """When it is next to be asked about each order."""
+        self._renewal_at: dict[str, float] = {}
+        """And about the renewal of each certificate."""
+        self._failures, self._quiet_until = 0, 0.0
+
+    async def close(self) -> None:
+        authority, self._authority = self._authority, None
+        if authority is not None:
+            await authority.close()
+
+    async def look(self) -> float:
+        """One step of all that is to be done; after how many seconds to look again."""
+        state, now = self._records.state, self._clock()
+        names = wishes.wanted(state, hosts_of(state), self._acme, now)
+        account: Versioned[AcmeAccount] | None = state.tables[ACCOUNTS].objects.get(self._acme.directory)
+        if changes := self._on_record(state, names, account, now):
+            for each in changes:
+                await self._records.commit(each)
+            return 0.0
+        if account is not None and now >= self._quiet_until:
+            try:
+                return await self._ask(state, names, account, now)
+            except AuthorityUnreachable as error:
+                await self._bear(account, error)
+        return AT_REST_S
+
+    def _on_record(
+        self, state: ClusterState, names: Collection[str], account: Versioned[AcmeAccount] | None, now: float
+    ) -> list[Transaction]:
+        """What is to be written before the authority is asked anything."""
+        changes = wishes.given_up(state, names, self._acme, now) + self._lost(state)
+        groups = wishes.due(state, names, self._acme, now)
+        if groups or state.tables[ORDERS].objects:
+            if (first := self._vault.needs(state)) is not None:
+                return [first]
+            if account is None:
+                return [write(self._new_account(state), None, "an account for certificates")]
+        return changes + [write(self._new_order(state, each), None, "a certificate is wanted") for each in groups]
+
+    def _lost(self, state: ClusterState) -> list[Transaction]:
+        """Certificates that nobody can serve: others are wanted in their place."""
+        return [
+            each.deleted("the key of a certificate is lost")
+            for each in state.tables[CERTIFICATES].objects.values()
+            if each.value.source is Source.ACME and self._vault.is_lost(state, each.value.private_key)
+        ]
+
+    def _new_account(self, state: ClusterState) -> AcmeAccount:
+        key = new_key()
+        sealed, thumbprint = self._vault.seal(state, key_pem(key)), thumbprint_of(key)
+        return AcmeAccount(directory=self._acme.directory, private_key=sealed, thumbprint=thumbprint)
+
+    def _new_order(self, state: ClusterState, names: tuple[str, ...]) -> CertificateOrder:
+        sealed = self._vault.seal(state, key_pem(new_key()))
+        return CertificateOrder(name=names[0], names=names, directory=self._acme.directory, private_key=sealed)
+
+    async def _bear(self, account: Versioned[AcmeAccount], error: AuthorityUnreachable) -> None:
+        self._failures += 1
+        self._quiet_until = self._clock() + max(RETRIES.delay_s(self._failures), error.not_before_s)
+        log.warning("certificate_authority_unreachable", directory=self._acme.directory, problem=str(error))
+        if self._failures >= TOLD_AFTER and not account.value.problem:
+            told = {"problem": str(error), "problem_since": self._clock()}
+            await self._records.commit(account.changed("the authority does not answer", **told))
+
+    async def _recover(self, account: Versioned[AcmeAccount]) -> None:
+        self._failures = 0
+        if account.value.problem:
+            await self._records.commit(account.changed("the authority answers again", problem="", problem_since=0.0))
+
+    # What the authority is asked
+
+    async def _ask(
+        self, state: ClusterState, names: Collection[str], account: Versioned[AcmeAccount], now: float
+    ) -> float:
+        """After how many seconds to look again. Raises `AuthorityUnreachable`."""
+        orders = [each for each in state.tables[ORDERS].objects.values() if each.value.wait_until <= now]
+        self._look_at = {each.key: self._look_at.get(each.key, 0.0) for each in orders}
+        if not orders:
+            self._proved.clear()
+        due = [each for each in orders if self._look_at[each.key] <= now]
+        certificates = self._renewals_due(state, names, now)
+        if due or certificates:
+            authority = await self._connected(state, account)
+            if authority is None:
+                return 0.0
+            steps = [self._go_on(authority, state, account, each) for each in due]
+            steps += [self._look_at_renewal(authority, each) for each in certificates]
+            for outcome in await asyncio.gather(*steps, return_exceptions=True):
+                if outcome is not None:
+                    raise outcome
+            await self._recover(account)
+        return max(0.0, min([AT_REST_S, *(at - now for at in self._look_at.values())]))
+
+    async def _connected(self, state: ClusterState, account: Versioned[AcmeAccount]) -> Authority | None:
+        """None: the account is another one now."""
+        if self._authority is None:
+            try:
+                key = read_key(self._vault.open(state, account.value.private_key))
+            except SecretLost:
+                await self._records.commit(account.deleted("the account's key is lost"))
+                return None
+            assert isinstance(key, EllipticCurvePrivateKey), "as it was made"
+            self._authority = self._connect(key, account.value.url)
+        if not account.value.url:
+            try:
+                url = await self._authority.register(self._email)
+            except AuthorityRefuses as error:
+                raise AuthorityUnreachable(f"it gives no account: {error}", error.not_before_s) from error
+            await self._records.commit(account.changed("the account is registered", url=url))
+            return None
+        return self._authority
+
+    async def _go_on(
+        self,
+        authority: Authority,
+        state: ClusterState,
+        account: Versioned[AcmeAccount],
+        stored: Versioned[CertificateOrder],
+    ) -> None:
+        """One step of an order."""
+        order, wait_s = stored.value, 0.0
+        try:
+            if order.url:
+                standing = await authority.look(order.url)
+                step = next_step(
+                    order, standing, account.value.thumbprint, self._acme.by_dns, self._proved, self._clock()
+                )
+                wait_s = max(await self._take(step, authority, state, stored), standing.look_again_s)
+            else:
+                standing = await authority.order(order.names, self._replaced(state, order))
+                await self._records.commit(
+                    stored.changed("a certificate is ordered", url=standing.url, asked_at=self._clock())
+                )
+        except AuthorityRefuses as error:
+            if error.kind == NO_ACCOUNT:
+                await self._records.commit(account.changed("the authority has forgotten the account", url=""))
+            else:
+                await self._fail(stored, GiveUp(error.names, str(error)), error.not_before_s)
+        except (CertificateRefused, DnsFailed) as error:
+            await self._fail(stored, GiveUp({}, str(error)))
+        except SecretLost:
+            await self._records.commit(stored.deleted("the key of a certificate is lost"))
+        self._look_at[stored.key] = self._clock() + wait_s
+
+    async def _take(
+        self, step: Step, authority: Authority, state: ClusterState, stored: Versioned[CertificateOrder]
+    ) -> float:
+        """How long to wait then, in seconds."""
+        order = stored.value
+        match step:
+            case PublishChallenges(challenges):
+                await self._records.commit(stored.changed("a certificate authority is answered", challenges=challenges))
+                return SPREAD_S
+            case Prove(urls):
+                await self._dns.present(order.challenges)
+                for url in urls:
+                    with suppress(AuthorityRefuses):  # it has looked in the meantime
+                        await authority.prove(url)
+                self._proved.update(urls)
+            case Finish(url):
+                await self._dns.clean_up(order.challenges)
+                key = read_key(self._vault.open(state, order.private_key))
+                await authority.finish(url, signing_request(order.names, key))
+            case Take(url):
+                await self._keep(state, stored, await authority.take(url))
+                return 0.0
+            case GiveUp():
+                await self._fail(stored, step)
+        return POLL_S
+
+    async def _keep(self, state: ClusterState, stored: Versioned[CertificateOrder], pem: bytes) -> None:
+        order = stored.value
+        chain = read_chain(pem, read_key(self._vault.open(state, order.private_key)))
+        certificate = Certificate(
+            source=Source.ACME,
+            name=order.name,
+            names=order.names,
+            chain=chain.pem,
+            private_key=order.private_key,
+            issuer=chain.issuer,
+            begins_at=chain.begins_at,
+            ends_at=chain.ends_at,
+            directory=order.directory,
+            renew_at=renewal_time(chain.begins_at, chain.ends_at, self._rng),
+        )
+        before = state.tables[CERTIFICATES].objects.get(certificate.key.removeprefix(CERTIFICATES))
+        if await self._records.commit(succeeded(stored, certificate, before)):
+            log.info("certificate_got", hosts=order.names, issuer=chain.issuer)
+
+    async def _fail(self, stored: Versioned[CertificateOrder], why: GiveUp, not_before_s: float = 0.0) -> None:
+        await self._dns.clean_up(stored.value.challenges)
+        await self._records.commit(failed(self._records.state, stored, why, self._clock(), self._rng, not_before_s))
+        log.warning("certificate_not_got", hosts=stored.value.names, problem=why.problem, problems=dict(why.problems))
+
+    # Renewals
+
+    def _replaced(self, state: ClusterState, order: CertificateOrder) -> str:
+        """What the authority calls the certificate that it renews."""
+        before = next((each for each in certificates_of(state, Source.ACME) if each.name == order.name), None)
+        return renewal_id(before.chain) if before and before.directory == order.directory else ""
+
+    def _renewals_due(self, state: ClusterState, names: Collection[str], now: float) -> list[Versioned[Certificate]]:
+        """First some time after this node began to lead, and not for all at once."""
+        given = [
+            each
+            for each in state.tables[CERTIFICATES].objects.values()
+            if each.value.directory == self._acme.directory and not set(names).isdisjoint(each.value.names)
+        ]
+        first_s, _ = RENEWALS_ASKED_EVERY_S
+        at = {each.key: self._renewal_at.get(each.key, now + self._rng.uniform(0, first_s)) for each in given}
+        self._renewal_at = at
+        return list(islice((each for each in given if at[each.key] <= now), RENEWALS_AT_ONCE))
+
+    async def _look_at_renewal(self, authority: Authority, stored: Versioned[Certificate]) -> None:
+        """An authority may want a certificate to be renewed early, since it has to revoke it, or late."""
+        certificate, (least_s, most_s) = stored.value, RENEWALS_ASKED_EVERY_S
+        found = None
+        with suppress(AuthorityRefuses):  # it may know nothing of this certificate any more
+            found = await authority.renewal(renewal_id(certificate.chain))
+        if found is None:
+            self._renewal_at[stored.key] = self._clock() + most_s
+            return
+        self._renewal_at[stored.key] = self._clock() + min(max(found.look_again_s, least_s), most_s)
+        renew_at = suggested_time(certificate.renew_at, found.window, self._rng)
+        if renew_at != certificate.renew_at:
+            await self._records.commit(stored.changed("the authority moves a renewal", renew_at=renew_at))

@@ -1,0 +1,32 @@
+"""`python -m swarmlet.network.dataplane DIRECTORY`: started by an agent, which gives it all that it needs to know."""
+
+import asyncio
+import resource
+import sys
+from pathlib import Path
+
+import uvloop
+
+from swarmlet._util import interpreter
+
+
+def main() -> None:
+    interpreter.do_without("rich")  # structlog paints tracebacks with it, for terminals
+    from swarmlet.network.dataplane.helpers import help_out
+    from swarmlet.network.dataplane.process import TrafficProcess
+    from swarmlet.network.host.privileges import drop_privileges
+    from swarmlet.network.protocol.messages import Start
+
+    start = Start.unpack(sys.stdin.buffer.read())
+    directory = drop_privileges(Path(sys.argv[1]), start)
+    interpreter.forbid_core_dumps()
+    if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE could not pass its own limit on
+        limit = min(start.setup.descriptors, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    interpreter.tune()
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run((help_out if start.helps else TrafficProcess.run)(directory, start))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Service discovery: the DNS server that resolves service names for tasks."""

@@ -1,0 +1,66 @@
+"""Requests for leases of floating addresses: any node asks, and the leader answers by the rules of `lease`.
+
+Every agent answers while it leads, whatever its own configuration says of floating addresses.
+"""
+
+import asyncio
+import time
+from contextlib import suppress
+
+from msgspec import DecodeError, msgpack
+from msgspec.structs import replace
+
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.core.events import Refusal
+from swarmlet.cluster.raft.leader_calls import NotTaken, interruptible
+from swarmlet.cluster.raft.voter_clocks import CLOCK
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId
+from swarmlet.network.floating_ips.lease import LeaseRequest, Lessor
+
+VIP_LEASE = "vip.lease"
+CALL_TIMEOUT_S = 1.0
+CONNECT_EVERY_S = 2.0
+
+
+async def keep_voters_connected(consensus: Consensus, network: PeerNetwork) -> None:
+    """Until cancelled. Followers that have to dial each other for an election often split the vote, and a floating
+    address has no time for a second round. Any cheap call opens the connection."""
+    while True:
+        for voter in consensus.raft.membership.voters - {consensus.node_id} if consensus.votes else ():
+            with suppress(SwarmletError):
+                await network.call(voter, CLOCK, b"", CALL_TIMEOUT_S)
+        await asyncio.sleep(CONNECT_EVERY_S)
+
+
+class VipCalls:
+    def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
+        self._consensus = consensus
+        self._lessor = Lessor(0, time.monotonic())
+        network.on_call(VIP_LEASE, self._answer)
+
+    async def ask(self, request: LeaseRequest) -> float | None:
+        """What `Lessor.answer` says; None where no leader answers in time."""
+        own, body, leader = self._consensus.node_id, msgpack.encode(request), self._consensus.leader_calls
+        try:
+            answer = await leader.call(VIP_LEASE, body, lambda: interruptible(self._answer(own, body)), CALL_TIMEOUT_S)
+            return msgpack.decode(answer, type=float)
+        except (SwarmletError, DecodeError):
+            return None
+
+    async def _answer(self, sender: NodeId, body: bytes) -> bytes:
+        request, term = msgpack.decode(body, type=LeaseRequest), self._consensus.raft.term
+        request = replace(request, session=f"{sender} {request.session}")  # nobody renews or ends another's lease
+        self._check_leads(term)
+        arrived_at = time.monotonic()
+        if self._lessor.term != term:
+            self._lessor = Lessor(term, arrived_at)
+        if request.wants_grant:
+            await self._consensus.barrier(CALL_TIMEOUT_S)
+            self._check_leads(term)  # another leader may have answered the barrier
+        return msgpack.encode(self._lessor.answer(request, arrived_at))
+
+    def _check_leads(self, term: int) -> None:
+        if not self._consensus.is_leader or self._consensus.raft.term != term:
+            raise NotTaken(Refusal.NOT_LEADER, self._consensus.leader_id)

@@ -1,0 +1,57 @@
+"""The kernel ends a lease by itself: nftables lets a floating address pass only while it is in a set with a timeout.
+
+Rules:
+- The timeout starts before the node asks for the lease, in a spare set. After the grant the rules switch to that set.
+  An agent that freezes between any two steps therefore can't prolong its lease.
+- Without a lease the host takes no packet for the address, and sends none from it: no ARP and no NDP either.
+- Each step declares all that it needs, so it repairs what a firewall's reload has flushed.
+"""
+
+from ipaddress import IPv4Address, IPv6Address
+
+from swarmlet._util.nftables import Nftables
+
+MATCHES = {
+    4: {"ip": {"input": "ip daddr", "output": "ip saddr"}, "arp": {"output": "arp saddr ip"}},
+    6: {"ip6": {"input": "ip6 daddr", "output": "ip6 saddr"}},
+}
+"""By IP version, family and hook: where a packet has the address."""
+
+
+class Fence:
+    """Its methods block, and raise `CannotProgram`."""
+
+    def __init__(self, address: IPv4Address | IPv6Address, nftables: Nftables) -> None:
+        self._address, self._nftables = address, nftables
+        name = f"swarmlet_vip_{address.packed.hex()}"
+        self._tables = {f"{family} {name}": hooks for family, hooks in MATCHES[address.version].items()}
+        self._active, self._spare = "lease_a", "lease_b"
+
+    def start_timer(self, lease_s: float) -> None:
+        commands = self._declarations()
+        for table in self._tables:
+            commands += [
+                f"flush set {table} {self._spare}",
+                f"add element {table} {self._spare} {{ {self._address} timeout {int(lease_s * 1000)}ms }}",
+            ]
+        self._nftables.run("\n".join(commands))
+
+    def open(self) -> None:
+        """Until the timer ends that was started last."""
+        commands = self._declarations()
+        for table, hooks in self._tables.items():
+            for hook, match in hooks.items():
+                commands += [
+                    f"add chain {table} {hook} {{ type filter hook {hook} priority 0; }}",
+                    f"flush chain {table} {hook}",
+                    f"add rule {table} {hook} {match} {self._address} {match} != @{self._spare} drop",
+                ]
+        self._nftables.run("\n".join(commands))
+        self._active, self._spare = self._spare, self._active
+
+    def remove(self) -> None:
+        self._nftables.run("\n".join(f"{verb} table {table}" for table in self._tables for verb in ("add", "delete")))
+
+    def _declarations(self) -> list[str]:
+        spare = f"{self._spare} {{ type ipv{self._address.version}_addr; flags timeout; }}"
+        return [f"add table {table}\nadd set {table} {spare}" for table in self._tables]

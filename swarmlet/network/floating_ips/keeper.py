@@ -1,0 +1,148 @@
+"""A node's loop for one floating address: it asks for the lease while the node is healthy, and binds what it gets.
+
+Rules:
+- A healthy holder keeps the address. No node preempts it, since each move breaks connections.
+- A holder that becomes unhealthy, or stops, unbinds the address and then releases the lease.
+- Safety does not depend on this loop's pace: the kernel ends the lease (`fence`).
+"""
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import structlog
+
+from swarmlet._util.waiting import wait_at_most
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import ObservedState, VipStatus
+from swarmlet.model.releases.versions import ADDED
+from swarmlet.model.state import ClusterState
+from swarmlet.network.floating_ips.binding import Binding, CannotHold
+from swarmlet.network.floating_ips.calls import VipCalls
+from swarmlet.network.floating_ips.lease import LEASE_S, RENEW_S, Lessee
+from swarmlet.node.runtime.lease_files import boot_clock_s
+
+RETRY_S = 1.0
+"""An unhealthy node pauses so long, and a healthy one takes the address meanwhile."""
+TAKEOVER_S = 2 * RENEW_S
+"""A holder that stops stays so long after its release: it may lead, and a new leader would wait for a whole lease."""
+STOP_WITHIN_S = 2.0
+ANNOUNCE_FIRST, ANNOUNCE_EVERY = 5, 20
+"""In grants: announcements get lost, and routers forget them (metallb/metallb#259)."""
+PROBLEM_CHARS_MAX = 200
+DRAINED = "the node is drained"
+
+log = structlog.get_logger()
+
+
+def why_ineligible(address: str, node: NodeId, state: ClusterState, observed: ObservedState) -> str:
+    """What the cluster has against this node holding the address; empty where it has nothing."""
+    if node not in state.nodes:
+        return "the node has not joined a cluster yet"
+    if state.level < ADDED["NodeFacts.vips"].level:
+        return "not all nodes are upgraded yet"
+    for other in observed.nodes.values():
+        if other.address.host == address and other.id in state.nodes:
+            return f"it is the address of {other.name}: choose a free one"
+    return DRAINED if state.nodes[node].value.drain else ""
+
+
+class VipKeeper:
+    def __init__(
+        self,
+        address: str,
+        binding: Binding,
+        calls: VipCalls,
+        why_unhealthy: Callable[[str], str],
+        publish: Callable[[str, VipStatus], None],
+    ) -> None:
+        """`why_unhealthy` and `publish` get the address."""
+        self._address, self._binding, self._calls = address, binding, calls
+        self._why_unhealthy, self._publish = why_unhealthy, publish
+        self._lessee = Lessee(address, secrets.token_hex(8))
+        self._thread = ThreadPoolExecutor(1, "vip")
+        """Its own: a renewal must not queue behind work for a slow disk."""
+        self._needs_unbind = True
+        self._grants = 0
+        """Since the address came here."""
+        self._status: VipStatus | None = None
+        self._stop, self._stopped = asyncio.Event(), asyncio.Event()
+
+    async def run(self) -> None:
+        """Until `stop`."""
+        try:
+            while not self._stop.is_set():
+                try:
+                    await self._ask()
+                    pause_s = self._lessee.ask_at - boot_clock_s()
+                except (SwarmletError, OSError) as error:
+                    await self._release(str(error))
+                    pause_s = RETRY_S
+                await wait_at_most(self._stop, pause_s)
+            has_held = self._lessee.holds(boot_clock_s())
+            await self._release("the agent stops")
+            if has_held:
+                await asyncio.sleep(TAKEOVER_S)
+        finally:
+            self._thread.shutdown(wait=False)
+            self._stopped.set()
+
+    async def stop(self) -> None:
+        """Hand the address over to another node."""
+        self._stop.set()
+        await wait_at_most(self._stopped, STOP_WITHIN_S)
+
+    def problems(self) -> list[str]:
+        if self._status is None or self._status.problem in ("", DRAINED):
+            return []
+        return [f"this node can't hold the floating address {self._address}: {self._status.problem}"]
+
+    async def _ask(self) -> None:
+        if not self._lessee.holds(boot_clock_s()):
+            await self._unbind()
+        if problem := self._why_unhealthy(self._address):
+            raise CannotHold(problem)
+        await self._in_thread(self._binding.check)
+        request = self._lessee.ask(boot_clock_s())
+        if request.wants_grant:
+            self._needs_unbind = True
+            await self._in_thread(lambda: self._binding.start_timer(LEASE_S))
+        wait_s = await self._calls.ask(request)
+        if wait_s is not None and self._lessee.answered(request, wait_s, boot_clock_s()):
+            await self._in_thread(self._bind)
+        is_held = self._lessee.holds(boot_clock_s())
+        self._tell(VipStatus(is_held=is_held, problem="no leader answers" if wait_s is None and not is_held else ""))
+
+    def _bind(self) -> None:
+        self._binding.bind()
+        self._grants += 1
+        is_due = self._grants <= ANNOUNCE_FIRST or self._grants % ANNOUNCE_EVERY == 0
+        if is_due and self._lessee.holds(boot_clock_s()):
+            try:
+                self._binding.announce()
+            except OSError as error:  # a full queue is no reason to move the address
+                log.warning("vip_not_announced", address=self._address, problem=str(error))
+
+    async def _unbind(self) -> None:
+        if self._needs_unbind:
+            await self._in_thread(self._binding.unbind)
+            self._needs_unbind, self._grants = False, 0
+
+    async def _release(self, why: str) -> None:
+        self._tell(VipStatus(problem=why[:PROBLEM_CHARS_MAX]))
+        with suppress(SwarmletError, OSError):  # the lease runs out then
+            await self._unbind()
+            if self._lessee.holds(boot_clock_s()):
+                await self._calls.ask(self._lessee.release())
+
+    async def _in_thread(self, step: Callable[[], None]) -> None:
+        await asyncio.get_running_loop().run_in_executor(self._thread, step)
+
+    def _tell(self, status: VipStatus) -> None:
+        if status != self._status:
+            self._status = status
+            log.info("vip_changed", address=self._address, is_held=status.is_held, problem=status.problem)
+            self._publish(self._address, status)

@@ -1,0 +1,1 @@
+"""Access to the host's kernel networking: connection tracking, routes and capabilities."""

@@ -1,0 +1,152 @@
+"""A traffic process that root starts becomes a user of its own before it reads a client's first byte. Decision 0183.
+
+Rules:
+- It keeps two capabilities, both for the network, and can gain no others. Its helpers, its successors, Envoy, `nft`
+  and `ip` inherit just those (capabilities(7), the ambient set).
+- It owns one directory, `traffic` in the data directory. It can't enter the data directory, so it holds its own as its
+  working directory. A symbolic link leads agents of all releases to its socket.
+- Root opens nothing in that directory and follows no link there.
+- Where only root can read swarmlet or Python, the process keeps the right to read all files, and says so.
+"""
+
+import ctypes
+import os
+import stat
+import struct
+import sys
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+import msgpack
+
+from swarmlet._util.interpreter import prctl
+from swarmlet.network.protocol.messages import SOCKET_NAME, Start
+
+USER = 65_521
+"""And group. Neither Debian nor systemd gives this number to an account (https://systemd.io/UIDS-GIDS)."""
+DIRECTORY_NAME, LINKS_NAME = "traffic", "traffic.links"
+HERE = Path()
+TUN, OWN_TUN = Path("/dev/net/tun"), Path("tun")
+
+CAP_DAC_READ_SEARCH, CAP_NET_BIND_SERVICE, CAP_NET_ADMIN = 2, 10, 12
+CAPABILITY_VERSION = 0x20080522
+PR_SET_KEEPCAPS, PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS, PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE = 8, 24, 38, 47, 2
+
+
+def drop_privileges(directory: Path, start: Start) -> Path:
+    """Before any thread is made. Returns the directory for the process's files. Raises `OSError`."""
+    os.umask(0o077)
+    prctl(PR_SET_NO_NEW_PRIVS, 1)
+    if os.geteuid() == USER:
+        return HERE  # a helper or a successor
+    if os.geteuid() != 0 or not _user_exists():
+        return directory
+    _make_own_directory(directory)
+    if start.setup.containers:
+        _copy_tun(directory)
+    os.chdir(directory / DIRECTORY_NAME)
+    if start.ready >= 0:
+        _take_sockets_of(os.getppid())
+    reading = () if _is_installed_for_all() else (CAP_DAC_READ_SEARCH,)
+    _become_user({CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, *reading} & _capabilities("CapPrm"))
+    return HERE
+
+
+def excess_rights() -> str:
+    """What this process may do and should not, for the log; empty where all is well."""
+    if os.geteuid() == 0:
+        return f"it runs as root, because this user namespace has no user {USER}"
+    if CAP_DAC_READ_SEARCH in _capabilities("CapPrm"):
+        return "it can read all files, because only root can read swarmlet or Python: install them in /opt, umask 022"
+    return ""
+
+
+def can_start_this_release(pid: int) -> bool:
+    """Whether that traffic process can read it. Raises `OSError` where it has ended."""
+    return os.geteuid() != 0 or _is_installed_for_all() or CAP_DAC_READ_SEARCH in _capabilities("CapPrm", str(pid))
+
+
+def _user_exists() -> bool:
+    """A user namespace may have root alone (user_namespaces(7))."""
+    mapping = Path("/proc/self/uid_map")
+    if not mapping.exists():
+        return True
+    ranges = (map(int, line.split()) for line in mapping.read_text().splitlines())
+    return any(first <= USER < first + count for first, _, count in ranges)
+
+
+def _is_installed_for_all() -> bool:
+    files = [Path(each) for each in (__file__, os.__file__, msgpack.__file__, sys.executable)]
+    return all(
+        file.stat().st_mode & stat.S_IROTH and all(folder.stat().st_mode & stat.S_IXOTH for folder in file.parents)
+        for file in (*files, *map(Path.resolve, files))
+    )
+
+
+def _make_own_directory(data: Path) -> None:
+    """Takes along what a process of an earlier release has in the data directory: that one can still be found."""
+    own, socket, link = data / DIRECTORY_NAME, data / SOCKET_NAME, data / f"{SOCKET_NAME}.{os.getpid()}"
+    own.mkdir(exist_ok=True)
+    os.chown(own, USER, USER)
+    with suppress(FileNotFoundError):
+        os.chown(data / LINKS_NAME, USER, USER)
+        (data / LINKS_NAME).replace(own / LINKS_NAME)
+    if not socket.is_symlink():
+        link.unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            link.hardlink_to(socket)
+            link.replace(own / SOCKET_NAME)
+        link.symlink_to(Path(DIRECTORY_NAME, SOCKET_NAME))
+        link.replace(socket)
+
+
+def _copy_tun(data: Path) -> None:
+    """On a host without udev only root may open the device by which links are probed."""
+    copy = data / f"{OWN_TUN}.{os.getpid()}"
+    with suppress(OSError):  # only links need it, and they say what they lack
+        if not TUN.stat().st_mode & stat.S_IWOTH:
+            os.mknod(copy, stat.S_IFCHR | 0o600, TUN.stat().st_rdev)
+            os.chown(copy, USER, USER)
+            copy.replace(data / DIRECTORY_NAME / OWN_TUN)
+
+
+def _take_sockets_of(predecessor: int) -> None:
+    """Of one that ran as root, and of its Envoy: only sockets of one user can share a port (socket(7))."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+            parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1]
+            if predecessor != 1 and predecessor in (int(process.name), int(parent)):
+                for descriptor in (process / "fd").iterdir():
+                    _take_socket(descriptor)
+
+
+def _take_socket(descriptor: Path) -> None:
+    with suppress(FileNotFoundError):  # it was closed
+        held = os.open(descriptor, os.O_PATH)  # its number may be a file's in a moment
+        try:
+            if stat.S_ISSOCK(os.fstat(held).st_mode):
+                os.chown(f"/proc/self/fd/{held}", USER, USER)
+        finally:
+            os.close(held)
+
+
+def _become_user(kept: Collection[int]) -> None:
+    for capability in _capabilities("CapBnd").difference(kept):
+        prctl(PR_CAPBSET_DROP, capability)
+    prctl(PR_SET_KEEPCAPS, 1)
+    os.setgroups([])
+    os.setresgid(USER, USER, USER)
+    os.setresuid(USER, USER, USER)
+    mask = sum(1 << each for each in kept)
+    header, sets = struct.pack("Ii", CAPABILITY_VERSION, 0), struct.pack("6I", mask, mask, mask, 0, 0, 0)
+    if ctypes.CDLL(None, use_errno=True).capset(header, sets):
+        raise OSError(ctypes.get_errno(), f"capset: {os.strerror(ctypes.get_errno())}")
+    for capability in kept:
+        prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, capability)
+
+
+def _capabilities(kind: str, process: str = "self") -> set[int]:
+    """By the set's name in proc_pid_status(5)."""
+    mask = int(Path("/proc", process, "status").read_text().partition(f"{kind}:")[2].split()[0], 16)
+    return {each for each in range(mask.bit_length()) if mask >> each & 1}

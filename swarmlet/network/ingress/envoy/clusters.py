@@ -1,0 +1,80 @@
+"""Envoy's clusters: the tasks behind one port of a service, and the embedded engine. Pure."""
+
+from collections.abc import Mapping
+
+from swarmlet.model.ids import Address
+from swarmlet.network.ingress import limits
+from swarmlet.network.ingress.envoy.xds import Message, duration, extension, http1_options, typed
+from swarmlet.network.ingress.pools import KEPT_JUST_NOW_S
+from swarmlet.network.ingress.rules import Rule
+from swarmlet.network.proxy.endpoints import ATTEMPT_TIMEOUT_S
+
+EMBEDDED, EMBEDDED_HTTP2, EMBEDDED_SOCKET = "embedded", "embedded/h2c", "embedded.sock"
+PASSTHROUGH, PASSTHROUGH_SOCKET = "passthrough", "passthrough.sock"
+UNLIMITED = 1_000_000
+"""Envoy's own limits are 1,024 requests and 3 retries at a time. The number of its clients is the limit here."""
+BUFFER_BYTES = 256 << 10
+"""Envoy reads so much from a task before it passes it on. With its own 1 MiB large bodies are a tenth slower."""
+HTTP_OPTIONS = "extensions.upstreams.http.v3.HttpProtocolOptions"
+
+
+def cluster_name(rule: Rule) -> str:
+    return f"{rule.service}/{rule.backends[0].port}" + ("/h2c" if rule.is_http2 else "")
+
+
+def embedded_clusters() -> dict[str, Message]:
+    found = {
+        name: cluster(name, {EMBEDDED: EMBEDDED_SOCKET}, is_http2=name == EMBEDDED_HTTP2)
+        for name in (EMBEDDED, EMBEDDED_HTTP2)
+    }
+    tells_client = extension(
+        "transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
+        config={"version": "V2"},
+        transport_socket=extension("transport_sockets.raw_buffer.v3.RawBuffer"),
+    )
+    passthrough = cluster(PASSTHROUGH, {PASSTHROUGH: PASSTHROUGH_SOCKET}, is_http2=False)
+    return found | {PASSTHROUGH: passthrough | {"transport_socket": tells_client}}
+
+
+def cluster(name: str, tasks: Mapping[str, Address | str], *, is_http2: bool) -> Message:
+    """`tasks`: by their ids, an address or the path of a Unix socket."""
+    http1 = {"http_protocol_options": http1_options()}
+    http2 = {"http2_protocol_options": {"initial_stream_window_size": limits.WINDOW_BYTES, "max_concurrent_streams": 1}}
+    options = typed(
+        HTTP_OPTIONS,
+        explicit_http_config=http2 if is_http2 else http1,
+        common_http_protocol_options={"idle_timeout": duration(KEPT_JUST_NOW_S), "max_headers_count": 1_000},
+    )
+    endpoints = [{"endpoint": {"hostname": task, "address": address(at)}} for task, at in tasks.items()]
+    thresholds = dict.fromkeys(("max_connections", "max_pending_requests", "max_requests", "max_retries"), UNLIMITED)
+    return typed(
+        "config.cluster.v3.Cluster",
+        name=name,
+        connect_timeout=duration(ATTEMPT_TIMEOUT_S),
+        per_connection_buffer_limit_bytes=BUFFER_BYTES,
+        lb_policy="LEAST_REQUEST",
+        load_assignment={"cluster_name": name, "endpoints": [{"lb_endpoints": endpoints}]},
+        typed_extension_protocol_options={f"envoy.{HTTP_OPTIONS}": options},
+        circuit_breakers={"thresholds": [thresholds]},
+        outlier_detection=_passed_over(),
+    )
+
+
+def address(at: Address | str) -> Message:
+    if isinstance(at, str):
+        return {"pipe": {"path": at}}
+    return {"socket_address": {"address": at.host, "port_value": at.port}}
+
+
+def _passed_over() -> Message:
+    """As `balancer` has it: a task is passed over for connections that fail, and never for what it answers."""
+    return {
+        "split_external_local_origin_errors": True,
+        "consecutive_local_origin_failure": 1,
+        "enforcing_consecutive_5xx": 0,
+        "enforcing_success_rate": 0,
+        "interval": "1s",
+        "base_ejection_time": "1s",
+        "max_ejection_time": "30s",
+        "max_ejection_percent": 50,
+    }

@@ -1,0 +1,147 @@
+"""Keeps an Envoy running, and its configuration equal to what the ingress knows.
+
+Rules:
+- An Envoy that ends or hangs is started again. A configuration that it refuses is offered again. `problem` tells both.
+- A successor's Envoy listens beside this one (SO_REUSEPORT) before this one drains.
+"""
+
+import asyncio
+import time
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+
+import structlog
+
+from swarmlet._util.backoff import Backoff
+from swarmlet.model.ids import TaskId
+from swarmlet.network.ingress.access_log import LoggedRequest
+from swarmlet.network.ingress.envoy import xds
+from swarmlet.network.ingress.envoy.files import EnvoyFiles
+from swarmlet.network.ingress.envoy.listeners import AccessLogLine
+from swarmlet.network.ingress.envoy.process import EnvoyDirectory, EnvoyProcess, EnvoyRefuses
+from swarmlet.network.ingress.envoy.sockets import EnvoySockets
+from swarmlet.network.ingress.exchange import CLIENT_GONE
+from swarmlet.network.protocol.messages import Setup
+from swarmlet.network.protocol.table import PortProblem, PublishedAddress
+
+if TYPE_CHECKING:
+    from swarmlet.network.ingress.engine import Ingress
+
+RESTARTS, OFFERS = Backoff(first_s=0.1, longest_s=30.0), Backoff(first_s=0.1, longest_s=10.0)
+TICK_S = 1.0
+
+log = structlog.get_logger()
+
+
+class EnvoyFront:
+    def __init__(self, ingress: "Ingress", setup: Setup) -> None:
+        self._ingress, self._setup = ingress, setup
+        self.problem, self.connections = "", 0
+        """`connections`: of clients, while it drains."""
+        self.settled = asyncio.Event()
+        """Envoy follows all that the ingress knows, or `problem` says why not."""
+        self._changed, self._is_leaving = asyncio.Event(), False
+        self._files = EnvoyFiles(ingress, setup)
+        self._is_awaited = False
+        ingress.scope.spawn(self._supervise())
+
+    async def wait_until_it_serves(self) -> None:
+        """Or until it waits for a port. Raises `ChildProcessError` where Envoy does not run."""
+        self._is_awaited = True
+        self._changed.set()
+        try:
+            await self.settled.wait()
+        finally:
+            self._is_awaited = False
+        if not self._files.has_routes and self.problem:
+            raise ChildProcessError(self.problem)
+
+    def port_problems(self) -> tuple[PortProblem, ...]:
+        """While Envoy may not listen. A floating address leaves such a node."""
+        ports = (self._setup.http_port, self._setup.https_port) if self.problem else ()
+        return tuple(PortProblem(PublishedAddress("", port), self.problem) for port in ports if port)
+
+    def note_change(self) -> None:
+        self.settled.clear()
+        self._changed.set()
+
+    def stop_accepting(self) -> None:
+        if not self._is_leaving:
+            self._is_leaving = True
+            self.connections = 1  # until Envoy has said how many it has
+            self._changed.set()
+
+    async def _supervise(self) -> None:
+        failures = 0
+        while not self._is_leaving:
+            begun = time.monotonic()
+            try:
+                await self._run()
+            except* OSError as errors:
+                self._tell(str(errors.exceptions[0]) or "it does not answer")
+            except* Exception:
+                log.exception("envoy_front_failed")
+                self._tell("the log of this node has the details")
+            failures = 1 if time.monotonic() > begun + RESTARTS.longest_s else failures + 1
+            await asyncio.sleep(RESTARTS.delay_s(failures))
+        self.connections = 0
+
+    async def _run(self) -> None:
+        """One Envoy, until it fails."""
+        self._files = EnvoyFiles(self._ingress, self._setup)
+        with closing(EnvoyDirectory()) as directory, closing(EnvoySockets(self._ingress, directory.path)) as sockets:
+            async with EnvoyProcess.started(directory.path, self._setup) as envoy, asyncio.TaskGroup() as tasks:
+                tasks.create_task(envoy.watch())
+                tasks.create_task(envoy.read_access_log(self._count))
+                await envoy.wait_until_live()
+                log.info("envoy_started", pid=envoy.pid)
+                await self._follow(envoy, sockets)
+                await envoy.drain()
+                sockets.passthrough.stop_accepting()
+                while True:
+                    self.connections = int((await envoy.stats()).get(xds.CONNECTIONS, 0))
+                    await asyncio.sleep(TICK_S)
+
+    async def _follow(self, envoy: EnvoyProcess, sockets: EnvoySockets) -> None:
+        refusals = 0
+        while not self._is_leaving:
+            self._changed.clear()
+            try:
+                due_in_s = await self._files.update(envoy, sockets, hurries=self._is_awaited)
+            except EnvoyRefuses as error:
+                refusals += 1
+                self._tell(str(error))
+                await self._wait_for_change(OFFERS.delay_s(refusals))
+                continue
+            if self._files.has_listeners:
+                refusals, self.problem = 0, ""
+            if due_in_s is not None:
+                await self._wait_for_change(due_in_s)
+                continue
+            while not self._changed.is_set():
+                self.settled.set()
+                await envoy.stats()  # raises where it hangs
+                await self._wait_for_change(TICK_S)
+
+    async def _wait_for_change(self, limit_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                await self._changed.wait()
+
+    def _count(self, text: str) -> None:
+        """The embedded engine counts its own requests. Their routes have no name."""
+        served = self._files.served.get(text.partition("\t")[0])
+        if served is None:
+            return
+        line = AccessLogLine(*text.split("\t", len(AccessLogLine._fields) - 1))
+        status, took_s = int(line.status or 0) or CLIENT_GONE, int(line.took_us or 0) / 1e6
+        self._ingress.count(served, TaskId(line.task), status, took_s)
+        if (access_log := self._ingress.access_log) is not None and access_log.wants():
+            asked = line.id, line.client, line.method, line.authority.partition(":")[0], line.path
+            LoggedRequest(*asked, status, round(took_s * 1000, 1), int(line.sent_bytes), served.rule.service).tell()
+
+    def _tell(self, problem: str) -> None:
+        if self.problem != (problem := f"Envoy: {problem}"):
+            log.error("envoy_failed", problem=problem)
+        self.problem = problem
+        self.settled.set()

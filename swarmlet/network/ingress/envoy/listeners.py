@@ -1,0 +1,170 @@
+"""Envoy's listeners: ports, certificates, limits, error pages and the access log. Pure.
+
+Each certificate has a filter chain. When it is renewed, Envoy lets the connections of that chain alone finish.
+Connections for any other name are passed through to the embedded engine, which may know a certificate for it by now.
+"""
+
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from swarmlet.model.ids import Address
+from swarmlet.network.ingress import limits
+from swarmlet.network.ingress.certificates import PROTOCOLS, Certificates
+from swarmlet.network.ingress.challenges import ALPN
+from swarmlet.network.ingress.envoy.clusters import PASSTHROUGH, address
+from swarmlet.network.ingress.envoy.xds import Message, duration, extension, http1_options, routes_of, typed
+from swarmlet.network.ingress.replies import NO_CONNECTION, NO_RESPONSE, TOO_LATE, OwnReply, page
+from swarmlet.network.ingress.rules import ANY_HOST
+from swarmlet.network.protocol.messages import Setup
+
+SILENT_MAX_S = 3600.0
+"""For a WebSocket or a stream of events."""
+PAGES = ((502, ("UF", "UH"), NO_CONNECTION), (504, ("UT",), TOO_LATE), (502, ("UC", "UR", "UPE"), NO_RESPONSE))
+"""By Envoy's response flags."""
+
+
+class AccessLogLine(NamedTuple):
+    """Of the access log, with tabs between its fields. The defaults are Envoy's commands for them."""
+
+    route: str = "%ROUTE_NAME%"
+    task: str = "%UPSTREAM_HOST_NAME%"
+    status: str = "%RESPONSE_CODE%"
+    took_us: str = "%COMMON_DURATION(DS_RX_BEG:DS_TX_BEG:us)%"
+    sent_bytes: str = "%BYTES_SENT%"
+    id: str = "%REQ(x-request-id):128%"
+    client: str = "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
+    method: str = "%REQ(:method):32%"
+    authority: str = "%REQ(:authority):300%"
+    path: str = "%PATH(NQ):1000%"
+
+
+@lru_cache(maxsize=4_096)
+def can_show(pem: bytes) -> bool:
+    """Envoy refuses a whole listener for one certificate with another kind of key."""
+    key = x509.load_pem_x509_certificate(pem).public_key()
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
+    return isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2048
+
+
+def listeners(setup: Setup, certificates: Certificates, pems: Mapping[str, bytes]) -> Iterator[Message]:
+    """`pems`: those of the certificates that are for Envoy to show, by host."""
+    if setup.http_port:
+        yield _listener("http", setup, filter_chains=[{"filters": [_connection_manager("http", setup)]}])
+    if not setup.https_port:
+        return
+    inspector = extension("filters.listener.tls_inspector.v3.TlsInspector")
+    chains = list(_tls_chains(setup, certificates, pems))
+    yield _listener("https", setup, listener_filters=[inspector], filter_chains=chains)
+    if chains := list(_quic_chains(setup, pems)):
+        yield _listener("http3", setup, udp_listener_config={"quic_options": {}}, filter_chains=chains)
+
+
+def _listener(name: str, setup: Setup, **fields: object) -> Message:
+    at = address(Address(setup.listen_host, setup.http_port if name == "http" else setup.https_port))
+    at["socket_address"] |= {"protocol": "UDP" if name == "http3" else "TCP", "ipv4_compat": setup.listen_host == "::"}
+    return typed("config.listener.v3.Listener", name=name, address=at, stat_prefix="ingress", **fields)
+
+
+def _tls_chains(setup: Setup, certificates: Certificates, pems: Mapping[str, bytes]) -> Iterator[Message]:
+    def chain(match: Message, pem: bytes, protocols: list[str], filters: list[Message]) -> Message:
+        return {
+            "filter_chain_match": match,
+            "transport_socket": extension("transport_sockets.tls.v3.DownstreamTlsContext", **_tls(pem, protocols)),
+            "transport_socket_connect_timeout": duration(limits.HANDSHAKE_WITHIN_S),
+            "filters": filters,
+        }
+
+    filters, proofs = [_connection_manager("https", setup)], certificates.challenges.certificates
+    # Envoy tries no wildcard for a name that any chain has, so a name with a challenge needs both chains.
+    for host in sorted({ANY_HOST, *certificates.told, *proofs}):
+        pem = pems.get(certificates.host_for(host) or ANY_HOST)
+        if pem is not None and can_show(pem):
+            yield chain(_named(host), pem, PROTOCOLS, filters)
+        else:
+            yield {"filter_chain_match": _named(host), "filters": [_passthrough()]}
+    for host, pem in proofs.items():
+        yield chain(_named(host) | {"application_protocols": [ALPN]}, pem, [ALPN], filters)
+
+
+def _passthrough() -> Message:
+    """Envoy keeps a silent client whom the embedded engine has given up: for an hour, unless it is told less."""
+    silent_max = duration(limits.IDLE_MAX_S + limits.HANDSHAKE_WITHIN_S)
+    return extension(
+        "filters.network.tcp_proxy.v3.TcpProxy", stat_prefix=PASSTHROUGH, cluster=PASSTHROUGH, idle_timeout=silent_max
+    )
+
+
+def _quic_chains(setup: Setup, pems: Mapping[str, bytes]) -> Iterator[Message]:
+    filters = [_connection_manager("https", setup, codec="HTTP3")]
+    for host, pem in sorted(pems.items()):
+        if not can_show(pem):
+            continue
+        tls = _tls(pem, ["h3"])
+        # Whoever listens in could repeat a request that comes with the handshake.
+        quic = extension(
+            "transport_sockets.quic.v3.QuicDownstreamTransport", downstream_tls_context=tls, enable_early_data=False
+        )
+        yield {"filter_chain_match": _named(host), "transport_socket": quic, "filters": filters}
+
+
+def _named(host: str) -> Message:
+    return {} if host == ANY_HOST else {"server_names": [host]}
+
+
+def _tls(pem: bytes, protocols: list[str]) -> Message:
+    chain, begin, key = pem.decode().rpartition("-----BEGIN ")
+    both = {"certificate_chain": {"inline_string": chain}, "private_key": {"inline_string": begin + key}}
+    return {"common_tls_context": {"tls_certificates": [both], "alpn_protocols": protocols}}
+
+
+def _connection_manager(scheme: str, setup: Setup, codec: str = "AUTO") -> Message:
+    line = {"text_format_source": {"inline_string": "\t".join(AccessLogLine()) + "\n"}, "omit_empty_values": True}
+    return extension(
+        "filters.network.http_connection_manager.v3.HttpConnectionManager",
+        stat_prefix="ingress",
+        codec_type=codec,
+        rds={"route_config_name": scheme, "config_source": routes_of(scheme).source},
+        http_filters=[extension("filters.http.router.v3.Router", suppress_envoy_headers=True)],
+        upgrade_configs=[{"upgrade_type": "websocket"}],
+        use_remote_address=True,
+        skip_xff_append=True,
+        # What proxies say is then left to the embedded engine, which knows whom to believe.
+        xff_num_trusted_hops=int(bool(setup.trusted_proxies)),
+        preserve_external_request_id=bool(setup.trusted_proxies),
+        server_header_transformation="PASS_THROUGH",
+        proxy_100_continue=True,
+        max_request_headers_kb=limits.HEAD_BYTES_MAX >> 10,
+        request_headers_timeout=duration(limits.HEAD_WITHIN_S),
+        stream_idle_timeout=duration(SILENT_MAX_S),
+        common_http_protocol_options={
+            "idle_timeout": duration(limits.IDLE_MAX_S),
+            "max_headers_count": limits.FIELDS_MAX,
+        },
+        http_protocol_options=http1_options(accept_http_10=True, ignore_http_11_upgrade=[{"prefix": "TLS/"}]),
+        http2_protocol_options={
+            "max_concurrent_streams": limits.STREAMS_MAX,
+            "initial_stream_window_size": limits.WINDOW_BYTES,
+            "override_stream_error_on_invalid_http_message": True,
+        },
+        local_reply_config={"mappers": list(_pages())},
+        access_log=[extension("access_loggers.stream.v3.StdoutAccessLog", log_format=line)],
+    )
+
+
+def _pages() -> Iterator[Message]:
+    """The embedded engine's own, in place of Envoy's, which tell the world of its connections."""
+    service, route, limit = (f"%METADATA(ROUTE:swarmlet:{name})%" for name in ("service", "route", "limit"))
+    wants_json = {"header_filter": {"header": {"name": "accept", "string_match": {"contains": "json"}}}}
+    for status, flags, reason in PAGES:
+        reply = OwnReply(status, reason.format(service=service, limit=limit))
+        has_failed = {"response_flag_filter": {"flags": flags}}
+        for accept, when in ((b"json", {"and_filter": {"filters": [has_failed, wants_json]}}), (b"", has_failed)):
+            head, body = page(reply, route, AccessLogLine().id, accept)
+            kind = dict(head.fields)[b"Content-Type"].decode()
+            written = {"text_format_source": {"inline_string": body.decode()}, "content_type": kind}
+            yield {"filter": when, "status_code": status, "body_format_override": written}

@@ -1,0 +1,198 @@
+"""Envoy's routes: which requests it takes straight to tasks. Pure.
+
+Rules:
+- Envoy serves a request itself only where no other rule could be meant: its host and path are written plainly, and the
+  longest path of its host's rules fits. All other requests go to the embedded engine, which knows every rule.
+- Paths are looked up in a trie, so a request costs the same with a thousand rules as with ten.
+- The routes of each host have a switch. While it is off, the embedded engine gets all of that host's requests.
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from urllib.parse import unquote
+
+from swarmlet.network.ingress import challenges, limits
+from swarmlet.network.ingress.envoy.clusters import EMBEDDED, EMBEDDED_HTTP2, cluster_name
+from swarmlet.network.ingress.envoy.xds import Message, duration, extension, typed, unless_off
+from swarmlet.network.ingress.exchange import SENT_MAX
+from swarmlet.network.ingress.heads import FRONT_CLIENT, GRPC, NO_REQUEST_FIELD, as_cgi_reads
+from swarmlet.network.ingress.rules import ANY_HOST, Rule
+from swarmlet.network.protocol.table import USUAL, Route, RoutedEndpoint
+
+PLAIN_PATH = r"(/[\w~!$&'()*+,=:@-][\w.~!$&'()*+,=:@-]*)*/?"
+"""`targets.judged` leaves such a path as it is. No segment begins with a dot, so no challenge's path is one."""
+assert not re.fullmatch(PLAIN_PATH, challenges.PATH.decode())
+LABEL, ANY_PORT = "[a-z0-9-]+", "(:[0-9]{1,5})?"
+DASHES_MAX = 4
+"""In the name of a field that a rule replaces. Envoy has to remove each way to write it with underscores."""
+CLIENT = "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
+SET_BY_ENVOY = frozenset({"x-request-id", "x-forwarded-proto"})
+BEFORE_SENDING = "connect-failure,refused-stream,reset-before-request"
+
+
+def direct_endpoints(rule: Rule, route: Route) -> list[RoutedEndpoint]:
+    """The tasks that Envoy asks itself for a rule. Empty: the embedded engine serves the rule."""
+    judges_clients = rule.users or rule.allow_from or rule.rate or rule.body_bytes_max
+    chooses_tasks = rule.is_sticky or len(rule.backends) != 1 or route.sleeps or route.choice != USUAL
+    edited = [name.lower().replace("_", "-") for name, _ in (*rule.request_headers, *rule.response_headers)]
+    has_odd_edits = any(name == "host" or name.count("-") > DASHES_MAX for name in edited)
+    wants_greeting = any(each.target_port in each.header_ports for each in route.endpoints)
+    if judges_clients or chooses_tasks or has_odd_edits or wants_greeting or not re.fullmatch(PLAIN_PATH, rule.path):
+        return []
+    return [each for each in route.endpoints if not (each.is_doubtful or each.is_unready)]
+
+
+def route_key(rule: Rule) -> str:
+    """Names a rule in Envoy's access log."""
+    return ("=" if rule.is_exact else "") + rule.host + rule.path
+
+
+def outdated(scheme: str, read: Mapping[Rule, bool], wanted: Mapping[Rule, bool]) -> set[str]:
+    """The switches of those routes that Envoy has `read` and that may serve a request otherwise than `wanted` says.
+
+    And of those that it is to read in their place: they may be outdated, too, when it is done.
+    """
+    hosts = {rule.host for rule, _ in read.items() ^ wanted.items()}
+    unknown = hosts - {rule.host for rule in read}  # to Envoy, which takes them for names below its patterns
+    hosts |= {pattern for host in unknown for pattern in (ANY_HOST, "*." + host.partition(".")[2])}
+    both = (*read.items(), *wanted.items())
+    return {_switch(scheme, rule.host) for rule, is_direct in both if is_direct and rule.host in hosts}
+
+
+def _switch(scheme: str, host: str) -> str:
+    """Of characters that a form carries as they are."""
+    return f"{scheme}.{host.encode().hex()}"
+
+
+def route_configuration(scheme: str, port: int, rules: Mapping[Rule, bool]) -> Message:
+    """`rules`: all of them, and whether Envoy serves each one itself by this scheme."""
+    by_host: dict[str, dict[str, list[Rule]]] = {ANY_HOST: {}}
+    for rule in sorted(rules, key=lambda each: not each.is_exact):
+        by_host.setdefault(rule.host, {}).setdefault(_path(rule), []).append(rule)
+    listener = _Routes(scheme, port, rules)
+    return typed(
+        "config.route.v3.RouteConfiguration",
+        name=scheme,
+        ignore_port_in_host_matching=True,
+        virtual_hosts=[listener.virtual_host(host, paths) for host, paths in by_host.items()],
+        response_headers_to_add=_set({"alt-svc": f'h3=":{port}"; ma=3600'} if scheme == "https" else {}),
+    )
+
+
+class _Routes:
+    """Of one scheme."""
+
+    def __init__(self, scheme: str, port: int, is_direct: Mapping[Rule, bool]) -> None:
+        self._scheme, self._port, self._is_direct = scheme, port, is_direct
+
+    def virtual_host(self, host: str, paths: Mapping[str, list[Rule]]) -> Message:
+        rest = _route_list(self._to_embedded())
+        matcher: Message = {"on_no_match": rest}
+        if paths:
+            trie = {path: _route_list(self._at_path(rules)) for path, rules in paths.items()}
+            by_path = {"matcher_tree": {"input": _header(":path"), "prefix_match_map": {"map": trie}}, **matcher}
+            plain = [_matches(":path", PLAIN_PATH + r"(\?[!\"$-~]*)?"), _matches(":authority", _authority(host))]
+            is_plain = {"predicate": {"and_matcher": {"predicate": plain}}, "on_match": {"matcher": by_path}}
+            matcher["matcher_list"] = {"matchers": [is_plain]}
+        return {"name": host, "domains": [host], "matcher": matcher}
+
+    def _at_path(self, rules: list[Rule]) -> Iterator[Message]:
+        """`rules`: the exact one first."""
+        if all(self._is_direct[rule] for rule in rules):
+            for rule in rules:
+                yield self._to_tasks(rule, is_repeatable=True)
+                yield self._to_tasks(rule, is_repeatable=False)
+        yield from self._to_embedded()
+
+    def _to_embedded(self) -> Iterator[Message]:
+        told = _set({FRONT_CLIENT.decode(): f"{CLIENT} {self._scheme} {self._port}"})
+        is_grpc = {"name": "content-type", "string_match": {"prefix": GRPC.decode()}}
+        for cluster, headers in ((EMBEDDED_HTTP2, [is_grpc]), (EMBEDDED, [])):
+            action = {"cluster": cluster, "timeout": "0s"}
+            yield {"match": {"prefix": "", "headers": headers}, "route": action, "request_headers_to_add": told}
+
+    def _to_tasks(self, rule: Rule, *, is_repeatable: bool) -> Message:
+        path = _path(rule)
+        kind = "path" if rule.is_exact else "prefix" if path == "/" else "path_separated_prefix"
+        headers: list[Message] = [{"name": "upgrade", "present_match": False}] if rule.is_http2 else []
+        action = {"cluster": cluster_name(rule), "timeout": "0s", "retry_policy": _retries(rule, is_repeatable)}
+        if is_repeatable:
+            headers.append({"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS|DELETE"}}})
+            headers.append({"name": "content-length", "present_match": False})
+        elif not rule.is_http2:
+            action["idle_timeout"] = duration(max(limits.STILL_MAX_S, rule.answer_within_s + 1))
+        told = self._forwarding()
+        if rule.strips_path and (prefix := path.rstrip("/")):
+            action["regex_rewrite"] = {"pattern": {"regex": f"^{re.escape(prefix)}/?"}, "substitution": "/"}
+            told["x-forwarded-prefix"] = prefix
+        asked, answered = _literal(rule.request_headers), _literal(rule.response_headers)
+        removed = NO_REQUEST_FIELD | as_cgi_reads(frozenset(name.replace("_", "-").encode() for name in asked))
+        about = {"route": rule.host + rule.path, "service": rule.service, "limit": f"{rule.answer_within_s:g}"}
+        return {
+            "name": route_key(rule),
+            "match": {kind: path, "headers": headers, **unless_off(_switch(self._scheme, rule.host))},
+            "route": action,
+            "metadata": {"filter_metadata": {"swarmlet": about}},
+            "request_headers_to_remove": sorted(
+                {name.decode() for name in removed} - (told.keys() - asked) - SET_BY_ENVOY
+            ),
+            "request_headers_to_add": _set(told | asked),
+            "response_headers_to_remove": list(answered),
+            "response_headers_to_add": _set(answered),
+        }
+
+    def _forwarding(self) -> dict[str, str]:
+        """As `forwarding` tells it. `Forwarded` has the client's port, or IPv6 would lack its brackets."""
+        return {
+            "x-forwarded-for": CLIENT,
+            "x-real-ip": CLIENT,
+            "x-forwarded-host": "%REQ(:authority)%",
+            "x-forwarded-port": str(self._port),
+            "forwarded": f'for="%DOWNSTREAM_DIRECT_REMOTE_ADDRESS%";host="%REQ(:authority)%";proto={self._scheme}',
+        }
+
+
+def _retries(rule: Rule, is_repeatable: bool) -> Message:
+    return {
+        "retry_on": f"{BEFORE_SENDING},reset" if is_repeatable else BEFORE_SENDING,
+        "num_retries": SENT_MAX - 1,
+        "per_try_timeout": duration(rule.answer_within_s),  # the one time-out that ends when the response begins
+        "retry_host_predicate": [extension("retry.host.previous_hosts.v3.PreviousHostsPredicate")],
+        "host_selection_retry_max_attempts": 50,
+    }
+
+
+def _path(rule: Rule) -> str:
+    path = unquote(rule.path)
+    return path if rule.is_exact else path.rstrip("/") or "/"
+
+
+def _authority(host: str) -> str:
+    """Envoy's wildcard stands for any number of labels, and a dot at the end makes another host for it."""
+    return (rf"{LABEL}(\.{LABEL})*" if host == ANY_HOST else re.escape(host).replace(r"\*", LABEL)) + ANY_PORT
+
+
+def _header(name: str) -> Message:
+    return {"name": name, "typed_config": typed("type.matcher.v3.HttpRequestHeaderMatchInput", header_name=name)}
+
+
+def _matches(name: str, regex: str) -> Message:
+    value = {"safe_regex": {"google_re2": {}, "regex": regex}}
+    return {"single_predicate": {"input": _header(name), "value_match": value}}
+
+
+def _route_list(routes: Iterable[Message]) -> Message:
+    return {"action": {"name": "routes", "typed_config": typed("config.route.v3.RouteList", routes=list(routes))}}
+
+
+def _literal(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Envoy would read `%ENVIRONMENT(…)%` in a value as a command."""
+    return {name.lower(): value.replace("%", "%%") for name, value in fields}
+
+
+def _set(fields: Mapping[str, str]) -> list[Message]:
+    return [
+        {"header": {"key": name, "value": value}, "append_action": "OVERWRITE_IF_EXISTS_OR_ADD"}
+        for name, value in fields.items()
+        if value
+    ]

@@ -1,0 +1,214 @@
+"""A connection to a task by HTTP/1.1: one request after the other, while both ends agree where each of them ends."""
+
+from typing import TYPE_CHECKING
+
+from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
+
+from swarmlet._util.connection_budget import Grant
+from swarmlet.network.ingress.connection import NotUnderstood, TaskConnection
+from swarmlet.network.ingress.heads import (
+    RESPONSE_APART,
+    UNKNOWN,
+    Apart,
+    Fields,
+    RequestHead,
+    ResponseHead,
+    without_named,
+)
+from swarmlet.network.ingress.http1.connection import Http1Connection, reply_to
+from swarmlet.network.proxy.balancer import EndpointLoad
+
+if TYPE_CHECKING:
+    from swarmlet.network.ingress.exchange import HttpExchange
+    from swarmlet.network.ingress.pools import TaskPool
+
+HEAD_BYTES_MAX = 256 << 10
+"""Of a response: as much as browsers take."""
+WITH_LENGTH = frozenset({b"POST", b"PUT", b"PATCH"})
+"""Servers expect to be told of an empty body, too (RFC 9110, 8.6)."""
+
+
+class Http1Upstream(TaskConnection, Http1Connection):
+    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
+        super().__init__(pool, load, grant, greeting)
+        self._exchange: HttpExchange | None = None
+        self._parser = HttpResponseParser(self)
+        self._fields: Fields = []
+        self._trailers: Fields = []
+        self._apart: Apart = {}
+        self._is_asked = self._is_final = self._is_over = False
+        """All of the request is sent; the response has begun, and is complete."""
+        self._is_reusable = self._is_ended_by_close = False
+        self._quiet_bytes = 0
+        """That came since something was complete."""
+
+    def upstream(self) -> "Http1Upstream":
+        return self
+
+    # What the exchange says
+
+    def ask(self, exchange: "HttpExchange", head: RequestHead) -> None:
+        self._exchange = exchange
+        self.load.active += 1
+        self._is_asked = self._is_final = self._is_over = False
+        self._is_chunked = head.body_bytes == UNKNOWN
+        lines = [b"%b %b%b HTTP/1.1\r\nHost: %b\r\n" % (head.method, head.path, head.query, head.authority)]
+        lines += [b"%b: %b\r\n" % field for field in head.fields]
+        if self._is_chunked:
+            lines.append(b"Transfer-Encoding: chunked\r\n")
+        elif head.body_bytes or head.method in WITH_LENGTH:
+            lines.append(b"Content-Length: %d\r\n" % head.body_bytes)
+        if head.expects_continue:
+            lines.append(b"Expect: 100-continue\r\n")
+        if head.upgrade:
+            lines.append(b"Connection: Upgrade\r\nUpgrade: %b\r\n" % head.upgrade)
+        elif head.takes_trailers:
+            lines.append(b"Connection: TE\r\nTE: trailers\r\n")
+        lines.append(b"\r\n")
+        self._leaving.append(b"".join(lines))
+
+    def end(self, trailers: Fields) -> None:
+        self._is_asked = True
+        self._end_body(trailers)
+
+    def reset(self) -> None:
+        self._leave()
+        super().reset()
+
+    def close(self) -> None:
+        self._leave()
+        super().close()
+
+    def _leave(self) -> "HttpExchange | None":
+        exchange, self._exchange = self._exchange, None
+        if exchange is not None:
+            self.load.active -= 1
+        return exchange
+
+    # What the task says
+
+    def data_received(self, data: bytes) -> None:
+        exchange = self._exchange
+        if exchange is None:
+            super().reset()  # nobody has asked
+            return
+        if self._is_raw:
+            exchange.take_response_body(data)
+        else:
+            self._parse(exchange, data)
+        if self._is_over:
+            self._end_response()
+        elif self._exchange is exchange:
+            exchange.flush_response()
+
+    def _parse(self, exchange: "HttpExchange", data: bytes) -> None:
+        self._quiet_bytes += len(data)
+        try:
+            self._parser.feed_data(data)
+        except HttpParserUpgrade as upgrade:
+            if len(rest := data[upgrade.args[0] :]):
+                exchange.take_response_body(rest)
+        except HttpParserError as error:
+            reply_to(error)  # which logs what should not happen
+            if self._is_over:
+                self._is_reusable = False  # it says more than it was asked
+            else:
+                self._fail(exchange)
+        else:
+            if self._quiet_bytes > HEAD_BYTES_MAX:
+                self._fail(exchange)
+
+    def _fail(self, exchange: "HttpExchange") -> None:
+        if self._exchange is exchange:
+            self.reset()
+            exchange.upstream_lost(NotUnderstood("its response is no HTTP/1.1"))
+
+    def on_message_begin(self) -> None:
+        if self._is_over:
+            raise NotUnderstood("a response too many")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        lowered = name.lower()
+        if lowered in RESPONSE_APART:
+            known = self._apart.get(lowered)
+            self._apart[lowered] = value if known is None else known + b", " + value
+        else:
+            self._fields.append((name, value))
+
+    def on_headers_complete(self) -> None:
+        exchange = self._exchange
+        if exchange is None:
+            raise NotUnderstood("nobody wants it any more")
+        apart, self._apart = self._apart, {}
+        fields, self._fields = self._fields, []
+        self._quiet_bytes = 0
+        head = response_head(self._parser.get_status_code(), fields, apart)
+        if head.status == 101 and not exchange.request.upgrade:
+            raise NotUnderstood("nobody has asked for another protocol")
+        self._is_reusable = self._parser.should_keep_alive()
+        self._is_final, self._is_raw = head.is_final, head.status == 101
+        self._is_ended_by_close = head.body_bytes == UNKNOWN and b"transfer-encoding" not in apart
+        exchange.take_response(head)
+        if self._is_final and exchange.request.method == b"HEAD":
+            # llhttp can't be told what was asked: it would wait for a body.
+            self._is_over, self._parser = True, HttpResponseParser(self)
+
+    def on_body(self, data: bytes) -> None:
+        self._quiet_bytes = 0
+        if self._exchange is None or self._is_over:
+            raise NotUnderstood("a body too many")
+        self._exchange.take_response_body(data)
+
+    def on_message_complete(self) -> None:
+        self._is_over = self._is_final and not self._is_raw
+        self._trailers, self._fields, self._apart = self._fields, [], {}
+
+    def _end_response(self) -> None:
+        exchange = self._leave()
+        self.resume_reading()  # its client may have had enough with the last piece
+        if self._is_reusable and self._is_asked:
+            self._pool.keep(self)
+        else:
+            super().close()
+        if exchange is not None:
+            exchange.end_response(self._trailers)
+
+    def eof_received(self) -> bool:
+        self._has_ended_there = True
+        if not self._is_raw or self._exchange is None:
+            return False
+        self._exchange.end_response([])
+        return not self._has_ended_here
+
+    def pause_writing(self) -> None:
+        if self._exchange is not None:
+            self._exchange.hold_request(is_full=True)
+
+    def resume_writing(self) -> None:
+        if self._exchange is not None:
+            self._exchange.hold_request(is_full=False)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        exchange = self._leave()
+        if exchange is None:
+            return
+        if exc is None and self._is_final and self._is_ended_by_close:
+            exchange.end_response([])
+            return
+        if not exchange.status and not self.kept_at:
+            self._pool.failed(self)
+        exchange.upstream_lost(exc)
+
+
+def response_head(status: int, fields: Fields, apart: Apart) -> ResponseHead:
+    """Raises `NotUnderstood`."""
+    if status < 100:
+        raise NotUnderstood("a status that HTTP has not")
+    if apart.get(b"transfer-encoding", b"chunked").lower() != b"chunked":
+        raise NotUnderstood("an encoding that was not asked for")
+    if connection := apart.get(b"connection"):
+        fields = without_named(fields, connection)
+    length = apart.get(b"content-length")
+    upgrade = apart.get(b"upgrade", b"") if status == 101 else b""
+    return ResponseHead(status, fields, UNKNOWN if length is None else int(length), upgrade, apart.get(b"date", b""))

@@ -1,0 +1,125 @@
+"""A connection to a task by HTTP/2 without TLS (RFC 9113, 3.3), as servers of gRPC want it.
+
+It carries one stream at a time, as nginx's do. So the balancer counts requests as it does for HTTP/1, and a client that
+makes a task end a connection harms no other client.
+"""
+
+from typing import TYPE_CHECKING
+
+from h2 import events
+from h2.errors import ErrorCodes
+
+from swarmlet._util.connection_budget import Grant
+from swarmlet.network.ingress.connection import TaskConnection
+from swarmlet.network.ingress.exchange import HttpExchange
+from swarmlet.network.ingress.heads import RequestHead, has_body
+from swarmlet.network.ingress.http2.framing import CREDIT_MAX, Framing
+from swarmlet.network.ingress.http2.messages import read_response, request_block
+from swarmlet.network.ingress.http2.streams import Http2Connection, Http2Stream
+from swarmlet.network.proxy.balancer import EndpointLoad
+
+if TYPE_CHECKING:
+    from swarmlet.network.ingress.pools import TaskPool
+
+REPLAYED_BYTES_MAX = 64 << 10
+"""A body up to this size is kept, for another task where this one refuses the stream (RFC 9113, 8.7)."""
+STREAM_ID_MAX = 1 << 30
+"""Half of what a connection has."""
+
+
+class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
+    def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
+        super().__init__(pool, load, grant, greeting)
+        self.framing = Framing(is_client=True)
+        self._is_leaving = self._has_spoken = False
+
+    def upstream(self) -> "TaskStream":
+        stream = TaskStream(self, self.framing.get_next_available_stream_id())
+        self.streams[stream.id] = stream
+        return stream
+
+    def data_received(self, data: bytes) -> None:
+        if not self._has_spoken and data.startswith(b"HTTP/1"):
+            self.reset()  # `h2` would read these letters as the length of a frame, and wait for it
+        else:
+            super().data_received(data)
+
+    def _hear(self, event: events.Event) -> None:
+        self._has_spoken = True
+        self.framing.earn(CREDIT_MAX)  # a task may ping a silent stream for weeks
+        if isinstance(event, events.ConnectionTerminated):
+            self._is_leaving = True
+            if not self.streams:
+                self.close()
+        for stream in [each for each in self.streams.values() if _refuses(event, each.id)]:
+            stream.fail(ConnectionRefusedError("the task has not begun with the request"))
+
+    def stream_closed(self, *, is_answered: bool) -> None:
+        if is_answered and not self._is_leaving and self.framing.highest_outbound_stream_id < STREAM_ID_MAX:
+            self._pool.keep(self)
+        elif is_answered:
+            self.close()
+        else:
+            self.reset()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.streams and not self._has_spoken:
+            self._pool.failed(self)
+        super().connection_lost(exc)
+
+
+class TaskStream(Http2Stream):
+    _exchange: HttpExchange
+
+    def __init__(self, connection: Http2Upstream, stream_id: int) -> None:
+        super().__init__(connection, stream_id)
+        self._connection, self.load = connection, connection.load
+        self._sent: bytearray | None = bytearray()
+
+    def ask(self, exchange: HttpExchange, head: RequestHead) -> None:
+        self._exchange = exchange
+        self.load.active += 1
+        self.queue.append(request_block(head))
+
+    def write(self, data: bytes) -> None:
+        super().write(data)
+        if self._sent is not None and len(self._sent) + len(data) <= REPLAYED_BYTES_MAX:
+            self._sent += data
+        else:
+            self._sent = None
+
+    def _take_head(self, event: events.Event) -> None:
+        if isinstance(event, events.ResponseReceived | events.InformationalResponseReceived):
+            head = read_response(event.headers)
+            self._announced_bytes = head.body_bytes if has_body(self._exchange.request.method, head.status) else 0
+            self._exchange.take_response(head)
+
+    def _take_body(self, data: bytes) -> None:
+        self._exchange.take_response_body(data)
+
+    def _take_end(self) -> None:
+        self.close()
+        self._exchange.end_response(self._trailers)
+
+    def pass_on(self) -> None:
+        self._exchange.flush_response()
+
+    def _hold(self, is_full: bool) -> None:
+        self._exchange.hold_request(is_full)
+
+    def _sent_all(self) -> None:
+        """The response is still to come."""
+
+    def _lost(self, error: Exception | None) -> None:
+        sent = self._sent if isinstance(error, ConnectionRefusedError) else None
+        self._exchange.upstream_lost(error, None if sent is None else bytes(sent))
+
+    def _closed(self) -> None:
+        self.load.active -= 1
+        self._connection.stream_closed(is_answered=self._has_ended_there)
+
+
+def _refuses(event: events.Event, stream_id: int) -> bool:
+    if isinstance(event, events.StreamReset):
+        return (event.stream_id, event.error_code) == (stream_id, ErrorCodes.REFUSED_STREAM)
+    return isinstance(event, events.ConnectionTerminated) and (event.last_stream_id or 0) < stream_id

@@ -1,0 +1,109 @@
+"""The agent's side of links: what it tells its traffic process of the other nodes, and people of the ways. Pure.
+
+Offers are gossiped facts, and subnets are agreed in the log. In a cluster with certificates each node has a key of
+its own, whose public half is in its identity. With a shared key every node derives all keys from the primary one, so a
+rotation of that renews them. Decision records 0157 and 0170.
+"""
+
+import hmac
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import NamedTuple
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+
+from swarmlet.cluster.pki.keyring import ClusterKey
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import NodeStatus
+from swarmlet.model.observed import ObservedState
+from swarmlet.model.state import ClusterState
+from swarmlet.model.subnets import own_subnet
+from swarmlet.network.links.choice import LinkEnd, LinkNode, LinkReport, LinkRoster, trusts
+from swarmlet.network.links.packets import probe_address
+
+RELAYS = {True: "tls", False: "unencrypted relay", None: "relay"}
+"""By whether they are encrypted."""
+
+
+class WayToPeer(NamedTuple):
+    way: str
+    mtu: int | None
+    why_not_direct: str
+
+
+def roster_of(
+    own: NodeId,
+    range_: str,
+    own_key: NodeKey,
+    primary: Callable[[], ClusterKey],
+    state: ClusterState,
+    observed: ObservedState,
+) -> LinkRoster:
+    """`range_`: of all tasks' addresses. A node whose agent restarts stays in it; one that is down does not."""
+    nodes = {
+        id_: LinkNode(subnet, _end_of(observed, id_), "")
+        for id_, node in state.nodes.items()
+        if node.value.status is not NodeStatus.DOWN and (subnet := own_subnet(state, id_, range_))
+    }
+    if state.has_certificates:
+        return _with_own_keys(nodes, own_key, state)
+    key = primary()
+    nodes = {id_: node._replace(public_key=_key_pair(key, id_)[1]) for id_, node in nodes.items()}
+    return LinkRoster(nodes, _key_pair(key, own)[0], key.derive("link probes"))
+
+
+def is_encrypted(observed: ObservedState, one: NodeId, other: NodeId) -> bool | None:
+    """What tasks of two nodes say to each other, by link or by relay. None where the nodes have not told enough."""
+    ends = {other: _end_of(observed, one), one: _end_of(observed, other)}
+    for far, end in ends.items():
+        if end and far in observed.nodes and not trusts(end.trusted, observed.nodes[far].address.host):
+            return True
+    return False if all(ends.values()) else None
+
+
+def way_to(observed: ObservedState, own: NodeId, peer: NodeId, reports: Mapping[NodeId, LinkReport]) -> WayToPeer:
+    """`reports`: of this node's traffic process."""
+    end = _end_of(observed, own)
+    kind, mtu, why = reports.get(peer, LinkReport(why_closed="no link is set up" if end and end.is_direct else ""))
+    return WayToPeer(kind or RELAYS[is_encrypted(observed, own, peer)], mtu or None, why)
+
+
+def _end_of(observed: ObservedState, id_: NodeId) -> LinkEnd | None:
+    node = observed.nodes.get(id_)
+    if node is None or node.facts is None or node.facts.link is None:
+        return None
+    return LinkEnd(*node.address, node.facts.link.is_direct, node.facts.link.unencrypted_networks)
+
+
+def _with_own_keys(nodes: Mapping[NodeId, LinkNode], own_key: NodeKey, state: ClusterState) -> LinkRoster:
+    """WireGuard knows peers by their keys. So a node that has joined with another's gets no link."""
+    owners: dict[bytes, NodeId] = {}
+    linked, probe_keys = {}, {}
+    for stored in sorted(state.identities.values(), key=lambda each: each.created):
+        id_, public = stored.value.node, stored.value.keys.link
+        probe_key = _probe_key(own_key, public) if id_ in nodes and not stored.value.is_removed else None
+        if probe_key and owners.setdefault(probe_key, id_) == id_:
+            linked[id_] = nodes[id_]._replace(public_key=public)
+            probe_keys[probe_address(nodes[id_].subnet)] = probe_key
+    return LinkRoster(linked, b64encode(own_key.link.private_bytes_raw()).decode(), probe_keys)
+
+
+@lru_cache(maxsize=4096)
+def _probe_key(own_key: NodeKey, public: str) -> bytes | None:
+    """Both ends find the same. None for what is no key as WireGuard writes them."""
+    try:
+        raw = b64decode(public)
+        shared = own_key.link.exchange(X25519PublicKey.from_public_bytes(raw))
+    except ValueError:
+        return None
+    return hmac.digest(shared, b"swarmlet link probes", "sha256") if b64encode(raw).decode() == public else None
+
+
+@lru_cache(maxsize=4096)
+def _key_pair(key: ClusterKey, node: NodeId) -> tuple[str, str]:
+    """Private and public, as WireGuard writes them."""
+    private = key.derive(f"wireguard of {node}")
+    public = X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
+    return b64encode(private).decode(), b64encode(public).decode()

@@ -1,0 +1,1 @@
+"""Enforcement of network policy, in nftables and on relayed connections."""

@@ -1,0 +1,1 @@
+"""The routing table and the messages that the agent and the data plane exchange."""

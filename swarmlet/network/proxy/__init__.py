@@ -1,0 +1,1 @@
+"""The layer 4 proxy: published ports, load balancing, and relays between nodes."""

@@ -1,0 +1,32 @@
+"""How the data plane's TCP connections are set up."""
+
+import socket
+import struct
+
+from swarmlet.cluster.transport.sockets import HasDescriptor, borrowed
+from swarmlet.model.ids import Address
+
+KEEPALIVE_IDLE_S = 60
+"""Connections may be silent for ever; after this long the kernel asks whether the other end still exists."""
+KEEPALIVE_INTERVAL_S = 10
+KEEPALIVE_PROBES = 3
+SO_ORIGINAL_DST = 80
+"""linux/netfilter_ipv4.h"""
+SOCKET_ADDRESS = struct.Struct("!2xH4s8x")
+
+
+def watch_silence(connected: HasDescriptor) -> None:
+    with borrowed(connected) as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
+
+
+def original_destination(accepted: socket.socket) -> Address | None:
+    """Where a connection was meant to go before the kernel sent it here; None where it did not, or it has gone."""
+    try:
+        port, host = SOCKET_ADDRESS.unpack(accepted.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, SOCKET_ADDRESS.size))
+    except OSError:
+        return None
+    return Address(socket.inet_ntoa(host), port)

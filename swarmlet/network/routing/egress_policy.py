@@ -1,0 +1,126 @@
+"""A node's egress policy, derived from desired and observed state. Pure.
+
+A service's tasks may call these ports of nodes, beside published ports and those of the ingress:
+- the ports in its `allow_to_nodes`, on every node;
+- all but the agents' ports of a node that its `extra_hosts` name, by `host-gateway` or by address;
+- port 53 of a node that its `dns` names;
+- the declared ports of tasks with `network_mode: host` whose service shares a network with it.
+
+The members of a pod have one address, so each may call what any of them may. During a rollout the same holds for a
+service's old and new tasks on one node.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import Task
+from swarmlet.model.observed import Liveness, ObservedState
+from swarmlet.model.service.container import HOST_GATEWAY
+from swarmlet.model.spec import WILDCARDS
+from swarmlet.model.state import ClusterState
+from swarmlet.network.protocol.egress import (
+    ANY_NODE,
+    DNS_PORT,
+    NOTHING_ASKED,
+    OWN_NODE,
+    EgressPolicy,
+    OpenPort,
+    ServiceEgress,
+)
+from swarmlet.network.protocol.table import ANY_PORT, BACKEND, NO_ROUTE, PublishedAddress
+from swarmlet.network.routing.routes import RouteTable
+
+
+class EgressBuilder:
+    """A node's policy as time goes by. Most gossip changes nothing of it, and costs one look at each node."""
+
+    def __init__(self, local: NodeId) -> None:
+        self._local, self._policy = local, EgressPolicy()
+        self._derived_from: tuple[object, ...] = ()
+
+    def update(
+        self, state: ClusterState, observed: ObservedState, table: RouteTable, ingress_ports: tuple[int, ...]
+    ) -> EgressPolicy:
+        """`table`: this node's routes, of the same state."""
+        nodes, agent_ports = set[str](), set[int]()
+        for id_, each in observed.nodes.items():
+            if each.liveness is Liveness.ALIVE or id_ in state.nodes:
+                nodes.update((each.address.host,), each.facts.vips if each.facts else ())
+                agent_ports.update((each.address.port,), each.ports.agent)
+        derived_from = state.revision, nodes, agent_ports, ingress_ports, table
+        if derived_from != self._derived_from:
+            self._derived_from, ipv4 = derived_from, {host for host in nodes if ":" not in host}
+            public = tuple(sorted(set(_public(table, ingress_ports))))
+            services = _services(state, self._local, table, ipv4)
+            self._policy = EgressPolicy(tuple(sorted(ipv4)), tuple(sorted(agent_ports)), public, services)
+        return self._policy
+
+
+def _services(
+    state: ClusterState, local: NodeId, table: RouteTable, nodes: Collection[str]
+) -> dict[ServiceId, ServiceEgress]:
+    on_hosts, fixed = _on_hosts(table, nodes), _fixed(state, table)
+    services: dict[ServiceId, ServiceEgress] = {}
+    for tasks in _by_pod_or_service(state, local):
+        networks = sorted({name for task in tasks for name in state.services[task.service].value.networks})
+        ports = {each for task in tasks for each in _asked_by(task, state, nodes)}
+        ports.update(each for name in networks for each in on_hosts.get(name, ()))
+        found = ServiceEgress(
+            tuple(sorted(ports)),
+            {address: virtual for name in networks for address, virtual in fixed.get(name, {}).items()},
+            tuple(dict.fromkeys(server for task in tasks for server in task.template.options.dns)),
+        )
+        if found != NOTHING_ASKED:
+            services |= {task.service: found for task in tasks}
+    return services
+
+
+def _by_pod_or_service(state: ClusterState, local: NodeId) -> Iterable[list[Task]]:
+    found: dict[tuple[str, ...], list[Task]] = {}
+    for task in state.tasks_on(local):
+        if (stored := state.services.get(task.service)) is not None:
+            pod = stored.value.spec.template.pod
+            found.setdefault((stored.value.stack, pod) if pod else (task.service,), []).append(task)
+    return found.values()
+
+
+def _public(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[OpenPort]:
+    for address, port, protocol in table.routes:
+        host = ANY_NODE if address in WILDCARDS else address
+        if port != ANY_PORT and not host.startswith(BACKEND) and ":" not in host:
+            yield OpenPort(host, port, "it is published", protocol)
+    for port in ingress_ports if table.rules else ():
+        yield OpenPort(ANY_NODE, port, "the ingress answers there")
+
+
+def _asked_by(task: Task, state: ClusterState, nodes: Collection[str]) -> Iterator[OpenPort]:
+    for port in state.services[task.service].value.spec.allow_to_nodes:
+        yield OpenPort(ANY_NODE, port, "allow_to_nodes has it")
+    for line in task.template.options.extra_hosts:
+        address = line.partition(":")[2]
+        if address == HOST_GATEWAY or address in nodes:
+            yield OpenPort(OWN_NODE if address == HOST_GATEWAY else address, ANY_PORT, "extra_hosts names the node")
+    for address in task.template.options.dns:
+        if address in nodes:
+            yield OpenPort(address, DNS_PORT, "dns names the node")
+
+
+def _on_hosts(table: RouteTable, nodes: Collection[str]) -> Mapping[str, list[OpenPort]]:
+    """By network: the ports of tasks whose own address is their node's."""
+    found: dict[str, list[OpenPort]] = {}
+    for service in table.named:
+        for each in table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE).endpoints:
+            if each.target_port != ANY_PORT and each.own_address in nodes:
+                for network in service.networks:
+                    reason = f"{service.id} listens there, and both are in network {network}"
+                    found.setdefault(network, []).append(OpenPort(each.own_address, each.target_port, reason))
+    return found
+
+
+def _fixed(state: ClusterState, table: RouteTable) -> Mapping[str, Mapping[str, str]]:
+    """By network, as in `ServiceEgress`. Of two stacks that claim one address the first in the alphabet has it."""
+    found: dict[str, dict[str, str]] = {}
+    for service in table.named:
+        for network, address in state.services[service.id].value.spec.fixed_addresses.items():
+            found.setdefault(network, {}).setdefault(address, service.address)
+    return found

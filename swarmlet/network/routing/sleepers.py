@@ -1,0 +1,79 @@
+"""This node's part in services that sleep while nobody uses them: it tells the leader of their use, and wakes them."""
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+
+from swarmlet._util.task_scope import TaskScope
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.leader_calls import interruptible
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.observed import NodeUses
+from swarmlet.workloads.controllers.scaling.sleep import woken
+
+WAKE = "service.wake"
+WAKE_WITHIN_S = 5.0
+TOLD_EVERY_S, TOLD_A_SLEEP = 10.0, 4
+"""And so often at least within the time after which a service sleeps."""
+
+log = structlog.get_logger()
+
+
+class Sleepers:
+    def __init__(self, consensus: Consensus, publish: Callable[[NodeUses], None]) -> None:
+        self._consensus, self._publish = consensus, publish
+        self._counts: dict[ServiceId, int] = {}
+        self._tell: asyncio.TimerHandle | None = None
+        self._told_at = 0.0
+        self._waking: set[ServiceId] = set()
+        self._scope = TaskScope("sleeping services")
+
+    async def close(self) -> None:
+        if self._tell is not None:
+            self._tell.cancel()
+        await self._scope.close()
+
+    def used(self, service: ServiceId) -> None:
+        """By a client of this node, as it is told each second."""
+        state = self._consensus.replica.state
+        if service not in state.services:
+            return
+        self._counts[service] = self._counts.get(service, 0) + 1
+        loop = asyncio.get_running_loop()
+        every_s = min(TOLD_EVERY_S, state.services[service].value.spec.idle_s / TOLD_A_SLEEP)
+        tell_at = max(loop.time(), self._told_at + every_s)
+        if self._tell is None or tell_at < self._tell.when():
+            if self._tell is not None:
+                self._tell.cancel()
+            self._tell = loop.call_at(tell_at, self._tell_all)
+        if service in state.asleep and service not in self._waking:
+            self._waking.add(service)
+            self._scope.spawn(self._wake(service)).add_done_callback(lambda _: self._waking.discard(service))
+
+    async def on_wake(self, _sender: NodeId, body: bytes) -> bytes:
+        """A worker can't write, so it names the service. Any client of that service could wake it as well."""
+        transaction = woken(self._consensus.replica.state, ServiceId(body.decode(errors="replace")))
+        if transaction is not None:
+            await self._consensus.submit(transaction)
+        return b""
+
+    def _tell_all(self) -> None:
+        services = self._consensus.replica.state.services
+        self._counts = {id_: count for id_, count in self._counts.items() if id_ in services}
+        self._tell, self._told_at = None, asyncio.get_running_loop().time()
+        self._publish(NodeUses(counts=dict(self._counts)))
+
+    async def _wake(self, service: ServiceId) -> None:
+        """Where it fails the client still waits, and is told of again in a second."""
+        consensus, own, body = self._consensus, self._consensus.node_id, service.encode()
+        try:
+            if consensus.may_lead(own):
+                await self.on_wake(own, body)
+            else:
+                await consensus.leader_calls.call(
+                    WAKE, body, lambda: interruptible(self.on_wake(own, body)), WAKE_WITHIN_S
+                )
+        except SwarmletError as error:
+            log.warning("service_not_woken", service=service, problem=str(error))

@@ -1,0 +1,121 @@
+"""What one key alone can't say: contradictions between keys, and what must not be open without a secret.
+
+Each rule yields the key to change and what would be right, in the order in which they are told.
+"""
+
+import ipaddress
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from swarmlet.node.config.settings import Config
+
+PEER_PORTS = 4
+"""That of `address`, and those above it: for connections to tasks, and for names."""
+Broken = tuple[str, str]
+"""(dotted key, what would be right)"""
+
+UNIX_PATH_BYTES_MAX = 107
+"""What the kernel takes as the path of a Unix socket (sun_path, less its closing zero)."""
+
+
+def is_loopback(host: str) -> bool:
+    return ipaddress.ip_address(host).is_loopback
+
+
+def is_wildcard(host: str) -> bool:
+    return ipaddress.ip_address(host).is_unspecified
+
+
+def broken_rules(config: "Config") -> Iterator[Broken]:
+    yield from _start(config)
+    names = Counter(name for has in config.resources.named_devices.values() for name in has.values())
+    for name in (name for name, count in names.items() if count > 1):
+        yield "resources.devices", f"has {name} in two kinds: two tasks would get it, name it in one of them"
+    yield from _addresses(config)
+    yield from _vips(config)
+    yield from _timings(config)
+
+
+def _start(config: "Config") -> Iterator[Broken]:
+    for key in ("key_file", "bootstrap", "bootstrap_expect"):
+        if config.join_token and getattr(config, key):
+            yield key, "is for a cluster with a shared key, and join_token for one with certificates: remove one"
+    if config.join_token and not config.join:
+        yield "join_token", "needs join: name the address of at least one node of the cluster"
+    if config.bootstrap and config.bootstrap_expect:
+        message = (
+            "excludes bootstrap_expect: bootstrap starts a cluster with this node alone, bootstrap_expect starts it "
+            "together with others; remove one of the two"
+        )
+        yield "bootstrap", message
+    if config.bootstrap and config.join:
+        message = (
+            "excludes join: bootstrap starts a new cluster, join looks for one that others started; remove join on the "
+            "first node and bootstrap on all others, or set bootstrap_expect on all"
+        )
+        yield "bootstrap", message
+    if config.join and {config.address, config.advertise}.issuperset(config.join):
+        yield "join", "names this node alone: name at least one other node, or remove it on the first node"
+
+
+def _addresses(config: "Config") -> Iterator[Broken]:
+    peer, api = config.address, config.api.listen
+    if config.advertise is not None and is_wildcard(config.advertise.host):
+        yield "advertise", "is no address that peers can reach: give one of this host's own"
+    if (config.api.cert_file is None) != (config.api.key_file is None):
+        given = "api.key_file" if config.api.cert_file is None else "api.cert_file"
+        yield given, "is not enough: give both api.cert_file and api.key_file, or neither"
+    is_taken = api.port - peer.port in (0, 1, 2)  # the others are for connections to tasks
+    if is_taken and (peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)):
+        yield (
+            "api.listen",
+            f"is taken by this node's own peer address {peer} and the two ports above it: use another port",
+        )
+    yield from _ingress_ports(config)
+    ranges = [
+        ipaddress.ip_network(each) for each in (config.proxy.task_addresses, config.proxy.virtual_addresses) if each
+    ]
+    if len(ranges) > 1 and ranges[0].overlaps(ranges[1]):
+        yield "proxy.task_addresses", f"has addresses of proxy.virtual_addresses ({ranges[1]}) in it: choose others"
+    if config.api.unix is not None and len(bytes(config.api.unix)) > UNIX_PATH_BYTES_MAX:
+        yield "api.unix", f'must be at most {UNIX_PATH_BYTES_MAX} bytes long: set a shorter path, or "" for no socket'
+
+
+def _ingress_ports(config: "Config") -> Iterator[Broken]:
+    http, https = config.ingress.http_port, config.ingress.https_port
+    if http and http == https:
+        yield "ingress.https_port", "is http_port, too: use another one"
+    own = {*range(config.address.port, config.address.port + PEER_PORTS), config.api.listen.port}
+    for key, port in (("ingress.http_port", http), ("ingress.https_port", https)):
+        if port in own:
+            yield key, "is one of this node's own (address and the ports above it, api.listen): use another one"
+
+
+def _vips(config: "Config") -> Iterator[Broken]:
+    proxy = config.proxy
+    fixed = {each.host for each in (config.address, config.advertise, config.api.listen, *config.join) if each}
+    for vip in config.ingress.vip:
+        if vip in fixed:
+            yield "ingress.vip", f"has a node's own address ({vip}): choose a free one"
+        for inner in filter(None, (proxy.task_addresses, proxy.virtual_addresses)):
+            if ipaddress.ip_address(vip) in ipaddress.ip_network(inner):
+                yield "ingress.vip", f"has an address of tasks or services ({inner}): choose one in the nodes' subnet"
+        wildcard = "::" if ":" in vip else "0.0.0.0"
+        if config.takes_ingress and proxy.listen_address not in (wildcard, "::"):
+            yield "ingress.vip", f'needs ports that listen at {vip}: set proxy.listen_address = "{wildcard}"'
+
+
+def _timings(config: "Config") -> Iterator[Broken]:
+    gossip, raft = config.gossip, config.raft
+    if gossip.probe_timeout_s >= gossip.probe_interval_s:
+        yield "gossip.probe_timeout_s", f"must be less than probe_interval_s ({gossip.probe_interval_s})"
+    if gossip.suspicion_s < gossip.probe_interval_s:
+        why = "a suspected node needs time to object"
+        yield "gossip.suspicion_s", f"must be at least probe_interval_s ({gossip.probe_interval_s}): {why}"
+    if raft.election_min_s < 2 * raft.heartbeat_s:
+        why = "one lost message must not end a leader's term"
+        yield "raft.election_min_s", f"must be at least twice heartbeat_s ({raft.heartbeat_s}): {why}"
+    if raft.election_max_s <= raft.election_min_s:
+        yield "raft.election_max_s", f"must be more than election_min_s ({raft.election_min_s})"

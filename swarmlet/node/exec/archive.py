@@ -1,0 +1,169 @@
+"""Reads a tar archive that an enemy may have written, as it arrives. Decision record 0197.
+
+Rules:
+- The first entry is the root, and all others lie below it. No path is absolute, and none has `..` (CVE-2018-1002100).
+- An entry has its permissions and its time, and never an owner, a set-id bit or extended attributes.
+- The size counts as it is declared, before the content comes. Entries, paths and extended headers have limits, too.
+- An archive without its end marker is incomplete.
+
+`tarfile` parses each header. Its own reader blocks, and takes extended headers of any size into memory.
+"""
+
+import re
+import tarfile
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from swarmlet.errors import shown
+from swarmlet.node.exec.frames import SessionFailed
+
+BLOCK_BYTES = tarfile.BLOCKSIZE
+END_MARKER = bytes(2 * BLOCK_BYTES)
+ENTRIES_MAX = 1_000_000
+PATH_CHARS_MAX, DEPTH_MAX = 4096, 128
+EXTENSION_BYTES_MAX = 256 << 10
+TIME_MAX = 2**33 - 1
+_LONG_FIELDS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
+_PAX_RECORD = re.compile(rb"([0-9]{1,7}) ([^=]{1,1024})=")
+
+
+class BadArchive(SessionFailed):
+    def __init__(self, why: str) -> None:
+        super().__init__(f"the copy was stopped: {why}")
+
+
+class TarEntry(NamedTuple):
+    path: tuple[str, ...]
+    """Below the root; empty for the root itself."""
+    type: bytes
+    """One of `tarfile`'s."""
+    mode: int
+    modified_at: int
+    size_bytes: int = 0
+    link: str = ""
+    """What a symbolic link says. Of a hard link: the other entry's path below the root."""
+
+    def header(self, root: str) -> bytes:
+        info = tarfile.TarInfo("/".join((root, *self.path)))
+        info.type, info.mode, info.mtime, info.size = self.type, self.mode, self.modified_at, self.size_bytes
+        info.linkname = f"{root}/{self.link}" if self.type == tarfile.LNKTYPE else self.link
+        return info.tobuf(tarfile.GNU_FORMAT, "utf-8")
+
+    @property
+    def padding(self) -> bytes:
+        """It follows the content."""
+        return bytes(-self.size_bytes % BLOCK_BYTES)
+
+    @property
+    def link_stays_inside(self) -> bool:
+        """Of a symbolic link. `..` may only lead: behind another link it would mean anything (CVE-2019-11251).
+
+        Behind a loop, Python 3.11's `realpath` takes what follows `//` for an absolute path.
+        """
+        parts = [each for each in self.link.split("/") if each not in ("", ".")]
+        ups = parts.count("..")
+        return bool(self.link) and "//" not in f"/{self.link}" and ".." not in parts[ups:] and ups < len(self.path)
+
+
+class ArchiveReader:
+    def __init__(self, size_bytes_max: int) -> None:
+        self.root = ""
+        self.entries = self.size_bytes = 0
+        self._size_bytes_max = size_bytes_max
+        self._content_bytes = self._padding_bytes = self._headers = 0
+        self._collected = bytearray()
+        self._extension: tarfile.TarInfo | None = None
+        """The header whose content is being collected."""
+        self._overrides: dict[str, str] = {}
+        self._has_ended = self._root_is_directory = False
+
+    def feed(self, data: bytes) -> Iterator[TarEntry | memoryview]:
+        """Entries, each followed by the parts of its content. Raises `BadArchive`."""
+        rest = memoryview(data)
+        while rest:
+            if self._content_bytes:
+                taken = min(self._content_bytes, len(rest))
+                self._content_bytes -= taken
+                yield rest[:taken]
+            elif self._padding_bytes:
+                taken = min(self._padding_bytes, len(rest))
+                self._padding_bytes -= taken
+            elif self._has_ended:
+                raise BadArchive("the archive goes on after its end")
+            else:
+                taken = (self._extension.size if self._extension else BLOCK_BYTES) - len(self._collected)
+                self._collected += rest[:taken]
+                if taken <= len(rest) and (entry := self._read_collected()) is not None:
+                    yield entry
+            rest = rest[taken:]
+
+    def finish(self) -> None:
+        """Raises `BadArchive`."""
+        if not self._has_ended or not self.entries:
+            raise BadArchive("the archive is incomplete: the task has ended, or a file changed or can't be read")
+
+    def _read_collected(self) -> TarEntry | None:
+        block, self._collected = bytes(self._collected), bytearray()
+        if self._extension is not None:
+            self._overrides |= _extended(self._extension.type, block)
+            self._extension, self._padding_bytes = None, -len(block) % BLOCK_BYTES
+            return None
+        if not any(block):
+            self._has_ended, self._padding_bytes = True, 2 * tarfile.RECORDSIZE
+            return None
+        self._headers += 1
+        if self.entries >= ENTRIES_MAX or self._headers > 3 * (self.entries + 1):
+            raise BadArchive(f"the archive has too many headers; {ENTRIES_MAX} files can be copied at once")
+        try:
+            info = tarfile.TarInfo.frombuf(block, "utf-8", "surrogateescape")
+            info.size = int(self._overrides.pop("size", info.size))
+        except (tarfile.HeaderError, ValueError):
+            raise BadArchive("a header of the archive is damaged") from None
+        if info.type != tarfile.XHDTYPE and info.type not in _LONG_FIELDS:
+            return self._entry(info)
+        if not 0 < info.size <= EXTENSION_BYTES_MAX:
+            raise BadArchive("an extended header of the archive is too large")
+        self._extension = info
+        return None
+
+    def _entry(self, info: tarfile.TarInfo) -> TarEntry:
+        name, link = self._overrides.pop("path", info.name), self._overrides.pop("linkpath", info.linkname)
+        path, kind = self._below_root(name), tarfile.REGTYPE if info.type == tarfile.AREGTYPE else info.type
+        if not self.entries:
+            self._root_is_directory = info.isdir()
+        if bool(path) != bool(self.entries) or (path and not self._root_is_directory):
+            raise BadArchive(f"{shown(name)} was not asked for")
+        if info.size < 0 or (info.size and kind != tarfile.REGTYPE) or "\0" in link or len(link) > PATH_CHARS_MAX:
+            raise BadArchive(f"the header of {shown(name)} is damaged")
+        self.entries, self.size_bytes = self.entries + 1, self.size_bytes + info.size
+        if self.size_bytes > self._size_bytes_max:
+            raise BadArchive(f"with {shown(name)} it has more than {self._size_bytes_max} bytes; raise --max-size")
+        self._content_bytes, self._padding_bytes = info.size, -info.size % BLOCK_BYTES
+        link = "/".join(self._below_root(link)) if info.islnk() else link
+        return TarEntry(path, kind, info.mode & 0o777, min(max(int(info.mtime), 0), TIME_MAX), info.size, link)
+
+    def _below_root(self, name: str) -> tuple[str, ...]:
+        parts = name.removesuffix("/").split("/")
+        self.root = self.root or parts[0]
+        if len(name) > PATH_CHARS_MAX or len(parts) > DEPTH_MAX:
+            raise BadArchive(f"the path {shown(name)} is too long")
+        if parts[0] != self.root or {"", ".", ".."}.intersection(parts) or "\0" in name:
+            raise BadArchive(f"{shown(name)} lies outside of what was asked for")
+        return tuple(parts[1:])
+
+
+def _extended(kind: bytes, content: bytes) -> dict[str, str]:
+    """What a GNU or POSIX.1-2001 extended header says of the next entry."""
+    if kind in _LONG_FIELDS:
+        return {_LONG_FIELDS[kind]: content.rstrip(b"\0").decode(errors="surrogateescape")}
+    fields, start = {}, 0
+    while start < len(content):
+        record = _PAX_RECORD.match(content, start)
+        if record is None or not record.end() < (end := start + int(record[1])) <= len(content):
+            raise BadArchive("an extended header of the archive is damaged")
+        if record[2].startswith(b"GNU.sparse"):
+            raise BadArchive("the archive has a sparse file")
+        if record[2] in (b"path", b"linkpath", b"size"):
+            fields[record[2].decode()] = content[record.end() : end - 1].decode(errors="surrogateescape")
+        start = end
+    return fields

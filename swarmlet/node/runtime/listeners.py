@@ -1,0 +1,116 @@
+"""Who listens on this host: which TCP ports are taken, and whether it is a certain container that has one.
+
+The port of a container in its host's own network may still belong to the container before it, to a program of the host,
+or to this cluster's own proxy, and each would let a probe succeed.
+
+The kernel is asked for listeners alone (sock_diag(7)). Its tables in /proc (proc_pid_net(5)) serve where it is built
+without that: to show them it walks through the room of all connections, which takes 20 ms on a host of 24 GiB.
+"""
+
+import socket
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from swarmlet.model.loopback import is_loopback_vip
+from swarmlet.node.runtime.interface import LOOPBACK
+from swarmlet.node.runtime.processes import processes
+
+TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+TCP_LISTEN = 10
+IPV4_DIGITS = 8
+
+# From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
+NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, REQUEST_DUMP = 4, 20, 0x301
+HEADER = struct.Struct("=IHH8x")
+"""Of `nlmsghdr`: length, type, flags."""
+REQUEST = struct.Struct("=BB2xI48x")
+"""Of `inet_diag_req_v2`: family, protocol, states."""
+ANSWER = struct.Struct("=4x2s2x4s56xI")
+"""Of `inet_diag_msg`: the local port in network order, the local address if it is of IPv4, the inode."""
+END = struct.Struct("=i")
+"""Of the message that ends the answers: 0, or an error's negative number."""
+ANSWERS_BYTES_MAX = 32_768
+ANSWER_WITHIN_S = 1.0
+
+
+class ListeningSocket(NamedTuple):
+    port: int
+    inode: int
+
+
+def listening_sockets() -> list[ListeningSocket]:
+    """Blocks. Where the kernel tells it in neither way, none is known.
+
+    Listeners at the virtual addresses of plain processes are left out: they take no port from a service.
+    """
+    try:
+        return [*asked_of_the_kernel(socket.AF_INET), *asked_of_the_kernel(socket.AF_INET6)]
+    except OSError:
+        return list(read_from(TABLES))
+
+
+def asked_of_the_kernel(family: int) -> Iterator[ListeningSocket]:
+    """Raises `OSError`."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_SOCK_DIAG) as kernel:
+        kernel.settimeout(ANSWER_WITHIN_S)
+        header = HEADER.pack(HEADER.size + REQUEST.size, SOCK_DIAG_BY_FAMILY, REQUEST_DUMP)
+        kernel.send(header + REQUEST.pack(family, socket.IPPROTO_TCP, 1 << TCP_LISTEN))
+        while True:
+            answers, at = kernel.recv(ANSWERS_BYTES_MAX), 0
+            while at < len(answers):
+                length, kind, _ = HEADER.unpack_from(answers, at)
+                if kind != SOCK_DIAG_BY_FAMILY:
+                    (error,) = END.unpack_from(answers, at + HEADER.size)
+                    if error:
+                        raise OSError(-error, "the kernel does not list sockets")
+                    return
+                port, host, inode = ANSWER.unpack_from(answers, at + HEADER.size)
+                if family != socket.AF_INET or not is_loopback_vip(socket.inet_ntoa(host)):
+                    yield ListeningSocket(int.from_bytes(port), inode)
+                at += length
+
+
+def read_from(tables: Iterable[Path]) -> Iterator[ListeningSocket]:
+    """Listeners come first in each table."""
+    for table in tables:
+        with suppress(FileNotFoundError), table.open() as lines:
+            next(lines, None)
+            for line in lines:
+                _number, local, _remote, state, *others = line.split()
+                if int(state, 16) != TCP_LISTEN:
+                    break
+                host, _, port = local.partition(":")
+                if len(host) > IPV4_DIGITS or not is_loopback_vip(socket.inet_ntoa(struct.pack("=I", int(host, 16)))):
+                    yield ListeningSocket(int(port, 16), int(others[5]))
+
+
+def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
+    """True also where that can't be known: its processes or its sockets can't be seen from here. Blocks."""
+    sockets = {f"socket:[{inode}]" for taken, inode in listening_sockets() if taken == port}
+    seen = False
+    for process in processes():
+        if is_its_process(process.pid):
+            for socket in _open_files(process.pid):
+                seen = True
+                if socket in sockets:
+                    return True
+    return not (seen and sockets)
+
+
+def free_ports(targets: Iterable[int]) -> dict[int, int]:
+    """A different free port on the loopback address for each target port.
+
+    Another process may take it before the task does: that one fails then, and is started again.
+    """
+    with ExitStack() as held:
+        return {target: held.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for target in targets}
+
+
+def _open_files(pid: int) -> Iterator[str]:
+    with suppress(OSError):
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                yield str(link.readlink())

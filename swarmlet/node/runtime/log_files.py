@@ -1,0 +1,199 @@
+"""Reads a task's log file, also while conmon or a supervisor writes and rotates it. Decision record 0187.
+
+Rules:
+- Both writers rotate by putting a new file at the path. A reader finishes the old file by its descriptor first.
+- Where lines were rotated away before they were read, a line of the stream `gap` stands in their place.
+- A reader that does not follow stops where the file ended: a task may write faster than anybody reads.
+- A reader holds one block in memory. For a tail it counts lines backwards from the end, and parses only those.
+
+Formats: `TIME o|e TEXT` (`process.supervisor`); `TIME stdout|stderr F|P TEXT` (Kubernetes' CRI, which conmon writes).
+"""
+
+import asyncio
+import ctypes
+import os
+import re
+import struct
+import time
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import ExitStack, suppress
+from datetime import datetime
+from math import inf
+from pathlib import Path
+from typing import BinaryIO
+
+from swarmlet.node.runtime.interface import LOG_LINE_CHARS_MAX, ContainerFailed, LogLine, Stream
+
+POLL_S = 0.1
+"""How late a followed line may be: there is no file notification in the standard library."""
+READ_BYTES = 128 * 1024
+FILE_TICK_S = time.clock_getres(5)  # CLOCK_REALTIME_COARSE
+"""The times of files are up to one tick of the kernel behind the clock."""
+ROTATED = "earlier lines are missing: the log reached its size limit and was rotated"
+
+_RECORD = re.compile(rb"(?:(\d+\.\d+) ([oe])|(\S+) std([oe])(?:ut|rr) ([FP])) (.*)", re.DOTALL)
+_PARTIAL = re.compile(rb"\S+ std(out|err) P ")
+_AT_EMPTY_PATH, _STATX_BTIME = 0x1000, 0x800
+_STATX = struct.Struct("=I76xqI164x")
+"""Of statx(2): the mask, and the time of birth."""
+_LIBC = ctypes.CDLL(None)
+
+
+async def read_lines(
+    path: Path, tail: int | None, follow: bool, running: Callable[[], bool]
+) -> AsyncGenerator[LogLine, None]:
+    """All that is kept or the last `tail` lines, then what comes while the container runs."""
+    parser = _LineParser()
+    batches = _batches(path, tail, follow, parser)
+    while True:
+        # Asked before reading: what was written before the end is read after it.
+        is_last_round = not follow or not running()
+        try:
+            while lines := await asyncio.to_thread(next, batches):
+                for line in lines:
+                    yield line
+        except OSError as error:
+            raise ContainerFailed(f"its log can't be read: {error.strerror}") from None
+        if is_last_round:
+            break
+        await asyncio.sleep(POLL_S)
+    for line in parser.unfinished():
+        yield line
+
+
+class _LineParser:
+    """Joins the parts of lines. A line has the time of its last part, so that times rise across both streams."""
+
+    def __init__(self) -> None:
+        self._parts: dict[Stream, bytes] = {}
+        self._at = 0.0
+
+    def parse(self, records: list[bytes]) -> Iterator[LogLine]:
+        for found in filter(None, map(_RECORD.match, records)):
+            try:
+                at = float(found[1]) if found[1] else datetime.fromisoformat(found[3].decode()).timestamp()
+            except ValueError:
+                continue  # torn by a full disk
+            stream: Stream = "stdout" if (found[2] or found[4]) == b"o" else "stderr"
+            text = self._parts.pop(stream, b"") + found[6]
+            self._at = at
+            if found[5] == b"P" and len(text) <= LOG_LINE_CHARS_MAX:
+                self._parts[stream] = text
+            else:
+                yield LogLine(at, stream, text.decode(errors="replace"))
+
+    def unfinished(self) -> list[LogLine]:
+        return [LogLine(self._at, stream, text.decode(errors="replace")) for stream, text in self._parts.items()]
+
+
+def _batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) -> Iterator[list[LogLine]]:
+    """Never ends. An empty one: there are no more lines now."""
+    older = path.with_name(path.name + ".1")  # only a supervisor keeps one
+    left: os.stat_result | None = None
+    while True:
+        with ExitStack() as stack:
+            files = _unread((older, path), left, stack)
+            if not files:
+                yield []
+                continue
+            is_whole = tail is None or not _seek_tail(files, tail)
+            tail = None
+            for file in files:
+                end = inf if follow else os.fstat(file.fileno()).st_size
+                for lines in _until_rotated(path, file, end, parser):
+                    if lines and is_whole and _follows_gap(file, lines[0], left, len(files)):
+                        yield [LogLine(lines[0].at, "gap", ROTATED)]
+                    is_whole = is_whole and not lines
+                    yield lines
+                left = os.fstat(file.fileno())
+        if not follow:
+            yield []
+
+
+def _unread(paths: tuple[Path, Path], left: os.stat_result | None, stack: ExitStack) -> list[BinaryIO]:
+    """Oldest first. `left`: the file that was read last."""
+    files: dict[int, BinaryIO] = {}
+    for path in reversed(paths):  # in this order a rotation in between shows one file twice, and hides none
+        with suppress(FileNotFoundError):
+            file = stack.enter_context(path.open("rb"))
+            found = os.fstat(file.fileno())
+            if left is None or not left.st_nlink or found.st_ino != left.st_ino:
+                files[found.st_ino] = file
+    return list(reversed(files.values()))
+
+
+def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
+    """Puts the files before their last so many lines. False: they have fewer."""
+    is_last = True
+    for file in reversed(files):
+        start = 0
+        for end, record in _backwards(file):
+            if is_last or not _PARTIAL.match(record):
+                if not lines:
+                    start = end
+                    break
+                lines -= 1
+            is_last = False
+        file.seek(start)
+    return not lines
+
+
+def _backwards(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
+    """Each whole record, and where it ends."""
+    at = size = os.fstat(file.fileno()).st_size
+    end, rest = size + 1, b""
+    while at:
+        before, at = at, max(0, at - READ_BYTES)
+        records = (os.pread(file.fileno(), before - at, at) + rest).split(b"\n")
+        rest = records.pop(0) if at else b""
+        for record in reversed(records):
+            if end <= size:
+                yield end, record
+            end -= len(record) + 1
+
+
+def _until_rotated(path: Path, file: BinaryIO, end: float, parser: _LineParser) -> Iterator[list[LogLine]]:
+    unfinished = b""
+    while file.tell() < end:
+        # Asked before reading: what was written before is read after it.
+        has_successor = _has_successor(path, file)
+        data = file.read(READ_BYTES)
+        *records, unfinished = (unfinished + data).split(b"\n")
+        if found := list(parser.parse(records)):
+            yield found
+        elif not data:
+            if has_successor:
+                return
+            yield []
+
+
+def _has_successor(path: Path, file: BinaryIO) -> bool:
+    try:
+        return path.stat().st_ino != os.fstat(file.fileno()).st_ino
+    except FileNotFoundError:
+        return False
+
+
+def _follows_gap(file: BinaryIO, first: LogLine, left: os.stat_result | None, files: int) -> bool:
+    """Whether a rotation has dropped unread lines before this file. `files`: how many are unread."""
+    born_ns = _born_ns(file)
+    if born_ns is None:
+        return False
+    if left is not None and files > 1:
+        return (
+            os.fstat(file.fileno()).st_mtime_ns > left.st_ctime_ns
+        )  # its direct successor was full when it was dropped
+    if left is not None:
+        return not left.st_nlink and born_ns > left.st_ctime_ns  # its direct successor was made before it replaced it
+    # A rotation makes a file for a line that is waiting. conmon makes the very first one long before the program runs.
+    is_conmons = b"T" in os.pread(file.fileno(), 11, 0)
+    return (is_conmons or files > 1) and first.at <= born_ns / 1e9 + FILE_TICK_S
+
+
+def _born_ns(file: BinaryIO) -> int | None:
+    """None where the file system or the C library does not tell."""
+    answer, statx = ctypes.create_string_buffer(_STATX.size), getattr(_LIBC, "statx", None)
+    if statx is None or statx(file.fileno(), b"", _AT_EMPTY_PATH, _STATX_BTIME, answer):
+        return None
+    mask, seconds, nanoseconds = _STATX.unpack(answer.raw)
+    return int(seconds * 10**9 + nanoseconds) if mask & _STATX_BTIME else None

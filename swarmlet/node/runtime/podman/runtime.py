@@ -1,0 +1,468 @@
+"""Containers by Podman: the interface's calls, each in as few round trips as the engine allows.
+
+Starting a container is three calls (inspect, start, inspect), and a node waits for that most; stopping holds no
+worker for the grace period: it signals, waits for the end to be told, and kills if it isn't. The
+engine's words decide where a status means several things.
+"""
+
+import asyncio
+import os
+import secrets
+import signal
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+import structlog
+from msgspec.structs import replace
+
+from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.image_cache import KEYS_MAX
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.model.spec import HealthCheck, Mount
+from swarmlet.node.runtime.cgroups import Cgroups
+from swarmlet.node.runtime.interface import (
+    CLUSTER_LABEL,
+    LOOPBACK,
+    NODE_LABEL,
+    TASK_LABEL,
+    Container,
+    ContainerEvent,
+    ContainerFailed,
+    ContainerId,
+    ContainerSpec,
+    ContainerState,
+    ExecResult,
+    HostLacks,
+    ImageCache,
+    ImageUnavailable,
+    LogLine,
+    NoSuchContainer,
+    RuntimeUnavailable,
+    RunVitals,
+    Used,
+    check_lacks,
+    devices_in,
+    image_check_in,
+)
+from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
+from swarmlet.node.runtime.listeners import is_listening
+from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
+from swarmlet.node.runtime.podman.annotations import check_annotations
+from swarmlet.node.runtime.podman.anonymous_volumes import handed_on
+from swarmlet.node.runtime.podman.answers import Image, Inspection, ListedVolume, Made, Row
+from swarmlet.node.runtime.podman.container_spec import (
+    container_payload,
+    endpoints_at,
+    in_pod,
+    name_resolution,
+    on_bridge,
+)
+from swarmlet.node.runtime.podman.defaults import EngineHost, with_defaults
+from swarmlet.node.runtime.podman.docker_names import DockerNames
+from swarmlet.node.runtime.podman.endings import Endings, why_not_run
+from swarmlet.node.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused, Params, Reply
+from swarmlet.node.runtime.podman.execs import Execs
+from swarmlet.node.runtime.podman.files import TaskFiles
+from swarmlet.node.runtime.podman.guard import Guard
+from swarmlet.node.runtime.podman.host_paths import HostPaths
+from swarmlet.node.runtime.podman.ledger import Observation, state_of
+from swarmlet.node.runtime.podman.listing import ContainerListing
+from swarmlet.node.runtime.podman.logs import container_log
+from swarmlet.node.runtime.podman.network_rules import NetworkRules
+from swarmlet.node.runtime.podman.networks import StackNetworks
+from swarmlet.node.runtime.podman.observer import Observer
+from swarmlet.node.runtime.podman.pods import Pods
+from swarmlet.node.runtime.podman.signed_images import SignedImages
+from swarmlet.node.runtime.podman.trust_files import TrustFiles, usual_folder
+from swarmlet.node.runtime.processes import is_process_of
+
+if TYPE_CHECKING:
+    from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
+
+log = structlog.get_logger()
+
+IMAGE_ID_DIGITS = 12
+POD_LOST = "the network that it shares with its pod ended"
+LACKS_USERS, SUBORDINATE_IDS = ("enough available IDs", "enough unused IDs"), "containers:2000000000:100000000"
+KILL_WITHIN_S = 30.0
+"""A killed container that has not ended by then hangs in the kernel: the caller is told."""
+
+
+class PodmanRuntime:
+    name = RUNTIME_NAME
+
+    def __init__(
+        self,
+        socket_url: str,
+        cluster: str,
+        node_id: NodeId,
+        state_dir: Path,
+        workers: int = 4,
+        containers_dir: Path | None = None,
+    ) -> None:
+        """`state_dir` is for configs and secrets, leases and guards, and what tasks mount; it is this node's alone."""
+        self._cluster = cluster
+        self._node_id = node_id
+        self._engine = Engine(socket_url, workers)
+        self._signed = SignedImages(self._engine, TrustFiles(containers_dir or usual_folder()), state_dir / "signed")
+        self._full_names = short_names.RecentFullNames(self._engine)
+        self._execs = Execs(self._engine)
+        self._sessions: PodmanSessions | None = None
+        self._files = TaskFiles(state_dir / "files")
+        self._paths = HostPaths(state_dir / "paths")
+        self._leases = LeaseFiles(state_dir / LEASES_DIR)
+        self._guard = Guard(state_dir / "guard", state_dir / LEASES_DIR)
+        self._files_swept = False
+        self._creating: set[TaskId] = set()
+        self._pods = Pods(self._engine, cluster, node_id)
+        self._host: EngineHost | None = None
+        self._forwards: dict[int, tuple[ContainerId, int]] = {}
+        """Where ports of this node were last seen to lead (`rootless`)."""
+        self._cgroups = Cgroups()
+        self._endings = Endings(self._engine, self._cgroups)
+        self._docker_names = DockerNames()
+        self._observer = Observer(self._engine, self._endings, self._is_ours, cluster, self._docker_names.began)
+        self._networks = StackNetworks(self._engine)
+        self._network_rules = NetworkRules(self._engine, self._pods, self._addresses)
+        self._listing = ContainerListing(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
+
+    async def ping(self) -> None:
+        """Over a connection of its own: all turns may be taken."""
+        async with self._engine.open("GET", "/_ping") as reader:
+            await reader.read()
+
+    async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
+        digest = await images.ensure(self._engine, image, policy)
+        await self._full_names.look_up(image)
+        return digest
+
+    async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+        await self._signed.ensure(image, key_pem)
+
+    async def image_check(self, image: str) -> HealthCheck | None:
+        try:
+            return images.health_check_of(await images.details(self._engine, await self._full_names.of(image)))
+        except EngineRefused as refused:
+            raise ImageUnavailable(image, str(refused)) from None
+
+    async def create(self, spec: ContainerSpec) -> ContainerId:
+        self._creating.add(spec.task)
+        try:
+            if spec.template.exclusive:
+                await asyncio.to_thread(self._guard.install)
+                await asyncio.to_thread(self._leases.prepare, spec.task)
+            if any(not file.value for file in spec.template.files):
+                await asyncio.to_thread(self._files.write, spec.task, spec.template.files)
+            return await self._create(spec)
+        except _MadeBefore:
+            raise
+        except (ContainerFailed, HostLacks):
+            await asyncio.to_thread(self._files.remove, spec.task)
+            raise
+        except OSError as error:
+            raise HostLacks(f"a task's files can't be written: {error.strerror}") from None
+        finally:
+            self._creating.discard(spec.task)
+
+    async def _create(self, spec: ContainerSpec) -> ContainerId:
+        mounts = self._files.mounts(spec)
+        guard: dict[str, Any] = {}
+        if spec.template.exclusive:
+            mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.payload()
+        try:
+            host = self._host = self._host or await EngineHost.of(self._engine)
+            spec = replace(spec, template=with_defaults(spec.template, host.limits))
+            network = await self._networks.name_of(spec.network.subnet)
+            payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
+            payload["image"] = await self._full_names.of(spec.template.image)
+            payload = rootless.with_forwards(payload, spec) if host.is_rootless else payload
+            if "Networks" in payload and not spec.pod:
+                payload["sysctl"] = {**self._networks.sysctls(network), **payload.get("sysctl", {})}
+            if spec.template.options.extra_hosts:
+                payload["hostadd"] = await self._networks.extra_hosts(spec.template.options, network)
+            await self._make_mounted_volumes(spec.template.mounts)
+            payload["volumes"] = await self._with_predecessors(payload["volumes"], spec)
+            if spec.template.command == () and spec.template.entrypoint is None:
+                # Only beside an entry point that is given, the engine takes no command for none.
+                described = await images.details(self._engine, spec.template.image)
+                payload["entrypoint"] = list(described.entrypoint)
+            try:
+                reply = await self._make(payload, spec, network)
+            except EngineRefused as refused:
+                if "already in use" not in str(refused):
+                    raise
+                if await self._is_of(spec.name, spec.task):
+                    raise _MadeBefore(str(refused)) from None
+                # A stranger's, or the remains of one in the engine's storage: neither is ours to remove.
+                log.warning("container_name_taken", name=spec.name, task=spec.task, reason=str(refused))
+                reply = await self._make({**payload, "name": f"{spec.name}-{secrets.token_hex(3)}"}, spec, network)
+        except EngineRefused as refused:
+            check_lacks(str(refused))
+            raise ContainerFailed(_create_failure(spec, str(refused))) from None
+        container_id = ContainerId(reply.read(Made).id)
+        self._observer.ledger.observe(Observation(container_id, spec.task, ContainerState.CREATED))
+        if spec.template.mounts:
+            await asyncio.to_thread(self._paths.remember, spec.template.mounts)
+        return container_id
+
+    async def _with_predecessors(self, volumes: list[dict[str, Any]], spec: ContainerSpec) -> list[dict[str, Any]]:
+        """Anonymous ones are those of the latest container that had its place. Raises `EngineRefused`."""
+        by_task = {seen.task: seen for seen in self._observer.ledger.observations()} if spec.predecessors else {}
+        latest = next((by_task[task] for task in spec.predecessors if task in by_task), None)
+        if latest is None or latest.running:
+            return volumes
+        handed = await handed_on(self._engine, latest.id, spec.template)
+        if spec.template.options.security.own_users:  # U: the engine gives the files to the new container's user
+            handed = {at: {**each, "Options": [*each["Options"], "U"]} for at, each in handed.items()}
+        return [*(each for each in volumes if each["Dest"] not in handed), *handed.values()]
+
+    async def _make_mounted_volumes(self, mounts: Iterable[Mount]) -> None:
+        """Those from elsewhere (`driver_opts`): the engine mounts them at the start, and makes others by itself.
+
+        One that is there stays as it is, also where its options were others: there may be data in it.
+        """
+        for mount in mounts:
+            volume = f"/volumes/{quote(mount.source)}"
+            if mount.driver_options and not await self._engine.has(volume):
+                wanted = {"Name": mount.source, "Driver": "local", "Options": mount.driver_options}
+                try:
+                    await self._engine.call("POST", "/volumes/create", body=wanted)
+                except EngineRefused:
+                    # Another task's container may have wanted it at the same moment.
+                    if not await self._engine.has(volume):
+                        raise
+
+    async def _make(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> Reply:
+        """The engine names missing paths one at a time."""
+        for _ in spec.template.mounts:
+            try:
+                return await self._make_at_once(payload, spec, network)
+            except EngineRefused as refused:
+                missed = host_paths.missed(spec.template.mounts, str(refused))
+                if missed is None or not missed.may_be_made:
+                    raise
+                await asyncio.to_thread(host_paths.make, missed)
+        return await self._make_at_once(payload, spec, network)
+
+    async def _make_at_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> Reply:
+        if not spec.pod:
+            return await self._engine.call("POST", "/containers/create", body=payload)
+        own = {**name_resolution(spec), "sysctl": self._networks.sysctls(network), **on_bridge(network, spec)}
+        async with self._pods.present(spec.pod, network, own) as name:
+            return await self._engine.call("POST", "/containers/create", body=in_pod(payload, name))
+
+    async def _is_of(self, name: str, task: TaskId) -> bool:
+        """Whether the container with this name was made for this task."""
+        reply = await self._engine.call("GET", f"/containers/{name}/json", accept=(404,))
+        labels = reply.read(Inspection).labels if reply.status != 404 else {}
+        return self._is_ours(labels) and labels.get(TASK_LABEL) == task
+
+    async def start(self, container_id: ContainerId) -> None:
+        seen = self._observer.ledger.last(container_id) or await self._observer.refresh(container_id)
+        if seen.abandoned:
+            # The engine takes it for running, and starts it no more.
+            await self.remove(container_id)
+            raise NoSuchContainer(container_id)
+        try:
+            if seen.started_at is None:
+                check_annotations((await self._engine.call("GET", f"/containers/{container_id}/json")).read(Inspection))
+            await self._engine.call("POST", f"/containers/{container_id}/start", accept=(304,))
+        except ContainerFailed as refused:
+            check_lacks(str(refused))
+            failure = why_not_run(str(refused))
+            raise ContainerFailed(failure[1]) if failure else refused from None
+        await self._networks.settle_bridges()
+        try:
+            await self._observer.refresh(container_id)
+        except ContainerFailed as unclear:
+            raise RuntimeUnavailable(RUNTIME_NAME, f"it was started, and then: {unclear}") from None
+
+    async def stop(self, container_id: ContainerId, grace_s: float) -> None:
+        seen = await self._observer.refresh(container_id)
+        if not seen.running:
+            return
+        if grace_s > 0:
+            await self.send_signal(container_id, seen.stop_signal)
+            if await self._observer.wait_ended(container_id, grace_s):
+                return
+        await self.send_signal(container_id, signal.SIGKILL)
+        if not await self._observer.wait_ended(container_id, KILL_WITHIN_S):
+            raise ContainerFailed(f"container {container_id[:12]} did not end within {KILL_WITHIN_S:g} s of SIGKILL")
+
+    async def remove(self, container_id: ContainerId) -> None:
+        known = self._observer.ledger.last(container_id)
+        with suppress(NoSuchContainer):
+            try:
+                await self.stop(container_id, grace_s=0)
+            except ContainerFailed:
+                # The engine can't describe what a removal that was cut short has left, but it can delete it.
+                if (last := self._observer.ledger.last(container_id)) is not None and last.running:
+                    raise
+            known = self._observer.ledger.last(container_id) or known
+            await self._delete(container_id)
+            await self._observer.refresh(container_id)
+        if known is not None:
+            await asyncio.to_thread(self._files.remove, known.task)
+            if known.pod:
+                await self._pods.left(known.pod)
+
+    async def _delete(self, container_id: ContainerId) -> None:
+        """One that went wrong (its monitor or its network is gone) may take two calls: the first one clears that up."""
+        params: Params = {"force": True, "timeout": 0, "volumes": True}
+        try:
+            await self._engine.call("DELETE", f"/containers/{container_id}", params)
+        except ContainerFailed as refused:
+            log.info("podman.removal_refused", container=container_id, reason=str(refused))
+            with_debug_containers = {**params, "depend": True}
+            await self._engine.call("DELETE", f"/containers/{container_id}", with_debug_containers)
+
+    async def list(self) -> list[Container]:
+        try:
+            await self._pods.sweep()
+            await self._end_severed()
+        except (ContainerFailed, NoSuchContainer) as odd:
+            log.warning("podman.pods_unclear", reason=str(odd))
+        rows = [row for row in await self._listing.rows() if self._is_ours(row.labels)]
+        if not self._files_swept:  # of an agent that was killed between writing files and making their container
+            self._files_swept = True
+            tasks = {TaskId(row.labels[TASK_LABEL]) for row in rows}
+            await asyncio.to_thread(self._files.keep_only, tasks | self._creating)
+        vanished = self._observer.ledger.known() - {ContainerId(row.id) for row in rows}
+        found = await asyncio.gather(*(self._seen(row) for row in rows), *(self._vanished(one) for one in vanished))
+        return [container for container in found if container is not None]
+
+    def events(self) -> AsyncGenerator[ContainerEvent, None]:
+        self._observer.follow()
+        return self._observer.fanout.read()
+
+    def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
+        return container_log(self._engine, self._observer, container_id, tail, follow)
+
+    async def vitals(self, container_id: ContainerId) -> RunVitals:
+        return await self._endings.vitals(self._observer.ledger.last(container_id))
+
+    async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
+        return await self._execs.run(container_id, argv, timeout_s)
+
+    def sessions(self, folder: Path) -> "PodmanSessions":
+        from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
+
+        self._sessions = self._sessions or PodmanSessions(self, self._engine, self._observer, self._execs, folder)
+        return self._sessions
+
+    async def listens(self, container_id: ContainerId, port: int) -> bool:
+        owner, target = self._forwards.get(port, (None, 0))
+        if owner == container_id and (seen := self._observer.ledger.last(container_id)):
+            return await asyncio.to_thread(rootless.listens_inside, seen.pid, target)
+        return await asyncio.to_thread(is_listening, port, lambda pid: is_process_of(container_id, pid))
+
+    async def usage(self) -> dict[TaskId, Used]:
+        """From control groups: the engine is not asked."""
+        running = [seen for seen in self._observer.ledger.observations() if seen.running]
+        found = await asyncio.to_thread(lambda: [self._cgroups.used(seen.pid, seen.id) for seen in running])
+        return {seen.task: used for seen, used in zip(running, found, strict=True) if used is not None}
+
+    async def image_cache(self) -> ImageCache:
+        found = (await self._engine.call("GET", "/images/json")).read_all(Image)
+        volumes = (await self._engine.call("GET", "/volumes/json")).read_all(ListedVolume)
+        names = (name for image in found for name in image.names)
+        paths = (await asyncio.to_thread(self._paths.known))[: max(0, KEYS_MAX - len(volumes))]
+        return ImageCache(tuple(names), (*(volume.name for volume in volumes), *paths))
+
+    async def mend_network(self) -> bool:
+        return await self._network_rules.mend()
+
+    def _addresses(self) -> Collection[str]:
+        """Those that running containers have on the engine's networks."""
+        known = self._observer.ledger.observations()
+        return [seen.address for seen in known if seen.running and seen.address not in ("", LOOPBACK)]
+
+    async def close(self) -> None:
+        if self._sessions is not None:
+            await self._sessions.close()
+        await self._execs.close()
+        await self._observer.close()
+        self._docker_names.close()
+        await self._engine.close()
+
+    def _is_ours(self, labels: Mapping[str, str]) -> bool:
+        return labels.get(CLUSTER_LABEL) == self._cluster and labels.get(NODE_LABEL) == self._node_id
+
+    async def send_signal(self, container_id: ContainerId, number: int) -> None:
+        """One that ended meanwhile is no failure, nor one that only the engine can't signal: it may be stuck."""
+        try:
+            await self._engine.call("POST", f"/containers/{container_id}/kill", {"signal": str(int(number))})
+        except ContainerFailed as refused:
+            seen = await self._observer.refresh(container_id)
+            if seen.running and not await asyncio.to_thread(_signal_process, seen, number):
+                raise refused from None
+
+    async def _end_severed(self) -> None:
+        members = [seen for seen in self._observer.ledger.observations() if seen.running and seen.pod]
+        for seen in await self._pods.severed(members):
+            log.warning("podman.pod_network_lost", task=seen.task, pod=seen.pod)
+            self._endings.blame(seen.id, POD_LOST)
+            await self.send_signal(seen.id, signal.SIGKILL)
+
+    async def _seen(self, row: Row) -> Container | None:
+        """A row of the engine's list; it lacks addresses, which the last observation of a running container has."""
+        container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
+        seen = self._observer.ledger.last(container_id)
+        if seen is None or not self._observer.ledger.agrees(container_id, state_of(row.state), row.started_at):
+            try:
+                seen = await self._observer.refresh(container_id)
+            except NoSuchContainer:
+                return None
+            except ContainerFailed as odd:
+                log.warning("podman.container_unclear", container=container_id, reason=str(odd))
+                state = state_of(row.state)
+                if state is ContainerState.CREATED and row.started_at > 0:  # its host was started anew
+                    state = ContainerState.EXITED
+                seen = seen or Observation(container_id, task, state, started_at=float(row.started_at))
+        forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
+        self._forwards |= {each.port: (container_id, each.target_port) for each in forwarded or ()}
+        return Container(
+            id=container_id,
+            task=task,
+            state=seen.state,
+            exit_code=seen.exit_code,
+            started_at=seen.started_at,
+            endpoints=(forwarded or endpoints_at(seen.address, row.labels)) if seen.running else (),
+            image=row.image,
+            address=seen.address if seen.running and seen.address != LOOPBACK and forwarded is None else "",
+            devices=devices_in(row.labels),
+            image_check=image_check_in(row.labels),
+            image_id=row.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],
+            exit_reason=seen.exit_reason,
+        )
+
+    async def _vanished(self, container_id: ContainerId) -> None:
+        """Not in the list: gone, or made after the list was."""
+        with suppress(NoSuchContainer, ContainerFailed):
+            await self._observer.refresh(container_id)
+
+
+def _signal_process(seen: Observation, number: int) -> bool:
+    if not is_process_of(seen.id, seen.pid):
+        return False
+    try:
+        os.kill(seen.pid, number)
+    except OSError:
+        return False
+    return True
+
+
+class _MadeBefore(ContainerFailed):
+    """This very container is there: the answer that told of it was lost. It needs its files."""
+
+
+def _create_failure(spec: ContainerSpec, message: str) -> str:
+    if spec.template.options.security.own_users and any(each in message for each in LACKS_USERS):
+        return f"{message}: for userns_mode: auto, add {SUBORDINATE_IDS} to this node's /etc/subuid and /etc/subgid"
+    missed = host_paths.missed(spec.template.mounts, message)
+    if missed is None:
+        return message
+    return f"the source {missed.source} of the bind mount on {missed.target} does not exist on this node: put it there"

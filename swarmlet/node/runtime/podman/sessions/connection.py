@@ -1,0 +1,102 @@
+"""A request to the engine on a socket of its own, for what goes both ways at once: terminals and uploads.
+
+It is a bare socket. A transport closes when a write fails, and would drop the last output of a program that ends
+before it has read all of its input.
+"""
+
+import asyncio
+import json
+import socket
+from collections.abc import AsyncIterator, Mapping
+from contextlib import suppress
+from urllib.parse import urlencode, urlsplit
+
+from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
+from swarmlet.node.runtime.interface import RuntimeUnavailable
+from swarmlet.node.runtime.podman.engine import API, CALL_TIMEOUT_S, RUNTIME_NAME, Engine, Params, refusal
+
+HEAD_BYTES_MAX = 64 << 10
+FRAME_HEADER_BYTES = 8
+
+
+class EngineConnection:
+    def __init__(self, engine: Engine) -> None:
+        self._engine, self._loop = engine, asyncio.get_running_loop()
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        self._buffer = bytearray()
+        self._path = ""
+
+    def close(self) -> None:
+        self._socket.close()
+
+    async def ask(self, method: str, path: str, params: Params, headers: Mapping[str, str], body: bytes = b"") -> None:
+        """Raises `RuntimeUnavailable`."""
+        self._path = path
+        fields = "".join(f"{name}: {value}\r\n" for name, value in {"Connection": "close", **headers}.items())
+        head = f"{method} {urlsplit(API).path}{path}?{urlencode(params)} HTTP/1.1\r\nHost: podman\r\n{fields}\r\n"
+        try:
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                await self._loop.sock_connect(self._socket, self._engine.socket_path)
+                await self._loop.sock_sendall(self._socket, head.encode() + body)
+        except OSError as error:
+            raise RuntimeUnavailable(RUNTIME_NAME, str(error) or "it takes no request") from None
+
+    async def answer(self, timeout_s: float | None = CALL_TIMEOUT_S, accept: tuple[int, ...] = ()) -> dict[str, str]:
+        """Its headers, by their names in lower case. Raises what `Engine.call` raises."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while (end := self._buffer.find(b"\r\n\r\n")) < 0:
+                    if len(self._buffer) > HEAD_BYTES_MAX or not await self._fill(len(self._buffer) + 1):
+                        raise RuntimeUnavailable(RUNTIME_NAME, f"it gave no answer to {self._path}")
+                first, *lines = self._take(end + 4).decode("latin-1").split("\r\n")
+                headers = {name.lower(): value for name, _, value in (each.partition(": ") for each in lines)}
+                if (status := int(first.split()[1])) >= 400 and status not in accept:
+                    await self._fill(min(int(headers.get("content-length", 0)), HEAD_BYTES_MAX))
+                    raise refusal(self._path, status, bytes(self._buffer))
+        except TimeoutError:
+            raise RuntimeUnavailable(RUNTIME_NAME, f"no answer within {timeout_s} s to {self._path}") from None
+        return headers
+
+    async def hijack(self, path: str, params: Params, body: object = None) -> None:
+        """From then on the socket carries a program's input and output."""
+        content = b"" if body is None else json.dumps(body).encode()
+        headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Length": str(len(content))}
+        await self.ask("POST", path, params, headers, content)
+        await self.answer()
+
+    async def write(self, data: bytes) -> None:
+        """What the engine no longer takes is dropped: its answer says why."""
+        with suppress(ConnectionError):
+            await self._loop.sock_sendall(self._socket, data)
+
+    def write_eof(self) -> None:
+        self._socket.shutdown(socket.SHUT_WR)
+
+    async def output(self, tty: bool) -> AsyncIterator[tuple[int, bytes]]:
+        """By the descriptor that it was written to. Only without a terminal it comes in frames."""
+        while await self._fill(1 if tty else FRAME_HEADER_BYTES):
+            if tty:
+                yield 1, self._take(PAYLOAD_BYTES_MAX)
+                continue
+            header = self._take(FRAME_HEADER_BYTES)
+            size_bytes = int.from_bytes(header[4:], "big")
+            if size_bytes > PAYLOAD_BYTES_MAX or not await self._fill(size_bytes):
+                raise RuntimeUnavailable(RUNTIME_NAME, "a frame of the program's output is damaged")
+            yield header[0], self._take(size_bytes)
+
+    async def _fill(self, size_bytes: int) -> bool:
+        """False where the end comes first."""
+        while len(self._buffer) < size_bytes:
+            try:
+                data = await self._loop.sock_recv(self._socket, PAYLOAD_BYTES_MAX)
+            except ConnectionResetError:  # it closed with input unread; all that it wrote has been read
+                return False
+            if not data:
+                return False
+            self._buffer += data
+        return True
+
+    def _take(self, size_bytes: int) -> bytes:
+        taken = bytes(self._buffer[:size_bytes])
+        del self._buffer[:size_bytes]
+        return taken

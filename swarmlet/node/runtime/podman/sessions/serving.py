@@ -1,0 +1,70 @@
+"""All kinds of sessions with the containers of one engine. An agent that never has a session does not load this."""
+
+import asyncio
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
+from pathlib import Path
+
+from swarmlet._util.channel import Channel
+from swarmlet.node.exec.frames import SessionFailed
+from swarmlet.node.exec.orders import SessionOrder
+from swarmlet.node.exec.requests import IMAGE_WITHIN_S
+from swarmlet.node.runtime.interface import ContainerId, Runtime
+from swarmlet.node.runtime.podman.docker_names import network_of
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.execs import Execs
+from swarmlet.node.runtime.podman.ledger import Observation
+from swarmlet.node.runtime.podman.observer import Observer
+from swarmlet.node.runtime.podman.sessions.copying import download, upload
+from swarmlet.node.runtime.podman.sessions.leftovers import SessionLeftovers
+from swarmlet.node.runtime.podman.sessions.programs import SessionPrograms
+
+
+class PodmanSessions:
+    def __init__(self, runtime: Runtime, engine: Engine, observer: Observer, execs: Execs, folder: Path) -> None:
+        self._runtime, self._engine, self._observer = runtime, engine, observer
+        self.leftovers = SessionLeftovers(engine, execs, folder)
+        self._programs = SessionPrograms(engine, self.leftovers)
+        self._thread = ThreadPoolExecutor(1, "port-forward")
+        """Nobody else uses it: it goes into containers' networks."""
+
+    async def serve(self, container: ContainerId, order: SessionOrder, channel: Channel) -> int:
+        """The exit code. Raises `SessionFailed`, `ContainerRuntimeError` and `TimeoutError`."""
+        if order.download:
+            await download(self._engine, container, order.download, channel)
+            return 0
+        if order.debug:
+            template = order.debug.template
+            async with asyncio.timeout(IMAGE_WITHIN_S):
+                if template.signed_by:
+                    await self._runtime.ensure_signed_image(template.image, template.signed_by)
+                else:
+                    await self._runtime.ensure_image(template.image)
+        if (seen := self._observer.ledger.last(container)) is None or not seen.running:
+            raise SessionFailed(f"task {order.task} does not run now: see 'swarmlet diagnose {order.task}'")
+        if order.execute:
+            return await self._programs.execute(container, order.execute, channel)
+        if order.attach:
+            async with aclosing(self._runtime.events()) as events:
+                return await self._programs.attach(container, order.attach, channel, events)
+        if order.debug:
+            return await self._programs.debug(container, order.debug, channel)
+        assert order.upload, "a port is forwarded without the engine"
+        await upload(self._engine, container, order.upload, channel)
+        return 0
+
+    async def socket_inside(self, container: ContainerId, family: socket.AddressFamily) -> socket.socket:
+        """A TCP socket of the container's network. Raises `OSError`: only root can have one."""
+        if (seen := self._observer.ledger.last(container)) is None:
+            raise FileNotFoundError
+        return await asyncio.get_running_loop().run_in_executor(self._thread, _socket_inside, seen, family)
+
+    async def close(self) -> None:
+        self._thread.shutdown(wait=False, cancel_futures=True)
+        await self.leftovers.close()
+
+
+def _socket_inside(seen: Observation, family: socket.AddressFamily) -> socket.socket:
+    with network_of(seen):
+        return socket.socket(family)

@@ -1,0 +1,107 @@
+"""Images whose signature this host's own engine verifies again, whatever admission said.
+
+Rules:
+- An image that is cached proves nothing: it is pulled under the policy once, which fetches no layer that is here.
+  A note on disk then lets tasks start from that digest while the registry is away.
+- An engine that reads another policy file would accept anything. So it must first refuse the image under `reject`.
+- One image at a time has the files, until the engine has judged it. Layers are fetched side by side.
+- Debian 12 builds Podman without sigstore. There this host's agent verifies, and the engine pulls the digest.
+  It does the same on a host that does not let it write the files.
+"""
+
+import asyncio
+import base64
+import hashlib
+from collections.abc import Mapping
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import structlog
+
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.node.runtime.interface import ImageUnavailable
+from swarmlet.node.runtime.podman import images
+from swarmlet.node.runtime.podman.answers import PullLine, read
+from swarmlet.node.runtime.podman.engine import Engine, EngineRefused, lines
+from swarmlet.node.runtime.podman.trust_files import TrustFiles
+
+NOTES_MAX = 1_000
+JUDGED_WITHIN_S = 60.0
+"""A registry that hangs holds up other signed images for so long."""
+_REJECTED, _ACCEPTED = "rejected by policy", b"Copying blob"
+_UNABLE = "sigstore disabled"
+
+log = structlog.get_logger()
+
+
+class SignedImages:
+    def __init__(self, engine: Engine, files: TrustFiles, notes: Path) -> None:
+        self._engine, self._files, self._notes = engine, files, notes
+        self._turn = asyncio.Lock()
+
+    async def ensure(self, name: str, key_pem: str) -> None:
+        """Raises `ImageUnavailable`."""
+        image = ImageReference.parse(name)
+        if image is None or not image.registry or not image.digest:
+            raise ImageUnavailable(name, "a signed image needs a registry and a digest")
+        note = self._notes / hashlib.sha256(f"{name} {key_pem}".encode()).hexdigest()
+        try:
+            if not (await asyncio.to_thread(note.exists) and await self._engine.has(f"/images/{name}")):
+                if error := await self._verify(image, key_pem):
+                    raise ImageUnavailable(name, error)
+                await asyncio.to_thread(self._remember, note)
+        except EngineRefused as refused:
+            raise ImageUnavailable(name, str(refused)) from None
+        except TimeoutError:
+            raise ImageUnavailable(name, f"its signature was not verified within {JUDGED_WITHIN_S:g} s") from None
+        except (OSError, ValueError) as error:
+            raise ImageUnavailable(name, f"its signature policy can't be written: {error}") from None
+
+    async def _verify(self, image: ImageReference, key_pem: str) -> str:
+        """The error, if any."""
+        if not await asyncio.to_thread(self._files.may_write):
+            return await self._verify_without_engine(image, key_pem)
+        error = await self._pull(image, {"type": "reject"})
+        if _REJECTED not in error:
+            return error or f"Podman does not read {self._files.policy}: name its folder in runtime.containers_dir"
+        key, identity = base64.b64encode(key_pem.encode()).decode(), {"type": "matchRepository"}
+        error = await self._pull(image, {"type": "sigstoreSigned", "keyData": key, "signedIdentity": identity})
+        return await self._verify_without_engine(image, key_pem) if _UNABLE in error else error
+
+    async def _verify_without_engine(self, image: ImageReference, key_pem: str) -> str:
+        from swarmlet.images.signing.signatures import ImageUnverified
+        from swarmlet.images.signing.verifier import verify_image
+
+        log.info("podman.cannot_verify_signatures", image=image.repository, verified_by="the agent")
+        try:
+            async with asyncio.timeout(JUDGED_WITHIN_S):
+                await verify_image(image, [key_pem])
+        except ImageUnverified as error:
+            return f"its signature is refused by this node's agent: {error}"
+        await images.ensure(self._engine, f"{image.repository}@{image.digest}", PullPolicy.ALWAYS)
+        return ""
+
+    async def _pull(self, image: ImageReference, requirement: Mapping[str, object]) -> str:
+        """The engine's error, if any."""
+        error, query = "", {"reference": f"{image.repository}@{image.digest}", "policy": "always"}
+        async with AsyncExitStack() as judging:
+            await judging.enter_async_context(self._turn)
+            judging.push_async_callback(asyncio.to_thread, self._files.restore)
+            await judging.enter_async_context(asyncio.timeout(JUDGED_WITHIN_S))
+            await asyncio.to_thread(self._files.require, image, requirement)
+            try:
+                async with self._engine.open("POST", "/images/pull", query) as reader:
+                    async for line in lines(reader):
+                        error = read(PullLine, line).error or error
+                        if _ACCEPTED in line:
+                            await judging.aclose()
+            except EngineRefused as refused:
+                error = str(refused)
+        return " ".join(error.split())
+
+    def _remember(self, note: Path) -> None:
+        self._notes.mkdir(mode=0o700, parents=True, exist_ok=True)
+        note.touch(mode=0o600)
+        for old in sorted(self._notes.iterdir(), key=lambda each: each.stat().st_mtime)[:-NOTES_MAX]:
+            old.unlink(missing_ok=True)

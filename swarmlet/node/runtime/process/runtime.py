@@ -1,0 +1,363 @@
+"""Containers as plain processes: same life cycle as with an engine, none of the isolation.
+
+Each runs in its own session beside a small supervisor and survives the agent; an agent that returns finds both
+by pid and start time in the container's folder. What ends is told by pidfd, for adopted processes too.
+"""
+
+import asyncio
+import os
+import secrets
+import signal
+import subprocess
+from collections.abc import AsyncGenerator, Awaitable, Callable, Set
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct, field
+
+from swarmlet.model.evidence import TaskGauges
+from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.observed import Endpoint
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.model.spec import HealthCheck
+from swarmlet.node.runtime.fanout import EventFanout
+from swarmlet.node.runtime.gauges import session_gauges
+from swarmlet.node.runtime.interface import (
+    LOG_BYTES_MAX,
+    LOOPBACK,
+    Container,
+    ContainerEvent,
+    ContainerFailed,
+    ContainerId,
+    ContainerSpec,
+    ContainerState,
+    EventKind,
+    ExecResult,
+    ImageCache,
+    ImageUnavailable,
+    LogLine,
+    NoSuchContainer,
+    RunVitals,
+    Used,
+    check_lacks,
+    target_ports,
+)
+from swarmlet.node.runtime.lease_files import LEASES_DIR, UNTIL, LeaseFiles
+from swarmlet.node.runtime.listeners import free_ports
+from swarmlet.node.runtime.log_files import read_lines
+from swarmlet.node.runtime.process.command import (
+    account_of,
+    command_of,
+    environment_of,
+    image_folder,
+    refuse_unsupported,
+)
+from swarmlet.node.runtime.process.exec import run_beside
+from swarmlet.node.runtime.process.folder import ContainerFolder, Run, folders_in, format_ports
+from swarmlet.node.runtime.process.names import NO_NAMES, SUPERVISOR, TaskNames, hosts_file_wrapper
+from swarmlet.node.runtime.process.supervisor import NO_LEASE, STAY, WITH_HOSTS
+from swarmlet.node.runtime.processes import ExitWatch, processes
+
+START_TIMEOUT_S = 30.0
+KILL_WITHIN_S = 30.0
+
+_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+class _Held(Struct):
+    """A container in memory; the truth is in its folder."""
+
+    folder: ContainerFolder
+    spec: ContainerSpec
+    run: Run | None = None
+    running: bool = False
+    exit_code: int | None = None
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+    starting: asyncio.Task[str] | None = None
+    names: TaskNames | None = None
+    """None: an earlier agent started it, and no command has run beside it since."""
+
+
+class ProcessRuntime:
+    name = "process"
+
+    def __init__(self, state_dir: Path, images_dir: Path, cluster: str, node_id: NodeId) -> None:
+        self._containers = state_dir / "containers"
+        self._leases = LeaseFiles(state_dir / LEASES_DIR)
+        self._images = images_dir
+        self._cluster = cluster
+        self._node_id = node_id
+        self._held: dict[ContainerId, _Held] = {}
+        self._adopted = False
+        self._fanout = EventFanout(connected=True)
+        self._exits = ExitWatch(self._supervisor_ended)
+        self.names: Callable[[ContainerSpec], Awaitable[TaskNames]] | None = None
+        """Says how a process finds other services."""
+
+    async def ping(self) -> None:
+        """There is no engine that could be away."""
+
+    async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
+        """Nothing is ever fetched, whatever the policy."""
+        image_folder(self._images, image)
+        return ""
+
+    async def ensure_signed_image(self, image: str, key_pem: str) -> None:
+        raise ImageUnavailable(image, "the process runtime can't verify a signature: use a node with Podman")
+
+    async def image_check(self, image: str) -> HealthCheck | None:
+        """A folder says nothing of the kind."""
+        return None
+
+    async def create(self, spec: ContainerSpec) -> ContainerId:
+        self._adopt()
+        refuse_unsupported(spec.template)
+        account_of(spec.template.user)
+        if any(held.spec.name == spec.name for held in self._held.values()):
+            raise ContainerFailed(f"the container name {spec.name} is already in use")
+        folder = ContainerFolder(self._containers / secrets.token_hex(8))
+        try:
+            folder.create(spec, self._cluster, self._node_id)
+        except OSError as error:
+            folder.remove()
+            message = f"its folder {folder.path} can't be made: {error.strerror}"
+            check_lacks(message)
+            raise ContainerFailed(message) from None
+        self._held[folder.id] = _Held(folder, spec)
+        return folder.id
+
+    async def start(self, container_id: ContainerId) -> None:
+        """A start that is under way goes on when its caller is cancelled, and whoever asks next waits for it."""
+        held = self._find(container_id)
+        if not held.running and held.starting is None:
+            held.names = await self._names_of(held)
+            self._find(container_id)  # it may have been removed meanwhile
+        if held.running:
+            return
+        if held.starting is None:
+            held.starting = asyncio.create_task(self._start(held, *self._supervised(held)))
+        if (report := await asyncio.shield(held.starting)) != "ok":
+            check_lacks(report)
+            raise ContainerFailed(report)
+
+    async def _start(self, held: _Held, argv: tuple[str, ...], environment: dict[str, str]) -> str:
+        report = await asyncio.to_thread(_launch, argv, environment)
+        held.starting = None
+        if report == "ok":
+            self._began(held)
+        return report
+
+    async def stop(self, container_id: ContainerId, grace_s: float) -> None:
+        held = self._find(container_id)
+        if held.starting is not None:
+            await asyncio.wait([held.starting])
+        if not held.running:
+            return
+        if grace_s > 0:
+            _signal_group(held, held.spec.template.options.stop_signal or signal.SIGTERM)
+            if await _ended_within(held, grace_s):
+                return
+        _signal_group(held, signal.SIGKILL)
+        if not await _ended_within(held, KILL_WITHIN_S):
+            raise ContainerFailed(f"the process of {container_id} did not end within {KILL_WITHIN_S:g} s of SIGKILL")
+
+    async def send_signal(self, container_id: ContainerId, number: int) -> None:
+        held = self._find(container_id)
+        if held.running and held.run is not None and held.run.process.alive:
+            with suppress(ProcessLookupError):
+                os.kill(held.run.process.pid, number)
+
+    async def remove(self, container_id: ContainerId) -> None:
+        self._adopt()
+        held = self._held.get(container_id)
+        if held is None:
+            return
+        await self.stop(container_id, grace_s=0)
+        self._held.pop(container_id, None)
+        await asyncio.to_thread(held.folder.remove)
+
+    async def list(self) -> list[Container]:
+        self._adopt()
+        return [_seen(held) for held in self._held.values()]
+
+    def events(self) -> AsyncGenerator[ContainerEvent, None]:
+        self._adopt()
+        return self._fanout.read()
+
+    async def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
+        held = self._find(container_id)
+        async for line in read_lines(held.folder.path / "log", tail, follow, lambda: held.running):
+            yield line
+
+    async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
+        held = self._find(container_id)
+        if not held.running or held.run is None:
+            raise ContainerFailed(f"container {container_id} is not running")
+        image = image_folder(self._images, held.spec.template.image)
+        names = held.names = held.names or await self._names_of(held)
+        environment = {**names.environment, **environment_of(held.spec, image, held.run.ports)}
+        user = held.spec.template.user
+        wrapper = hosts_file_wrapper(names.hosts_file, user) if names.hosts_file else ()
+        return await run_beside(argv, environment, self._working_dir(held, image), user, timeout_s, wrapper)
+
+    async def listens(self, container_id: ContainerId, port: int) -> bool:
+        """Each was given a port that nobody had."""
+        return True
+
+    async def vitals(self, container_id: ContainerId) -> RunVitals:
+        held = self._held.get(container_id)
+        if held is None or (run := held.run) is None:
+            return RunVitals()
+        gauges = await asyncio.to_thread(session_gauges, run.process.pid) if held.running else TaskGauges()
+        environment = tuple(f"{name}={value}" for name, value in held.spec.template.environment.items())
+        return RunVitals(run.started_at, environment=environment, gauges=gauges)
+
+    async def usage(self) -> dict[TaskId, Used]:
+        self._adopt()
+        leaders = {held.run.process.pid: held.spec.task for held in self._held.values() if held.run and held.running}
+        found = await asyncio.to_thread(used_by_sessions, frozenset(leaders)) if leaders else {}
+        return {leaders[pid]: used for pid, used in found.items()}
+
+    async def image_cache(self) -> ImageCache:
+        """The images of its processes: none is ever fetched, so no more has to be known. Processes have no volumes."""
+        self._adopt()
+        return ImageCache(tuple(sorted({held.spec.template.image for held in self._held.values()})), ())
+
+    async def mend_network(self) -> bool:
+        """Processes use their host's network as it is."""
+        return False
+
+    async def close(self) -> None:
+        self._exits.close()
+        self._fanout.close()
+
+    def _adopt(self) -> None:
+        """Once, at the first call: take over what an earlier agent left in the folders."""
+        if self._adopted:
+            return
+        self._adopted = True
+        for folder in folders_in(self._containers):
+            if (spec := folder.read_spec(self._cluster, self._node_id)) is not None:
+                held = self._held[folder.id] = _Held(folder, spec, folder.read_run())
+                if held.run is not None:
+                    held.running = True
+                    self._watch(held, held.run)
+
+    def _find(self, container_id: ContainerId) -> _Held:
+        self._adopt()
+        if container_id not in self._held:
+            raise NoSuchContainer(container_id)
+        return self._held[container_id]
+
+    async def _names_of(self, held: _Held) -> TaskNames:
+        return await self.names(held.spec) if self.names is not None else NO_NAMES
+
+    def _supervised(self, held: _Held) -> tuple[tuple[str, ...], dict[str, str]]:
+        template = held.spec.template
+        image = image_folder(self._images, template.image)
+        uid, gid = account_of(template.user) or (STAY, STAY)
+        ports = free_ports((*target_ports(template), *(port.target for port in template.exposed_ports)))
+        names = held.names or NO_NAMES
+        number = held.run.number + 1 if held.run else 1
+        lease = str(self._leases.folder_of(held.spec.task) / UNTIL) if template.exclusive else NO_LEASE
+        argv = (
+            *SUPERVISOR,
+            *((WITH_HOSTS, names.hosts_file) if names.hosts_file else ()),
+            *(str(held.folder.path), str(number), str(uid), str(gid), self._working_dir(held, image)),
+            *(format_ports(ports), str(LOG_BYTES_MAX), lease, *command_of(template)),
+        )
+        return argv, {**names.environment, **environment_of(held.spec, image, ports)}
+
+    def _working_dir(self, held: _Held, image: Path | None) -> str:
+        template = held.spec.template
+        return template.working_dir or str(image or held.folder.working_folder(account_of(template.user)))
+
+    def _began(self, held: _Held) -> None:
+        held.run = held.folder.read_run()
+        if held.run is None:
+            raise ContainerFailed(f"its folder {held.folder.path} is gone")
+        held.running, held.exit_code = True, None
+        held.ended.clear()
+        self._fanout.tell(ContainerEvent(held.folder.id, held.spec.task, EventKind.STARTED))
+        self._watch(held, held.run)
+
+    def _watch(self, held: _Held, run: Run) -> None:
+        """Be told when the supervisor ends, which is when the end is recorded."""
+        if not self._exits.add(held.folder.id, run.supervisor.pid) or not run.supervisor.alive:
+            self._exits.drop(held.folder.id)
+            self._supervisor_ended(held.folder.id)
+
+    def _supervisor_ended(self, name: str) -> None:
+        held = self._held.get(ContainerId(name))
+        if held is None or held.run is None:
+            return
+        held.running, held.exit_code = False, held.folder.read_exit_code(held.run)
+        if held.exit_code is None:
+            # The supervisor was killed: nobody reads the process's output or would see its end any more.
+            _signal_group(held, signal.SIGKILL)
+        held.ended.set()
+        self._fanout.tell(ContainerEvent(held.folder.id, held.spec.task, EventKind.EXITED, held.exit_code))
+
+
+def used_by_sessions(leaders: Set[int]) -> dict[int, Used]:
+    """By its leader's pid, what a session's processes use together: each task's process leads one of its own.
+
+    One walk over all processes serves all tasks of a node. One that ended is counted where its parent took note of it;
+    one that made a session of its own is not found. Memory that processes share counts for each of them.
+    """
+    used: dict[int, Used] = {}
+    for each in processes(leaders):
+        before = used.get(each.session, Used(0.0, 0))
+        cpu_s, memory_bytes = each.cpu_ticks / _TICKS_PER_S, each.memory_pages * _PAGE_BYTES
+        used[each.session] = Used(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
+    return used
+
+
+def _launch(argv: tuple[str, ...], environment: dict[str, str]) -> str:
+    """`ok`, or why the command can't run. The supervisor goes on after it closed its standard output."""
+    try:
+        done = subprocess.run(
+            argv,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            timeout=START_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return f"its supervisor can't be started: {error}"
+    return " ".join(done.stdout.decode(errors="replace").split()) or "its supervisor ended without a word"
+
+
+def _signal_group(held: _Held, number: int) -> None:
+    if held.run is not None and held.run.process.alive:
+        try:
+            os.killpg(held.run.process.pid, number)
+        except ProcessLookupError:
+            return
+
+
+async def _ended_within(held: _Held, timeout_s: float) -> bool:
+    try:
+        async with asyncio.timeout(timeout_s):
+            await held.ended.wait()
+    except TimeoutError:
+        return False
+    return True
+
+
+def _seen(held: _Held) -> Container:
+    state = ContainerState.RUNNING if held.running else ContainerState.EXITED if held.run else ContainerState.CREATED
+    ports = held.run.ports if held.run and held.running else {}
+    return Container(
+        id=held.folder.id,
+        task=held.spec.task,
+        state=state,
+        exit_code=held.exit_code,
+        started_at=held.run.started_at if held.run else None,
+        endpoints=tuple(Endpoint(target_port=t, host=LOOPBACK, port=p) for t, p in ports.items()),
+        image=held.spec.template.image,
+        devices=held.spec.devices,
+    )

@@ -1,1 +1,0 @@
-"""What keeps the cluster closed: the cluster key, and everything derived from it."""

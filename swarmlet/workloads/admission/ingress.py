@@ -1,0 +1,56 @@
+"""Who answers HTTP at which host and path: one service in the whole cluster.
+
+As with ports, who answers there keeps it, also what it may have to go back to while its rollout is not done. Only
+places that a change brings are judged.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.objects import SERVICES
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.workloads.admission.change import Review
+from swarmlet.workloads.admission.ports import INGRESS, held
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
+
+
+class IngressLocation(NamedTuple):
+    host: str
+    path: str
+    is_exact: bool
+
+    def __str__(self) -> str:
+        return f"{self.host or 'any host'}{self.path}{' (exact)' if self.is_exact else ''}"
+
+
+def places_are_free(review: Review) -> Iterator[AdmissionRefusal]:
+    new = new_places(review)
+    if not new:
+        return
+    state, change = review.state, review.change
+    owners: dict[IngressLocation, tuple[ServiceId, bool]] = {}
+    for id_, spec, for_return in held(state, change.others(state)):
+        for place in _places(spec):
+            owners.setdefault(place, (id_, for_return))
+    for id_, place in new:
+        owner, for_return = owners.setdefault(place, (id_, False))
+        if owner != id_:
+            why = f"'{owner}' keeps it until its rollout is done" if for_return else f"'{owner}' does so already"
+            message = f"'{id_}' can't answer at {place}: {why}; write another host or path"
+            yield AdmissionRefusal("place-taken", SERVICES + id_, message, RefusalKind.IN_THE_WAY, key=INGRESS)
+
+
+def new_places(review: Review) -> list[tuple[ServiceId, IngressLocation]]:
+    """Where its services do not answer yet, nor may have to again."""
+    state, wanted = review.state, review.change.services
+    before = {
+        (id_, place)
+        for id_, spec, _ in held(state, [id_ for id_ in wanted if id_ in state.services])
+        for place in _places(spec)
+    }
+    return [(id_, place) for id_, spec in wanted.items() for place in _places(spec) if (id_, place) not in before]
+
+
+def _places(spec: ServiceSpec) -> list[IngressLocation]:
+    return [IngressLocation(route.host, route.path, policy.is_exact) for route, policy in spec.answered]

@@ -1,0 +1,68 @@
+"""What people may say of a node: labels and taints that constraints and tolerations can name, and not too many.
+
+And that it is to be forgotten, once it is gone.
+"""
+
+import re
+from collections.abc import Iterator
+
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import NODES, Desired, Node, NodeStatus
+from swarmlet.workloads.admission.change import Review
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
+
+LABELS_MAX = 64
+TAINTS_MAX = 16
+"""Each node carries them in every peer's memory, and each placement looks at them."""
+LABEL_CHARS_MAX = 253
+_KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?")
+_VALUE = re.compile(r"([A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?)?")
+
+
+def labels_can_be_named(review: Review) -> Iterator[AdmissionRefusal]:
+    for id_, node in _changed(review):
+        stored = review.state.nodes.get(id_)
+        known = _words(stored.value) if stored else []
+        for key, value in _words(node):
+            if (key, value) not in known and (problem := _problem(key, value)):
+                yield AdmissionRefusal("bad-label", NODES + id_, f"label or taint '{key}': {problem}")
+
+
+def labels_are_few(review: Review) -> Iterator[AdmissionRefusal]:
+    for id_, node in _changed(review):
+        stored = review.state.nodes.get(id_)
+        for what, count_max in (("labels", LABELS_MAX), ("taints", TAINTS_MAX)):
+            count = len(getattr(node, what))
+            if count > max(count_max, len(getattr(stored.value, what)) if stored else 0):
+                message = f"{node.name} would have {count} {what}, and {count_max} are allowed: remove some first"
+                yield AdmissionRefusal(f"too-many-{what}", NODES + id_, message)
+
+
+def only_the_gone_are_forgotten(review: Review) -> Iterator[AdmissionRefusal]:
+    for id_ in (id_ for id_, after in review.change.nodes.items() if after is None):
+        node = review.state.nodes[id_].value
+        if node.status is NodeStatus.UP:
+            message = f"{node.name} is up and would be back at once: stop its agent first, or drain it"
+            yield AdmissionRefusal("node-is-up", node.key, message, RefusalKind.IN_THE_WAY)
+        elif tasks := sum(task.desired is Desired.RUN for task in review.state.tasks_on(id_)):
+            message = (
+                f"{tasks} {'task is' if tasks == 1 else 'tasks are'} still assigned to {node.name}: wait until the "
+                f"cluster has replaced them, see 'swarmlet tasks --node {node.name}'"
+            )
+            yield AdmissionRefusal("node-has-tasks", node.key, message, RefusalKind.IN_THE_WAY)
+
+
+def _changed(review: Review) -> list[tuple[NodeId, Node]]:
+    return [(id_, node) for id_, node in review.change.nodes.items() if node is not None]
+
+
+def _words(node: Node) -> list[tuple[str, str]]:
+    return [*node.labels.items(), *((taint.key, taint.value) for taint in node.taints)]
+
+
+def _problem(key: str, value: str) -> str:
+    for text, pattern, what in ((key, _KEY, "the key"), (value, _VALUE, f"the value '{value}'")):
+        if len(text) > LABEL_CHARS_MAX or not pattern.fullmatch(text):
+            allowed = f"write at most {LABEL_CHARS_MAX} letters, digits and . _ - / (not at the ends)"
+            return f"{what} can't be used, {allowed}"
+    return ""

@@ -1,0 +1,152 @@
+"""An upper bound of what a CEL expression costs, known before it runs.
+
+Nothing interrupts the evaluator, and it only counts iterations: thirty of them can double a string to gigabytes. So
+the tree is evaluated here over sizes instead of values, as Kubernetes' cost estimator does it. Every branch is taken,
+and every loop runs to its end. A step is at most about 0.1 µs; whatever is built is paid for, which bounds memory too.
+
+Decision record 0180.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from itertools import zip_longest
+from math import prod
+from typing import NamedTuple
+
+from swarmlet.workloads.admission.policies.cel_tree import CelKind, CelNode, InvalidExpression
+
+NODE_STEPS = 4
+BYTES_PER_STEP = 16
+NUMBER_BYTES = 32
+"""Of a number as text."""
+PATTERN_SIZE_MAX = 4_000
+ACCUMULATOR = "@result"
+"""Of all macros. No expression can name it."""
+# fmt: off
+_CONSTANT_TIME = frozenset({
+    "_&&_", "_||_", "!_", "-_", "_-_", "_*_", "_/_", "_%_", "@not_strictly_false", "type",
+})
+_LINEAR = frozenset({
+    "_==_", "_!=_", "_<_", "_<=_", "_>_", "_>=_", "@in", "startsWith", "endsWith", "size", "int", "uint", "double",
+    "bool",
+})
+# fmt: on
+
+
+class Extent(NamedTuple):
+    """How large a value is at most."""
+
+    lengths: tuple[int, ...] = ()
+    """Of a list or map, then of those in it, and so on."""
+    text_bytes: int = 0
+    """Of each text in it."""
+
+    @property
+    def length(self) -> int:
+        return self.lengths[0] if self.lengths else 0
+
+    @property
+    def element(self) -> "Extent":
+        return Extent(self.lengths[1:], self.text_bytes)
+
+    @property
+    def steps(self) -> int:
+        """To read or copy all of it."""
+        return prod(max(1, each) for each in self.lengths) * (2 + self.text_bytes // BYTES_PER_STEP)
+
+
+def extent_of(value: object) -> Extent:
+    """Rounded up to powers of two, so that similar services share an estimate."""
+    if isinstance(value, str):
+        return Extent((), _rounded(max(BYTES_PER_STEP, len(value) * (1 if value.isascii() else 4))))
+    if isinstance(value, dict):
+        return _collection(_rounded(len(value)), [*map(extent_of, value), *map(extent_of, value.values())])
+    if isinstance(value, list):
+        return _collection(_rounded(len(value)), [*map(extent_of, value)])
+    return Extent()
+
+
+def estimate(node: CelNode, variables: Mapping[str, Extent]) -> tuple[int, Extent]:
+    """Its steps and its result. Raises `InvalidExpression`, whatever the sizes, for what has no known cost."""
+    if node.kind is CelKind.CONSTANT:
+        return 1, Extent((), len(node.text))
+    if node.kind is CelKind.IDENTIFIER:
+        return NODE_STEPS, variables.get(node.text, Extent())  # else the name of a type
+    if node.kind is CelKind.COMPREHENSION:
+        return _comprehension(node, variables)
+    children = [estimate(each, variables) for each in node.children]
+    steps, values = NODE_STEPS + sum(steps for steps, _ in children), [value for _, value in children]
+    if node.kind is CelKind.SELECT:
+        return steps, values[0].element
+    if node.kind is CelKind.CALL:
+        own, result = _call(node, values)
+        return steps + own, result
+    return steps + sum(each.steps for each in values), _collection(len(values), values)
+
+
+def _comprehension(node: CelNode, variables: Mapping[str, Extent]) -> tuple[int, Extent]:
+    """A macro's accumulator is a truth, a count, or a list that each turn makes longer by the same."""
+    over, condition, step = node.children
+    steps, items = estimate(over, variables)
+    inner = {**variables, node.text: items.element, ACCUMULATOR: Extent()}
+    turn, added = estimate(step, inner)
+    turn += estimate(condition, inner)[0] + items.element.steps
+    result = _collection(items.length * added.length, [added.element]) if added.lengths else Extent()
+    copies = result.length  # the evaluator may copy the list at each turn
+    return steps + 2 * NODE_STEPS + items.length * (turn + copies), result
+
+
+def _call(node: CelNode, values: Sequence[Extent]) -> tuple[int, Extent]:
+    linear = sum(each.steps for each in values)
+    match node.text:
+        case name if name in _CONSTANT_TIME:
+            return 0, Extent()
+        case name if name in _LINEAR:
+            return linear, Extent()
+        case "_?_:_" | "dyn":
+            return 0, _largest(values)
+        case "_[_]":
+            return values[1].steps, values[0].element
+        case "_+_":
+            either, text_bytes = _largest(values), sum(each.text_bytes for each in values)
+            lengths = (sum(each.length for each in values), *either.lengths[1:]) if either.lengths else ()
+            return linear, Extent(lengths, text_bytes)
+        case "string" | "bytes":
+            return linear, Extent((), max(NUMBER_BYTES, values[0].text_bytes))
+        case "contains":
+            return values[0].steps * values[1].steps, Extent()
+        case "matches":
+            return _pattern_size(node.children[1]) * (4 + values[0].text_bytes // 8), Extent()
+    raise InvalidExpression(f"rules can't call {node.text}()")
+
+
+def _pattern_size(pattern: CelNode) -> int:
+    """Of RE2's program for it. Compiling takes time by that size, matching by that size times the text's."""
+    text = pattern.text
+    if (
+        pattern.kind is not CelKind.CONSTANT
+        or not text.isascii()
+        or re.search(r"\\([pPQ]|x\{)|\(\?[a-zA-Z-]*\)\{", text)
+    ):
+        raise InvalidExpression(r"write the pattern of matches() as a literal in ASCII, without \p, \Q and \x{…}")
+    size, copies = 16 + len(text), 1
+    for group, least, most in re.findall(r"(\)?)\{([0-9]+),?([0-9]*)\}", text):
+        count = max(1, int(least), int(most or 0))
+        size, copies = (size, copies * count) if group else (size + count * (12 + len(text) // 16), copies)
+    if size * copies > PATTERN_SIZE_MAX:
+        raise InvalidExpression("the pattern of matches() repeats too much, write + or * instead of {…}")
+    return size * copies
+
+
+def _collection(length: int, elements: Sequence[Extent]) -> Extent:
+    element = _largest(elements)
+    return Extent((length, *element.lengths), element.text_bytes)
+
+
+def _largest(values: Sequence[Extent]) -> Extent:
+    lengths = zip_longest(*(each.lengths for each in values), fillvalue=0)
+    return Extent(tuple(map(max, lengths)), max((each.text_bytes for each in values), default=0))
+
+
+def _rounded(size: int) -> int:
+    return 1 << (size - 1).bit_length() if size else 0

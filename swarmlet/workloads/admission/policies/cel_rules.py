@@ -1,0 +1,133 @@
+"""Admins' own rules, in the Common Expression Language: each must be true of every service.
+
+Rules:
+- A rule is type-checked when it is written. One that fails for a service (a missing key, say) refuses that service.
+- So does one that reads a field which is still sealed: a placeholder must not pass for the value.
+- All rules share one budget for each service. The cheapest run first; a rule that does not fit is not run, and
+  refuses the service. The budget counts steps, not time, so all nodes come to the same verdict.
+
+Import this module only where there are rules: the library is 15 MB.
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import cache, lru_cache
+from typing import NamedTuple
+
+from cel_expr_python import cel
+
+from swarmlet.errors import one_line
+from swarmlet.model.policy import CelRule
+from swarmlet.model.service.sealed_fields import PrivateField, sealed_texts
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.workloads.admission.policies.cel_cost import Extent, estimate, extent_of
+from swarmlet.workloads.admission.policies.cel_fields import FIELDS
+from swarmlet.workloads.admission.policies.cel_tree import CelKind, CelNode, InvalidExpression, tree_of
+from swarmlet.workloads.admission.policies.standards import RuleViolation
+
+STEPS_MAX = 100_000
+"""For one service: about 10 ms at worst, which the leader's loop can spare for an autoscaler or a rollback."""
+PROGRAMS_KEPT_MAX = 2_048
+ESTIMATES_KEPT_MAX = 8_192
+ERROR_CHARS_MAX = 200
+STACK = "stack"
+_TYPES = {STACK: "string", **{name: each.type for name, each in FIELDS.items()}}
+
+
+class _CompiledRule(NamedTuple):
+    program: cel.Expression
+    tree: CelNode
+    variables: tuple[str, ...]
+
+
+def check_rules(rules: Sequence[CelRule]) -> None:
+    """Raises `InvalidExpression` unless all compile, and together fit the budget for a small service."""
+    small = {name: Extent((4,) * kind.count("<"), 32) for name, kind in _TYPES.items()}
+    if sum(estimate(_compiled(each.expression).tree, small)[0] for each in rules) > STEPS_MAX:
+        raise InvalidExpression(f"the rules would be over their budget of {STEPS_MAX:,} steps, write fewer loops")
+
+
+def compile_ahead(expressions: Iterable[str]) -> None:
+    for each in expressions:
+        with suppress(InvalidExpression):  # `violations` tells it
+            _compiled(each)
+
+
+def violations(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
+    """With the names of their rules."""
+    compiled: list[tuple[CelRule, _CompiledRule]] = []
+    for rule in rules:
+        try:
+            compiled.append((rule, _compiled(rule.expression)))
+        except InvalidExpression as error:
+            yield rule.name, RuleViolation("", f"this release can't run the rule ({error}); upgrade this node")
+    names = {name for _, each in compiled for name in each.variables}
+    values = {name: stack if name == STACK else FIELDS[name].read(spec) for name in names}
+    extent = {name: extent_of(value) for name, value in values.items()}.__getitem__
+    costs = [_steps(rule.expression, *map(extent, each.variables)) for rule, each in compiled]
+    activation, spent = _environment().Activation(values), 0
+    sealed = {f"service.{each}" for each in sealed_texts(spec.template) if each is not PrivateField.ENVIRONMENT}
+    for place in sorted(range(len(costs)), key=costs.__getitem__):
+        (rule, each), spent = compiled[place], spent + costs[place]
+        if spent > STEPS_MAX:
+            problem = f"checking it would be over the rules' budget; write less in {', '.join(each.variables)}"
+        elif unread := sealed.intersection(each.variables):
+            problem = f"this node has no key to {min(unread)}; ask another voter, or deploy the file again"
+        else:
+            problem = _problem(rule, each.program, activation)
+        if problem:
+            key = next((FIELDS[name].key for name in each.variables if name != STACK), "")
+            yield rule.name, RuleViolation(key, problem)
+
+
+def _problem(rule: CelRule, program: cel.Expression, activation: cel.Activation) -> str:
+    """Empty where the rule holds."""
+    try:
+        result = program.eval(activation).value()
+    except RuntimeError as error:
+        result = error
+    if result is True:
+        return ""
+    message = rule.message or f"write it so that this holds: {one_line(rule.expression)[:ERROR_CHARS_MAX]}"
+    return message if result is False else f"the rule fails ({one_line(str(result)[:ERROR_CHARS_MAX])}); {message}"
+
+
+@cache
+def _environment() -> cel.Env:
+    return cel.NewEnv(variables={name: cel.Type(kind) for name, kind in _TYPES.items()})
+
+
+@lru_cache(PROGRAMS_KEPT_MAX)
+def _compiled(expression: str) -> _CompiledRule:
+    try:
+        _check_syntax(expression)
+        program = _environment().compile(expression)
+    except RuntimeError as error:
+        first = re.sub(r"^.*?<input>:", "at ", str(error).partition("\n")[0])
+        raise InvalidExpression(first[:ERROR_CHARS_MAX]) from error
+    if program.return_type() != cel.Type.BOOL:
+        raise InvalidExpression("it is neither true nor false, write a comparison")
+    tree = tree_of(program.serialize(), is_checked=True)
+    estimate(tree, {})
+    names = (each.text for each in tree.walk() if each.kind is CelKind.IDENTIFIER)
+    return _CompiledRule(program, tree, tuple(dict.fromkeys(name for name in names if name in _TYPES)))
+
+
+def _check_syntax(expression: str) -> None:
+    """The type checker has no budget either: each `.map(x, {x: x})` doubles the size of a type."""
+    nodes = [*tree_of(_environment().compile(expression, disable_check=True).serialize(), is_checked=False).walk()]
+    for node in nodes:
+        if node.kind is CelKind.MAP and any(key.kind is not CelKind.CONSTANT for key in node.children[::2]):
+            raise InvalidExpression("write the keys of a map as literals")
+        if node.kind is CelKind.COMPREHENSION and node.text.lstrip(".") in (STACK, "service"):
+            raise InvalidExpression(f"a loop's variable hides '{node.text}', write another name")
+        if node.kind in (CelKind.IDENTIFIER, CelKind.COMPREHENSION) and node.text.startswith("."):
+            raise InvalidExpression("write names without a dot before them")
+
+
+@lru_cache(ESTIMATES_KEPT_MAX)
+def _steps(expression: str, *extents: Extent) -> int:
+    found = _compiled(expression)
+    reading = sum(each.steps for each in extents)
+    return reading + estimate(found.tree, dict(zip(found.variables, extents, strict=True)))[0]

@@ -1,0 +1,131 @@
+"""Changes of policies as transactions: what admins ask for, and what an upgraded cluster begins with."""
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.policy import (
+    CLUSTER_SCOPE,
+    ENTRIES_MAX,
+    POLICIES,
+    POLICIES_SINCE,
+    CelRule,
+    ImageSigner,
+    PolicyException,
+    SecurityPolicy,
+)
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Compare, Delete, Transaction, put
+from swarmlet.workloads.admission.policies.cel_tree import InvalidExpression
+from swarmlet.workloads.admission.policies.enforcement import (
+    BUILT_IN_RULES,
+    PolicyChecker,
+    effective_policy,
+    stored_policy,
+)
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, Refused, unknown
+
+EXPRESSIONS_CHARS_MAX = 20_000
+"""Of one policy: a new leader compiles them all when it first needs them."""
+Named = TypeVar("Named", CelRule, ImageSigner)
+
+
+def configure(state: ClusterState, scope: str, **settings: object) -> Transaction:
+    """Set the level, the registries or the requirements; None inherits one again."""
+    made = _written(state, scope, f"set {', '.join(settings)}", **settings)
+    legacy = stored_policy(state, CLUSTER_SCOPE).legacy_stacks
+    if "level" in settings and scope in legacy:
+        others = tuple(each for each in legacy if each != scope)
+        return made.plus(_written(state, CLUSTER_SCOPE, "", legacy_stacks=others))
+    return made
+
+
+def add_rule(state: ClusterState, scope: str, rule: CelRule) -> Transaction:
+    """In the place of one of the same name."""
+    from swarmlet.workloads.admission.policies.cel_rules import check_rules
+
+    if rule.name in BUILT_IN_RULES:
+        raise _invalid(scope, f"'{rule.name}' is a built-in rule, write another name")
+    rules = _with(stored_policy(state, scope).rules, rule)
+    if sum(len(each.expression) for each in rules) > EXPRESSIONS_CHARS_MAX:
+        raise _invalid(scope, f"a policy's rules have at most {EXPRESSIONS_CHARS_MAX:,} characters, remove some")
+    try:
+        check_rules(rules if scope == CLUSTER_SCOPE else rules + stored_policy(state, CLUSTER_SCOPE).rules)
+    except InvalidExpression as error:
+        raise _invalid(scope, f"rule {rule.name}: {error}") from error
+    return _written(state, scope, f"add the rule {rule.name}", rules=rules)
+
+
+def remove_rule(state: ClusterState, scope: str, name: str) -> Transaction:
+    rules = _without(stored_policy(state, scope).rules, name, "rule", scope)
+    return _written(state, scope, f"remove the rule {name}", rules=rules)
+
+
+def add_signer(state: ClusterState, scope: str, signer: ImageSigner) -> Transaction:
+    signers = _with(stored_policy(state, scope).signers, signer)
+    return _written(state, scope, f"add the signer {signer.name}", signers=signers)
+
+
+def remove_signer(state: ClusterState, scope: str, name: str) -> Transaction:
+    signers = _without(stored_policy(state, scope).signers, name, "signer", scope)
+    return _written(state, scope, f"remove the signer {name}", signers=signers)
+
+
+def allow(state: ClusterState, stack: str, wanted: PolicyException) -> Transaction:
+    """In the place of one for the same rule and service."""
+    if stack == CLUSTER_SCOPE:
+        raise _invalid(stack, "an exception is for a stack or a service, name one")
+    policy = effective_policy(state, stack)
+    known = [*(each.name for each in policy.rules), *BUILT_IN_RULES]
+    if wanted.rule not in known:
+        raise unknown("rule", POLICIES + stack, wanted.rule, known)
+    others = (each for each in policy.exceptions if (each.rule, each.service) != (wanted.rule, wanted.service))
+    return _written(state, stack, f"allow {wanted.rule}, owner {wanted.owner}", exceptions=(*others, wanted))
+
+
+def revoke(state: ClusterState, stack: str, service: str, rule: str) -> Transaction:
+    before = stored_policy(state, stack).exceptions
+    after = tuple(each for each in before if (each.rule, each.service) != (rule, service))
+    if after == before:
+        known = [f"{each.rule} for {each.service or 'the stack'}" for each in before]
+        raise unknown("exception", POLICIES + stack, f"{rule} for {service or 'the stack'}", known)
+    return _written(state, stack, f"revoke the exception from {rule}", exceptions=after)
+
+
+def at_upgrade(state: ClusterState, level: int) -> Transaction:
+    """To be written together with a new feature level: no stack loses what it ran with."""
+    if not state.level < POLICIES_SINCE <= level:
+        return Transaction((), ())
+    stacks = sorted({each.service.partition(".")[0] for each in PolicyChecker(state).of_running()})
+    return _written(state, CLUSTER_SCOPE, "", legacy_stacks=tuple(stacks)) if stacks else Transaction((), ())
+
+
+def _written(state: ClusterState, scope: str, what: str, /, **changes: object) -> Transaction:
+    before = stored_policy(state, scope)
+    after = before.model_copy(update=changes)
+    if before.key in state.unreadable:
+        raise _invalid(scope, "a newer release wrote this policy: upgrade this node, or ask another one")
+    if max(map(len, (after.rules, after.signers, after.exceptions, after.registries or ()))) > ENTRIES_MAX:
+        raise _invalid(scope, f"a policy has at most {ENTRIES_MAX} entries of a kind, remove some")
+    for images in (*(after.registries or ()), *(each.images for each in after.signers if each.images)):
+        example = ImageReference.parse(f"{images}/an/image")
+        if example is None or not example.is_within(images):
+            raise _invalid(scope, f"'{images}' would match no image, write a registry first, like docker.io/library")
+    operation = Delete(after.key) if after == SecurityPolicy(scope=scope) else put(after.key, after)
+    reason = f"policy of {'the cluster' if scope == CLUSTER_SCOPE else scope}: {what}"
+    compare = Compare(after.key, state.revision_of(after.key))
+    return Transaction((compare,), () if after == before else (operation,), reason=reason)
+
+
+def _with(entries: Sequence[Named], added: Named) -> tuple[Named, ...]:
+    return tuple(({each.name: each for each in entries} | {added.name: added}).values())
+
+
+def _without(entries: Sequence[Named], name: str, what: str, scope: str) -> tuple[Named, ...]:
+    if name not in (names := [each.name for each in entries]):
+        raise unknown(what, POLICIES + scope, name, names)
+    return tuple(each for each in entries if each.name != name)
+
+
+def _invalid(scope: str, message: str) -> Refused:
+    return Refused(AdmissionRefusal("invalid-policy", POLICIES + scope, message))

@@ -1,0 +1,195 @@
+"""Which policy a stack is under, what its services violate, and which changes are refused for that.
+
+Rules:
+- A service is judged whole when it is new, changes, or gets more replicas, whoever asks for that.
+- What runs may go on: restarts, rotated secrets, new tasks, runs of jobs, fewer replicas, the same file again.
+- Until all nodes can store policies nobody could allow anything, so nothing is refused. A cluster that has no feature
+  level yet is new, and under `baseline`.
+
+Decision record 0179.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import cached_property
+
+from msgspec import Struct
+
+from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.objects import SERVICES
+from swarmlet.model.policy import (
+    CLUSTER_SCOPE,
+    POLICIES,
+    POLICIES_SINCE,
+    PolicyException,
+    SecurityLevel,
+    SecurityPolicy,
+)
+from swarmlet.model.service.bonds import as_stored
+from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec, autoscaled
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.admission.change import NOTHING_KNOWN, AdmissionContext, Review
+from swarmlet.workloads.admission.policies.requirements import (
+    REGISTRIES,
+    REQUIREMENTS,
+    SIGNATURE,
+    from_registries,
+    signed,
+)
+from swarmlet.workloads.admission.policies.standards import (
+    HOST_PATHS,
+    HOST_PORTS,
+    LEVELS,
+    RESTRICTED,
+    RuleViolation,
+    host_path_of,
+    opened_nodes,
+)
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
+
+BUILT_IN_RULES = (*RESTRICTED, *REQUIREMENTS, REGISTRIES, SIGNATURE)
+
+
+class PolicyFinding(Struct, frozen=True):
+    service: ServiceId
+    rule: str
+    key: str
+    message: str
+    exception: PolicyException | None
+    """The one for it that ends last; it may have ended."""
+
+    def is_allowed(self, now: float) -> bool:
+        return self.exception is not None and now < self.exception.ends_at
+
+    def refusal(self) -> AdmissionRefusal:
+        ended = f" The exception of {self.exception.owner} has ended." if self.exception else ""
+        command = f"swarmlet policy allow {self.service} {self.rule} --owner NAME --for 30d"
+        told = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{ended}"
+        told += f" An admin can allow it: {command}"
+        return AdmissionRefusal(f"policy:{self.rule}", SERVICES + self.service, told, key=self.key)
+
+
+def is_enforced(state: ClusterState) -> bool:
+    return state.feature_level is None or state.level >= POLICIES_SINCE
+
+
+def stored_policy(state: ClusterState, scope: str) -> SecurityPolicy:
+    found = state.tables[POLICIES].objects.get(scope)
+    return found.value if found else SecurityPolicy(scope=scope)
+
+
+def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
+    """The stack's own on top of the cluster's."""
+    cluster = stored_policy(state, CLUSTER_SCOPE)
+    own = SecurityPolicy(scope=stack) if stack == CLUSTER_SCOPE else stored_policy(state, stack)
+    inherited = SecurityLevel.PRIVILEGED if stack in cluster.legacy_stacks else cluster.level
+    return own.model_copy(
+        update={
+            "level": own.level or inherited or SecurityLevel.BASELINE,
+            "registries": cluster.registries if own.registries is None else own.registries,
+            "required": cluster.required if own.required is None else own.required,
+            "signers": cluster.signers + own.signers,
+            "rules": cluster.rules + own.rules,
+        }
+    )
+
+
+def rules_to_run(state: ClusterState) -> int:
+    """How many rules in CEL it takes to judge every service once."""
+    rules = {scope: len(each.value.rules) for scope, each in state.tables[POLICIES].objects.items() if each.value.rules}
+    of_stacks = sum(
+        count * len(state.stacks[StackName(each)].value.services)
+        for each, count in rules.items()
+        if each in state.stacks
+    )
+    return rules.get(CLUSTER_SCOPE, 0) * len(state.services) + of_stacks
+
+
+class PolicyChecker(Struct, frozen=True, dict=True):
+    """Judges services by the policies of one state."""
+
+    state: ClusterState
+    context: AdmissionContext = NOTHING_KNOWN
+
+    def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
+        policy = effective_policy(self.state, id_.partition(".")[0])
+        for rule, violation in self._violations(policy, self._opened(id_, spec) if policy.rules else spec):
+            granted = (each for each in policy.exceptions if each.rule == rule and each.service in ("", spec.name))
+            yield PolicyFinding(id_, rule, *violation, max(granted, key=lambda each: each.ends_at, default=None))
+
+    def of_running(self, is_wanted: Callable[[str], bool] = lambda _stack: True) -> Iterator[PolicyFinding]:
+        for id_, each in sorted(self.state.services.items()):
+            if is_wanted(each.value.stack):
+                yield from self.findings(id_, each.value.spec)
+
+    def _opened(self, id_: ServiceId, spec: ServiceSpec) -> ServiceSpec:
+        """Rules in CEL read commands and the values of labels; the built-in ones read only names."""
+        if self.state.unseal is None:
+            return spec
+        template = spec.template.model_copy(update=self.state.unseal(self.state, id_, spec.template))
+        return spec.model_copy(update={"template": template})
+
+    def _violations(self, policy: SecurityPolicy, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
+        assert policy.level is not None
+        checks = {**LEVELS[policy.level], **{each.value: REQUIREMENTS[each] for each in policy.required or ()}}
+        yield from ((rule, found) for rule, check in checks.items() for found in check(spec))
+        if HOST_PATHS in checks:
+            yield from ((HOST_PATHS, found) for found in self._borrowed_host_paths(spec))
+        if HOST_PORTS in checks:
+            yield from ((HOST_PORTS, found) for found in opened_nodes(spec, self.context.addresses))
+        yield from ((REGISTRIES, found) for found in from_registries(spec, policy.registries or ()))
+        yield from ((SIGNATURE, found) for found in signed(spec, policy.signers, self.context.unverified))
+        if policy.rules:
+            from swarmlet.workloads.admission.policies import cel_rules
+
+            yield from cel_rules.violations(policy.rules, policy.scope, spec)
+
+    def _borrowed_host_paths(self, spec: ServiceSpec) -> Iterator[RuleViolation]:
+        """An engine keeps the options that a volume was made with, whoever names it later."""
+        for mount in spec.template.mounts:
+            if mount.kind is MountKind.VOLUME and not host_path_of(mount) and mount.source in self._host_volumes:
+                message = f"the volume {mount.source} was made of a path of its host; write another name"
+                yield RuleViolation(f"volumes.{mount.target}", message)
+
+    @cached_property
+    def _host_volumes(self) -> set[str]:
+        mounts = (mount for each in self.state.services.values() for mount in each.value.spec.template.mounts)
+        return {each.source for each in mounts if each.driver_options and host_path_of(each)}
+
+
+def policies_allow_it(review: Review) -> Iterator[AdmissionRefusal]:
+    judged = _judged(review)
+    for key in sorted(policy_keys(review) & review.state.unreadable.keys()) if judged else ():
+        message = f"a newer release wrote {key}: upgrade this node, or ask another one"
+        yield AdmissionRefusal("needs-upgrade", key, message, RefusalKind.IN_THE_WAY)
+    checker = PolicyChecker(review.state, review.context)
+    for id_, spec in judged.items():
+        yield from (each.refusal() for each in checker.findings(id_, spec) if not each.is_allowed(review.now))
+
+
+def policy_keys(review: Review) -> set[str]:
+    """Of the policies that a change is under, stored or not."""
+    return {POLICIES + scope for id_ in review.change.services for scope in (CLUSTER_SCOPE, id_.partition(".")[0])}
+
+
+def _judged(review: Review) -> dict[ServiceId, ServiceSpec]:
+    state, change = review.state, review.change
+    if change.restarts or change.rotates_to or not change.services or not is_enforced(state):
+        return {}
+    wanted = dict(change.services)
+    if change.declares:
+        stack = as_stored(StackSpec(name=change.declares, services={each.name: each for each in wanted.values()}))
+        wanted = {id_: stack.services[each.name] for id_, each in wanted.items()}
+    judged = {}
+    for id_, spec in wanted.items():
+        stored = state.services.get(id_)
+        keeps_replicas = change.declares is not None and autoscaled(spec) is not None
+        grows = stored is not None and spec.replicas > stored.value.spec.replicas and not keeps_replicas
+        if stored is None or grows or _declared(spec) != _declared(stored.value.spec):
+            judged[id_] = spec
+    return judged
+
+
+def _declared(spec: ServiceSpec) -> ServiceSpec:
+    """Without what the cluster changes by itself."""
+    template = spec.template.model_copy(update={"salt": "", "bound_to": {}, "former_revisions": {}})
+    return spec.model_copy(update={"template": template, "replicas": 0})

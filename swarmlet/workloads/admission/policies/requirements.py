@@ -1,0 +1,89 @@
+"""Rules beside the levels: where images come from, who signed them, and what each service has to declare.
+
+No signature is verified here. A deploy does that before admission and notes the key in the template
+(`security.images.verifier`), so a rollback is judged without a registry, and refused once the key is withdrawn.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from swarmlet.errors import shown
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.policy import ImageSigner, PolicyRequirement
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.model.spec import RestartCondition, ServiceSpec
+from swarmlet.workloads.admission.policies.standards import PolicyCheck, RuleViolation
+from swarmlet.workloads.admission.refusals import named
+
+REGISTRIES, SIGNATURE = "registries", "signature"
+
+
+def from_registries(spec: ServiceSpec, allowed: Sequence[str]) -> Iterator[RuleViolation]:
+    image = ImageReference.parse(spec.template.image)
+    if allowed and (image is None or not any(map(image.is_within, allowed))):
+        instead = f"write the full name of an image below {named(allowed)}"
+        yield RuleViolation("image", f"{shown(spec.template.image)} names no allowed registry; {instead}")
+
+
+def signers_of(image: ImageReference, signers: Sequence[ImageSigner]) -> list[ImageSigner]:
+    """The signature of any one of them is enough."""
+    return [each for each in signers if each.images is None or image.is_within(each.images)]
+
+
+def signed(spec: ServiceSpec, signers: Sequence[ImageSigner], unverified: Mapping[str, str]) -> Iterator[RuleViolation]:
+    """`unverified`: why verification failed, by image."""
+    if not signers:
+        return
+    template, image = spec.template, ImageReference.parse(spec.template.image)
+    if image is None or not image.registry:
+        # A host may take a short name, or an id, for an image that needs a signature.
+        yield RuleViolation("image", f"{shown(template.image)} names no registry; write REGISTRY/NAME:TAG")
+    elif wanted := signers_of(image, signers):
+        if not image.digest or template.signed_by not in (each.public_key for each in wanted):
+            why = unverified.get(template.image, "none was verified when it was deployed")
+            names = named([each.name for each in wanted])
+            instead = (
+                "sign it with 'cosign sign --key' (with cosign 3 add '--new-bundle-format=false "
+                "--use-signing-config=false': its own format is not read) and deploy again"
+            )
+            yield RuleViolation("image", f"{template.image} needs a signature of {names}, but {why}; {instead}")
+        elif template.pull_policy is PullPolicy.NEVER:
+            yield RuleViolation("pull_policy", "hosts verify a signature when they pull; remove 'pull_policy'")
+
+
+def _digest(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    image = ImageReference.parse(spec.template.image)
+    if image is None or not image.digest:
+        yield RuleViolation("image", f"{shown(spec.template.image)} has no digest; write NAME@sha256:…")
+
+
+def _no_latest(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    image = ImageReference.parse(spec.template.image)
+    if image is None or image.effective_tag == "latest":
+        yield RuleViolation("image", f"{shown(spec.template.image)} names no version; write a tag other than 'latest'")
+
+
+def _limits(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    limits = spec.template.limits
+    if not limits.cpus or not limits.memory_bytes:
+        instead = "write 'deploy: {resources: {limits: {cpus: 1, memory: 512M}}}'"
+        yield RuleViolation("deploy", f"it has no limit of {'memory' if limits.cpus else 'CPUs'}; {instead}")
+
+
+def _health_check(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    ends = spec.job is not None or spec.template.restart.condition is RestartCondition.NEVER
+    if spec.template.health_check is None and not ends:
+        yield RuleViolation("healthcheck", "it declares no health check; write 'healthcheck: {test: […]}'")
+
+
+def _read_only_root(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    if not spec.template.read_only:
+        yield RuleViolation("read_only", "it can write to its root file system; write 'read_only: true'")
+
+
+REQUIREMENTS: Mapping[PolicyRequirement, PolicyCheck] = {
+    PolicyRequirement.DIGEST: _digest,
+    PolicyRequirement.NO_LATEST: _no_latest,
+    PolicyRequirement.LIMITS: _limits,
+    PolicyRequirement.HEALTH_CHECK: _health_check,
+    PolicyRequirement.READ_ONLY_ROOT: _read_only_root,
+}

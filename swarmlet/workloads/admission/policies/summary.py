@@ -1,0 +1,47 @@
+"""The policy that one service is under, in a few short texts: small enough to keep with a revision, and to compare.
+
+Rules:
+- A summary holds only what a viewer of the service's stack may read, and nothing of other stacks or services.
+- An exception counts until it ends. Renewing one changes nothing.
+- A short digest stands for an expression, a key, and the rest of a long list.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from hashlib import sha256
+
+from swarmlet.model.objects import Service
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.admission.policies.enforcement import effective_policy
+
+PART_CHARS_MAX = 200
+"""Each healthy revision of each service stores a summary."""
+
+
+def policy_summary(state: ClusterState, service: Service, now: float) -> dict[str, str]:
+    """Never empty: there is always a level. Summaries are stored, so their wording must stay."""
+    policy = effective_policy(state, service.stack)
+    own = (each for each in policy.exceptions if each.service in ("", service.spec.name))
+    parts = {
+        "level": str(policy.level),
+        "registries": _listed(policy.registries or ()),
+        "required": _listed(policy.required or ()),
+        "signers": _listed(f"{each.name}#{_digest(each.public_key + (each.images or ''))}" for each in policy.signers),
+        "rules": _listed(f"{each.name}#{_digest(each.expression)}" for each in policy.rules),
+        "exceptions": _listed(each.rule for each in own if now < each.ends_at),
+    }
+    return {part: text for part, text in parts.items() if text}
+
+
+def policy_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
+    for part in sorted({*before, *after}):
+        if before.get(part) != after.get(part):
+            yield f"{part} {before.get(part, 'none')} -> {after.get(part, 'none')}"
+
+
+def _listed(entries: Iterable[str]) -> str:
+    text = ", ".join(sorted(set(entries)))
+    return text if len(text) <= PART_CHARS_MAX else f"{text[:PART_CHARS_MAX]}…#{_digest(text)}"
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:6]

@@ -1,0 +1,32 @@
+"""Which secrets and configs a service may mount: those of its own stack, and external ones that name its stack.
+
+The rule also judges rollbacks, which may bring back a secret that was removed or taken from the stack since.
+"""
+
+from collections.abc import Iterator
+
+from swarmlet.model.objects import SERVICES
+from swarmlet.model.secrets import SECRET_VALUES, SECRETS
+from swarmlet.workloads.admission.change import Review
+from swarmlet.workloads.admission.refusals import AdmissionRefusal
+
+
+def secrets_are_granted(review: Review) -> Iterator[AdmissionRefusal]:
+    """One that is not there and one that is another's get the same words."""
+    state = review.state
+    for id_, spec in review.change.services.items():
+        stack, stored = id_.partition(".")[0], state.services.get(id_)
+        had = stored.value.spec.template.files if stored else ()
+        for file in spec.template.files:
+            if not file.is_external or file in had:
+                continue
+            secret, kind = state.tables[SECRETS].objects.get(file.secret_id), file.kind
+            if secret is None or not secret.value.is_for(stack):
+                message = (
+                    f"{id_}: there is no {kind} '{file.source}' for the stack {stack}: `swarmlet {kind} create "
+                    f"{file.source} --stack {stack}` makes one, `swarmlet {kind} allow` shares one"
+                )
+                yield AdmissionRefusal("secret-not-granted", SERVICES + id_, message, key=f"{kind}s")
+            elif file.value not in state.tables[SECRET_VALUES].objects and file.value != review.change.rotates_to:
+                message = f"{id_}: that value of the {kind} '{file.source}' was removed: deploy the stack instead"
+                yield AdmissionRefusal("secret-removed", SERVICES + id_, message, key=f"{kind}s")

@@ -1,0 +1,119 @@
+"""What services must be, alone and together: numbers of tasks that can be, dependencies that end, pods that fit.
+
+And when a run of a job may begin: there is somebody to do it, and no earlier run is in the way.
+"""
+
+from collections.abc import Iterator
+
+from swarmlet.model.objects import SERVICES, STACKS
+from swarmlet.model.releases.features import NeedsUpgrade, at_level
+from swarmlet.model.service.bonds import circle
+from swarmlet.model.service.job import Concurrency
+from swarmlet.model.service.pods import pod_faults
+from swarmlet.model.spec import REPLICAS_MAX, Mode, autoscaled
+from swarmlet.workloads.admission.change import Review, Who
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
+
+
+def everybody_can_read_them(review: Review) -> Iterator[AdmissionRefusal]:
+    for id_, spec in review.change.services.items():
+        try:
+            at_level(spec, review.state.level)
+        except NeedsUpgrade as needs:
+            message = f"'{id_}': {needs.naming(review.context.behind)}"
+            yield AdmissionRefusal("needs-upgrade", SERVICES + id_, message, RefusalKind.IN_THE_WAY)
+
+
+def numbers_can_be_set(review: Review) -> Iterator[AdmissionRefusal]:
+    """Of a service that is scaled: whether it has a number that is this one's to set."""
+    id_ = review.change.scales
+    if id_ is None:
+        return
+    spec = review.change.services[id_]
+    if spec.job is not None:
+        message = f"'{id_}' is a job, which has runs and no replicas; see 'swarmlet job run {id_}'"
+        yield AdmissionRefusal("job-not-scalable", SERVICES + id_, message)
+    elif spec.mode is Mode.GLOBAL:
+        message = f"'{id_}' is a global service: it has one task on every node and can't be scaled"
+        yield AdmissionRefusal("global-not-scalable", SERVICES + id_, message, key="deploy.mode")
+    elif (scaling := autoscaled(spec)) is not None and review.who is Who.PERSON:
+        message = (
+            f"'{id_}' is scaled by what its tasks use, between {scaling.replicas_min} and {scaling.replicas_max}: "
+            "change 'min' and 'max' at 'x-swarmlet: autoscale:' (or remove it) and deploy again; 'swarmlet explain' "
+            "says why it has as many as it has"
+        )
+        yield AdmissionRefusal("autoscaled", SERVICES + id_, message, key="x-swarmlet.autoscale")
+
+
+def numbers_are_possible(review: Review) -> Iterator[AdmissionRefusal]:
+    for id_, spec in review.change.services.items():
+        stored = review.state.services.get(id_)
+        before = stored.value.spec if stored else None
+        if before and (before.replicas, before.template.exclusive) == (spec.replicas, spec.template.exclusive):
+            continue
+        if not 0 <= spec.replicas <= REPLICAS_MAX:
+            message = f"'{id_}' can't have {spec.replicas} replicas: give a number from 0 to {REPLICAS_MAX}"
+            yield AdmissionRefusal("replicas-out-of-range", SERVICES + id_, message, key="deploy.replicas")
+        elif spec.template.exclusive and spec.replicas > 1:
+            message = f"'{id_}' is exclusive: it can have 0 or 1 tasks, not {spec.replicas}"
+            yield AdmissionRefusal("exclusive", SERVICES + id_, message, key="deploy.replicas")
+
+
+def jobs_are_not_restarted(review: Review) -> Iterator[AdmissionRefusal]:
+    id_ = review.change.restarts
+    if id_ is not None and review.state.services[id_].value.spec.job is not None:
+        message = f"'{id_}' is a job, which has runs: begin one with 'swarmlet job run {id_}'"
+        yield AdmissionRefusal("job-not-restartable", SERVICES + id_, message)
+
+
+def dependencies_end(review: Review) -> Iterator[AdmissionRefusal]:
+    """Asked of a whole stack only: a service that goes back to an earlier revision waits for nobody who is gone."""
+    stack = review.change.declares
+    if stack is None:
+        return
+    depends_on = {each.name: sorted(each.depends_on) for each in review.change.services.values()}
+    for name, dependencies in depends_on.items():
+        for missing in (each for each in dependencies if each not in depends_on):
+            message = f"service '{name}' of stack '{stack}' depends on '{missing}', which the stack has not"
+            yield AdmissionRefusal(
+                "unknown-dependency", f"{SERVICES}{stack}.{name}", message, key=f"depends_on.{missing}"
+            )
+    if cycle := circle(depends_on):
+        message = f"services of stack '{stack}' depend on each other in a circle: {' -> '.join(cycle)}"
+        yield AdmissionRefusal("dependency-cycle", STACKS + stack, message)
+
+
+def pods_fit(review: Review) -> Iterator[AdmissionRefusal]:
+    """Judged with those members that stay as they are."""
+    state, change = review.state, review.change
+    in_pods = (id_ for id_, spec in change.services.items() if spec.template.pod)
+    for stack in dict.fromkeys(id_.partition(".")[0] for id_ in in_pods):
+        before = {id_: each.value.spec for id_, each in state.services.items() if each.value.stack == stack}
+        staying = [before[id_] for id_ in change.others(state) if id_ in before]
+        changed = [spec for id_, spec in change.services.items() if id_.partition(".")[0] == stack]
+        known = set(pod_faults(before.values()))
+        for fault in pod_faults([*changed, *staying]):
+            if fault not in known:
+                yield AdmissionRefusal("pod", f"{SERVICES}{stack}.{fault.service}", str(fault), key="x-swarmlet.pod")
+
+
+RUNS_AT_ONCE_MAX = 10
+"""Of one job whose policy allows several."""
+
+
+def runs_have_their_turn(review: Review) -> Iterator[AdmissionRefusal]:
+    run, beside = review.change.run, review.change.beside
+    if run is None:
+        return
+    job, why, rule = run.service, "", "run-in-the-way"
+    if beside and run.policy.concurrency is Concurrency.FORBID:
+        why = (
+            f"run {beside[-1]} of '{job}' is not over, and its policy forbids another one beside it: wait, or cancel "
+            f"it with 'swarmlet job cancel {beside[-1]}'"
+        )
+    elif len(beside) >= RUNS_AT_ONCE_MAX:
+        why = f"{len(beside)} runs of '{job}' are not over, which is as many as may be: wait, or cancel one"
+    elif not run.nodes and review.state.services[job].value.spec.mode is Mode.GLOBAL:
+        why, rule = f"'{job}' is to be done on every node that it may be on, and there is none", "no-node-for-run"
+    if why:
+        yield AdmissionRefusal(rule, SERVICES + job, why, RefusalKind.IN_THE_WAY)

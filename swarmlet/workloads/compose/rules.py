@@ -1,0 +1,364 @@
+"""What must fit together: a service's keys, each of which is right alone, and services beside each other.
+
+Found here, since an engine or the kernel would refuse it only when a task is made, each time anew.
+
+- `depends_on` names services that are there and get ready or done, and no two wait for each other.
+- Services that share a network are a pod (`model.pods`): `x-swarmlet: pod`, `network_mode: service:` or `container:`.
+  The pod is named after the service whose network it is, unless that says its own.
+"""
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from msgspec.structs import replace
+
+from swarmlet.errors import shown
+from swarmlet.model.service.bonds import circle
+from swarmlet.model.service.container import ContainerOptions, Namespace, NetworkMode
+from swarmlet.model.service.pods import pod_faults
+from swarmlet.model.service.rollout import Order
+from swarmlet.model.spec import (
+    DependencyCondition,
+    Mode,
+    MountKind,
+    RestartCondition,
+    ServiceSpec,
+    TaskTemplate,
+    own_network,
+)
+from swarmlet.workloads.compose.ipam import why_outside
+from swarmlet.workloads.compose.reading import StackReading, nearest, refused
+from swarmlet.workloads.compose.service.lifecycle import Dependency
+from swarmlet.workloads.compose.service.service import ServiceFields, WrittenService
+from swarmlet.workloads.compose.tree.marks import Node
+
+Services = Mapping[str, WrittenService]
+ARGUMENT_BYTES_MAX = 128 * 1024 - 1
+"""Of one argument, or of one variable with its name: execve(2), MAX_ARG_STRLEN with its NUL."""
+CYCLE_SHOWN_MAX = 9
+"""Services of a cycle that are named."""
+
+
+def check_together(service: WrittenService) -> None:
+    """Whatever is wrong becomes a finding."""
+    keys, spec = service.keys, service.spec
+    _check_options(keys, spec.template.options)
+    _check_lengths(keys, spec.template)
+    _check_own_users(keys, spec.template)
+    if spec.mode is Mode.GLOBAL:
+        message = "a global service has one task on every node, remove this or write 'mode: replicated'"
+        keys.deploy.refuse("replicas", message)
+        keys.refuse("scale", message)
+    for message in _against_autoscale(service) if spec.autoscale else ():
+        keys.ours.refuse("autoscale", message)
+    if spec.idle_s and (other := _without_sleep(spec)):
+        keys.ours.refuse("scale_to_zero", f"can't be had together with {other} (yet), remove one of the two")
+    if spec.template.proxy_protocol and (other := _past_the_proxy(spec)):
+        keys.ours.refuse("proxy_protocol", f"can't be had together with {other}, remove one of the two")
+    if spec.template.exclusive and (message := _against_exclusive(service)):
+        keys.ours.refuse("exclusive", message)
+    if spec.job is not None:
+        _check_job(service)
+    own = f"{keys.reading.stack}.{spec.name}"
+    if any(not wish.away and wish.service == own for wish in spec.placement.affinities):
+        message = "a service is beside itself wherever it is: remove this, or write 'strategy: binpack'"
+        keys.refuse("x-swarmlet", message)
+
+
+def _check_options(keys: ServiceFields, options: ContainerOptions) -> None:
+    shared = options.host_namespaces
+    for key, other, clash in (
+        ("hostname", "uts", Namespace.UTS in shared),
+        ("domainname", "uts", Namespace.UTS in shared),
+        ("shm_size", "ipc", Namespace.IPC in shared),
+        ("networks", "network_mode", options.network is not NetworkMode.BRIDGE),
+        ("ports", "network_mode", options.network is NetworkMode.NONE),
+    ):
+        if clash:
+            keys.refuse(key, f"cannot be had together with this service's {other!r}, remove one of the two")
+    if options.network is NetworkMode.HOST and any(name.startswith("net.") for name in options.sysctls):
+        keys.refuse("sysctls", "net.* would be the node's own with 'network_mode: host', remove one of the two")
+
+
+def _check_own_users(keys: ServiceFields, template: TaskTemplate) -> None:
+    """Each task gets other ids of its node."""
+    options = template.options
+    reasons = {
+        "'privileged'": options.privileged,
+        "a namespace of the node": options.host_namespaces or options.network is NetworkMode.HOST,
+        "'pod'": template.pod,
+        "a named volume that it writes to, whose files the next task would not own": any(
+            mount.kind is MountKind.VOLUME and mount.source and not mount.read_only for mount in template.mounts
+        ),
+        "a config or secret whose 'mode' keeps others out": any(not file.mode & 0o004 for file in template.files),
+    }
+    if options.security.own_users and (other := next((reason for reason, is_so in reasons.items() if is_so), "")):
+        keys.refuse("userns_mode", f"can't be had together with {other}: remove one of the two")
+
+
+def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:
+    check = template.health_check
+    for key, arguments in (
+        ("entrypoint", template.entrypoint or ()),
+        ("command", template.command or ()),
+        ("healthcheck", check.probe.argv if check and check.probe.kind == "command" else ()),
+        ("environment", [f"{name}={value}" for name, value in template.environment.items()]),
+    ):
+        size, longest = max(((len(each.encode(errors="replace")), each) for each in arguments), default=(0, ""))
+        if size > ARGUMENT_BYTES_MAX:
+            # Of a variable its name alone: its value may be a secret.
+            told = longest.partition("=")[0] if key == "environment" else longest
+            message = (
+                f"{shown(told)} has {size:,} bytes, and programs are given at most {ARGUMENT_BYTES_MAX:,} in one "
+                "piece: write a file, and mount it by 'configs'"
+            )
+            keys.refuse(key if keys.has(key) else "env_file", message)
+
+
+def _against_autoscale(service: WrittenService) -> Iterator[str]:
+    spec, replicas, scaling = service.spec, service.replicas, service.spec.autoscale
+    assert scaling is not None
+    limits, reservations = spec.template.limits, spec.template.reservations
+    if spec.template.exclusive:
+        yield "an exclusive service has one task at most, remove this or 'exclusive'"
+    if spec.mode is Mode.GLOBAL:
+        yield "a global service has one task on every node, remove this or its mode"
+    if spec.job is not None:
+        yield "a job has no replicas to scale, remove this"
+    for name, percent, said, example in (
+        ("cpu", scaling.cpu_percent, reservations.cpus or limits.cpus, "cpus: 0.5"),
+        ("memory", scaling.memory_percent, reservations.memory_bytes or limits.memory_bytes, "memory: 256m"),
+    ):
+        if percent and not said:
+            yield (
+                f"{name} is a share of what is reserved, and nothing is: write '{example}' at "
+                "deploy.resources.reservations (or limits)"
+            )
+    if replicas is not None and scaling.bounded(replicas) != replicas:
+        bounds = f"{scaling.replicas_min} to {scaling.replicas_max}"
+        yield f"the service begins with {replicas} replicas, write {bounds} at deploy.replicas, or remove that"
+
+
+def _without_callers(template: TaskTemplate) -> str:
+    """What lets others reach it past the proxies."""
+    if template.options.network is NetworkMode.HOST:
+        return "'network_mode: host', where its node's whole network reaches it"
+    return "'pod', whose services all have one address" if template.pod else ""
+
+
+def _without_sleep(spec: ServiceSpec) -> str:
+    """What makes a service run while nobody calls it, or lets it be called while nobody sees it."""
+    reasons = {
+        "'autoscale'": spec.autoscale is not None,
+        "'mode: global'": spec.mode is Mode.GLOBAL,
+        "a job": spec.job is not None,
+        "'pod'": spec.template.pod != "",
+        "'endpoint_mode: dnsrr'": spec.has_dns_round_robin,
+        "'network_mode'": spec.template.options.network is not NetworkMode.BRIDGE,
+    }
+    return next((reason for reason, is_so in reasons.items() if is_so), "")
+
+
+def _past_the_proxy(spec: ServiceSpec) -> str:
+    """What lets connections reach a port that nobody tells who calls."""
+    reasons = {
+        "'endpoint_mode: dnsrr'": spec.has_dns_round_robin,
+        "'network_mode'": spec.template.options.network is not NetworkMode.BRIDGE,
+        "a metric at that port": not {*spec.template.scraped_ports}.isdisjoint(spec.template.proxy_protocol),
+    }
+    return next((reason for reason, is_so in reasons.items() if is_so), "")
+
+
+def _against_exclusive(service: WrittenService) -> str:
+    """`exclusive` is at most one task at any moment: the first thing that contradicts it."""
+    spec, update, replicas = service.spec, service.keys.deploy.update_config, service.replicas
+    if spec.job is not None:
+        return "can't be had for a job (yet), whose concurrency policy keeps its runs apart: remove this"
+    if spec.mode is Mode.GLOBAL:
+        return "means one task in all, and 'mode: global' one on every node: remove one of the two"
+    if replicas is not None and replicas > 1:
+        return f"allows one task at most, and {replicas} are asked for: write 'replicas: 1'"
+    if update is not None and update.order is Order.START_FIRST:
+        return "can't be updated with 'order: start-first': write 'order: stop-first'"
+    if spec.rollout.canary is not None or spec.rollout.blue_green:
+        return "can't be updated by canary or blue-green, which run two at once: remove 'rollout'"
+    if spec.template.drain_s:
+        return "can't be had with a drain time, which could outlast its lease: remove 'connections.drain'"
+    if spec.template.pod:
+        return f"can't be had in a pod (yet): remove it, or 'pod: {spec.template.pod}'"
+    if Namespace.PID in spec.template.options.host_namespaces:
+        return "needs processes of its own to be ended for certain: remove 'pid: host'"
+    return ""
+
+
+def _check_job(service: WrittenService) -> None:
+    keys, node, restart = service.keys, service.keys.node_of("restart"), service.keys.restart
+    if service.spec.template.pod:
+        keys.refuse("x-swarmlet", "a job's tasks stand alone (yet), remove 'pod'")
+    if service.replicas == 0:
+        message = "a job without completions does nothing, write replicas: 1 or more"
+        keys.refuse("scale" if keys.has("scale") else "deploy", message)
+    if node is not None and restart is not None and restart.condition is RestartCondition.ALWAYS:
+        message = "has no effect on a job, which is over when it succeeds: write on-failure, or remove this"
+        keys.reading.warn(node, message)
+
+
+def dependencies_of(
+    services: Services, names: Collection[str], left_out: Services, reading: StackReading
+) -> dict[str, dict[str, DependencyCondition]]:
+    """Per service those within the stack. What is wrong with them becomes findings.
+
+    `names` are those of all services that are to run, also of those that could not be read.
+    """
+    found: dict[str, dict[str, DependencyCondition]] = {name: {} for name in names}
+    for name, service in services.items():
+        for awaited, dependency in service.keys.depends_on.items():
+            if awaited in services:
+                _check_condition(dependency, services[awaited], reading)
+            if awaited in names:
+                found[name][awaited] = dependency.condition
+            elif dependency.required:
+                reading.refuse(dependency.node, _why_missing(awaited, left_out.get(awaited), names))
+    if cycle := circle(found):
+        # Shortened in the middle: a cycle may be as long as the file.
+        told = cycle if len(cycle) <= CYCLE_SHOWN_MAX else (*cycle[: CYCLE_SHOWN_MAX - 2], "…", cycle[-1])
+        message = f"a cycle of services that wait for each other ({' → '.join(told)}), remove one of these dependencies"
+        reading.refuse(services[cycle[0]].keys.depends_on[cycle[1]].node, message)
+    return found
+
+
+def with_callers(services: Services, names: Collection[str], reading: StackReading) -> Services:
+    """Whoever is named and is not there would be missed without a word. `names`: of all services of the file."""
+    found = dict(services)
+    for own, service in services.items():
+        callers = []
+        if service.spec.allow_from is not None and (other := _without_callers(service.spec.template)):
+            service.keys.ours.refuse("allow_from", f"can't be had together with {other}, remove one of the two")
+        for each in service.spec.allow_from or ():
+            if each.service in names:  # its own name has a dot
+                callers.append(each.model_copy(update={"service": f"{reading.stack}.{each.service}"}))
+                continue
+            stack, _, name = each.service.partition(".")
+            if stack == reading.stack and name not in names:
+                remedy = nearest(name, names, "the name of one, or STACK.NAME")
+                message = f"no service of this stack is called {shown(name)}, {remedy}"
+                service.keys.ours.refuse("allow_from", message)
+            elif name == reading.stack != stack and stack in names:  # as in DNS, where the stack comes last
+                message = f"{shown(each.service)} is a service of the stack {stack}; for this stack's write '{stack}'"
+                service.keys.ours.warn("allow_from", message)
+            callers.append(each)
+        if callers:
+            spec = service.spec.model_copy(update={"allow_from": tuple(callers)})
+            found[own] = replace(service, spec=spec)
+    return found
+
+
+def _check_condition(dependency: Dependency, service: WrittenService, reading: StackReading) -> None:
+    name, template = service.spec.name, service.spec.template
+    if dependency.condition is DependencyCondition.HEALTHY and template.health_check is None:
+        unless = "unless its image has a health check, " if template.image_health_check.enabled else ""
+        message = f"{unless}{name} is healthy as soon as it runs: write a health check there"
+        reading.warn(dependency.node, message)
+    is_endless = service.restart_node is not None and template.restart.condition is RestartCondition.ALWAYS
+    if dependency.condition is DependencyCondition.COMPLETED and is_endless:
+        message = (
+            f"{name} is started again whenever it ends, so nothing may wait for its end: write "
+            "'restart: on-failure' or 'restart: \"no\"' there"
+        )
+        reading.refuse(dependency.node, message)
+
+
+def _why_missing(name: str, left_out: WrittenService | None, names: Collection[str]) -> str:
+    if left_out is not None:
+        return (
+            f"{name} is left out, since none of its profiles is active: deploy with "
+            f"'--profile {min(left_out.keys.profiles)}', or write 'required: false'"
+        )
+    remedy = nearest(name, names, "the name of one, or remove it")
+    return f"no service of this stack is called {shown(name)}, {remedy}"
+
+
+def with_shared_networks(services: Services, names: Collection[str], reading: StackReading) -> Services:
+    found = dict(services)
+    for name, service in services.items():
+        node = service.keys.node_of("network_mode")
+        owner = _owner(service, services)
+        if node is None or owner is None:
+            continue
+        with reading.collecting():
+            if owner not in names or owner == name:
+                raise refused(node, f"{shown(owner)} is no other service of this stack, write the name of one")
+            pod = _pod_of(owner, services, len(services))
+            for member in {name, owner} & found.keys():
+                found[member] = _in_pod(found[member], pod, node)
+    together = _in_the_same_networks(found, reading.stack)
+    return {name: _with_way_out(service, reading) for name, service in together.items()}
+
+
+def _in_the_same_networks(services: Services, stack: str) -> Services:
+    """Of a pod: its containers have one address, by which nobody can tell them apart."""
+    own, together = {own_network(stack): ()}, dict[str, dict[str, tuple[str, ...]]]()
+    for service in services.values():
+        joins = {} if _owner(service, services) else own
+        together.setdefault(service.spec.template.pod, {}).update(dict.fromkeys(service.spec.networks or joins, ()))
+    found = dict(services)
+    for name, service in services.items():
+        networks = together[service.spec.template.pod]
+        if service.spec.template.pod and networks != own:
+            spec = service.spec.model_copy(update={"networks": networks | service.spec.networks})
+            found[name] = replace(service, spec=spec)
+    return found
+
+
+def _with_way_out(service: WrittenService, reading: StackReading) -> WrittenService:
+    """None where all of its networks are internal."""
+    joined = service.spec.networks or {own_network(reading.stack): ()}
+    if not reading.internal_networks.issuperset(joined):
+        return service
+    if service.spec.allow_to_nodes:
+        message = "a service in internal networks alone reaches no node: remove this, or join another network"
+        service.keys.ours.refuse("allow_to_nodes", message)
+    return replace(service, spec=service.spec.model_copy(update={"isolated": True}))
+
+
+def check_fixed_addresses(services: Services, reading: StackReading) -> None:
+    holders: dict[tuple[str, str], str] = {}
+    for name, service in services.items():
+        for network, said in service.keys.networks.items():
+            if said is None or not said.ipv4_address:
+                continue
+            if (holder := holders.setdefault((network, said.ipv4_address), name)) != name:
+                said.refuse("ipv4_address", f"services.{holder} has {said.ipv4_address} already, write another address")
+            elif message := why_outside(said.ipv4_address, reading.subnets.get(network, ())):
+                said.refuse("ipv4_address", message)
+
+
+def check_pods(services: Services, specs: Iterable[ServiceSpec], reading: StackReading) -> None:
+    for fault in pod_faults(specs):
+        node = services[fault.service].pod_node
+        assert node is not None, "else it would be in no pod"
+        reading.refuse(node, str(fault))
+
+
+def _owner(service: WrittenService, services: Services) -> str | None:
+    """The service whose network it shares; None where it has one of its own."""
+    kind, name = service.keys.network_owner
+    named = (each for each, other in services.items() if other.keys.container_name == name)
+    return (next(named, name) if kind == "container" else name) or None
+
+
+def _pod_of(owner: str, services: Services, left: int) -> str:
+    """The owner may itself use the network of another one, and so on; who goes round in a circle stops somewhere."""
+    service = services.get(owner)
+    further = _owner(service, services) if service else None
+    if further is not None and further in services and left:
+        return _pod_of(further, services, left - 1)
+    own = service.spec.template.pod if service else ""
+    return own or re.sub(r"[^a-z0-9_-]", "-", owner.lower()).strip("-_") or "pod"
+
+
+def _in_pod(service: WrittenService, pod: str, node: Node) -> WrittenService:
+    before = service.spec.template.pod
+    if before not in ("", pod):
+        raise refused(node, f"{shown(service.spec.name)} is in the pod {shown(before)}, remove one of the two")
+    return replace(service.with_template(pod=pod), pod_node=service.pod_node or node)

@@ -1,0 +1,115 @@
+"""A service's life: which services start before it, when its tasks end and are started again."""
+
+import re
+
+from swarmlet.errors import shown
+from swarmlet.model.signals import signal_number
+from swarmlet.model.spec import (
+    DependencyCondition,
+    RestartCondition,
+    RestartPolicy,
+)
+from swarmlet.workloads.compose import scalars as read
+from swarmlet.workloads.compose.forms import as_mapping, resolved, text_of, unless_both_mappings
+from swarmlet.workloads.compose.keys import (
+    EMPTY,
+    Fields,
+    Section,
+    each,
+    each_named,
+    elsewhere,
+    key,
+    needed,
+    unsupported,
+    warned,
+)
+from swarmlet.workloads.compose.reading import StackReading, refused
+from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, Scalar
+
+ATTEMPTS_MAX = 1_000_000
+_CONDITIONS = {
+    "any": RestartCondition.ALWAYS,
+    "on-failure": RestartCondition.ON_FAILURE,
+    "none": RestartCondition.NEVER,
+}
+_OF_RESTART = {"always": "any", "unless-stopped": "any", "no": "none"}
+"""Words of `restart`, which people write in `restart_policy` too; `on-failure` is one of both."""
+_HOOK = "[].command [].user [].privileged [].working_dir [].environment"
+
+
+class Dependency(Fields):
+    condition = needed(read.one_of(*DependencyCondition), "service_started")
+    required = key(read.boolean, True)
+    restart = key(read.boolean, False)
+
+
+def _dependencies(node: Node, reading: StackReading) -> dict[str, Dependency]:
+    """By the service's name."""
+    if isinstance(node, Mapping):
+        return each_named(node, lambda entry: Dependency(entry.value, reading), reading)
+    return dict(each(lambda item: (read.string(item), Dependency(_started(item), reading)))(node, reading))
+
+
+def _started(item: Node) -> Node:
+    condition = Scalar(item.place, item.path, DependencyCondition.STARTED, plain=True)
+    return Mapping(item.place, item.path, (MappingEntry("condition", item.place, condition),))
+
+
+class Extends(Fields):
+    service = needed(read.string, "base")
+    file = key(read.string, "", moved=resolved)
+
+
+def _condition(node: Node, reading: StackReading) -> RestartCondition:
+    written = read.text(node)
+    meant = _OF_RESTART.get(written)
+    if meant is not None:
+        reading.warn(node, f"{shown(written)} is a word of 'restart', taken as {meant}")
+    return _CONDITIONS[meant or read.one_of(*_CONDITIONS)(node)]
+
+
+class RestartPolicyFields(Section[RestartPolicy]):
+    """Defaults are Compose's."""
+
+    model = RestartPolicy
+    condition = key(_condition, RestartCondition.ALWAYS)
+    attempts_max = key(read.integer(0, ATTEMPTS_MAX), 0, name="max_attempts")
+    delay = warned(
+        "has no effect, restarts wait longer each time: from under a second to minutes", reader=read.duration
+    )
+    window = warned("has no effect, a task has proven itself when it was healthy for a while", reader=read.duration)
+
+
+def _restart(node: Node) -> RestartPolicy:
+    written = read.text(node)
+    condition, colon, attempts = written.partition(":")
+    if condition not in (*_OF_RESTART, "on-failure") or (colon and condition != "on-failure"):
+        choices = "always, unless-stopped, on-failure, on-failure:5 or no"
+        raise refused(node, f"cannot be {shown(written)}, write {choices}")
+    if colon and not (re.fullmatch("[0-9]{1,7}", attempts) and 1 <= int(attempts) <= ATTEMPTS_MAX):
+        raise refused(node, f"{shown(attempts)} is no number of restarts, write on-failure:1 to {ATTEMPTS_MAX}")
+    return RestartPolicy(condition=_CONDITIONS[_OF_RESTART.get(condition, condition)], attempts_max=int(attempts or 0))
+
+
+def _signal(node: Node) -> int:
+    if (number := signal_number(read.text(node))) is None:
+        raise refused(node, f"{shown(read.text(node))} is no signal, write one of signal(7), like SIGINT")
+    return number
+
+
+class Lifecycle(Fields):
+    extends = elsewhere(replaces=unless_both_mappings, below=Extends)
+    profiles = key(
+        each(read.matching(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", "is no name for a profile, write letters, digits and _ . -")),
+        (),
+        unique=text_of,
+    )
+    depends_on = key(_dependencies, EMPTY, form=as_mapping(_started), below=Dependency, suffix=".*")
+    restart = key(_restart, None)
+    stop_grace_period_s = key(read.duration, 10.0, name="stop_grace_period")
+    stop_signal = key(_signal, 0)
+    pre_start = unsupported(
+        "write what runs before as a service, and 'depends_on' it: service_completed_successfully", _HOOK
+    )
+    post_start = unsupported("remove it and do it in the image's entry point", _HOOK)
+    pre_stop = unsupported("remove it and handle the stop signal in the program", _HOOK)

@@ -1,0 +1,293 @@
+"""What a service mounts: `volumes` in short and long form, `tmpfs`, and `configs` and `secrets`, which are files.
+
+A relative path means something only beside the Compose file, and tasks may run on other hosts: it is taken as the path
+that it has where the stack is deployed from, with a warning, or refused where nobody said from where. A volume that the
+file does not declare is refused, since it would be a misspelt one's empty twin.
+"""
+
+import re
+from posixpath import basename, join, normpath
+from typing import Any
+
+from msgspec import Struct
+
+from swarmlet.errors import shown
+from swarmlet.model.service.container import FileMount
+from swarmlet.model.spec import Mount, MountKind
+from swarmlet.workloads.compose.forms import as_list, name_of, resolved, text_of, value_at
+from swarmlet.workloads.compose.keys import Fields, Section, each_or_one, items, key, needed, part, unsupported, warned
+from swarmlet.workloads.compose.reading import VOLUME_NAME, DeclaredVolume, StackReading, nearest, refused
+from swarmlet.workloads.compose.scalars import boolean, checked, integer, one_of, pairs, permissions, size, string
+from swarmlet.workloads.compose.tree.marks import Node, Scalar
+
+HOME_VARIABLE = "HOME"
+PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
+"""mount_namespaces(7)."""
+_WITHOUT_EFFECT = {
+    **dict.fromkeys(("z", "Z"), "the path keeps its label"),
+    **dict.fromkeys(("cached", "delegated", "consistent"), "it is for other systems than Linux"),
+    "nocopy": "a new volume gets what the image has at its target",
+}
+_TMPFS_FLAGS = frozenset({"exec", "noexec", "suid", "nosuid", "dev", "nodev"})
+_TMPFS_WITHOUT_EFFECT = (
+    *("defaults", "nr_inodes", "nr_blocks", "mpol", "huge", "sync", "async", "dirsync", "remount", "mand"),
+    *("nomand", "atime", "noatime", "diratime", "nodiratime", "relatime", "norelatime", "strictatime"),
+    "nostrictatime",
+)
+"""mount(8) and tmpfs(5) know them, Docker takes them, Podman does not."""
+SERVICE_BYTES_MAX = 256 * 1024
+"""Of all configs and secrets of one service: an object in the store has at most 1 MiB, and holds them in base64."""
+FOLDERS = {"configs": "/", "secrets": "/run/secrets"}
+TARGET_DEPTH_MAX = 64
+"""Of a config or secret. Its node makes these folders, and removes them by recursion."""
+_ID_MAX = 2**31 - 1
+_ENGINE_SOCKETS = ("docker.sock", "podman.sock")
+_ENGINE = (
+    "hands the node's engine over, and with it all of the node: only for what you trust with that (the engine of nodes "
+    "is Podman, at /run/podman/podman.sock)"
+)
+
+
+class WrittenMount(Struct, frozen=True):
+    mount: Mount
+    node: Node
+    is_from_here: bool = False
+    """Its source is where the stack is deployed."""
+
+
+def _written(node: Node, kind: MountKind, source: DeclaredVolume, **others: Any) -> WrittenMount:
+    options = dict(source.driver_options)
+    mount = Mount(kind=kind, source=source.name, driver_options=options, **others)
+    return WrittenMount(mount, node, source.is_from_here)
+
+
+def _short(node: Node, reading: StackReading) -> WrittenMount:
+    parts = string(node).split(":")
+    if len(parts) == 1:
+        return _written(node, MountKind.VOLUME, DeclaredVolume(""), target=_target(node, parts[0]))
+    if len(parts) > 3:
+        raise refused(node, "too many colons, write SOURCE:TARGET or SOURCE:TARGET:ro")
+    source = parts[0]
+    read_only, propagation = _options(node, parts[2] if len(parts) == 3 else "", reading)
+    if not source:
+        raise refused(node, "has no source (a variable that is not set?), write NAME:TARGET or /PATH:TARGET")
+    if source.startswith((".", "~")) or "/" in source:
+        kind, volume = MountKind.BIND, _path(node, source, reading)
+    else:
+        kind, volume = MountKind.VOLUME, _volume(node, source, reading)
+    if propagation and kind is not MountKind.BIND:
+        raise refused(node, f"the option {propagation} has no meaning for a {kind}, remove it")
+    target = _target(node, parts[1])
+    return _written(node, kind, volume, target=target, read_only=read_only, propagation=propagation)
+
+
+def _options(node: Node, written: str, reading: StackReading) -> tuple[bool, str]:
+    """Whether it is read-only, and how mounts propagate."""
+    read_only, propagation = False, ""
+    for option in written.split(",") if written else ():
+        if option in ("ro", "rw"):
+            read_only = option == "ro"
+        elif option in PROPAGATIONS:
+            propagation = option
+        elif option in _WITHOUT_EFFECT:
+            reading.warn(node, f"the option {option} has no effect, {_WITHOUT_EFFECT[option]}")
+        else:
+            raise refused(node, f"the option {shown(option)} is not supported by swarmlet (yet), write ro or rw")
+    return read_only, propagation
+
+
+def _path(node: Node, source: str, reading: StackReading) -> DeclaredVolume:
+    return DeclaredVolume(path_on_nodes(node, source, reading), is_from_here=not source.startswith("/"))
+
+
+def path_on_nodes(node: Node, source: str, reading: StackReading) -> str:
+    """An absolute path."""
+    if source.startswith("/"):
+        return source
+    at_home = source == "~" or source.startswith("~/")
+    base = reading.given.variables.get(HOME_VARIABLE, "") if at_home else reading.given.folder
+    if not base or (source.startswith("~") and not at_home):
+        message = f"{shown(source)} is relative to this machine, write an absolute path that exists on every node"
+        raise refused(node, message)
+    message = f"is relative and taken from {base} on whichever node a task runs, copy there what it needs"
+    reading.warn(node, message)
+    return normpath(join(base, source.removeprefix("~").lstrip("/") if at_home else source))
+
+
+def _target(node: Node, target: str) -> str:
+    return normpath(checked(node, target, "/.*", "is no path in the container, write an absolute one like /data"))
+
+
+def _volume(node: Node, name: str, reading: StackReading) -> DeclaredVolume:
+    checked(node, name, VOLUME_NAME, "is no volume and no absolute path, write NAME:TARGET or /PATH:TARGET")
+    declared = reading.volumes
+    if declared is None:
+        return DeclaredVolume(name)
+    if name not in declared:
+        remedy = nearest(name, declared, f"'{name}:' below 'volumes:' at the top level")
+        raise refused(node, f"the volume {shown(name)} is not declared, {remedy}")
+    return declared[name]
+
+
+def moved(folder: str, text: str) -> str:
+    """A source is a path only where it begins with a dot, and keeps one, which tells it from a volume's name."""
+    if not text.startswith("."):
+        return text
+    source, colon, rest = text.partition(":")
+    path = resolved(folder, source)
+    return f"{path if path.startswith(('.', '/')) else f'./{path}'}{colon}{rest}"
+
+
+class BindOptions(Fields):
+    propagation = key(one_of(*PROPAGATIONS), "")
+    create_source = key(boolean, True, name="create_host_path")
+    recursive = warned("has no effect, mounts below the path are there too")
+    selinux = warned("has no effect, the path keeps its label")
+
+
+class VolumeOptions(Fields):
+    labels = warned("have no effect, a volume is made without labels", reader=pairs)
+    nocopy = warned("has no effect, a new volume gets what the image has at its target", reader=boolean)
+    subpath = unsupported("remove it and mount the whole volume")
+
+
+class TmpfsOptions(Fields):
+    size_bytes = key(size, 0, name="size")
+    mode = key(permissions, 0)
+
+
+class LongMount(Section[WrittenMount]):
+    kind = needed(one_of(*MountKind), "volume", name="type")
+    source = key(string, "", moved=moved)
+    target = needed(lambda node: _target(node, string(node)), "/path/in/the/container")
+    read_only = key(boolean, False)
+    consistency = warned("has no effect on Linux")
+    bind = part(BindOptions, nullable=True)
+    volume = part(VolumeOptions, nullable=True)
+    tmpfs = part(TmpfsOptions, nullable=True)
+    image = unsupported("remove it, build the files into the service's own image", ".subpath")
+
+    def meaning(self) -> WrittenMount:
+        kind, node = self.kind, self.node_of("source")
+        source = DeclaredVolume("")
+        if kind is MountKind.BIND:
+            if node is None:
+                raise self.lack("has no 'source', write 'source: /path/on/the/node'")
+            source = _path(node, string(node), self.reading)
+        elif kind is MountKind.VOLUME and node is not None and self.source:
+            with self.reading.collecting():
+                source = _volume(node, self.source, self.reading)
+        for other in ("source" if kind is MountKind.TMPFS else "", *MountKind):
+            if other and other != kind:
+                self.refuse(other, f"has no meaning for a {kind}, remove it or write another type")
+        of_bind = {"propagation": self.bind.propagation, "create_source": self.bind.create_source}
+        of_kind = {**of_bind, "size_bytes": self.tmpfs.size_bytes, "mode": self.tmpfs.mode}
+        return _written(self.node, kind, source, target=self.target, read_only=self.read_only, **of_kind)
+
+
+def _tmpfs(node: Node, reading: StackReading) -> WrittenMount:
+    target, _, written = string(node).partition(":")
+    fields: dict[str, int] = {}
+    options: list[str] = []
+    for option in written.split(",") if written else ():
+        name, _, text = option.partition("=")
+        value = Scalar(node.place, node.path, text, plain=False)
+        if name == "size":
+            fields["size_bytes"] = size(value)
+        elif name == "mode":
+            fields["mode"] = permissions(value)
+        elif option in ("ro", "rw"):
+            fields["read_only"] = option == "ro"
+        elif option in _TMPFS_FLAGS or re.fullmatch(r"[ug]id=[0-9]{1,9}", option):
+            options.append(option)
+        elif name in _TMPFS_WITHOUT_EFFECT:
+            reading.warn(node, f"the option {name} has no effect, engines mount without it")
+        else:
+            remedy = "write some of size=…, mode=…, uid=…, gid=…, ro, noexec, nosuid, nodev"
+            raise refused(node, f"{shown(option)} is no option of a tmpfs, {remedy}")
+    return _written(
+        node, MountKind.TMPFS, DeclaredVolume(""), target=_target(node, target), options=tuple(options), **fields
+    )
+
+
+def _told_apart(node: Node) -> str:
+    """The target of `SOURCE:TARGET[:OPTIONS]`, or of the long form."""
+    parts = text_of(node).split(":")
+    return (parts[0] if len(parts) == 1 else parts[1]).rstrip("/") or value_at(node, "target").rstrip("/")
+
+
+class MountedFile(Fields):
+    source = needed(string, "its-name")
+    target = key(string, "")
+    uid = key(integer(0, _ID_MAX), 0)
+    gid = key(integer(0, _ID_MAX), 0)
+    mode = key(permissions, 0o444)
+
+    def mounted(self, kind: str) -> FileMount | None:
+        """None where its content is not known. Raises `ComposeError`."""
+        declared = self.reading.contents.get(kind, {})
+        if self.source not in declared:
+            remedy = nearest(self.source, declared, f"'{self.source}:' below '{kind}:' at the top level")
+            raise refused(self.node, f"{shown(self.source)} is not declared, {remedy}")
+        content, target = declared[self.source], normpath(join(FOLDERS[kind], self.target or self.source))
+        if target.count("/") > TARGET_DEPTH_MAX:
+            raise refused(self.node, f"its target is more than {TARGET_DEPTH_MAX} folders deep, write a shorter path")
+        if content is None:
+            return None
+        return self.built(
+            FileMount,
+            target=target,
+            source=content.source,
+            content_base64=content.content_base64,
+            secret=kind == "secrets",
+        )
+
+
+def _name_in_folder(node: Node) -> str:
+    return text_of(node) or value_at(node, "target") or value_at(node, "source")
+
+
+class Mounts(Fields):
+    configs = items(MountedFile, short="source", unique=lambda node: join(FOLDERS["configs"], _name_in_folder(node)))
+    secrets = items(MountedFile, short="source", unique=lambda node: join(FOLDERS["secrets"], _name_in_folder(node)))
+    volumes = items(LongMount.read, short=_short, unique=_told_apart, moved=moved)
+    tmpfs = key(each_or_one(_tmpfs), (), form=as_list, unique=name_of)
+    volumes_from = unsupported("mount the same declared volume in both services")
+    storage_opt = warned("has no effect, the node's storage decides")
+
+    def mounts(self) -> dict[str, WrittenMount]:
+        """Each at a path of its own: as in Compose the last one counts."""
+        kept: dict[str, WrittenMount] = {}
+        for item in (*self.volumes, *self.tmpfs):
+            if item.mount.kind is MountKind.BIND and basename(item.mount.source) in _ENGINE_SOCKETS:
+                self.reading.warn(item.node, _ENGINE)
+            before = kept.get(item.mount.target)
+            if before is not None and before.mount != item.mount:
+                message = f"counts instead of what line {before.node.place.line} mounts there, remove one of the two"
+                self.reading.warn(item.node, message)
+            kept[item.mount.target] = item
+        return kept
+
+    def files(self, lines: dict[str, int]) -> tuple[FileMount, ...]:
+        """Each at a path of its own; `lines` are those of what volumes mount, by target."""
+        found: list[FileMount] = []
+        size = 0
+        written = [*(("configs", each) for each in self.configs), *(("secrets", each) for each in self.secrets)]
+        for kind, each in written:
+            file = None
+            with self.reading.collecting():
+                file = each.mounted(kind)
+            if file is None:
+                continue
+            found.append(file)
+            if file.target in lines:
+                line = lines[file.target]
+                message = f"line {line} mounts something at {shown(file.target)} too, write another 'target'"
+                self.reading.refuse(each.node, message)
+            lines.setdefault(file.target, each.node.place.line)
+            size += len(file.content)
+            if size > SERVICE_BYTES_MAX:
+                message = f"more than {SERVICE_BYTES_MAX:,} bytes of configs and secrets in one service, write a volume"
+                self.reading.refuse(each.node, message)
+                break
+        return tuple(found)

@@ -1,0 +1,315 @@
+"""What a task may use and what is kept for it: `deploy.resources`, and the service's own keys that say the same.
+
+Both may be written if they agree. Beside them: bounds of a container by the kernel's own names, and of its output.
+
+Devices are reserved by `reservations.devices`, `generic_resources` and `gpus`, and counted by kind. A kind is a word of
+the node's configuration (`resources.devices`). Of Compose's `capabilities` the first is the kind, so `[gpu]` asks for
+what nodes call `gpu`. As Compose has it, who says no number wants all that there are; who says `device_ids` wants just
+those.
+"""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from swarmlet.errors import shown
+from swarmlet.model.service.container import DEVICE_ID_PATTERN, UNLIMITED, Logging, Ulimit
+from swarmlet.model.spec import ALL_DEVICES, Resources, total
+from swarmlet.workloads.compose.forms import value_at
+from swarmlet.workloads.compose.keys import (
+    Fields,
+    Key,
+    Section,
+    each,
+    each_named,
+    key,
+    needed,
+    part,
+    unsupported,
+    warned,
+)
+from swarmlet.workloads.compose.reading import StackReading, nearest, refused
+from swarmlet.workloads.compose.scalars import (
+    checked,
+    decimal,
+    integer,
+    mapping,
+    matching,
+    sequence,
+    size,
+    string,
+    text,
+)
+from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, Scalar, Sequence, is_null, value_in
+
+GPU = "gpu"
+ALL = "all"
+COUNT_MAX = 10_000
+T = TypeVar("T", int, float)
+CPUS_MAX = 10_000
+PIDS_MAX = 4_194_304
+"""The kernel's own limit (PID_MAX_LIMIT)."""
+CPU_SHARES_MAX = 262_144
+"""The kernel's own limit."""
+MEMORY_LIMIT_BYTES_MIN = 6 * 1024 * 1024
+"""As in Docker: less than this is a forgotten unit, and no container starts in it."""
+LOG_BYTES_MAX = 10 * 1024 * 1024
+"""Of one container, on its node: `logging` may ask for less, not for more."""
+ULIMITS = frozenset({
+    "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue", "nice", "nofile", "nproc", "rss", "rtprio",
+    "rttime", "sigpending", "stack",
+})  # fmt: skip
+"""setrlimit(2), without `as`, which no engine takes."""
+_FILE_DRIVERS = ("json-file", "local", "k8s-file")
+_CPUSET = matching(
+    r"[0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*",
+    "is no set of processors, write numbers and ranges, like 0-3 or 0,1",
+    text,
+)
+_ULIMIT = integer(UNLIMITED, 2**63 - 1)
+_KIND = r"[a-z0-9]([a-z0-9_.-]{0,61}[a-z0-9])?"
+
+_ID = matching(DEVICE_ID_PATTERN, "is no id of a device, write one that a node's configuration names", text)
+_count = integer(1, COUNT_MAX)
+
+
+def _kind(node: Node) -> str:
+    return checked(node, string(node).lower(), _KIND, "is no kind of device, write a word like gpu")
+
+
+def _ids(node: Node) -> tuple[str, ...]:
+    ids = tuple(map(_ID, sequence(node).items))
+    if len(set(ids)) < len(ids):
+        raise refused(node, "asks for one device twice, write each id once")
+    if not ids:
+        raise refused(node, "has no id, write some like '0', or 'count: all' instead")
+    return ids
+
+
+class Gpu(Section[Resources]):
+    capabilities = key(lambda node: tuple(map(_kind, sequence(node).items)), ())
+    # `docker compose config` writes -1 for all.
+    count = key(lambda node: ALL_DEVICES if text(node) in (ALL, "-1") else _count(node), ALL_DEVICES)
+    device_ids = key(_ids, ())
+    driver = warned("has no effect, the kind of a device is its first capability", reader=string)
+    options = warned("have no effect, a device is given as it is")
+
+    def meaning(self) -> Resources:
+        kind = self.capabilities[0] if self.capabilities else GPU
+        if not self.device_ids:
+            return Resources(devices={kind: self.count})
+        if self.has("count"):
+            raise refused(self.node, "has 'count' and 'device_ids', remove one of them")
+        return Resources(devices={kind: len(self.device_ids)}, device_ids={kind: self.device_ids})
+
+
+class ReservedDevice(Gpu):
+    """Which says its kind."""
+
+    def meaning(self) -> Resources:
+        if not self.has("capabilities"):
+            raise self.lack("has no 'capabilities', write 'capabilities: [gpu]'")
+        return super().meaning()
+
+
+class DiscreteResource(Section[Resources]):
+    kind = needed(_kind, "gpu")
+    value = needed(_count, "1")
+
+    def meaning(self) -> Resources:
+        return Resources(devices={self.kind: self.value})
+
+
+class GenericResource(Section[Resources]):
+    discrete_resource_spec = needed(DiscreteResource.read, "{kind: gpu, value: 1}")
+
+
+def _all_of(kind: Callable[[Node, StackReading], Resources]) -> Callable[[Node, StackReading], Resources]:
+    return lambda node, reading: total(each(kind)(node, reading))
+
+
+def _gpus(node: Node, reading: StackReading) -> Resources:
+    if isinstance(node, Sequence):
+        return _all_of(Gpu.read)(node, reading)
+    if text(node) != ALL:
+        raise refused(node, "must be 'all' or a list, write lines like '- count: 1'")
+    return Resources(devices={GPU: ALL_DEVICES})
+
+
+def _kind_of(node: Node) -> str:
+    """Of a generic resource, before it is read."""
+    return value_at(value_in(node, "discrete_resource_spec"), "kind")
+
+
+def _pids(node: Node) -> int:
+    """0 is the node's default, -1 as many as the kernel allows."""
+    limit = integer(UNLIMITED, PIDS_MAX)(node)
+    return PIDS_MAX if limit == UNLIMITED else limit
+
+
+def _memory_limit(node: Node) -> int:
+    """0 is the node's default."""
+    limit = size(node)
+    if 0 < limit < MEMORY_LIMIT_BYTES_MIN:
+        message = f"{limit} bytes are too few for any container, write at least 6m (a size without unit is in bytes)"
+        raise refused(node, message)
+    return limit
+
+
+class Limits(Fields):
+    cpus = key(decimal(CPUS_MAX), 0.0)
+    memory = key(_memory_limit, 0)
+    pids = key(_pids, 0)
+
+
+class ReservationFields(Fields):
+    """Kept for a task."""
+
+    cpus = key(decimal(CPUS_MAX), 0.0)
+    memory = key(size, 0)
+    devices = key(_all_of(ReservedDevice.read), Resources(), below=ReservedDevice, suffix="[]")
+    generic_resources = key(
+        _all_of(GenericResource.read), Resources(), below=GenericResource, suffix="[]", unique=_kind_of
+    )
+
+
+class DeployResources(Fields):
+    limits = part(Limits)
+    reservations = part(ReservationFields)
+
+
+class UlimitFields(Fields):
+    soft = needed(_ULIMIT, "1024")
+    hard = needed(_ULIMIT, "2048")
+
+
+def _ulimits(node: Node, reading: StackReading) -> tuple[Ulimit, ...]:
+    def ulimit(entry: MappingEntry) -> Ulimit:
+        if entry.key not in ULIMITS:
+            remedy = nearest(entry.key, ULIMITS, f"one of {', '.join(sorted(ULIMITS))}")
+            raise refused(entry, f"no limit of this name, {remedy}")
+        fields = UlimitFields(_soft_and_hard(entry.value), reading)
+        soft, hard = fields.soft, fields.hard
+        if hard != UNLIMITED and (soft == UNLIMITED or soft > hard):
+            raise refused(entry.value, f"the soft limit {soft} is above the hard one {hard}, write at most that")
+        return Ulimit(name=entry.key, soft=soft, hard=hard)
+
+    return tuple(limit for _, limit in sorted(each_named(node, ulimit, reading).items()))
+
+
+def _as_mappings(node: Node) -> Node:
+    if not isinstance(node, Mapping):
+        return node
+    return replace(node, entries=tuple(replace(entry, value=_soft_and_hard(entry.value)) for entry in node.entries))
+
+
+def _soft_and_hard(limit: Node) -> Node:
+    if not isinstance(limit, Scalar) or is_null(limit):
+        return limit
+    return Mapping(limit.place, limit.path, tuple(MappingEntry(name, limit.place, limit) for name in ("soft", "hard")))
+
+
+def _log_size(node: Node, reading: StackReading) -> int:
+    limit = 0
+    for entry in mapping(node).entries:
+        if entry.key != "max-size":
+            reading.warn(entry, "has no effect, only max-size has: one file a task is kept")
+            continue
+        limit = size(entry.value)
+        if limit < 1:
+            raise refused(entry.value, "must be more than 0, write a size like 1m")
+        if limit > LOG_BYTES_MAX:
+            message = f"no more than {LOG_BYTES_MAX >> 20}m of a task's output are kept, write that or less"
+            reading.warn(entry.value, message)
+            limit = LOG_BYTES_MAX
+    return limit
+
+
+class LoggingFields(Section[Logging]):
+    driver = key(string, "json-file")
+    options = key(_log_size, 0)
+
+    def meaning(self) -> Logging:
+        if self.driver == "none":
+            return Logging(driver="none")
+        node = self.node_of("driver")
+        if self.driver not in _FILE_DRIVERS and node is not None:
+            message = f"{shown(self.driver)} is not used: output is kept on its node and read with `swarmlet logs`"
+            self.reading.warn(node, message)
+        return Logging(size_bytes_max=self.options)
+
+
+def _other_driver(base: Node, over: Node) -> bool:
+    """Options of one have no meaning for another."""
+    one, other = value_at(base, "driver"), value_at(over, "driver")
+    return bool(one and other and one != other)
+
+
+class Bounds(Fields):
+    gpus = key(_gpus, Resources(), below=Gpu, suffix="[]")
+    cpus = key(decimal(CPUS_MAX), None)
+    mem_limit = key(_memory_limit, None)
+    pids_limit = key(_pids, None)
+    mem_reservation = key(size, None)
+    cpu_shares = key(integer(0, CPU_SHARES_MAX), 0)
+    cpuset = key(_CPUSET, "")
+    shm_size_bytes = key(size, 0, name="shm_size")
+    oom_score_adj = key(integer(-1000, 1000), 0)
+    ulimits = key(_ulimits, (), form=_as_mappings, below=UlimitFields, suffix=".*")
+    logging = key(LoggingFields.read, Logging(), nullable=True, replaces=_other_driver)
+    cpu_quota = unsupported("write `cpus`: the quota divided by the period")
+    cpu_period = unsupported("write `cpus`: the quota divided by the period")
+    cpu_rt_period = unsupported("remove it, tasks have no real-time budget")
+    cpu_rt_runtime = unsupported("remove it, tasks have no real-time budget")
+    cgroup_parent = unsupported("remove it and write `deploy.resources.limits`")
+    cpu_count = warned("has no effect on Linux, write `cpus`")
+    cpu_percent = warned("has no effect on Linux, write `cpus`")
+    mem_swappiness = warned("has no effect, a task may swap as much as its memory limit is")
+    memswap_limit = warned("has no effect, swapping is the node's to decide")
+    oom_kill_disable = warned("has no effect, a task beyond its memory limit is killed and restarted")
+    blkio_config = warned(
+        "has no effect, disks are not shared out (yet)",
+        ".weight .weight_device .weight_device[].path .weight_device[].weight "
+        ".device_read_bps .device_read_bps[].path .device_read_bps[].rate "
+        ".device_read_iops .device_read_iops[].path .device_read_iops[].rate "
+        ".device_write_bps .device_write_bps[].path .device_write_bps[].rate "
+        ".device_write_iops .device_write_iops[].path .device_write_iops[].rate",
+    )
+
+    def resources(self, deploy: DeployResources) -> tuple[Resources, Resources]:
+        """Limits and reservations."""
+        limits, reservations = deploy.limits, deploy.reservations
+        devices = self._reserved(reservations)
+        limited = Resources(
+            cpus=self.agreed(Bounds.cpus, limits.cpus or None, "resources.limits.cpus") or 0.0,
+            memory_bytes=self.agreed(Bounds.mem_limit, limits.memory or None, "resources.limits.memory") or 0,
+            pids=self.agreed(Bounds.pids_limit, limits.pids or None, "resources.limits.pids") or 0,
+        )
+        memory = self.agreed(Bounds.mem_reservation, reservations.memory or None, "resources.reservations.memory") or 0
+        reserved = Resources(
+            cpus=reservations.cpus, memory_bytes=memory, devices=devices.devices, device_ids=devices.device_ids
+        )
+        for what, is_over in (
+            ("cpus", 0 < limited.cpus < reserved.cpus),
+            ("memory", 0 < limited.memory_bytes < reserved.memory_bytes),
+        ):
+            if is_over:
+                where = "deploy" if self.has("deploy") else "mem_reservation"
+                self.refuse(where, f"reserves more {what} than its limit allows, write at most the limit")
+        return limited, reserved
+
+    def _reserved(self, deploy: ReservationFields) -> Resources:
+        """`gpus` says what `deploy` may say, too: written twice it would count twice."""
+        reserved = total((deploy.devices, deploy.generic_resources))
+        if reserved.devices.keys() & self.gpus.devices.keys():
+            self.refuse("gpus", "deploy.resources.reservations has devices of this kind too, remove one of them")
+            return self.gpus
+        return total((self.gpus, reserved))
+
+    def agreed(self, key: Key[T | None], newer: T | None, newer_path: str) -> T | None:
+        """What a key of the service and one of its `deploy` say that mean the same."""
+        own = self.value_of(key)
+        if own is not None and newer is not None and own != newer:
+            self.refuse(key.name, f"says something else than deploy.{newer_path}, remove one of the two")
+        return newer if own is None else own

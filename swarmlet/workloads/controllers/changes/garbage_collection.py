@@ -1,0 +1,53 @@
+"""Garbage collection: what has lost its owner is deleted, as the table of kinds says who owns what. What others share
+(`model.references`) is deleted when nothing refers to it.
+
+Rules: nothing goes before what it owns itself, and nothing that the same pass writes. An owner that can't be read is
+none that is gone. Tasks are stopped first (`services.dead_tasks`, `jobs.runs`), so they are left to that.
+"""
+
+from collections.abc import Collection, Iterator
+
+from swarmlet.model.kinds import KINDS, SHARED, Owner
+from swarmlet.model.state import ClusterState
+from swarmlet.model.tables import Table
+from swarmlet.model.transaction import Compare, Delete, Transaction
+from swarmlet.workloads.controllers.changes.steps import pack
+
+COLLECTED = "forget what belongs to nothing any more"
+
+
+def collected(state: ClusterState, written: Collection[str]) -> list[Transaction]:
+    """`written`: the keys that others of this pass's transactions write."""
+    steps = [
+        step
+        for table in state.tables.values()
+        if not table.kind.outlives_owners
+        for owner in table.kind.owners
+        for step in _ownerless(state, table, owner, written)
+    ]
+    steps += _not_referred_to(state)
+    return pack(steps, COLLECTED)
+
+
+def _not_referred_to(state: ClusterState) -> Iterator[Transaction]:
+    for prefix in SHARED:
+        for name, stored in state.tables[prefix].objects.items():
+            if not state.references.to(prefix + name):
+                yield Transaction((Compare(prefix + name, stored.revision),), (Delete(prefix + name),))
+
+
+def _ownerless(state: ClusterState, table: Table, owner: Owner, written: Collection[str]) -> Iterator[Transaction]:
+    for name, owned in table.by[owner.field].items():
+        key = owner.prefix + name
+        found = state.tables[owner.prefix].objects.get(name)
+        if key in written or (found is None and key in state.unreadable) or (found and owner.needs(found.value)):
+            continue
+        because = Compare(key, found.revision if found else 0)
+        for each in owned.values():
+            if each.value.key not in written and not _owns_any(state, table.kind.prefix, each.value.key):
+                yield each.deleted().given(because)
+
+
+def _owns_any(state: ClusterState, prefix: str, key: str) -> bool:
+    owners = ((kind, owner) for kind in KINDS.values() for owner in kind.owners if owner.prefix == prefix)
+    return any(key.removeprefix(prefix) in state.tables[kind.prefix].by[owner.field] for kind, owner in owners)

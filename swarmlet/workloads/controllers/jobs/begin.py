@@ -1,0 +1,165 @@
+"""When runs begin: once for each deployed revision, or at scheduled moments.
+
+Rules: what becomes of a scheduled moment is decided in one transaction with the job's `decided_until`, which only
+rises; so each moment is run at most once, whoever leads. Of the moments that passed unseen only the last one is run,
+and only if it is younger than `LATE_S`; the others are counted as missed and said so. One that finds an earlier run in
+its way is skipped (`forbid`), replaces it (`replace`: see `jobs.runs`) or is run beside it (`allow`, up to
+`admission.services.RUNS_AT_ONCE_MAX`). A new schedule counts from when it was deployed. What follows from a deploy was
+admitted with it.
+
+People may begin a run, too, and cancel one. A run that is asked for has an id derived from the request's own token, so
+a request that is sent again finds the run that it began. A cancelled run is over at once; the leader then stops what of
+it still runs. A deploy runs a job again that failed at the last one, even if nothing else has changed.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+
+from swarmlet.model.ids import NodeId, RevisionHash, ServiceId
+from swarmlet.model.objects import Service
+from swarmlet.model.service.job import Cause, Job, JobRun, RunId, RunState
+from swarmlet.model.service.schedule import schedule_of
+from swarmlet.model.spec import Mode
+from swarmlet.model.state import ClusterState, Versioned
+from swarmlet.model.transaction import Transaction, write
+from swarmlet.workloads.admission import AdmissionRefusal, DesiredChange, RefusalKind, Refused, Who, admitted
+from swarmlet.workloads.admission.refusals import known_job, known_run
+from swarmlet.workloads.controllers.dependencies import deployed_run
+from swarmlet.workloads.controllers.jobs.runs import RunPlan
+from swarmlet.workloads.controllers.view.cluster import ClusterView
+
+LATE_S = 60.0
+"""Longer than any change of the leader takes, shorter than anybody would call 'on time'."""
+
+
+def begin(view: ClusterView, service: Versioned[Service], runs: Iterable[RunPlan]) -> Transaction | None:
+    """The one run that is to be begun now, and what is noted down of the moments that passed. Raises `BadSchedule`."""
+    policy = service.value.spec.job
+    assert policy is not None, f"{service.value.id} is no job"
+    stored = view.state.jobs.get(service.value.id)
+    before = stored.value if stored else Job(service=service.value.id)
+    after, run = _scheduled(view, service.value, before, runs) if policy.schedule else _deployed(view, service, before)
+    if after == before and stored is not None:
+        return None
+    noted = write(after, stored).given(service.compare)
+    return noted.plus(write(run, None)) if run else noted
+
+
+def new_run(
+    service: Service, job: Job, cause: Cause, basis: str, now: float, nodes: tuple[NodeId, ...], moment: float = 0.0
+) -> tuple[Job, JobRun]:
+    """The next run of the job. `basis` tells it apart from all others of the same cause."""
+    policy = service.spec.job
+    assert policy is not None, f"{service.id} is no job"
+    number = job.last_number + 1
+    run = JobRun(
+        id=run_id(service.id, cause, basis),
+        service=service.id,
+        number=number,
+        revision=service.revision,
+        policy=policy,
+        cause=cause,
+        moment=moment,
+        nodes=nodes,
+        created_at=now,
+    )
+    return job.model_copy(update={"last_number": number}), run
+
+
+def run_id(service: ServiceId, cause: Cause, basis: str) -> RunId:
+    return RunId(hashlib.sha256("\n".join((service, cause, basis)).encode()).hexdigest()[:12])
+
+
+def last_number(state: ClusterState, job: Job) -> Job:
+    """Runs may be left from before the job was removed and deployed anew: their numbers are not given again."""
+    highest = max((run.value.number for run in state.runs_of(job.service)), default=0)
+    return job if highest <= job.last_number else job.model_copy(update={"last_number": highest})
+
+
+def _deployed(view: ClusterView, versioned: Versioned[Service], job: Job) -> tuple[Job, JobRun | None]:
+    service = versioned.value
+    if job.deployed == service.revision:
+        return job, None
+    nodes = hosts(view, service)
+    if nodes is None:
+        return job, None
+    job = last_number(view.state, job).model_copy(update={"deployed": service.revision})
+    # Of a job that was removed, numbers come again. Its runs and tasks may still be known somewhere: no id does.
+    basis = f"{versioned.revision}\n{service.revision}\n{job.last_number + 1}"
+    return new_run(service, job, Cause.DEPLOY, basis, view.now, nodes)
+
+
+def _scheduled(view: ClusterView, service: Service, job: Job, runs: Iterable[RunPlan]) -> tuple[Job, JobRun | None]:
+    policy = service.spec.job
+    assert policy is not None
+    schedule = schedule_of(policy.schedule, policy.time_zone)
+    timetable = f"{policy.schedule} {policy.time_zone}"
+    if job.timetable != timetable:
+        job = last_number(view.state, job).model_copy(update={"timetable": timetable, "decided_until": view.now})
+    due = schedule.between(job.decided_until, view.now)
+    upcoming = schedule.next_after(max(job.decided_until, view.now))
+    if upcoming is not None:
+        view.wake_after(upcoming)
+    if not due:
+        return job, None
+    latest = (schedule.between(view.now - LATE_S, view.now) or due)[-1]
+    job = job.model_copy(update={"decided_until": latest})
+    missed = due[:-1] if latest == due[-1] else due
+    too_late = view.now - latest > LATE_S
+    if missed or too_late:
+        count = len(missed) + too_late
+        last = latest if too_late else missed[-1]
+        job = job.model_copy(update={"missed": job.missed + count, "missed_last": last})
+    if too_late:
+        return job, None
+    started, run = new_run(service, job, Cause.SCHEDULE, f"{latest:.3f}", view.now, hosts(view, service) or (), latest)
+    try:
+        admitted(view.state, DesiredChange(run=run, beside=[plan.run.id for plan in runs if plan.busy]), Who.CLUSTER)
+    except Refused:
+        return job.model_copy(update={"skipped": job.skipped + 1, "skipped_last": latest}), None
+    return (job, None) if run.id in view.state.job_runs else (started, run)
+
+
+def hosts(view: ClusterView, service: Service) -> tuple[NodeId, ...] | None:
+    """Of a global job: who is to do it, though silent for a moment; None while there is nobody.
+
+    Of any other it need not be said.
+    """
+    if service.spec.mode is not Mode.GLOBAL:
+        return ()
+    return tuple(record.node.id for record in view.hosts_of(service)) or None
+
+
+def run_now(state: ClusterState, service: ServiceId, token: str, hosts: Sequence[NodeId], now: float) -> Transaction:
+    """Begin a run. `hosts`: where a global job is to be done. Raises `Refused`."""
+    declared = known_job(state, service)
+    if run_id(service, Cause.REQUEST, token) in state.job_runs:
+        return Transaction((), (), reason=f"{service}: begun already")
+    stored = state.jobs.get(service)
+    before = last_number(state, stored.value if stored else Job(service=service))
+    nodes = tuple(hosts) if declared.value.spec.mode is Mode.GLOBAL else ()
+    job, run = new_run(declared.value, before, Cause.REQUEST, token, now, nodes)
+    active = [each.value.id for each in state.runs_of(service) if each.value.state.is_active]
+    admitted(state, DesiredChange(run=run, beside=active))
+    begun = write(job, stored, f"{service} run {run.number}: asked for").plus(write(run, None))
+    return begun.given(declared.compare)
+
+
+def cancel(state: ClusterState, run: RunId, now: float) -> Transaction:
+    """Raises `Refused`."""
+    stored = known_run(state, run)
+    if not stored.value.state.is_active:
+        verb = "was" if stored.value.state is RunState.CANCELLED else "has"
+        message = f"run {run} is over: it {verb} {stored.value.state}"
+        raise Refused(AdmissionRefusal("run-is-over", stored.value.key, message, RefusalKind.IN_THE_WAY))
+    reason = "cancelled on request"
+    said = f"{stored.value.service} run {stored.value.number}: {reason}"
+    return stored.changed(said, state=RunState.CANCELLED, ended_at=now, reason=reason)
+
+
+def again(state: ClusterState, services: Iterable[Service]) -> Iterator[Transaction]:
+    """Jobs whose run for the present revision did not succeed, and that a deploy leaves as they are, run again."""
+    for service in services:
+        run = deployed_run(state, service) if service.spec.job is not None else None
+        if run is not None and run.state in (RunState.FAILED, RunState.CANCELLED):
+            yield state.jobs[service.id].changed(deployed=RevisionHash(""))

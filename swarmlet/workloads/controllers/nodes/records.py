@@ -1,0 +1,228 @@
+"""Nodes: what the failure detectors say becomes what the cluster has agreed on.
+
+Rules: a member seen alive is UP (and gets its object when it is new), LEFT is LEFT; it is DOWN when a majority of
+the voters holds it for gone (see `deaths`), and that alone makes it so: what the leader's own failure detector says
+of it, DEAD or SUSPECT, changes nothing. One that is gone although its host is there (see `deaths`) has lost its
+agent alone: it is LEFT, as if that had been stopped on purpose. A node that the leader's own failure detector, which
+ran before it led, has not heard of for long enough is DOWN on the voters' word too. When it went down is kept a few
+times over. An object is written only when it differs. Decisions about tasks are made with the nodes as they will be,
+in the same transaction as the change of the node, so that a lost node costs one commit and not two.
+
+And what the scheduler looks at: nodes as accounts, and tasks as requests for a place.
+"""
+
+from collections.abc import Container, Iterable
+from functools import reduce
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from swarmlet.model.identity import NodeIdentity, NodeRole
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.image_cache import image_key, volume_key
+from swarmlet.model.objects import Node, NodeStatus, Service
+from swarmlet.model.observed import Liveness, ObservedNode, Phase
+from swarmlet.model.service.placement import Placement, Toleration, architecture
+from swarmlet.model.spec import Mode, Resources, ServiceSpec, TaskTemplate, total
+from swarmlet.model.transaction import Compare, Versioned
+from swarmlet.workloads.controllers.outcome import ControllerSettings, Situation
+from swarmlet.workloads.scheduler import NodeAccount, PlacementRequest
+
+DOWNS_KEPT_MAX = 5
+"""Of a node's falls, for the scheduler: so few tell whether it flaps."""
+STATUS_OF = {Liveness.ALIVE: NodeStatus.UP, Liveness.LEFT: NodeStatus.LEFT}
+
+
+class NodeRecord(Struct, frozen=True):
+    """A node as it will be, and the store revision it was read at."""
+
+    node: Node
+    revision: int
+    changes: bool
+    """Its object is written by this outcome."""
+    observed: ObservedNode | None
+    gone: bool
+    """Its tasks are lost: it is down, or it left and its grace period is over."""
+
+    @property
+    def compare(self) -> Compare:
+        return Compare(self.node.key, self.revision)
+
+    @property
+    def liveness(self) -> Liveness | None:
+        return self.observed.liveness if self.observed else None
+
+    @property
+    def is_up(self) -> bool:
+        return self.node.status is NodeStatus.UP
+
+    @property
+    def is_alive(self) -> bool:
+        return self.is_up and self.liveness is Liveness.ALIVE
+
+    @property
+    def disk_failed(self) -> bool:
+        return self.observed is not None and self.observed.own_problems.disk_failed
+
+
+def node_records(situation: Situation) -> dict[NodeId, NodeRecord]:
+    state, observed, now, settings = situation.state, situation.observed, situation.now, situation.settings
+    listening_since, records = situation.listening_since, {}
+    for id_ in sorted({*state.nodes, *observed.nodes}):
+        stored, seen = state.nodes.get(id_), observed.nodes.get(id_)
+        before = stored.value if stored else None
+        known_from = unseen_until(before, listening_since, settings) if before and listening_since is not None else None
+        is_gone = id_ in situation.gone and (seen is not None or (known_from is not None and now >= known_from))
+        gone_as = NodeStatus.LEFT if id_ in situation.hosts_there else NodeStatus.DOWN
+        after = _after(before, seen, now, gone_as if is_gone else None)
+        if after is not None and state.has_certificates:
+            after = _as_joined(after, state.identities.get(id_), is_new=before is None)
+        if after is not None:
+            left_for_good = after.status is NodeStatus.LEFT and now >= after.status_since + settings.agent_grace_s
+            records[id_] = NodeRecord(
+                node=after,
+                revision=stored.revision if stored else 0,
+                changes=after != before,
+                observed=seen,
+                gone=after.status is NodeStatus.DOWN or left_for_good,
+            )
+    return records
+
+
+def _as_joined(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bool) -> Node | None:
+    """Name, role and first labels are those of its identity, whatever the node says. Without one it gets no object."""
+    if stored is None or stored.value.is_removed:
+        return None if is_new else node
+    identity = stored.value
+    labels = identity.labels if is_new else node.labels
+    return node.model_copy(
+        update={"name": identity.name, "is_worker": identity.role is NodeRole.NODE, "labels": labels}
+    )
+
+
+def unseen_until(node: Node, listening_since: float, settings: ControllerSettings) -> float:
+    """Until when silence about a node that is up on record says nothing: it may just have come up or be on its way."""
+    return max(listening_since, node.status_since) + settings.unseen_after_s
+
+
+def _after(before: Node | None, seen: ObservedNode | None, now: float, gone_as: NodeStatus | None) -> Node | None:
+    status = gone_as or (STATUS_OF.get(seen.liveness) if seen else None)
+    if before is None:
+        # Whoever was never alive here is no member yet; an old acquaintance of the others may be dead for long.
+        if seen is None or status is not NodeStatus.UP:
+            return None
+        return Node(id=seen.id, name=seen.name, status=status, status_since=now)
+    if before.status is not NodeStatus.UP and seen is None:
+        return before
+    if before.status is NodeStatus.DOWN and status is NodeStatus.LEFT:
+        return before  # its tasks are replaced already; a farewell that arrives late changes nothing
+    update: dict[str, object] = {}
+    if status is not None and status is not before.status:
+        update = {"status": status, "status_since": now}
+        if gone_as is not None and before.status is NodeStatus.UP:
+            # Nobody there wanted it to go. A crashed agent makes a node as unsteady as a lost host.
+            update["downs"] = (*before.downs, now)[-DOWNS_KEPT_MAX:]
+    if seen is not None and status is NodeStatus.UP and seen.name != before.name:
+        update["name"] = seen.name
+    return before.model_copy(update=update) if update else before
+
+
+MANAGER, WORKER = "manager", "worker"
+"""Docker Swarm's words for who votes and who does not."""
+DOWNS_COUNT_S = 600.0
+"""A node that went down within so long did so of late."""
+IMAGE_MISSED_S = 60.0
+"""So long a task is not placed again where its image could not be had: a minute, since it may be had there by then, and
+the others may be full."""
+LINUX = "linux"
+"""What every agent runs on."""
+
+
+def node_account(
+    node: Node, seen: ObservedNode | None, voters: Container[NodeId], now: float, level: int
+) -> NodeAccount:
+    """The node without any task. `level`: the cluster's feature level."""
+    facts = seen.facts if seen else None
+    capacity = Resources(cpus=facts.cpus, memory_bytes=facts.memory_bytes, devices=facts.devices) if facts else None
+    return NodeAccount(
+        id=node.id,
+        name=node.name,
+        status=node.status,
+        liveness=seen.liveness if seen else None,
+        capacity=capacity,
+        device_ids=facts.device_ids if facts else {},
+        labels={**(facts.own_labels(is_worker=node.is_worker) if facts else {}), **node.labels},
+        role=MANAGER if node.id in voters else WORKER,
+        os=LINUX if facts else "",
+        architecture=architecture(facts.architecture) if facts else "",
+        taints=node.taints,
+        cordoned=node.cordoned,
+        too_old=seen is not None and seen.level < level,
+        images=frozenset(facts.images if facts else ()),
+        images_missed=images_missed(seen, now) if seen else frozenset(),
+        volumes=frozenset(facts.volumes if facts else ()),
+        disk_failed=seen is not None and seen.own_problems.disk_failed,
+        downs=sum(now - at < DOWNS_COUNT_S for at in node.downs),
+        host_ports=dict.fromkeys((*seen.ports.agent, *seen.ports.others), 1) if seen else {},
+    )
+
+
+def images_missed(seen: ObservedNode, now: float) -> frozenset[str]:
+    """Of a task that was stopped for it, the node's word counts a while longer: else the next one would go there."""
+    lacking = (status for status in seen.tasks.values() if status.lacks_image)
+    still = (each for each in lacking if each.phase is not Phase.STOPPED or now - each.changed_at < IMAGE_MISSED_S)
+    return frozenset(each.lacks_image for each in still)
+
+
+def request_of(service: ServiceId, template: TaskTemplate, spec: ServiceSpec | None = None) -> PlacementRequest:
+    """`spec` is None for a task whose service is no more."""
+    return PlacementRequest(
+        service=service,
+        reservations=template.reservations,
+        placement=spec.placement if spec else Placement(),
+        priority=spec.priority if spec else 0,
+        image=image_key(template.image),
+        volumes=tuple(volume_key(mount.source) for mount in template.mounts if mount.keeps_data),
+        paths=tuple(volume_key(mount.source) for mount in template.mounts if mount.is_written_path),
+        host_ports=template.host_ports,
+        on_every_node=spec is not None and spec.mode is Mode.GLOBAL,
+        is_single=spec is not None and spec.mode is Mode.REPLICATED and spec.replicas == 1 and spec.autoscale is None,
+    )
+
+
+def together(own: PlacementRequest, members: Iterable[Service]) -> PlacementRequest:
+    """The request of a pod: all that its members ask for at once. Wishes are those of the member that is placed."""
+    asked = [request_of(member.id, member.spec.template, member.spec) for member in members]
+    return replace(
+        own,
+        reservations=total([each.reservations for each in asked]),
+        placement=_all_of(own.placement, [each.placement for each in asked]),
+        volumes=tuple(sorted({volume for each in asked for volume in each.volumes})),
+        paths=tuple(sorted({path for each in asked for path in each.paths})),
+        host_ports=tuple(sorted({port for each in asked for port in each.host_ports})),
+        on_every_node=False,
+    )
+
+
+def _all_of(own: Placement, placements: Iterable[Placement]) -> Placement:
+    """What any of them demands; what one of them can't bear is borne by none."""
+    placements = list(placements)
+    required = (wish for each in placements for wish in each.affinities if wish.required)
+    liked = (wish for wish in own.affinities if not wish.required)
+    limits = [each.per_node_max for each in placements if each.per_node_max]
+    return own.model_copy(
+        update={
+            "constraints": tuple(dict.fromkeys(one for each in placements for one in each.constraints)),
+            "platform": max(
+                (each.platform for each in placements), key=lambda platform: platform.count("/"), default=""
+            ),
+            "tolerations": reduce(_borne_by_both, (each.tolerations for each in placements)),
+            "affinities": tuple(dict.fromkeys((*required, *liked))),
+            "per_node_max": min(limits, default=0),
+        }
+    )
+
+
+def _borne_by_both(ours: tuple[Toleration, ...], theirs: tuple[Toleration, ...]) -> tuple[Toleration, ...]:
+    shared = (one.shared(other) for one in ours for other in theirs)
+    return tuple(dict.fromkeys(each for each in shared if each is not None))

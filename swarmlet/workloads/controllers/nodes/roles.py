@@ -1,0 +1,110 @@
+"""Promoting, demoting and removing a node, as transactions.
+
+Rules:
+- A removed node's identity stays, so that all go on refusing it. Its `Node` goes, so its tasks are replaced at once.
+- Everybody refuses a removed voter before Raft has dropped it. So the other voters have to be a living majority.
+- Each change compares all voters' identities: two at once can't remove more than each would allow alone.
+- A former voter knows the keys of the present roots; its identity notes which (`security.peer_gate`).
+"""
+
+from collections.abc import Iterable, Mapping
+
+from swarmlet.model.authority import ROOTS
+from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole, root_digest
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import NODES
+from swarmlet.model.observed import Liveness, ObservedState
+from swarmlet.model.state import ClusterState, Versioned
+from swarmlet.model.transaction import Compare, Transaction
+from swarmlet.workloads.admission import AdmissionRefusal, RefusalKind, Refused, named_node
+from swarmlet.workloads.controllers.voters import VOTER_LIST, has_majority
+
+AFTER_A_VOTER = (
+    "{name} was a voter, so it could read all secrets. The cluster now replaces its data key and its CA. If the host "
+    "may be in other hands, also change every secret and the keys of ingress certificates, and look for nodes, join "
+    "tokens and API tokens that you did not make"
+)
+
+
+def set_role(state: ClusterState, observed: ObservedState, name: str, role: NodeRole) -> Transaction:
+    """Raises `Refused`."""
+    stored = identity_called(state, name)
+    reason = f"node {stored.value.name}: role {role}"
+    if stored.value.role is role:
+        return Transaction((), (), reason=f"{reason} (already so)")
+    steps = [_changed(state, stored, role=role)]
+    if role is NodeRole.NODE:
+        _check_another_can_lead(state, observed, stored.value)
+        steps += _off_the_voter_list(state, stored.value.node)
+    if (node := state.nodes.get(stored.value.node)) is not None:
+        steps.append(node.changed(is_worker=role is NodeRole.NODE))
+    return _together(state, stored.value.node, steps, reason)
+
+
+def remove(
+    state: ClusterState, observed: ObservedState, quorums: Iterable[frozenset[NodeId]], name: str
+) -> Transaction:
+    """`quorums`: those that vote now; two sets while they change. Raises `Refused`."""
+    stored = identity_called(state, name)
+    id_, name = stored.value.node, stored.value.name
+    if stored.value.role is NodeRole.VOTER:
+        _check_another_can_lead(state, observed, stored.value)
+    others = _alive(state, observed) - {id_}
+    if any(id_ in voters and not has_majority(voters, others) for voters in quorums):
+        message = (
+            f"without {name} no majority of the voters is alive, and nothing could be changed any more: "
+            f"start the other voters, or run `swarmlet node demote {name}` first"
+        )
+        raise Refused(AdmissionRefusal("no-living-quorum", stored.key, message, RefusalKind.IN_THE_WAY))
+    steps = [_changed(state, stored, is_removed=True), *_off_the_voter_list(state, id_)]
+    if id_ in state.nodes:
+        steps.append(state.nodes[id_].deleted())
+    return _together(state, id_, steps, f"node {name}: removed")
+
+
+def identity_called(state: ClusterState, name: str) -> Versioned[NodeIdentity]:
+    """By name or id, also of a node that has joined and never run. Raises `Refused`."""
+    if not state.has_certificates:
+        message = (
+            "the nodes of this cluster share one key, so none can have fewer rights than another: run `swarmlet ca "
+            "adopt` first; `swarmlet node forget` strikes off a node that is gone"
+        )
+        raise Refused(AdmissionRefusal("shared-key", IDENTITIES + name, message, RefusalKind.IN_THE_WAY))
+    members = _members(state)
+    return members[named_node(name, {id_: (each.value.name, True) for id_, each in members.items()})]
+
+
+def _members(state: ClusterState) -> Mapping[NodeId, Versioned[NodeIdentity]]:
+    return {id_: each for id_, each in state.identities.items() if not each.value.is_removed}
+
+
+def _alive(state: ClusterState, observed: ObservedState) -> frozenset[NodeId]:
+    return frozenset(id_ for id_ in _members(state) if observed.liveness(id_) is Liveness.ALIVE)
+
+
+def _check_another_can_lead(state: ClusterState, observed: ObservedState, leaving: NodeIdentity) -> None:
+    if not any(state.role_of(id_) is NodeRole.VOTER for id_ in _alive(state, observed) - {leaving.node}):
+        message = f"{leaving.name} is the last living node with the role voter: `swarmlet node promote` another first"
+        raise Refused(AdmissionRefusal("last-voter", leaving.key, message, RefusalKind.IN_THE_WAY))
+
+
+def _changed(state: ClusterState, stored: Versioned[NodeIdentity], **fields: object) -> Transaction:
+    if stored.value.role is NodeRole.VOTER:
+        roots = state.tables[ROOTS].objects.values()
+        fields["knows_roots"] = tuple(sorted(root_digest(each.value.certificate) for each in roots))
+    return stored.changed(**fields)
+
+
+def _off_the_voter_list(state: ClusterState, node: NodeId) -> list[Transaction]:
+    listed = state.voter_list
+    if listed is None or node not in listed.value.nodes:
+        return []
+    others = tuple(each for each in listed.value.nodes if each != node)
+    return [listed.changed(nodes=others) if others else listed.deleted()]
+
+
+def _together(state: ClusterState, node: NodeId, steps: list[Transaction], reason: str) -> Transaction:
+    voters = (each.key for each in _members(state).values() if each.value.role is NodeRole.VOTER)
+    read = sorted({IDENTITIES + node, NODES + node, VOTER_LIST, *voters})
+    operations = tuple(operation for step in steps for operation in step.operations)
+    return Transaction(tuple(Compare(key, state.revision_of(key)) for key in read), operations, reason=reason)

@@ -1,0 +1,104 @@
+"""All jobs in one pass: which runs begin, what becomes of each, where their tasks go, which are forgotten.
+
+Rules: a run's task is placed by the scheduler like any other, in the same ledger. A run starts tasks only when nothing
+of an earlier run of its job is in its way (unless its policy allows several) and when what its service depends on is
+there. Per pass a run is written at most once, with at most `TASKS_PER_PASS_MAX` of its tasks; what is left follows with
+the next pass, which that change brings about.
+"""
+
+from swarmlet.model.frozen import encode
+from swarmlet.model.objects import Service
+from swarmlet.model.service.job import Concurrency, RunState
+from swarmlet.model.service.schedule import BadSchedule
+from swarmlet.model.state import Versioned
+from swarmlet.model.transaction import Transaction, write
+from swarmlet.workloads.controllers.changes.clocks import schedule_held_up
+from swarmlet.workloads.controllers.changes.steps import BYTES_MAX, pack
+from swarmlet.workloads.controllers.dependencies import waits_for
+from swarmlet.workloads.controllers.jobs.begin import begin
+from swarmlet.workloads.controllers.jobs.runs import RunPlan, expire_runs, open_slots
+from swarmlet.workloads.controllers.outcome import Decisions, Report
+from swarmlet.workloads.controllers.placement.tasks import Placing
+from swarmlet.workloads.controllers.view.cluster import ClusterView
+
+TASKS_PER_PASS_MAX = 100
+"""Of one run: so many tasks fit into one transaction."""
+
+
+def plan_job(view: ClusterView, service: Versioned[Service], placing: Placing, decisions: Decisions) -> None:
+    """Of one job: after all that is more important, so that it is known which of its tasks give way."""
+    id_, report = service.value.id, Report()
+    transactions = decisions.of_services[id_] = []
+    runs = [placing.reservations.plans.runs[run.value.id] for run in view.state.runs_of(id_)]
+    try:
+        started = begin(view, service, runs)
+    except BadSchedule as error:
+        report.say(str(error))
+    else:
+        transactions += pack([started] if started else [], f"{id_}: a run is due or was missed")
+        job = view.state.jobs.get(id_)
+        if job is not None and (held_up := schedule_held_up(job.value, view.now)):
+            report.say(held_up)
+    in_the_way = False
+    for plan in runs:
+        plan.report = report
+        if not _is_held(view, plan, in_the_way):
+            open_slots(view, plan)
+            _start(plan, placing)
+        in_the_way |= plan.busy
+        step, rests_on_change = _step(view, plan)
+        if step is not None and rests_on_change:
+            decisions.with_nodes.append(step)
+        elif step is not None:
+            transactions += pack([step], _describe(plan))
+    transactions += expire_runs(view, id_)
+    if report.lines:
+        decisions.problems[id_] = report.problem(id_)
+
+
+def _is_held(view: ClusterView, plan: RunPlan, in_the_way: bool) -> bool:
+    run = plan.run
+    if run.started or not run.state.is_active:
+        return False
+    if in_the_way and run.policy.concurrency is not Concurrency.ALLOW:
+        plan.report.say(f"run {run.number} waits until nothing of an earlier run is left")
+        return True
+    if waiting := waits_for(view, plan.service):
+        plan.report.say(f"run {run.number} {waiting.text}")
+    return waiting is not None
+
+
+def _start(plan: RunPlan, placing: Placing) -> None:
+    if plan.vacancies:
+        size_bytes = len(encode(plan.service.spec.template))
+        room = min(TASKS_PER_PASS_MAX - len(plan.stops), max(BYTES_MAX // size_bytes, 1))
+        of = f"{plan.run.completions} tasks of run {plan.run.number}"
+        placing.place(plan, plan.vacancies[: max(room, 0)], of)
+
+
+def _step(view: ClusterView, plan: RunPlan) -> tuple[Transaction | None, bool]:
+    """All that is written of a run in this pass, and whether it rests on a node that changes in the same one."""
+    endings, created = list(plan.stops.values())[:TASKS_PER_PASS_MAX], plan.creations
+    if len(endings) < len(plan.stops) and plan.run.state is not plan.before.value.state:
+        # Not all that it rests on fits: it is judged again when the rest is written down.
+        plan.run = plan.run.model_copy(update={"state": plan.before.value.state, "ended_at": 0.0, "reason": ""})
+    if created:
+        changes = {"state": RunState.RUNNING, "started": plan.run.started + len(created)}
+        changes |= {} if plan.run.started else {"started_at": view.now}
+        plan.run = plan.run.model_copy(update=changes)
+    if plan.run == plan.before.value and not endings:
+        return None, False
+    step = write(plan.run, plan.before).given(plan.compare)
+    for each in (*(ending.step(view.now) for ending in endings), *(creation.step for creation in created)):
+        step = step.plus(each)
+    rests_on_change = any(each.rests_on_change for each in endings) or any(each.node.changes for each in created)
+    return step, rests_on_change
+
+
+def _describe(plan: RunPlan) -> str:
+    run, created = plan.run, len(plan.creations)
+    said = [f"{created} tasks started"] if created else []
+    said += [f"{len(plan.stops)} tasks over"] if plan.stops else []
+    if run.state is not plan.before.value.state:
+        said.append(f"{run.state}{': ' if run.reason else ''}{run.reason}")
+    return f"{run.service} run {run.number}: {', '.join(said) or 'counted'}"

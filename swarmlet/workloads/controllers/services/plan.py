@@ -1,0 +1,423 @@
+"""What one service needs: which of its tasks have to stop, and which slots wait for a task.
+
+Read top to bottom, the rules take effect in this order: lost tasks are given up; a slot has one updated task;
+slots above the wanted number are cleared, the least valuable first; the rollout is judged and moves on (see
+`rollout_progress` and `rollout`); tasks leave their nodes (see `eviction`); slots open. Who goes where is for
+`placement`.
+
+How slots open:
+- An empty slot opens at once; where two tasks must not run side by side (`runs_alone`), when those that are to stop
+  are gone for good. A slot with an outdated task gets a new one beside it in its turn of the rollout, within the surge.
+- Successors of tasks that leave their nodes have room of their own. Where the new tasks of a rollout fail, a successor
+  is what the leaving task was.
+- While the rollout may not have every slot (it is paused or waits for others, its canary step is reached, blue-green
+  has not switched) what goes missing is replaced as the last healthy revision, not by more of the new one. A slot that
+  had its new task before gets a new one again.
+- So do slots that only a new task is left in, and nobody who serves: before a blue-green switch all of those; in a
+  paused rollout those whose new task is failing.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from itertools import islice
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from swarmlet.model.ids import NO_NODE, NodeId, TaskId
+from swarmlet.model.objects import NodeStatus, Service, Task
+from swarmlet.model.service.job import RunId
+from swarmlet.model.spec import Mode
+from swarmlet.model.state import Versioned
+from swarmlet.model.transaction import Compare, Transaction
+from swarmlet.workloads.controllers.changes.steps import StopDecision
+from swarmlet.workloads.controllers.dependencies import waits_for
+from swarmlet.workloads.controllers.nodes.eligibility import runs_alone
+from swarmlet.workloads.controllers.nodes.records import NodeRecord
+from swarmlet.workloads.controllers.outcome import Report
+from swarmlet.workloads.controllers.services import eviction, revision_history, rollout
+from swarmlet.workloads.controllers.services.eviction import DisruptionBudget
+from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_failing, never_served
+from swarmlet.workloads.controllers.services.rollout_progress import RolloutProgress
+from swarmlet.workloads.controllers.view.cluster import NO_RUN, ClusterView, Standing, TaskRecord
+from swarmlet.workloads.controllers.view.pods import PodKey, shares
+from swarmlet.workloads.controllers.view.task import Slot, SlotKey, slot_key, slots_of
+from swarmlet.workloads.scheduler.filters import DISK_FAILED
+
+MAKES_ROOM = "makes room for a new revision"
+
+
+class Vacancy(Struct, frozen=True):
+    """A slot that is to get a task."""
+
+    key: SlotKey
+    service: Service
+    """What the task will be: the service as it is declared, or as it was."""
+    beside: bool
+    """Another task of the slot serves until this one is ready."""
+    leaving: TaskRecord | None = None
+    """The evicted task that the new one follows, if any."""
+
+    @property
+    def node(self) -> NodeId | None:
+        """The only node that will do."""
+        return self.key[1] or (self.leaving.task.relocate_to if self.leaving else None) or None
+
+    @property
+    def pod(self) -> PodKey | None:
+        slot, spec = self.key[0], self.service.spec
+        return PodKey(self.service.stack, spec.template.pod, slot) if slot and shares(spec) else None
+
+
+class Creation(Struct, frozen=True):
+    """A task that is to be, and what it was made for."""
+
+    vacancy: Vacancy
+    task: Task
+    step: Transaction
+    node: NodeRecord
+
+
+class Plan(Struct, kw_only=True):
+    """What a service, or one run of a job, needs."""
+
+    service: Service
+    compare: Compare
+    """That it is still declared so."""
+    newest: dict[SlotKey, TaskRecord] = field(default_factory=dict)
+    """Per slot the youngest task that is on record, running or not."""
+    run_id: RunId = NO_RUN
+    begun_at: float = 0.0
+    """New tasks are younger than that."""
+    stops: dict[TaskId, StopDecision] = field(default_factory=dict)
+    vacancies: list[Vacancy] = field(default_factory=list)
+    creations: list[Creation] = field(default_factory=list)
+    """Those that got a place."""
+    spared: list[TaskRecord] = field(default_factory=list)
+    """Tasks that stay although their eviction was requested: the node that they were to go to refuses them."""
+    report: Report = field(default_factory=Report)
+    waits_because: str = ""
+    """Why something that is due can't be done."""
+
+    def made_room(self, vacancy: Vacancy) -> TaskRecord | None:
+        """The last task of that slot, if it has stopped so that the next one may start."""
+        last = None if vacancy.beside else self.newest.get(vacancy.key)
+        return last if last is not None and last.task.stop_reason == MAKES_ROOM else None
+
+    def files_at(self, vacancy: Vacancy) -> NodeId | None:
+        """Where it has left files for the next one."""
+        last, replicas = self.made_room(vacancy), self.service.spec.replicas
+        has_left = last is not None and any(each.keeps_writes_of(replicas) for each in last.task.template.mounts)
+        return last.task.node if last is not None and has_left else None
+
+
+class ServicePlan(Plan, kw_only=True):
+    slots: dict[SlotKey, Slot]
+    """As they will be, once the stops have taken effect."""
+    wanted_slots: list[SlotKey]
+    """Which ones it is to have."""
+    progress: RolloutProgress
+    leaving: list[TaskRecord] = field(default_factory=list)
+    """Tasks that are to leave their nodes before others take over from them, if they may."""
+    excused: frozenset[TaskId] = frozenset()
+    """Tasks that do not serve, and count against no budget of those who leave their nodes."""
+
+    @property
+    def is_global(self) -> bool:
+        return self.service.spec.mode is Mode.GLOBAL
+
+    @property
+    def wanted(self) -> int:
+        return len(self.wanted_slots)
+
+    def stop(self, record: TaskRecord, reason: str, *because: Compare, if_others_stay: bool = False) -> None:
+        self.stops[record.id] = StopDecision(record, reason, because, if_others_stay=if_others_stay)
+
+    def stay(self, view: ClusterView, count: int) -> None:
+        """So many tasks have nowhere to go: say so, and for each node why it is not what the service asks for."""
+        what = "task stays where it is" if count == 1 else "tasks stay where they are"
+        self.waits_because = f"{count} {what}: no node is what the service asks for"
+        self.report.say(self.waits_because)
+        for id_, record in view.nodes.items():
+            if why := view.eligibility.ineligible_because(self.service.spec, id_) or (
+                DISK_FAILED if record.disk_failed else ""
+            ):
+                self.report.per_node.setdefault(view.name_of(id_), why)
+
+    def clear_slots(self) -> None:
+        """Take the tasks that are to stop out of their slots."""
+        if not self.stops:
+            return
+        for slot in list(self.slots.values()):
+            slot.updated = [each for each in slot.updated if each.id not in self.stops]
+            slot.outdated = [each for each in slot.outdated if each.id not in self.stops]
+            if not len(slot):
+                del self.slots[slot.key]
+
+
+def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
+    plan = _start(view, versioned)
+    _one_new_task_per_slot(plan)
+    if not plan.is_global:
+        _clear_surplus_slots(plan)
+    _move_on(view, plan)
+    return plan
+
+
+def _move_on(view: ClusterView, plan: ServicePlan) -> None:
+    """The rollout, and the slots that are to be filled."""
+    progress = plan.progress
+    progress.judge(plan.slots.values())
+    wait = waits_for(view, plan.service)
+    if wait is not None and wait.in_vain and progress.rolls_back is None:
+        progress.give_up(wait.text)
+    if progress.rolls_back is not None:
+        return
+    context = progress.context(plan.slots.values())
+    if wait is not None:
+        context = replace(context, held=True)
+    for stop in rollout.no_longer_needed(view, plan.slots.values(), context, plan.compare):
+        plan.stops[stop.record.id] = stop
+    plan.clear_slots()
+    _make_room(view, plan, context)
+    _let_leave(view, plan, context)
+    other = _waits_for_its_last(view, plan.service)
+    if not other:
+        plan.vacancies = _Vacancies(view, plan, context).vacancies()
+    if wait is not None:
+        plan.vacancies = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
+        plan.report.say(wait.text)
+    elif other and len(plan.slots) < plan.wanted:
+        plan.report.say(other)
+    progress.finish(plan.slots.values(), context)
+    _report_stuck_rollout(view, plan)
+
+
+def _waits_for_its_last(view: ClusterView, service: Service) -> str:
+    """Why no task of an exclusive service may be made now, since another one may run anywhere; empty where one may.
+
+    What counts is what was on record before this pass: a task that it tells to stop may have got a lease a moment ago.
+    """
+    for each in view.tasks_of(service.id) if service.spec.template.exclusive else ():
+        if each.runs or not view.is_dead(each):
+            view.wake_after(each.lease_end)
+            return f"waits until task {each.id} on {view.name_of(each.task.node)} has stopped or its lease has run out"
+    return ""
+
+
+def finish(plan: ServicePlan) -> None:
+    """After placing: what could not be placed may have waited for too long. To be called once."""
+    if plan.waits_because and plan.progress.rolls_back is None:
+        plan.progress.judge_waiting(plan.waits_because)
+    plan.report.say(plan.progress.message)
+
+
+def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
+    service, mode = versioned.value, versioned.value.spec.mode
+    everyone = view.tasks_of(service.id)
+    running = [each for each in everyone if each.runs]
+    # A global service's task belongs to its node, even one that ended; any other that ended has done its work.
+    is_global = mode is Mode.GLOBAL
+    lost = {each.id for each in running if each.standing is Standing.LOST or (is_global and each.on_lost_node)}
+    if is_global:
+        wanted_slots = [(0, record.node.id) for record in view.hosts_of(service)]
+    else:
+        wanted_slots = [(slot, NO_NODE) for slot in range(1, view.state.replicas_of(service) + 1)]
+    progress = RolloutProgress.of(view, versioned, len(wanted_slots))
+    plan = ServicePlan(
+        service=service,
+        compare=versioned.compare,
+        slots=slots_of((each for each in running if each.id not in lost), mode, service.revision),
+        wanted_slots=wanted_slots,
+        newest={
+            slot_key(each.task, mode): each
+            for each in sorted(everyone, key=lambda each: (each.task.generation, each.task.created_at, each.id))
+        },
+        progress=progress,
+        begun_at=progress.rollout.begun_at,
+    )
+    for each in running:
+        if each.id in lost:
+            left = each.node is not None and each.node.node.status is NodeStatus.LEFT
+            plan.stop(each, "node left" if left else "node lost", each.node_compare)
+            plan.stops[each.id].drop = is_global
+    return plan
+
+
+def _one_new_task_per_slot(plan: ServicePlan) -> None:
+    for slot in plan.slots.values():
+        kept = slot.new_task
+        for other in slot.updated:
+            if kept is not None and other is not kept:
+                plan.stop(other, f"duplicate of task {kept.id}", plan.compare, kept.compare)
+    plan.clear_slots()
+
+
+def _clear_surplus_slots(plan: ServicePlan) -> None:
+    if plan.service.spec.template.pod:
+        # A pod's members keep the same slots.
+        surplus = [slot for slot in plan.slots.values() if slot.key[0] > plan.wanted]
+    else:
+        surplus = _least_valuable(plan.slots.values(), len(plan.slots) - plan.wanted)
+    for slot in surplus:
+        for each in slot:
+            plan.stop(each, "scaled down", plan.compare, if_others_stay=True)
+    plan.clear_slots()
+
+
+def _least_valuable(slots: Collection[Slot], count: int) -> list[Slot]:
+    """Slots that are not ready, then those not yet rolled out or to be evicted, then those on the most crowded nodes:
+    each that is cleared makes its node less crowded."""
+    if count <= 0:
+        return []
+    worth = {slot.key: (slot.best.standing, bool(slot.updated)) for slot in slots}
+    there: dict[NodeId, list[Slot]] = defaultdict(list)
+    for slot in sorted(slots, key=lambda slot: (worth[slot.key], -slot.key[0])):
+        there[slot.best.task.node].append(slot)
+    crowd = {slot.key: len(alike) - place for alike in there.values() for place, slot in enumerate(alike)}
+    return sorted(slots, key=lambda slot: (worth[slot.key], -crowd[slot.key], -slot.key[0], slot.key))[:count]
+
+
+def _make_room(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
+    if context.held or not context.stop_first:
+        return
+    slots = plan.slots.values()
+    outdated = sum(not slot.updated and not eviction.leaving(slot) for slot in slots)
+    if outdated and not plan.is_global and not eviction.has_somewhere_to_go(view, [plan.service]):
+        plan.stay(view, outdated)
+        return
+    budget = DisruptionBudget.of(plan.service.spec.max_unavailable, slots, plan.wanted)
+    among = [
+        slot
+        for slot in slots
+        if not eviction.leaves_with_its_pod(view, plan.service, slot)
+        and all(eviction.may_stop_first(view, each, [plan.service]) for each in eviction.leaving(slot))
+    ]
+    chosen: list[TaskRecord] = []
+    for slot in rollout.turns(view, slots, context, among):
+        if not budget.take(slot.best):
+            break
+        chosen += slot.outdated
+    for each in chosen:
+        plan.stop(each, each.eviction_reason or MAKES_ROOM, plan.compare, if_others_stay=True)
+    if not chosen and context.new_max is None and any(slot.outdated for slot in among):
+        plan.waits_because = str(budget)
+    plan.clear_slots()
+
+
+def _let_leave(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
+    """Stop the evicted tasks that may or must stop now. Those that stop before a successor starts are for `plans`."""
+    slots, spec = plan.slots.values(), plan.service.spec
+    if not any(each.eviction_reason for slot in slots for each in slot.outdated):
+        return
+    best, policy = (slot.best for slot in slots), spec.rollout
+    plan.excused = frozenset(each.id for each in best if each.id in context.failed or never_served(view, each, policy))
+    for slot in slots:
+        for task in eviction.leaving(slot):
+            if eviction.is_overdue(view, task):
+                plan.stop(task, f"{task.eviction_reason}, past its deadline", plan.compare, task.node_compare)
+            elif eviction.leaves_with_its_pod(view, plan.service, slot):
+                plan.leaving.append(task)
+            elif plan.is_global:
+                if task.task.node not in view.unfinished_drains:
+                    plan.stop(task, task.eviction_reason, plan.compare, task.node_compare)
+            elif task.standing is Standing.UNREADY:
+                plan.stop(task, task.eviction_reason, plan.compare, task.node_compare)
+            elif runs_alone(spec) and rollout.follower(slot, context) is None:
+                plan.leaving.append(task)
+    plan.clear_slots()
+
+
+def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
+    """New tasks that keep an old one from stopping and have a reason, not merely a little more time to go."""
+    waited_for = [slot.new_task for slot in plan.slots.values() if slot.outdated and slot.new_task is not None]
+    stuck = [(each, why) for each in waited_for if (why := rollout.failure_reason(each))]
+    if stuck:
+        # Without a number: the rollout's own message counts those that have failed, which may be fewer.
+        plan.report.say("the rollout waits for new tasks that do not become ready; the old ones are kept")
+        for each, why in stuck:
+            plan.report.per_node.setdefault(view.name_of(each.task.node), f"task {each.id} {why}")
+
+
+class _Vacancies(Struct, frozen=True):
+    """Which slots wait for a task, and of which revision."""
+
+    view: ClusterView
+    plan: ServicePlan
+    context: RolloutContext
+
+    def vacancies(self) -> list[Vacancy]:
+        slots = self.plan.slots.values()
+        successors = islice(self._successors(), max(0, self.context.at_once - rollout.following(slots, self.context)))
+        stand_ins = islice(self._stand_ins(), max(0, rollout.room(slots, self.context)))
+        followers = [*successors, *stand_ins]
+        return [*self._empty_slots(), *followers, *self._turns(len(followers))]
+
+    def _empty_slots(self) -> Iterator[Vacancy]:
+        earlier, share = self.context.earlier, rollout.share(self.plan.slots.values(), self.context)
+        for key in sorted(self._empty_keys(), key=lambda key: not self._had_new(key)):
+            if earlier is None or share > 0 or (self.context.held and self._had_new(key)):
+                share -= 1
+                yield Vacancy(key, self.plan.service, beside=False)
+            else:
+                yield Vacancy(key, earlier, beside=False)
+
+    def _empty_keys(self) -> list[SlotKey]:
+        slots, lingering = self.plan.slots, self._lingering()
+        empty = [key for key in self.plan.wanted_slots if key not in slots and key not in lingering]
+        if self.plan.is_global:
+            return [key for key in empty if self.view.nodes[key[1]].is_alive]
+        return empty[: max(0, self.plan.wanted - len(slots) - len(lingering))]
+
+    def _lingering(self) -> set[SlotKey]:
+        """Slots whose last task is not gone for good, where the next one may not start before that."""
+        if not (self.context.stop_first or runs_alone(self.plan.service.spec)):
+            return set()
+        tasks = self.view.tasks_of(self.plan.service.id)
+        there = (each for each in tasks if not (each.is_gone or self.view.is_dead(each)))
+        return {slot_key(each.task, self.plan.service.spec.mode) for each in there} - self.plan.slots.keys()
+
+    def _had_new(self, key: SlotKey) -> bool:
+        return key in self.plan.newest and self.plan.newest[key].task.revision == self.plan.service.revision
+
+    def _successors(self) -> Iterator[Vacancy]:
+        for slot, task in eviction.to_be_followed(self.plan.service, self.plan.slots.values(), self.context):
+            declared = self._successor(slot, task)
+            if declared is not None:
+                yield Vacancy(slot.key, declared, beside=True, leaving=task)
+
+    def _successor(self, slot: Slot, task: TaskRecord) -> Service | None:
+        """As what it is to come; None where it can't be what it would have to be."""
+        if slot.updated or self.context.failed:  # the new revision does not take over there, or fails elsewhere
+            before = revision_history.as_it_was(self.view.state, self.plan.service, task.task.revision)
+            if before is not None or slot.updated:
+                return before
+        earlier = self.context.earlier
+        return self.plan.service if earlier is None or task.task.revision == self.plan.service.revision else earlier
+
+    def _stand_ins(self) -> Iterator[Vacancy]:
+        """For tasks of the earlier revision that are lost beside a new one which does not serve in their stead."""
+        context, earlier = self.context, self.context.earlier
+        if earlier is None or not (context.blue_green or context.held):
+            return
+        for slot in self.plan.slots.values():
+            new_task = slot.new_task
+            if not slot.outdated and new_task is not None and (context.blue_green or is_failing(new_task.status)):
+                yield Vacancy(slot.key, earlier, beside=True)
+
+    def _turns(self, taken: int) -> Iterator[Vacancy]:
+        """Start-first: the slots whose turn it is to get a new task beside the old one."""
+        if self.context.held or self.context.stop_first:
+            return
+        slots, is_global = self.plan.slots.values(), self.plan.is_global
+        waiting = [
+            slot
+            for slot in slots
+            # A global service's slot goes with its node: a new task would have to leave that at once.
+            if not eviction.leaving(slot) or (not is_global and rollout.is_freed_by_switch(slot, self.context))
+        ]
+        context = replace(self.context, surge=self.context.surge - taken)
+        for slot in rollout.turns(self.view, slots, context, waiting):
+            host = self.view.nodes.get(slot.key[1])
+            if not is_global or (host is not None and host.is_alive):
+                yield Vacancy(slot.key, self.plan.service, beside=True)

@@ -1,0 +1,320 @@
+"""How far a rollout is: when it begins, holds, switches, fails, is done; each time a change of what is stored of it.
+
+Rules:
+- A service whose revision is not the one of its stored rollout begins one, and the old one's revision is closed.
+- It fails when a larger share of its new tasks has failed than the policy puts up with, or one of them is overdue, or
+  nothing moves for as long. Then the whole service goes back to its last healthy revision, or the rollout pauses, as
+  the policy says; a rollback is not rolled back. While it is paused nothing is judged.
+- With `on_crash_loop: rollback` a crash loop fails it also when it is done, within `PROBATION_S` of its beginning.
+- Canary: no more slots get the new revision than the present step allows; when all of them are available the
+  step is reached, and when they have been ready for all of its hold (or by a word from somebody) the next one begins.
+  With an analysis (`canary_analysis`) a step also has to pass that, even where it has every slot.
+- Blue-green: the traffic stays with the revision that had it until every new task is available.
+- It is done when every slot is held by a new task that is available, and by nobody else.
+
+Decision records 0047 to 0049.
+"""
+
+import math
+from collections.abc import Collection, Iterable
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import Service
+from swarmlet.model.revisions import NOBODY, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
+from swarmlet.model.service.rollout import FailureAction, UpdatePolicy, surge
+from swarmlet.model.spec import CrashLoopAction
+from swarmlet.model.state import Versioned
+from swarmlet.model.transaction import Transaction, write
+from swarmlet.workloads.admission import Refused, Who
+from swarmlet.workloads.controllers.changes.clocks import changed_at
+from swarmlet.workloads.controllers.services import revision_history, rollout
+from swarmlet.workloads.controllers.services.canary_analysis import AnalysisRun, CanaryVerdict
+from swarmlet.workloads.controllers.services.rollout import RolloutContext, failure, is_overdue
+from swarmlet.workloads.controllers.view.cluster import ClusterView, Standing, TaskRecord
+from swarmlet.workloads.controllers.view.task import Slot
+
+FAILURES_SHOWN_MAX = 3
+PROBATION_S = 3600.0
+"""A revision that has worked for so long is seldom the cause of a crash loop."""
+
+
+class RolloutProgress(Struct):
+    """Of one service, within one pass."""
+
+    view: ClusterView
+    service: Versioned[Service]
+    wanted: int
+    rollout: Rollout
+    """As it will be, once the change is applied."""
+    rolls_back: Transaction | None = None
+    """The rollout has failed: the service goes back, and nothing else of it moves by this pass."""
+    message: str = ""
+    """What holds the rollout up, for people."""
+    is_proven: bool = False
+    """A task of the revision is available: one that is rolled out to no slots has yet to show that it works."""
+
+    @classmethod
+    def of(cls, view: ClusterView, service: Versioned[Service], wanted: int) -> "RolloutProgress":
+        stored = view.state.rollouts.get(service.value.id)
+        if stored is None or stored.value.revision != service.value.revision:
+            return cls(view, service, wanted, revision_history.new_rollout(view.state, service.value, view.now))
+        return cls(view, service, wanted, _after_leap(_as_declared(stored.value, service.value), view.leapt_at))
+
+    @property
+    def _goes_back(self) -> bool:
+        """A rollback that is done is in force no longer: what moves from then on keeps to the update's policy."""
+        return self.rollout.rollback and self.rollout.state is not RolloutState.DONE
+
+    @property
+    def policy(self) -> UpdatePolicy:
+        paced = self.service.value.spec.rollout.paced(self._goes_back)
+        one_by_one = self.rollout.one_by_one and self.rollout.state is not RolloutState.DONE
+        return paced.model_copy(update={"parallelism": 1}) if one_by_one else paced
+
+    @property
+    def _judges(self) -> bool:
+        return self.rollout.state is RolloutState.RUNNING and self.policy.failure_action is not FailureAction.CONTINUE
+
+    @property
+    def _analysis(self) -> AnalysisRun | None:
+        """A service without tasks gets no requests to be judged by."""
+        return AnalysisRun.of(self.view.state, self.service.value, self.rollout) if self.wanted else None
+
+    def _canary_verdict(self) -> CanaryVerdict:
+        if (analysis := self._analysis) is None:
+            return CanaryVerdict()
+        return analysis.verdict(node.observed for node in self.view.nodes.values() if node.observed is not None)
+
+    def context(self, slots: Collection[Slot]) -> RolloutContext:
+        """How the rollout goes on; its canary step and its switch are looked after on the way."""
+        declared, is_done = self.service.value.spec.rollout, self.rollout.state is RolloutState.DONE
+        # A rollback is the way back, and what it takes back is no help.
+        no_way_back = is_done or self.rollout.rollback
+        failed = (slot.new_task.id for slot in slots if slot.new_task is not None and self._failure(slot))
+        context = RolloutContext(
+            revision=self.service.value.revision,
+            policy=self.policy,
+            wanted=self.wanted,
+            at_once=self.policy.at_once(self.wanted),
+            surge=surge(declared, self.wanted, is_rollback=self._goes_back),
+            held=self.rollout.state is RolloutState.PAUSED,
+            blue_green=self.rollout.serving != NOBODY,
+            serving=self.rollout.serving,
+            before=None if no_way_back else revision_history.before(self.view.state, self.service.value),
+            failed=frozenset(() if is_done else failed),
+        )
+        if context.held:
+            self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
+            return context
+        if context.blue_green and not context.switched:
+            settled = rollout.settled(self.view, slots, context.policy.monitor_s)
+            if len(settled) == len(slots) >= self.wanted:
+                self._change(serving=context.revision)
+                return self.context(slots)
+        return self._with_canary(context, slots)
+
+    def _with_canary(self, context: RolloutContext, slots: Collection[Slot]) -> RolloutContext:
+        canary = self.service.value.spec.rollout.canary
+        if canary is None or self.rollout.rollback or self.rollout.state is RolloutState.DONE:
+            return context
+        while self.rollout.step < len(canary.steps):
+            percent = canary.steps[self.rollout.step]
+            new_max = math.ceil(self.wanted * percent / 100)
+            settled = rollout.settled(self.view, slots, context.policy.monitor_s)
+            ready_since = [changed_at(self.view, each) for each in settled]
+            if len(ready_since) < new_max:
+                if self.rollout.step_reached_at:
+                    self._change(step_reached_at=0.0)
+                return replace(context, new_max=new_max)
+            if not self.rollout.step_reached_at:
+                self._change(step_reached_at=self.view.now)
+            if canary.hold_s is None:
+                if self._analysis or any(slot.outdated for slot in slots):
+                    self.message = f"the rollout waits at {percent} % until it is resumed"
+                return replace(context, new_max=new_max)
+            hold_until = max([self.rollout.step_reached_at, *ready_since]) + canary.hold_s
+            self.view.wake_after(hold_until)
+            if self.view.now < hold_until:
+                return replace(context, new_max=new_max)
+            if objection := self._canary_verdict().objection:
+                self.message = f"the rollout waits at {percent} %: {objection}"
+                return replace(context, new_max=new_max)
+            self._change(step=self.rollout.step + 1, step_reached_at=0.0, judged_from=self.view.now)
+        return context
+
+    # Failure
+
+    def judge(self, slots: Collection[Slot]) -> None:
+        """Before anything moves: has it failed?"""
+        if (why := self._crash_loop(slots)) and (target := self._target()) is not None:
+            self._roll_back(target, why)
+            return
+        if not self._judges:
+            return
+        declared = self.service.value.spec.rollout
+        failed = [(slot.new_task, why) for slot in slots if slot.new_task is not None and (why := self._failure(slot))]
+        too_many = len(failed) > self.policy.failure_ratio_max * self.wanted
+        overdue = any(is_overdue(self.view, each, declared, self.rollout.judged_from) for each, _ in failed)
+        if failed and (too_many or overdue):
+            shown = "; ".join(
+                f"{self.view.name_of(each.task.node)}: task {each.id} {why}"
+                for each, why in failed[:FAILURES_SHOWN_MAX]
+            )
+            shown += _diagnosed(each for each, _ in failed)
+            what = "task" if len(failed) == 1 else "tasks"
+            self._fail(f"{len(failed)} new {what} of {self.wanted} failed: {shown}")
+        elif (verdict := self._canary_verdict()).has_failed:
+            self._fail(verdict.objection)
+
+    def _crash_loop(self, slots: Collection[Slot]) -> str:
+        """Why the crash-loop policy takes the revision back; mostly empty."""
+        is_asked = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
+        if not is_asked or self.rollout.rollback or self.rollout.state is RolloutState.PAUSED:
+            return ""
+        looping = [each for slot in slots if (each := slot.new_task) and each.status and each.status.crash_looping]
+        is_young = self.view.now < self.rollout.begun_at + PROBATION_S
+        if not is_young or len(looping) <= self.policy.failure_ratio_max * self.wanted:
+            return ""
+        first = f"{self.view.name_of(looping[0].task.node)}: task {looping[0].id} {rollout.failure_reason(looping[0])}"
+        first += _diagnosed(looping)
+        return f"{len(looping)} of {self.wanted} tasks are in a crash loop (on_crash_loop: rollback): {first}"
+
+    def _failure(self, slot: Slot) -> str:
+        new_task, declared = slot.new_task, self.service.value.spec.rollout
+        assert new_task is not None
+        if new_task.succeeded and any(old.standing is Standing.READY for old in slot.outdated):
+            patient_until = max(new_task.task.created_at, self.rollout.judged_from) + declared.patience_s
+            self.view.wake_after(patient_until)
+            if self.view.now >= patient_until:
+                return "has ended, where the one that it was to replace serves"
+        return failure(self.view, new_task, declared, self.rollout.judged_from)
+
+    def judge_waiting(self, why: str) -> None:
+        """It is somebody's turn, and nothing has moved for as long as a single task may take."""
+        nodes = self.view.up_nodes()
+        if not self._judges or any(node.observed is None or node.observed.facts is None for node in nodes):
+            return  # what isn't known yet may have room
+        moments = [self.rollout.begun_at, self.rollout.judged_from, self.rollout.step_reached_at]
+        for each in self.view.tasks_of(self.service.value.id):
+            moments += [each.task.stopped_at, changed_at(self.view, each)]
+        deadline_s = self.service.value.spec.rollout.deadline_s
+        stalled_at = max(moments) + self.policy.monitor_s + self.policy.delay_s + deadline_s
+        self.view.wake_after(stalled_at)
+        if self.view.now >= stalled_at and (self._target() or self.policy.failure_action is FailureAction.PAUSE):
+            self._fail(f"nothing has moved for {deadline_s:g} s: {why}")
+
+    def give_up(self, why: str) -> None:
+        """What it waits for will not come."""
+        if self._judges:
+            self._fail(why)
+
+    def _fail(self, why: str) -> None:
+        target = self._target()
+        if self.policy.failure_action is FailureAction.PAUSE:
+            self._change(state=RolloutState.PAUSED, reason=why[:REASON_CHARS_MAX])
+        elif target is None:
+            self.message = f"{why}; there is no healthy revision to go back to"
+        else:
+            self._roll_back(target, why)
+
+    def _target(self) -> Revision | None:
+        """The revision to go back to."""
+        service = self.service.value
+        return self.view.state.last_healthy(service.id, service.revision)
+
+    def _roll_back(self, target: Revision, why: str) -> None:
+        try:
+            self.rolls_back = revision_history.going_back(
+                self.view.state, self.service, target.number, self.view.now, why, Who.CLUSTER, keep_replicas=False
+            )
+        except Refused as refused:
+            reason = f"it can't go back to revision {target.number}, {refused}; it has failed: {why}"
+            self._change(state=RolloutState.PAUSED, reason=reason[:REASON_CHARS_MAX])
+        else:
+            self.message = f"revision {self.rollout.number} is rolled back: {why}"
+
+    # The end, and what is written
+
+    def finish(self, slots: Collection[Slot], context: RolloutContext) -> None:
+        """It is done when every slot is held by a new task that is available, and by nobody else."""
+        settled = rollout.settled(self.view, slots, context.policy.monitor_s)
+        self.is_proven = bool(settled)
+        is_complete = len(settled) == len(slots) >= self.wanted and not any(slot.outdated for slot in slots)
+        if self.rollout.state is not RolloutState.DONE and is_complete and self._analysis is None:
+            self._change(state=RolloutState.DONE, serving=NOBODY)
+            self.message = ""
+
+    def _change(self, **changes: object) -> None:
+        self.rollout = self.rollout.model_copy(update=changes)
+
+    def _image_digests(self) -> dict[str, str]:
+        """The first task that fetched the image says for all later ones of its platform what its name stands for.
+
+        A stolen worker could name any image of the repository. So a worker needs a second one that agrees, unless it
+        has all of the service's tasks anyway.
+        """
+        service = self.service.value
+        found = revision_history.image_digests(self.view.state, service.id, service.revision)
+        tasks = self.view.tasks_of(service.id)
+        witnesses: dict[tuple[str, str], set[NodeId]] = {}
+        needed = min(2, len({each.task.node for each in tasks}))
+        for each in tasks:
+            if each.status and each.status.image_digest and each.task.revision == service.revision:
+                if each.node is None or each.node.observed is None or (facts := each.node.observed.facts) is None:
+                    continue
+                agreeing = witnesses.setdefault((facts.architecture, each.status.image_digest), set())
+                agreeing.add(each.task.node)
+                if not each.node.node.is_worker or len(agreeing) >= needed:
+                    found.setdefault(facts.architecture, each.status.image_digest)
+        return found
+
+    def describe(self) -> str:
+        """For people who read the event stream."""
+        what = f"the rollout of revision {self.rollout.number}"
+        if self.rolls_back is not None:
+            return f"{self.service.value.id}: {what} has failed and is taken back"
+        return f"{self.service.value.id}: {what} is {self.rollout.state}"
+
+    def step(self) -> Transaction | None:
+        """What is to be written of it, as one: None when nothing changed."""
+        if self.rolls_back is not None:
+            return self.rolls_back
+        state, service = self.view.state, self.service.value
+        stored = state.rollouts.get(service.id)
+        step = Transaction((self.service.compare,), ())
+        is_healthy = self.rollout.state is RolloutState.DONE and self.is_proven
+        if stored is None or stored.value.number != self.rollout.number:
+            outcome = RevisionOutcome.HEALTHY if is_healthy else RevisionOutcome.ROLLING
+            return step.plus(revision_history.begin(state, service, self.rollout, outcome))
+        if self.rollout != stored.value:
+            step = step.plus(write(self.rollout, stored))
+        changes: dict[str, object] = {"spec": service.spec, "image_digests": self._image_digests()}
+        history = revision_history.history_of(state, service.id)
+        recorded = history.get(self.rollout.number)
+        if is_healthy and recorded is not None and recorded.value.outcome is not RevisionOutcome.HEALTHY:
+            changes["baseline"] = revision_history.baseline(state, service, self.view.now)
+            changes["outcome"] = RevisionOutcome.HEALTHY
+        step = step.plus(revision_history.noted(history, self.rollout.number, changes))
+        return step if step.operations else None
+
+
+def _diagnosed(failed: Iterable[TaskRecord]) -> str:
+    """The end of a reason: the cause, where a node knows it."""
+    return next((f"; {each.status.verdict}" for each in failed if each.status and each.status.verdict), "")
+
+
+def _as_declared(rollout: Rollout, service: Service) -> Rollout:
+    """Under another policy by now: what began as blue-green, and has not switched, goes on as any other."""
+    if service.spec.rollout.blue_green or rollout.serving in (NOBODY, rollout.revision):
+        return rollout
+    return rollout.model_copy(update={"serving": NOBODY})
+
+
+def _after_leap(rollout: Rollout, leapt_at: float) -> Rollout:
+    """Its deadlines and its canary's hold begin anew. That is written down, since the next leader may not know."""
+    if rollout.state is not RolloutState.RUNNING or leapt_at <= max(rollout.begun_at, rollout.judged_from):
+        return rollout
+    return rollout.model_copy(update={"judged_from": leapt_at, "step_reached_at": rollout.step_reached_at and leapt_at})

@@ -1,0 +1,181 @@
+"""Users' wishes as transactions: deploy, remove, scale, restart. What can't be is refused before it enters the log.
+
+Rules: a deploy writes only what differs, and deletes the services that the file no longer has; with nothing
+changed the transaction has no operations. Every object of the stack that was read is compared, so that of two
+deploys at once one is refused and can be tried again. Of other stacks only one thing is compared: that none of them
+took a port meanwhile, where this one takes any.
+"""
+
+import math
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from swarmlet.model.frozen import decode
+from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id
+from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, Service, Stack
+from swarmlet.model.releases.features import at_level
+from swarmlet.model.service.bonds import as_stored
+from swarmlet.model.service.job import JOBS
+from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
+from swarmlet.model.state import ClusterState, Versioned
+from swarmlet.model.transaction import Compare, Delete, Operation, Put, Transaction, put
+from swarmlet.workloads.admission import (
+    NOTHING_KNOWN,
+    AdmissionContext,
+    AdmissionRefusal,
+    DesiredChange,
+    Refused,
+    Who,
+    admitted,
+)
+from swarmlet.workloads.admission.refusals import known_service, known_stack
+from swarmlet.workloads.controllers import dependencies
+from swarmlet.workloads.controllers.jobs import begin as jobs
+from swarmlet.workloads.controllers.scaling.autoscale import kept_replicas
+from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.view import pods
+
+
+def deploy(
+    state: ClusterState, spec: StackSpec, now: float, context: AdmissionContext = NOTHING_KNOWN, salt: str = ""
+) -> Transaction:
+    """Make the stack what the file says. `salt`: random, for the revisions that are new. Raises `Refused`."""
+    name = StackName(spec.name)
+    found = admitted(state, DesiredChange.of_stack(spec), Who.PERSON, context, now)
+    lowered = {id_: at_level(each, state.level) for id_, each in found.change.services.items()}
+    salted = {each.name: _salted(state, id_, each, salt) for id_, each in lowered.items()}
+    spec = as_stored(at_level(spec.model_copy(update={"services": salted}), state.level))
+    before = services_of(state, name)
+    wanted = (_wanted(name, each, before) for _, each in sorted(spec.services.items()))
+    after = {each.id: each for each in wanted}
+    changed = [each for each in after.values() if each.id not in before or before[each.id].value != each]
+    removed = [id_ for id_ in before if id_ not in after]
+    stack = Stack(name=name, services=tuple(sorted(spec.services)), deployed_at=now)
+    stored = state.stacks.get(name)
+    operations: list[Operation] = [put(each.key, each) for each in changed]
+    operations += [Delete(SERVICES + id_) for id_ in removed]
+    operations += [Delete(JOBS + id_) for id_ in removed if id_ in state.jobs]
+    operations += [Delete(ASLEEP + id_) for id_ in after if id_ in state.asleep]
+    if operations or stored is None or stored.value.services != stack.services:
+        operations.append(put(stack.key, stack))
+    reason = f"deploy {name}: {len(changed)} services changed, {len(removed)} removed"
+    deployed = Transaction(found.compares, (*operations, *found.operations), reason=reason)
+    for step in (*dependencies.run_again(state, after.values(), now), *jobs.again(state, after.values())):
+        deployed = deployed.plus(step)
+    return deployed
+
+
+def _salted(state: ClusterState, service: ServiceId, wanted: ServiceSpec, salt: str) -> ServiceSpec:
+    """What the service was before gets the salt that it had then, and so is the same revision."""
+    stored = state.services.get(service)
+    before = [stored.value.spec.template] if stored else []
+    before += [each.value.spec.template for _, each in sorted(state.history.get(service, {}).items(), reverse=True)]
+    same = next((each for each in before if _declared(each) == _declared(wanted.template)), None)
+    kept = {"salt": same.salt, "former_revisions": same.former_revisions} if same else {"salt": salt}
+    template = wanted.template.model_copy(update=kept)
+    return wanted.model_copy(update={"template": template})
+
+
+def _declared(template: TaskTemplate) -> TaskTemplate:
+    return template.model_copy(update={"salt": "", "bound_to": {}, "former_revisions": {}})
+
+
+def _wanted(stack: StackName, wanted: ServiceSpec, before: Mapping[ServiceId, Versioned[Service]]) -> Service:
+    id_ = service_id(stack, wanted.name)
+    stored = before.get(id_)
+    replicas = kept_replicas(wanted, stored.value.spec if stored else None)
+    spec = wanted.model_copy(update={"replicas": replicas})
+    return Service(id=id_, stack=stack, spec=spec, revision=spec.template.revision())
+
+
+def revisions_after(state: ClusterState, stack: StackName, deployed: Transaction) -> dict[ServiceId, RevisionHash]:
+    """What each service of the stack is to become by the transaction, which was made from this state."""
+    revisions = {id_: each.value.revision for id_, each in services_of(state, stack).items()}
+    for operation in deployed.operations:
+        if operation.key.startswith(SERVICES):
+            id_ = ServiceId(operation.key.removeprefix(SERVICES))
+            revisions.pop(id_, None)
+            if isinstance(operation, Put):
+                revisions[id_] = decode(Service, operation.value).revision
+    return dict(sorted(revisions.items()))
+
+
+def remove(state: ClusterState, stack: StackName) -> Transaction:
+    """Delete the stack and all its services; their tasks follow. Raises `Refused`."""
+    services = services_of(state, stack)
+    if not services:
+        known_stack(state, stack)
+    compares = admitted(state, DesiredChange(declares=stack)).compares
+    operations: list[Operation] = [Delete(SERVICES + id_) for id_ in services]
+    # Deployed anew, a job is another one that has not run yet.
+    operations += [Delete(JOBS + id_) for id_ in services if id_ in state.jobs]
+    operations.append(Delete(STACKS + stack))
+    return Transaction(compares, tuple(operations), reason=f"remove {stack}")
+
+
+def scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
+    """Change how many tasks a replicated service has, and all that share a pod with it. Raises `Refused`."""
+    stored = known_service(state, service).value
+    before = stored.spec.replicas
+    together = pods.members(state).get((stored.stack, stored.spec.template.pod), [stored])
+    wanted = {each.id: each.spec.model_copy(update={"replicas": replicas}) for each in together}
+    found = admitted(state, DesiredChange(wanted, scales=service), now=now)
+    woken = tuple(Delete(ASLEEP + each.id) for each in together if each.id in state.asleep)
+    if replicas == before:
+        return Transaction(found.compares, woken, reason=f"scale {service}: it has {replicas} replicas already")
+    scaled = [each.model_copy(update={"spec": found.change.services[each.id]}) for each in together]
+    operations: tuple[Operation, ...] = (*(put(each.key, each) for each in scaled), *woken)
+    return Transaction(found.compares, operations, reason=f"scale {service} from {before} to {replicas}")
+
+
+def restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
+    """Replace all tasks of a service: with another `salt` it is a new revision of the same. Raises `Refused`."""
+    found = known_service(state, service).value
+    before = services_of(state, found.stack)
+    specs = {each.value.spec.name: each.value.spec for each in before.values()}
+    template = found.spec.template.model_copy(update={"salt": salt})
+    specs[found.spec.name] = found.spec.model_copy(update={"template": template})
+    revised = _revised(state, StackSpec(name=found.stack, services=specs), DesiredChange(restarts=service))
+    return replace(revised, reason=f"restart {service}")
+
+
+def rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: float) -> Transaction:
+    """A restart that begins its rollout itself, to set the pace. Raises `Refused`."""
+    change = restart(state, service, salt)
+    written = change.written()[SERVICES + service]
+    assert written is not None
+    after = decode(Service, written)
+    if after.spec.rollout.blue_green:
+        message = f"'{service}' is blue-green, which switches all tasks at once: restart it without --rolling"
+        raise Refused(AdmissionRefusal("not-rolling", SERVICES + service, message))
+    rollout = revision_history.new_rollout(state, after, now, one_by_one=True)
+    return change.plus(revision_history.begin(state, after, rollout))
+
+
+def with_value(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:
+    """The stack's services that mount a secret get this value of it. Raises `Refused`."""
+    specs = {
+        spec.name: spec.with_files(
+            file.referring(file.source, value) if file.secret_id == secret else file for file in spec.template.files
+        )
+        for spec in (each.value.spec for each in services_of(state, stack).values())
+    }
+    return _revised(state, StackSpec(name=stack, services=specs), DesiredChange(rotates_to=value))
+
+
+def _revised(state: ClusterState, spec: StackSpec, why: DesiredChange) -> Transaction:
+    """Services that differ get new revisions, and so do those that are bound to them."""
+    before, stack = services_of(state, StackName(spec.name)), as_stored(spec)
+    wanted = {id_: stack.services[each.value.spec.name] for id_, each in before.items()}
+    wanted = {id_: each for id_, each in wanted.items() if each != before[id_].value.spec}
+    changed = [
+        before[id_].value.model_copy(update={"spec": spec, "revision": spec.template.revision()})
+        for id_, spec in admitted(state, replace(why, services=wanted)).change.services.items()
+    ]
+    compares = tuple(Compare(SERVICES + id_, each.revision) for id_, each in before.items())
+    return Transaction(compares, tuple(put(each.key, each) for each in changed))
+
+
+def services_of(state: ClusterState, stack: StackName) -> dict[ServiceId, Versioned[Service]]:
+    return {id_: each for id_, each in sorted(state.services.items()) if each.value.stack == stack}

@@ -1,0 +1,210 @@
+"""The cluster as a pass sees it, indexed: the nodes, and all tasks with what their nodes say of them (`view.task`)."""
+
+import math
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from swarmlet.model.exclusive import Leases
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import Desired, NodeStatus, Service, Task
+from swarmlet.model.observed import Liveness, ObservedNode, ObservedState
+from swarmlet.model.service.job import RunId
+from swarmlet.model.spec import Mode
+from swarmlet.model.state import ClusterState, Versioned
+from swarmlet.workloads.controllers.isolation import ServiceFault, deciding_on
+from swarmlet.workloads.controllers.nodes.eligibility import Eligibility, why_evicted
+from swarmlet.workloads.controllers.nodes.records import NodeRecord, node_account, node_records, unseen_until
+from swarmlet.workloads.controllers.outcome import ControllerSettings, Situation
+from swarmlet.workloads.controllers.view.pods import PodTasks, held_by_data, key_of, sharing_with, stand_together
+from swarmlet.workloads.controllers.view.task import Standing, TaskRecord, standing_of
+
+__all__ = ["ClusterView", "Standing", "TaskRecord"]
+
+
+NO_RUN = RunId("")
+
+
+class ClusterView(Struct):
+    now: float
+    settings: ControllerSettings
+    state: ClusterState
+    nodes: Mapping[NodeId, NodeRecord]
+    voters: Container[NodeId]
+    eligibility: Eligibility
+    aside: frozenset[ServiceId] = frozenset()
+    """Services about which nothing is decided in this pass (see `isolation`)."""
+    leapt_at: float = 0.0
+    """As in the `Situation`."""
+    tasks: dict[ServiceId, list[TaskRecord]] = field(default_factory=dict)
+    """Of services; sorted by age, the oldest first."""
+    run_tasks: dict[RunId, list[TaskRecord]] = field(default_factory=dict)
+    """Of jobs' runs, likewise."""
+    pods: PodTasks = field(default_factory=PodTasks)
+    alarms: dict[ServiceId | None, float] = field(default_factory=dict)
+    """When the passing of time alone may change what is decided about a service; under None, about any of them."""
+    unfinished_drains: frozenset[NodeId] = frozenset()
+    """Draining nodes on which others than global services' tasks still run."""
+    node_names: dict[NodeId, str] = field(default_factory=dict)
+    """For people: the name where it is the only one of its kind, else the id."""
+    lacking_images: set[ServiceId] = field(default_factory=set)
+    """Services with tasks whose nodes can't get their image."""
+    in_pods: set[ServiceId] = field(default_factory=set)
+    """Services with tasks that share pods."""
+    _subject: ServiceId | None = None
+    _runs: dict[ServiceId, set[RunId]] = field(default_factory=dict)
+    """Those of each job that have tasks."""
+
+    @classmethod
+    def of(cls, situation: Situation) -> "ClusterView":
+        state, observed, now, since = situation.state, situation.observed, situation.now, situation.listening_since
+        nodes, aside = node_records(situation), sharing_with(state, situation.aside)
+        voters, level = situation.voters, state.level
+        scheduled = {id_: node_account(each.node, each.observed, voters, now, level) for id_, each in nodes.items()}
+        view = cls(now, situation.settings, state, nodes, voters, Eligibility(scheduled, held_by_data(state)), aside)
+        view.node_names, view.leapt_at = _names(nodes), situation.leapt_at
+        view.refresh({task.value.service for task in state.tasks.values()}, observed, situation.leases)
+        view.pods = stand_together(state, view.tasks, aside)
+        view.unfinished_drains = frozenset(view.drained_from())
+        for each in (each for siblings in view.tasks.values() for each in siblings if each.lease_end):
+            if each.node is not None and each.node.node.status is NodeStatus.LEFT:
+                view.wake_after(each.lease_end)
+        for record in nodes.values():
+            if record.node.drain is not None and record.node.drain.deadline is not None:
+                view.wake_after(record.node.drain.deadline)
+            if record.node.status is NodeStatus.LEFT:
+                view.wake_after(record.node.status_since + situation.settings.agent_grace_s)
+            if since is not None and record.is_up and record.observed is None:
+                view.wake_after(unseen_until(record.node, since, situation.settings))
+        return view
+
+    def refresh(self, services: Iterable[ServiceId], observed: ObservedState, leases: Leases) -> None:
+        """Take the tasks of these services as they are now. Those that share pods have to be told so afterwards."""
+        for id_ in sorted(services):
+            for run in self._runs.pop(id_, ()):
+                del self.run_tasks[run]
+            self.tasks.pop(id_, None)
+            found: dict[RunId, list[TaskRecord]] = defaultdict(list)
+            for task in self.state.tasks_of(id_):
+                found[task.value.run].append(self._seen(task, observed, leases))
+            for siblings in found.values():
+                siblings.sort(key=lambda each: (each.task.created_at, each.id))
+            everyone = [each for siblings in found.values() for each in siblings]
+            for kind, is_one in (
+                (self.lacking_images, any(each.status and each.status.lacks_image for each in everyone)),
+                (self.in_pods, any(key_of(each.task) for each in everyone)),
+            ):
+                (kind.add if is_one else kind.discard)(id_)
+            if NO_RUN in found:
+                self.tasks[id_] = found.pop(NO_RUN)
+            if found:
+                self.run_tasks |= found
+                self._runs[id_] = set(found)
+
+    def _seen(self, versioned: Versioned[Task], observed: ObservedState, leases: Leases) -> TaskRecord:
+        task, record = versioned.value, self.nodes.get(versioned.value.node)
+        status = observed.status(task.node, task.id)
+        stored = self.state.services.get(task.service)
+        service = stored.value if stored else None
+        end = leases.end_of(task.id) if task.template.exclusive else 0.0
+        standing, eviction_reason = standing_of(task, record, status, end <= self.now), ""
+        # One that has ended does nothing there any more: to do its work again elsewhere would be once too often.
+        if standing is not Standing.ENDED and task.service not in self.aside:
+            try:
+                eviction_reason = why_evicted(task, record, service, self.eligibility)
+                eviction_reason = eviction_reason or self.eligibility.why_stranded(
+                    task, service.spec if service else None, status
+                )
+            except Exception as error:
+                raise ServiceFault(task.service, error) from error
+        over = task.desired is Desired.STOP and end <= self.now
+        return TaskRecord(task, versioned, status, standing, record, eviction_reason, end, over)
+
+    def hear_of(self, nodes: Mapping[NodeId, ObservedNode]) -> None:
+        """Take over what they say now of themselves: others than before are at most their images and volumes."""
+        records = {id_: replace(self.nodes[id_], observed=node) for id_, node in nodes.items() if id_ in self.nodes}
+        self.nodes = {**self.nodes, **records}
+        level = self.state.level
+        self.eligibility.update_caches(
+            {id_: node_account(each.node, each.observed, self.voters, self.now, level) for id_, each in records.items()}
+        )
+
+    def drained_from(self) -> Iterator[NodeId]:
+        """Where drains are unfinished, as the tasks are now."""
+        drained = {id_ for id_, record in self.nodes.items() if record.node.drain is not None}
+        for tasks in (*self.tasks.values(), *self.run_tasks.values()) if drained else ():
+            stored = self.state.services.get(tasks[0].task.service)
+            if stored is None or stored.value.spec.mode is not Mode.GLOBAL:
+                for each in tasks:
+                    is_there = each.task.node in drained and each.standing is not Standing.ENDED
+                    if is_there and not (each.is_gone or self.is_dead(each)):
+                        yield each.task.node
+
+    @contextmanager
+    def deciding_on(self, service: ServiceId) -> Iterator[None]:
+        """What goes wrong inside is that service's fault, and its alarms are its."""
+        before, self._subject = self._subject, service
+        try:
+            with deciding_on(service):
+                yield
+        finally:
+            self._subject = before
+
+    def wake_after(self, moment: float) -> None:
+        """Ask for another pass when `moment` comes, if it is still ahead."""
+        if moment > self.now and moment < self.alarms.get(self._subject, math.inf):
+            self.alarms[self._subject] = moment
+
+    def reset_alarms(self, services: Iterable[ServiceId]) -> None:
+        """They are decided about anew."""
+        for id_ in services:
+            self.alarms.pop(id_, None)
+
+    def is_dead(self, task: TaskRecord) -> bool:
+        """It was told to stop, and nothing of it runs any more: its node says so, is lost, or does not know it."""
+        return not task.runs and (task.is_gone or self._is_unknown_there(task))
+
+    def _is_unknown_there(self, task: TaskRecord) -> bool:
+        """Its node's records have arrived and do not mention it, long after it could have stopped."""
+        if task.status is not None or task.node is None or task.node.liveness is not Liveness.ALIVE:
+            return False
+        if task.task.template.exclusive:
+            return False  # its lease tells
+        if task.node.observed is None or task.node.observed.facts is None or task.node.observed.facts.is_new:
+            return False
+        unknown_at = task.task.stopped_at + self.settings.unknown_after_s
+        self.wake_after(unknown_at)
+        return self.now >= unknown_at
+
+    def tasks_of(self, service: ServiceId) -> list[TaskRecord]:
+        return self.tasks.get(service, [])
+
+    def run_tasks_of(self, job: ServiceId) -> Iterator[TaskRecord]:
+        for run in sorted(self._runs.get(job, ())):
+            yield from self.run_tasks[run]
+
+    def with_tasks(self) -> set[ServiceId]:
+        """The services and jobs that have any, whether they are still declared or not."""
+        return self.tasks.keys() | self._runs.keys()
+
+    def name_of(self, node: NodeId) -> str:
+        return self.node_names.get(node, node)
+
+    def up_nodes(self) -> list[NodeRecord]:
+        return [record for record in self.nodes.values() if record.is_up]
+
+    def hosts_of(self, service: Service) -> list[NodeRecord]:
+        """Where a global service is to have a task each."""
+        has_task = {each.task.node for each in self.tasks_of(service.id) if each.runs}
+        takes, spec = self.eligibility.takes, service.spec
+        return [each for each in self.up_nodes() if takes(each.node, spec, has_task=each.node.id in has_task)]
+
+
+def _names(nodes: Mapping[NodeId, NodeRecord]) -> dict[NodeId, str]:
+    ids: dict[str, list[NodeId]] = defaultdict(list)
+    for record in nodes.values():
+        ids[record.node.name].append(record.node.id)
+    return {node: name if len(same) == 1 else node for name, same in ids.items() for node in same}

@@ -1,0 +1,193 @@
+"""A stack as Kubernetes' manifests, for version 1.30 and later.
+
+Rules:
+- Names are the stack's own; no namespace is said: `kubectl apply -n NAME` chooses it.
+- What a service needs comes before what runs it, so that the text can be applied in its order.
+- Contents of secrets are written only where they are revealed.
+- A service is reached by its name from within, on every port, published or not, as in Compose: a headless Service. From
+  outside it is reached by its published ports, and by HTTP hosts and paths.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from swarmlet.model.service.balancing import Balancing, ConnectionLimits
+from swarmlet.model.service.bonds import awaited_by
+from swarmlet.model.service.ingress import HttpPolicy
+from swarmlet.model.spec import WILDCARDS, CrashLoopAction, MountKind, PublishedPort, ServiceSpec, StackSpec
+from swarmlet.workloads.kubernetes.document import Document, Exported, Notes
+from swarmlet.workloads.kubernetes.jobs import restart_policy
+from swarmlet.workloads.kubernetes.members import Group, PodMember, group_of, merged, note_what_is_shared
+from swarmlet.workloads.kubernetes.names import ServiceNames, distinct_names
+from swarmlet.workloads.kubernetes.placement import priority_document
+from swarmlet.workloads.kubernetes.pod import pod_of
+from swarmlet.workloads.kubernetes.storage import CLAIM, Storage, mounts_of
+from swarmlet.workloads.kubernetes.workload import autoscaler_of, budget_of, workload_of
+
+ANYWHERE = WILDCARDS | {""}
+
+
+def to_kubernetes(stack: StackSpec, *, reveal: bool) -> Exported:
+    """`reveal`: with the contents of its secrets."""
+    together = _together(spec for _, spec in sorted(stack.services.items()))
+    specs = [spec for each in together for spec in each]
+    priorities = sorted({spec.priority for spec in specs} - {0})
+    documents = [priority_document(priority) for priority in priorities]
+    names = _names(stack.name, together)
+    awaited = {name for spec in specs for name in awaited_by(spec)}
+    members = {spec.name: PodMember(spec, names[spec.name], Notes(spec.name), spec.name in awaited) for spec in specs}
+    for each in together:
+        documents += _of_group(group_of([members[spec.name] for spec in each]), reveal)
+    notes = (note for member in members.values() for note in member.notes.found)
+    return Exported(_distinct(documents), tuple(notes))
+
+
+def _together(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
+    """Services that share a pod together, the most important first: its priority is the pod's."""
+    pods: dict[str, list[ServiceSpec]] = {}
+    for spec in specs:
+        pods.setdefault(f"pod {spec.template.pod}" if spec.template.pod else spec.name, []).append(spec)
+    for name, members in pods.items():
+        members.sort(key=lambda spec: (-spec.priority, spec.name))
+        pods[name] = [spec.model_copy(update={"priority": members[0].priority}) for spec in members]
+    return list(pods.values())
+
+
+def _names(stack: str, together: list[list[ServiceSpec]]) -> Mapping[str, ServiceNames]:
+    """By the services' own names."""
+    specs = [spec for each in together for spec in each]
+    services = distinct_names(sorted(spec.name for spec in specs))
+    pods = distinct_names(
+        sorted({f"{spec.template.pod}-pod" for spec in specs if spec.template.pod}), taken=services.values()
+    )
+    called = {spec.name: pods[f"{spec.template.pod}-pod"] if spec.template.pod else "" for spec in specs}
+    mounted = Counter(volume for each in together for volume in set().union(*map(_volumes, each)))
+    return {
+        spec.name: ServiceNames(
+            stack=stack,
+            name=services[spec.name],
+            pod=called[spec.name],
+            pods={name: pod or services[name] for name, pod in called.items()},
+            taken=frozenset([*services.values(), *called.values()]),
+            volumes=distinct_names(sorted(mounted)),
+            shared_volumes=frozenset(volume for volume, count in mounted.items() if count > 1),
+        )
+        for spec in specs
+    }
+
+
+def _volumes(spec: ServiceSpec) -> set[str]:
+    return {mount.source for mount in spec.template.mounts if mount.kind is MountKind.VOLUME and mount.source}
+
+
+def _of_group(group: Group, reveal: bool) -> list[Document]:
+    storage = Storage(is_shared=len(group.members) > 1)
+    mounts: list[list[Document]] = []
+    for each in group.members:
+        _note_what_is_lost(each, group)
+        mounts.append(mounts_of(each, storage, reveal))
+        if each.spec.job is None:
+            storage.documents += [*_services(each), *_ingress(each)]
+    volumes, restart = list(storage.volumes.values()), restart_policy(group)
+    pods = [
+        pod_of(each, own, volumes, restart, is_init=each in group.inits)
+        for each, own in zip(group.members, mounts, strict=True)
+    ]
+    note_what_is_shared(group)
+    workload = workload_of(group, merged(pods), has_claims=storage.claims)
+    return [*storage.documents, workload, *autoscaler_of(group), *budget_of(group)]
+
+
+def _services(member: PodMember) -> list[Document]:
+    names, ports = member.names, member.spec.template.ports
+    documents = [
+        _service(names, names.name, {(port.target, port.protocol): port.target for port in ports}, clusterIP="None")
+    ]
+    public = [port for port in ports if port.host_address in ANYWHERE]
+    private = [port for port in ports if port not in public]
+    if public:
+        documents.append(_service(names, names.other("published"), _published(public), type="LoadBalancer"))
+    if private:
+        documents.append(_service(names, names.other("private"), _published(private), type="ClusterIP"))
+        listened = ", ".join(f"{port.host_address}:{port.published}" for port in private)
+        message = f"{listened}: no Service listens on one address of a node, so they answer inside only"
+        member.notes.add("ports", message)
+    return documents
+
+
+def _published(ports: Iterable[PublishedPort]) -> dict[tuple[int, str], int]:
+    return {(port.published or port.target, port.protocol): port.target for port in ports}
+
+
+def _service(names: ServiceNames, name: str, ports: Mapping[tuple[int, str], int], **kind: str) -> Document:
+    """`ports`: on which it listens, and where each leads."""
+    listed = [
+        {"name": f"port-{port}", "port": port, "targetPort": target}
+        if protocol == "tcp"
+        else {"name": f"port-{port}-{protocol}", "port": port, "targetPort": target, "protocol": protocol.upper()}
+        for (port, protocol), target in sorted(ports.items())
+    ]
+    return names.manifest("v1 Service", name, **kind, selector=names.selector(), ports=listed)
+
+
+def _ingress(member: PodMember) -> list[Document]:
+    names = member.names
+    routes = [route for route in member.spec.ingress if not (route.policy and route.policy.redirect)]
+    if not routes:
+        return []
+    backend = names.other("http")
+    paths: dict[str, list[Document]] = {host: [] for host in sorted({route.host for route in routes})}
+    for route in routes:
+        service = {"name": backend, "port": {"number": route.port}}
+        kind = "Exact" if route.policy and route.policy.is_exact else "Prefix"
+        paths[route.host].append({"path": route.path, "pathType": kind, "backend": {"service": service}})
+    rules = [{**({"host": host} if host else {}), "http": {"paths": found}} for host, found in paths.items()]
+    return [
+        _service(names, backend, {(route.port, "tcp"): route.port for route in routes}),
+        names.manifest("networking.k8s.io/v1 Ingress", rules=rules),
+    ]
+
+
+def _note_what_is_lost(member: PodMember, group: Group) -> None:
+    spec, notes = member.spec, member.notes
+    renamed = member.names.name != spec.name
+    notes.add_if(renamed, "", f"is called {member.names.name} there, also by other services")
+    others = spec.depends_on.keys() - {each.spec.name for each in group.inits}
+    notes.add_if(others, "depends_on", "pods start in any order: its program has to wait, or to end and be restarted")
+    notes.add_if(spec.restarts_with, "depends_on", "pods are not restarted with those they depend on")
+    notes.add_if(spec.networks, "networks", "all pods reach each other there, unless a NetworkPolicy says otherwise")
+    notes.add_if(spec.isolated, "networks", "they have ways out there: write a NetworkPolicy")
+    notes.add_if(any(spec.networks.values()) or spec.links, "networks", "other names than its own can't be said")
+    notes.add_if(spec.allow_from is not None, "x-swarmlet.allow_from", "anybody may call it: write a NetworkPolicy")
+    notes.add_if(spec.allow_to_nodes, "x-swarmlet.allow_to_nodes", "pods reach all ports of nodes there")
+    notes.add_if(spec.fixed_addresses, "networks", "fixed addresses are left out: call the service by its name")
+    notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")
+    is_chosen = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
+    notes.add_if(is_chosen, "x-swarmlet.on_crash_loop", "its pods are restarted without end, and nobody is told")
+    told = spec.template.proxy_protocol
+    notes.add_if(
+        told,
+        "x-swarmlet.proxy_protocol",
+        "nobody tells its program who calls, its probes included: it may wait for that",
+    )
+    is_more = any(policy != HttpPolicy(is_exact=policy.is_exact) for _, policy in spec.answered)
+    notes.add_if(
+        is_more,
+        "x-swarmlet.ingress",
+        "redirects, and conditions such as basic_auth, are annotations of your controller there: add them",
+    )
+    notes.add_if(spec.balancing != Balancing(), "x-swarmlet.balance", "a client may get any pod")
+    notes.add_if(spec.connections != ConnectionLimits(), "x-swarmlet.connections", "a Service has no such limits")
+    notes.add_if(spec.template.drain_s, "x-swarmlet.connections.drain", "write a preStop hook that sleeps so long")
+    notes.add_if(spec.port_names, "ports", "their names, and so those of their SRV records, are others there")
+    notes.add_if(spec.template.pod, "x-swarmlet.pod", "a new version of one member replaces the pod as a whole")
+
+
+def _distinct(documents: Iterable[Document]) -> tuple[Document, ...]:
+    """A volume that several services mount is claimed once, before the first of them; all else is there once anyway."""
+    found: dict[tuple[str, str], Document] = {}
+    for each in documents:
+        key = each["kind"], each["metadata"]["name"]
+        assert key not in found or each["kind"] == CLAIM, f"two objects would be called {key}"
+        found.setdefault(key, each)
+    return tuple(found.values())

@@ -1,0 +1,128 @@
+"""Where pods may run: node affinity, pod affinity, spread, tolerations, priority."""
+
+from collections.abc import Iterable
+
+from swarmlet.model.service import placement as model
+from swarmlet.workloads.kubernetes.document import Document, Notes, said
+from swarmlet.workloads.kubernetes.members import PodMember
+from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL, dns_name, is_label
+
+NODE = "kubernetes.io/hostname"
+CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+_LABELS = {
+    model.HOSTNAME: NODE,
+    model.NODE_ID: NODE,
+    model.ARCHITECTURE: "kubernetes.io/arch",
+    model.OS: "kubernetes.io/os",
+    model.ZONE: "topology.kubernetes.io/zone",
+}
+_EFFECTS = {model.TaintEffect.NO_SCHEDULE: "NoSchedule", model.TaintEffect.NO_EXECUTE: "NoExecute"}
+_CONSTRAINTS = "deploy.placement.constraints"
+_TOLERATIONS = "x-swarmlet.tolerations"
+
+
+def placement_of(member: PodMember) -> Document:
+    placement, selector, notes = member.spec.placement, member.names.selector(), member.notes
+    packs = placement.strategy is model.Strategy.BINPACK
+    notes.add_if(packs, "x-swarmlet.placement.strategy", "is a setting of the whole scheduler")
+    required = [_expression(each, notes) for each in (*placement.constraints, *_platform(placement.platform, notes))]
+    preferred = []
+    for each in placement.preferences:
+        wanted = each.constraint.model_copy(update={"equal": each.constraint.equal is not each.away})
+        preferred.append({"weight": each.weight, "preference": {"matchExpressions": [_expression(wanted, notes)]}})
+    nodes = {"nodeSelectorTerms": [{"matchExpressions": required}]} if required else None
+    limit = placement.per_node_max
+    notes.add_if(limit > 1, "deploy.placement.max_replicas_per_node", "can be said of 1 only: left out")
+    alone = [{"labelSelector": {"matchLabels": selector}, "topologyKey": NODE}] if limit == 1 else []
+    affinity = said(
+        nodeAffinity=_rules(nodes, preferred),
+        podAffinity=_pods(member, [], away=False),
+        podAntiAffinity=_pods(member, alone, away=True),
+    )
+    spread = [
+        {
+            "maxSkew": 1,
+            "topologyKey": label_of(label),
+            "whenUnsatisfiable": "ScheduleAnyway",
+            "labelSelector": {"matchLabels": selector},
+        }
+        for label in placement.spread
+    ]
+    return said(
+        affinity=affinity,
+        topologySpreadConstraints=spread,
+        tolerations=[_toleration(each, notes) for each in placement.tolerations],
+        priorityClassName=priority_class(member.spec.priority),
+    )
+
+
+def priority_class(priority: int) -> str | None:
+    return f"swarmlet-{'minus-' if priority < 0 else ''}{abs(priority)}" if priority else None
+
+
+def priority_document(priority: int) -> Document:
+    metadata = {"name": priority_class(priority)}
+    return {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": metadata, "value": priority}
+
+
+def label_of(attribute: str) -> str:
+    """A node's label there. `zone` is what Kubernetes has a label of its own for."""
+    return _LABELS.get(attribute) or attribute.removeprefix(model.LABEL_PREFIX)
+
+
+def _rules(required: object, preferred: list[Document]) -> Document:
+    during = "DuringSchedulingIgnoredDuringExecution"
+    return said(**{f"required{during}": required, f"preferred{during}": preferred})
+
+
+def _platform(platform: str, notes: Notes) -> Iterable[model.Constraint]:
+    """`linux/arm64/v8`: nodes there say which system and processor they have, not which variant of it."""
+    system, machine, variant = (*platform.split("/", 2), "", "")[:3]
+    notes.add_if(variant, "platform", f"the variant {variant} can't be said: any {machine} is taken")
+    for attribute, value in ((model.OS, system), (model.ARCHITECTURE, machine)):
+        if value:
+            yield model.Constraint(attribute=attribute, value=value)
+
+
+def _expression(constraint: model.Constraint, notes: Notes) -> Document:
+    if constraint.attribute == model.ROLE:
+        is_manager = constraint.holds("manager")
+        notes.add(_CONSTRAINTS, f"node.role is taken as the label {CONTROL_PLANE}")
+        return {"key": CONTROL_PLANE, "operator": "Exists" if is_manager else "DoesNotExist"}
+    notes.add_if(
+        constraint.attribute == model.NODE_ID, _CONSTRAINTS, f"node.id is taken as {NODE}: write the node's name"
+    )
+    key, operator = label_of(constraint.attribute), "In" if constraint.equal else "NotIn"
+    value = model.architecture(constraint.value) if constraint.attribute == model.ARCHITECTURE else constraint.value
+    notes.add_if(not is_label(key, value), _CONSTRAINTS, f"{key}={value} is no label that a node can have there")
+    return {"key": key, "operator": operator, "values": [value]}
+
+
+def _pods(member: PodMember, required: list[Document], *, away: bool) -> Document:
+    names, preferred = member.names, []
+    for each in member.spec.placement.affinities:
+        if each.away is not away:
+            continue
+        stack, _, name = each.service.partition(".")
+        called = names.pods.get(name) if stack == names.stack else None
+        labels = {NAME_LABEL: called or dns_name(name), STACK_LABEL: dns_name(stack)}
+        term = {"labelSelector": {"matchLabels": labels}, "topologyKey": label_of(each.per)}
+        if each.required:
+            required.append(term)
+        else:
+            preferred.append({"weight": each.weight, "podAffinityTerm": term})
+        message = f"{each.service} is found only in the same namespace"
+        member.notes.add_if(stack != names.stack, "x-swarmlet.placement.affinity", message)
+    return _rules(required, preferred)
+
+
+def _toleration(toleration: model.Toleration, notes: Notes) -> Document:
+    """Without a key it has to be one of every value."""
+    key, effect = toleration.key, toleration.effect
+    value = toleration.value if key else None
+    message = f"the value {toleration.value!r} can't be said without a key: taints of every value are tolerated there"
+    notes.add_if(value != toleration.value, _TOLERATIONS, message)
+    message = f"{key}={value or ''} is no taint that a node can have there"
+    notes.add_if(key and not is_label(key, value or ""), _TOLERATIONS, message)
+    operator = "Exists" if value is None else "Equal"
+    return said(key=key or None, operator=operator, value=value, effect=_EFFECTS[effect] if effect else None)

@@ -1,0 +1,199 @@
+"""The pod template of a service: its container, and what belongs to the pod as a whole.
+
+Here a check that fails takes a task out of the proxies and, after its retries, restarts it: both of Kubernetes' kinds
+of probes in one. `x-swarmlet.readiness` is the first of them alone.
+"""
+
+import math
+import re
+
+from swarmlet.model.service.container import ContainerOptions, Logging, PullPolicy
+from swarmlet.model.spec import (
+    ALL_DEVICES,
+    CommandProbe,
+    HealthCheck,
+    HttpProbe,
+    ImageHealthCheck,
+    Resources,
+    TaskTemplate,
+)
+from swarmlet.workloads.kubernetes.document import Document, Notes, literal, said, seconds, size, thousandths
+from swarmlet.workloads.kubernetes.members import PodMember
+from swarmlet.workloads.kubernetes.names import REVISION_ANNOTATION, dns_name, is_label, is_label_key
+from swarmlet.workloads.kubernetes.placement import placement_of
+from swarmlet.workloads.kubernetes.security import container_security, host_namespaces, pod_security
+
+GPU = "gpu"
+GPU_RESOURCE = "nvidia.com/gpu"
+_PULL = {PullPolicy.MISSING: "IfNotPresent", PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
+_VARIABLE = re.compile(r"[-._a-zA-Z][-._a-zA-Z0-9]*")
+_DEVICES = "deploy.resources.reservations.devices"
+_UNCHANGED = ImageHealthCheck(enabled=True)
+
+
+def pod_of(
+    member: PodMember, mounts: list[Document], volumes: list[Document], restart: str, *, is_init: bool
+) -> Document:
+    """As if it had its pod for itself, but for the volumes."""
+    names, notes, template = member.names, member.notes, member.spec.template
+    options = template.options
+    container = container_of(names.name, template, mounts, notes, is_init=is_init)
+    labels, annotations = _metadata(template, notes)
+    # A changed config or secret makes another revision, and so new pods, as it does here.
+    annotations[REVISION_ANNOTATION] = template.revision()
+    hostname = dns_name(options.hostname) if options.hostname else None
+    notes.add_if(
+        hostname not in (None, options.hostname), "hostname", f"is {hostname} there, where it is one DNS label"
+    )
+    spec = said(
+        **{"initContainers" if is_init else "containers": [container]},
+        volumes=volumes,
+        restartPolicy=restart,
+        # Variables like DB_PORT=tcp://…, which nobody wrote, would meet those that programs expect.
+        enableServiceLinks=False,
+        terminationGracePeriodSeconds=seconds(template.stop_grace_period_s),
+        hostname=hostname,
+        hostAliases=_aliases(options, notes),
+        dnsConfig=_dns(options, notes),
+        **host_namespaces(options, notes),
+        securityContext=pod_security(options, notes),
+        **placement_of(member),
+    )
+    return {"metadata": {"labels": {**labels, **names.selector()}, "annotations": annotations}, "spec": spec}
+
+
+def _metadata(template: TaskTemplate, notes: Notes) -> tuple[dict[str, str], dict[str, str]]:
+    """Labels may hold less there than here: those that don't fit become annotations, which may hold anything."""
+    labels = {key: value for key, value in template.labels.items() if is_label(key, value)}
+    rest = {**template.options.annotations, **{k: v for k, v in template.labels.items() if k not in labels}}
+    annotations = {key: value for key, value in rest.items() if is_label_key(key)}
+    moved = [key for key in template.labels if key in annotations]
+    notes.add_if(moved, "labels", f"annotations there, since values of labels are short names: {', '.join(moved)}")
+    lost = [key for key in rest if key not in annotations]
+    notes.add_if(lost, "labels", f"neither a label nor an annotation may be called so, left out: {', '.join(lost)}")
+    return labels, annotations
+
+
+def _aliases(options: ContainerOptions, notes: Notes) -> list[Document]:
+    names: dict[str, list[str]] = {}
+    for line in options.extra_hosts:
+        name, _, address = line.partition(":")
+        if any(mark.isalpha() for mark in address) and ":" not in address:
+            notes.add("extra_hosts", f"{address} of {name} is no address: left out")
+            continue
+        names.setdefault(address.strip("[]"), []).append(name)
+    return [{"ip": address, "hostnames": hostnames} for address, hostnames in names.items()]
+
+
+def _dns(options: ContainerOptions, notes: Notes) -> Document:
+    notes.add_if(options.dns, "dns", "these name servers are asked beside the cluster's own, not instead of it")
+    written = (option.partition(":") for option in options.dns_options)
+    found = [said(name=name, value=value or None) for name, _, value in written]
+    return said(nameservers=list(options.dns), searches=list(options.dns_search), options=found)
+
+
+def container_of(name: str, template: TaskTemplate, mounts: list[Document], notes: Notes, *, is_init: bool) -> Document:
+    options = template.options
+    _note_what_is_left_out(template, notes)
+    # Other names are refused by 1.30, though not by all later versions.
+    odd = [name for name in template.environment if not _VARIABLE.fullmatch(name)]
+    notes.add_if(odd, "environment", f"no names of variables there, left out: {', '.join(odd)}")
+    variables = {name: value for name, value in template.environment.items() if name not in odd}
+    if is_init:
+        notes.add_if(template.health_check or template.readiness, "healthcheck", "init containers have none")
+    declared = {(port.target, port.protocol) for port in template.ports}
+    declared |= {(port.target, port.protocol) for port in template.exposed_ports}
+    return said(
+        name=name,
+        image=template.image,
+        imagePullPolicy=_PULL[template.pull_policy],
+        **_program(template, notes),
+        workingDir=template.working_dir or None,
+        env=[{"name": name, "value": literal(value)} for name, value in variables.items()],
+        ports=[
+            {"containerPort": port} if protocol == "tcp" else {"containerPort": port, "protocol": protocol.upper()}
+            for port, protocol in sorted(declared)
+        ],
+        resources=_resources(template, notes),
+        volumeMounts=mounts,
+        **({} if is_init else _probes(template, notes)),
+        securityContext=container_security(template, notes),
+        tty=options.tty or None,
+        stdin=options.stdin_open or None,
+    )
+
+
+def _program(template: TaskTemplate, notes: Notes) -> Document:
+    """`entrypoint` is `command` there, and `command` is `args`; each replaces the image's own."""
+    entrypoint, command = template.entrypoint, template.command
+    unclear = "can't be cleared without {}: the image's own counts"
+    if entrypoint == ():
+        notes.add_if(not command, "entrypoint", unclear.format("a command"))
+        entrypoint, command = command, None
+    notes.add_if(command == () and not entrypoint, "command", unclear.format("an entrypoint"))
+    return {"command": list(map(literal, entrypoint or ())), "args": list(map(literal, command or ()))}
+
+
+def _resources(template: TaskTemplate, notes: Notes) -> Document:
+    limits, requests = _amounts(template.limits), _amounts(template.reservations)
+    for kind, count in template.reservations.devices.items():
+        resource = GPU_RESOURCE if kind == GPU else kind if "/" in kind else f"swarmlet/{kind}"
+        limits[resource] = "1" if count == ALL_DEVICES else str(count)
+        notes.add_if(count == ALL_DEVICES, _DEVICES, f"all of a node's {kind} can't be asked for: 1 is written")
+        has_ids = kind in template.reservations.device_ids
+        notes.add_if(has_ids, _DEVICES, f"device_ids are left out: the device plugin chooses which {kind} it is")
+        notes.add(_DEVICES, f"{kind} is {resource}, which needs its device plugin")
+    what = "is a setting of the kubelet, for all pods alike"
+    notes.add_if(template.limits.pids, "deploy.resources.limits.pids", what)
+    return said(limits=limits, requests=requests)
+
+
+def _amounts(resources: Resources) -> Document:
+    cpus = thousandths(math.ceil(round(resources.cpus * 1000, 3))) if resources.cpus else None
+    return said(cpu=cpus, memory=size(resources.memory_bytes) if resources.memory_bytes else None)
+
+
+def _note_what_is_left_out(template: TaskTemplate, notes: Notes) -> None:
+    options = template.options
+    notes.add_if(options.init, "init", "can't be said: put an init program into the image")
+    notes.add_if(options.ulimits, "ulimits", "can't be said: the node's container engine sets them")
+    notes.add_if(options.oom_score_adj, "oom_score_adj", "follows from requests and limits")
+    notes.add_if(options.cpu_shares, "cpu_shares", "follow from the request of processors: reserve some")
+    notes.add_if(options.cpuset, "cpuset", "is the CPU manager's: reserve whole processors and use its static policy")
+    notes.add_if(options.stop_signal, "stop_signal", "set STOPSIGNAL in the image")
+    notes.add_if(options.logging != Logging(), "logging", "is a setting of the kubelet and of the container engine")
+    notes.add_if(options.domainname, "domainname", "can't be said")
+
+
+def _probes(template: TaskTemplate, notes: Notes) -> Document:
+    health, readiness, of_image = template.health_check, template.readiness, template.image_health_check
+    changes_image = health is None and of_image.enabled and of_image != _UNCHANGED
+    notes.add_if(changes_image, "healthcheck", "the image's own is not used there: write its 'test'")
+    for key, check in (("healthcheck", health), ("x-swarmlet.readiness", readiness)):
+        in_fractions = check and (check.interval_s % 1 or check.timeout_s % 1)
+        notes.add_if(in_fractions, key, "probes are timed in whole seconds: rounded up")
+    ready = readiness or health
+    return said(
+        livenessProbe=health and _probe(health, health.interval_s, health.retries),
+        startupProbe=_startup(health) if health and health.start_period_s else None,
+        readinessProbe=ready and _probe(ready, ready.interval_s, ready.retries),
+    )
+
+
+def _startup(check: HealthCheck) -> Document:
+    """Until the first success the other probes wait; it may take the start period, and the retries after that."""
+    allowed_s = check.start_period_s + check.retries * check.interval_s
+    tries = math.ceil(allowed_s / seconds(check.start_interval_s, 1))
+    return _probe(check, check.start_interval_s, max(1, tries))
+
+
+def _probe(check: HealthCheck, period_s: float, failures: int) -> Document:
+    match check.probe:
+        case CommandProbe(argv=argv):
+            handler: Document = {"exec": {"command": list(map(literal, argv))}}
+        case HttpProbe(port=port, path=path):
+            handler = {"httpGet": {"path": path, "port": port}}
+        case probe:
+            handler = {"tcpSocket": {"port": probe.port}}
+    timings = {"periodSeconds": seconds(period_s, 1), "timeoutSeconds": seconds(check.timeout_s, 1)}
+    return {**handler, **timings, "failureThreshold": failures}

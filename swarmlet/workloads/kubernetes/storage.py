@@ -1,0 +1,156 @@
+"""What a task mounts: volumes, and the configs and secrets that are files in it; and the objects behind them."""
+
+import base64
+
+from msgspec import Struct, field
+
+from swarmlet.model.service.container import FileMount
+from swarmlet.model.service.job import Concurrency
+from swarmlet.model.spec import Mode, Mount, MountKind, ServiceSpec
+from swarmlet.workloads.kubernetes.document import Document, said, size
+from swarmlet.workloads.kubernetes.members import PodMember
+from swarmlet.workloads.kubernetes.names import file_keys
+
+CLAIM = "PersistentVolumeClaim"
+CLAIM_SIZE = "1Gi"
+"""Here a volume has no size; there a claim must have one."""
+OBJECT_BYTES_MAX = 1024 * 1024
+SHARED_MEMORY = "/dev/shm"  # nosec B108 # a path in a manifest
+FILE_MODE_MAX = 0o777
+BOTH_WAYS, TO_CONTAINER = "Bidirectional", "HostToContainer"
+PROPAGATION = {
+    **dict.fromkeys(("rshared", "shared"), BOTH_WAYS),
+    **dict.fromkeys(("rslave", "slave"), TO_CONTAINER),
+    **dict.fromkeys(("rprivate", "private"), "None"),
+}
+
+
+class Storage(Struct):
+    """Of one pod."""
+
+    is_shared: bool
+    """By several members: their volumes are told apart by their names."""
+    volumes: dict[str, Document] = field(default_factory=dict)
+    """By name or claim: a claim is one volume, whoever mounts it, since a kubelet waits for ever for a second one of it
+    (kubernetes/kubernetes#132921)."""
+    documents: list[Document] = field(default_factory=list)
+    claims: bool = False
+    """Some volume is a claim: two tasks on two nodes may not both have it."""
+
+    def mount(self, member: PodMember, name: str, source: Document, path: str, **more: object) -> Document:
+        """As the container says it."""
+        name = f"{member.names.name}-{name}"[-63:].lstrip("-") if self.is_shared else name
+        claim = source.get("persistentVolumeClaim")
+        volume = self.volumes.setdefault(f"claim {claim['claimName']}" if claim else name, {"name": name, **source})
+        return said(name=volume["name"], mountPath=path, **more)
+
+
+def mounts_of(member: PodMember, storage: Storage, reveal: bool) -> list[Document]:
+    """What its container mounts; what is behind that is put into the storage."""
+    template, notes = member.spec.template, member.notes
+    mounts = [_mount(member, storage, mount, f"volume-{at}") for at, mount in enumerate(template.mounts)]
+    for is_secret, kind in ((False, "configs"), (True, "secrets")):
+        if files := [file for file in template.files if file.secret is is_secret]:
+            are_here = not any(file.value or file.is_external for file in files)
+            mounts += _files(member, storage, files, kind, reveal and are_here)
+    for at, device in enumerate(template.options.devices):
+        if device.is_cdi:
+            notes.add("devices", f"{device.source} is left out: a device plugin gives it, by a reservation")
+            continue
+        mounts.append(storage.mount(member, f"device-{at}", {"hostPath": {"path": device.source}}, device.target))
+        notes.add("devices", f"{device.source} is mounted, which opens it only with `privileged` or a device plugin")
+    if memory_bytes := template.options.shm_size_bytes:
+        if SHARED_MEMORY in {mount.target for mount in template.mounts}:
+            notes.add("shm_size", f"is that of what is mounted at {SHARED_MEMORY}")
+        else:
+            memory = {"emptyDir": {"medium": "Memory", "sizeLimit": size(memory_bytes)}}
+            mounts.append(storage.mount(member, "shm", memory, SHARED_MEMORY))
+    return mounts
+
+
+def _mount(member: PodMember, storage: Storage, mount: Mount, name: str) -> Document:
+    propagation = PROPAGATION.get(mount.propagation)
+    if propagation == BOTH_WAYS and not member.spec.template.options.privileged:
+        member.notes.add("volumes", f"mounts below {mount.target} reach the node only from a privileged container")
+        propagation = TO_CONTAINER
+    source = _source(member, storage, mount)
+    read_only = mount.read_only or None
+    return storage.mount(member, name, source, mount.target, readOnly=read_only, mountPropagation=propagation)
+
+
+def _source(member: PodMember, storage: Storage, mount: Mount) -> Document:
+    notes = member.notes
+    if mount.kind is MountKind.BIND:
+        notes.add("volumes", f"{mount.source} has to be there on every node that runs a pod of it")
+        return {"hostPath": {"path": mount.source}}
+    if mount.kind is MountKind.TMPFS:
+        notes.add_if(mount.mode or mount.options, "tmpfs", f"mode and options of {mount.target} can't be said")
+        return {"emptyDir": said(medium="Memory", sizeLimit=size(mount.size_bytes) if mount.size_bytes else None)}
+    if not mount.source:
+        return {"emptyDir": {}}
+    notes.add_if(mount.driver_options, "volumes", f"{mount.source}: 'driver_opts' belong to a PersistentVolume there")
+    return _claim(member, storage, mount.source)
+
+
+def _claim(member: PodMember, storage: Storage, volume: str) -> Document:
+    spec, names, notes = member.spec, member.names, member.notes
+    name = names.volumes[volume]
+    if spec.mode is Mode.GLOBAL:
+        path = f"/var/lib/{names.stack}/{name}"
+        notes.add("volumes", f"{volume} is a path on each node, {path}: a claim would be one for all of them")
+        return {"hostPath": {"path": path, "type": "DirectoryOrCreate"}}
+    shared = _has_several_pods(spec) or volume in names.shared_volumes
+    modes, resources = ["ReadWriteMany" if shared else "ReadWriteOnce"], {"requests": {"storage": CLAIM_SIZE}}
+    storage.claims = True
+    storage.documents.append(names.manifest(f"v1 {CLAIM}", name, accessModes=modes, resources=resources))
+    notes.add("volumes", f"{volume} has no size here: the claim {name} asks for {CLAIM_SIZE}, change it")
+    why = "where here each node has a volume of its own: it needs a storage class for ReadWriteMany"
+    notes.add_if(shared, "volumes", f"all pods share the claim {name}, {why}")
+    return {"persistentVolumeClaim": {"claimName": name}}
+
+
+def _has_several_pods(spec: ServiceSpec) -> bool:
+    """At a time."""
+    job = spec.job
+    if job is None:
+        return spec.replicas > 1 or spec.autoscale is not None
+    return job.at_once(job.completions) > 1 or (bool(job.schedule) and job.concurrency is Concurrency.ALLOW)
+
+
+def _files(member: PodMember, storage: Storage, files: list[FileMount], kind: str, reveal: bool) -> list[Document]:
+    names, notes = member.names, member.notes
+    keys = file_keys(file.target for file in files)
+    name = names.other(kind)
+    items = [{"key": keys[file.target], "path": keys[file.target], "mode": file.mode & FILE_MODE_MAX} for file in files]
+    special = [file.target for file in files if file.mode > FILE_MODE_MAX]
+    notes.add_if(special, kind, f"setuid, setgid and sticky bits can't be said: left out of {', '.join(special)}")
+    owned = [file.target for file in files if file.uid or file.gid]
+    notes.add_if(owned, kind, f"owners can't be said, root owns {', '.join(owned)}")
+    total = sum(len(file.content) for file in files)
+    notes.add_if(total > OBJECT_BYTES_MAX, kind, f"{total} bytes are more than one object may hold, 1 MiB")
+    if not reveal:
+        shown = " ".join(f"--from-file={key}=FILE" for key in keys.values())
+        what = "secret generic" if kind == "secrets" else "configmap"
+        notes.add(kind, f"contents are shown to nobody: kubectl create {what} {name} {shown}")
+    if kind == "secrets":
+        source: Document = {"secret": {"secretName": name, "items": items}}
+        data = {keys[file.target]: file.content_base64 for file in files if reveal}
+        holder = said(apiVersion="v1", kind="Secret", metadata=names.metadata(name), type="Opaque", data=data)
+    else:
+        source = {"configMap": {"name": name, "items": items}}
+        contents = _contents({keys[file.target]: file.content for file in files if reveal})
+        holder = said(apiVersion="v1", kind="ConfigMap", metadata=names.metadata(name), **contents)
+    storage.documents.append(holder)
+    return [storage.mount(member, kind, source, path, subPath=key, readOnly=True) for path, key in keys.items()]
+
+
+def _contents(files: dict[str, bytes]) -> Document:
+    """Of a ConfigMap, by key."""
+    texts: dict[str, str] = {}
+    binary: dict[str, str] = {}
+    for key, content in files.items():
+        try:
+            texts[key] = content.decode()
+        except UnicodeDecodeError:
+            binary[key] = base64.b64encode(content).decode()
+    return {"data": texts, "binaryData": binary}

@@ -1,0 +1,150 @@
+"""What runs the pods of a service, or of several that share them: a Deployment; a DaemonSet for a global service, a
+StatefulSet for an exclusive one, of which no two pods of one name ever run at once; a Job for what ends (`jobs`).
+And how many pods: the autoscaler, and the disruption budget."""
+
+from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalingRules, Select
+from swarmlet.model.service.rollout import FailureAction, Order, UpdatePolicy
+from swarmlet.model.spec import Mode, RestartCondition
+from swarmlet.workloads.kubernetes.document import Document, said, seconds, thousandths
+from swarmlet.workloads.kubernetes.jobs import ending_job, job_of
+from swarmlet.workloads.kubernetes.members import Group, PodMember
+
+HISTORY_KEPT = 10
+_SELECT = {Select.MAX: "Max", Select.MIN: "Min", Select.DISABLED: "Disabled"}
+_AUTOSCALE = "x-swarmlet.autoscale"
+USUAL_TOLERANCE = 0.1
+
+
+def workload_of(group: Group, pod: Document, *, has_claims: bool) -> Document:
+    """`pod` is the template of what it runs; with `has_claims` no two of them can be on two nodes."""
+    first = group.first
+    spec, names, update = first.spec, first.names, first.spec.rollout.update
+    if spec.job is not None:
+        return job_of(first, spec.job, pod)
+    if group.ends:
+        return ending_job(group, pod)
+    _note_restarts(group)
+    own: Document
+    if spec.mode is Mode.GLOBAL:
+        at_once = "34%" if update.parallelism is None else update.parallelism or "100%"
+        kind, own = "DaemonSet", {"updateStrategy": _rolling(update, at_once)}
+    elif spec.template.exclusive:
+        message = "a pod on a lost node is replaced only when somebody deletes it: kubectl delete --force"
+        first.notes.add("x-swarmlet.exclusive", message)
+        kind, own = "StatefulSet", {"replicas": spec.replicas, "serviceName": names.name}
+    else:
+        kind, own = "Deployment", _deployment(first, has_claims)
+    _note_rollout(first, f"{kind.lower()}/{names.name}")
+    return names.manifest(
+        f"apps/v1 {kind}",
+        **own,
+        selector={"matchLabels": names.selector()},
+        minReadySeconds=seconds(update.monitor_s) or None,
+        revisionHistoryLimit=HISTORY_KEPT,
+        template=pod,
+    )
+
+
+def _deployment(first: PodMember, has_claims: bool) -> Document:
+    spec, rollout = first.spec, first.spec.rollout
+    one_claim = has_claims and spec.replicas <= 1 and spec.autoscale is None
+    message = "stop-first there, since two pods can't have its volume at a time"
+    first.notes.add_if(one_claim, "deploy.update_config.order", message)
+    at_once = rollout.update.at_once(max(spec.replicas, 1))
+    return {
+        # An autoscaler's number must not be reset by the next `kubectl apply`.
+        "replicas": None if spec.autoscale else spec.replicas,
+        "strategy": {"type": "Recreate"} if one_claim else _rolling(rollout.update, at_once),
+        "progressDeadlineSeconds": max(seconds(rollout.deadline_s, 1), seconds(rollout.update.monitor_s) + 1),
+    }
+
+
+def _rolling(update: UpdatePolicy, at_once: int | str) -> Document:
+    surge, unavailable = (at_once, 0) if update.order is Order.START_FIRST else (0, at_once)
+    return {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}
+
+
+def _note_restarts(group: Group) -> None:
+    for each in group.inits:
+        before = (
+            "it ends and others wait for it, so it is an init container: it runs in each new pod before the others do"
+        )
+        each.notes.add("restart", f"{before}, and again until it succeeds")
+    for each in group.rest:
+        restart = each.spec.template.restart
+        ends = restart.condition is not RestartCondition.ALWAYS
+        each.notes.add_if(ends, "restart", "pods of it are restarted whenever they end")
+        each.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts go on without end")
+
+
+def _note_rollout(first: PodMember, what: str) -> None:
+    policy, update, notes = first.spec.rollout, first.spec.rollout.update, first.notes
+    key, returns = "deploy.update_config", update.failure_action is FailureAction.ROLLBACK
+    notes.add_if(update.delay_s, f"{key}.delay", "can't be said: `monitor` is the nearest (minReadySeconds)")
+    notes.add_if(update.failure_ratio_max, f"{key}.max_failure_ratio", "can't be said: a rollout waits for every pod")
+    by_hand = f"nothing is rolled back by itself: kubectl rollout undo {what}"
+    notes.add_if(returns, f"{key}.failure_action", by_hand)
+    notes.add_if(policy.rollback, "deploy.rollback_config", "a rollback goes as any rollout")
+    notes.add_if(policy.canary, "x-swarmlet.rollout.canary", "can't be said without another controller")
+    notes.add_if(policy.blue_green, "x-swarmlet.rollout", "blue-green can't be said without another controller")
+
+
+def autoscaler_of(group: Group) -> list[Document]:
+    spec, names, notes = group.first.spec, group.first.names, group.first.notes
+    scaling = spec.autoscale
+    if scaling is None or spec.mode is Mode.GLOBAL:
+        return []
+    if group.is_job:
+        notes.add(_AUTOSCALE, "nothing scales a Job")
+        return []
+    adapter = "need an adapter, such as prometheus-adapter, that tells them of pods"
+    notes.add_if(scaling.metrics, f"{_AUTOSCALE}.metrics", adapter)
+    is_other = scaling.tolerance != USUAL_TOLERANCE
+    notes.add_if(is_other, f"{_AUTOSCALE}.tolerance", "is a setting of the controller manager, 0.1")
+    autoscaler = names.manifest(
+        "autoscaling/v2 HorizontalPodAutoscaler",
+        scaleTargetRef={"apiVersion": "apps/v1", "kind": "Deployment", "name": names.name},
+        minReplicas=scaling.replicas_min,
+        maxReplicas=scaling.replicas_max,
+        metrics=_metrics(scaling),
+        behavior={"scaleUp": _rules(scaling.scale_up), "scaleDown": _rules(scaling.scale_down)},
+    )
+    return [autoscaler]
+
+
+def _metrics(scaling: Autoscale) -> list[Document]:
+    found: list[Document] = []
+    for name, percent in (("cpu", scaling.cpu_percent), ("memory", scaling.memory_percent)):
+        if percent:
+            target = {"type": "Utilization", "averageUtilization": percent}
+            found.append({"type": "Resource", "resource": {"name": name, "target": target}})
+    return found + [_pods_metric(each) for each in scaling.metrics]
+
+
+def _pods_metric(metric: PrometheusMetric) -> Document:
+    selector = {"matchLabels": metric.labels} if metric.labels else None
+    target = {"type": "AverageValue", "averageValue": thousandths(round(metric.target_average * 1000))}
+    return {"type": "Pods", "pods": {"metric": said(name=metric.name, selector=selector), "target": target}}
+
+
+def _rules(rules: ScalingRules) -> Document:
+    policies = [
+        {"type": kind, "value": value, "periodSeconds": seconds(policy.period_s, 1)}
+        for policy in rules.policies
+        for kind, value in (("Percent", policy.percent), ("Pods", policy.tasks))
+        if value
+    ]
+    window_s = seconds(rules.stabilization_s)
+    return {"stabilizationWindowSeconds": window_s, "selectPolicy": _SELECT[rules.select], "policies": policies}
+
+
+def budget_of(group: Group) -> list[Document]:
+    """Only where there is more than one task: the budget of a single one would only ever be in the way. A Job's are
+    replaced anyway, and nobody waits for them to serve."""
+    spec, names = group.first.spec, group.first.names
+    if group.is_job or spec.mode is Mode.GLOBAL or (spec.replicas < 2 and spec.autoscale is None):
+        return []
+    budget = spec.max_unavailable
+    most = f"{budget.percent}%" if budget.percent else budget.count
+    selector = {"matchLabels": names.selector()}
+    return [names.manifest("policy/v1 PodDisruptionBudget", maxUnavailable=most, selector=selector)]

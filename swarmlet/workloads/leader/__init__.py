@@ -1,0 +1,1 @@
+"""Runs the pure controllers while this node is the Raft leader."""

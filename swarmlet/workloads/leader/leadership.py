@@ -1,0 +1,364 @@
+"""Runs the controllers while this peer leads.
+
+Level-triggered: every change of agreed or observed state, and the moment that a controller named, makes it look again,
+at what changed (see `controllers.passes`). A new leader first makes sure that its replica holds all that was ever
+committed, then acts at once on what gossip already knows. It takes over no decision of an earlier term, and begins no
+wait anew: since when a node is dead, this peer knows from before it led (`sightings`). Whom it holds for dead is the
+voters' word, not its own.
+
+Nothing that goes wrong in a round ends it for the others, or ends this agent: see `controllers.isolation`.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from math import inf
+
+import structlog
+from msgspec.structs import replace
+
+from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.errors import SwarmletError
+from swarmlet.model.exclusive import NO_LEASES, Leases
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import Node, NodeStatus
+from swarmlet.model.observed import Liveness, ServiceProblem
+from swarmlet.model.state import Versioned
+from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.admission.policies.enforcement import rules_to_run
+from swarmlet.workloads.controllers import Outcome, voters
+from swarmlet.workloads.controllers.isolation import Faults, ServiceFault, Tenure, next_in_turn
+from swarmlet.workloads.controllers.nodes import feature_level
+from swarmlet.workloads.controllers.outcome import DEFAULT_SETTINGS, ControllerSettings, Situation
+from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.controllers.scaling.sleep import Uses
+from swarmlet.workloads.leader.death_quorum import DeathQuorum, HostProbes
+
+RESYNC_S = 5.0
+"""Nothing urgent waits for this: every change wakes the leader, and controllers name the time they wait for."""
+SHORTEST_WAIT_S = 0.05
+REST_S_MAX = 0.1
+"""After a pass the leader rests for as long as that took: what changes meanwhile is one pass together, and others have
+their turn. Of a whole pass of a large cluster, which has a thread of its own, not longer than this."""
+FAILED_WAIT_S = 1.0
+"""After a fault that looking again at once won't mend, whatever changes meanwhile."""
+INTERRUPTED = (NoLeader, NotTaken, TimeoutError)
+"""Another peer leads by now, or will, or what Raft waits for isn't there yet: the next round sees."""
+
+TASKS_ON_LOOP_MAX = 500
+"""A whole pass over so many keeps the event loop for some 20 ms; over more it has a thread of its own."""
+RULES_ON_LOOP_MAX = 1_000
+"""Services times their rules in CEL. One pass may judge them all, which takes some 15 ms for so many."""
+
+log = structlog.get_logger()
+
+
+async def decide(passes: Passes, situation: Situation) -> Outcome:
+    """Raises `ServiceFault`."""
+    if rules_to_run(situation.state) > RULES_ON_LOOP_MAX:
+        return await _in_thread(passes.next, situation)
+    outcome = passes.part(situation)
+    if outcome is not None:
+        return outcome
+    if len(situation.state.tasks) <= TASKS_ON_LOOP_MAX:
+        return passes.whole(situation)
+    return await _in_thread(passes.whole, situation)
+
+
+async def _in_thread(a_pass: Callable[[Situation], Outcome], situation: Situation) -> Outcome:
+    """What the thread reads may not change meanwhile. What it decides is compared when it is committed, as ever."""
+    return await asyncio.to_thread(a_pass, replace(situation, state=situation.state.copy()))
+
+
+class Leadership:
+    def __init__(
+        self,
+        consensus: Consensus,
+        membership: Memberlist,
+        deaths: DeathQuorum,
+        hosts: HostProbes,
+        clocks: VoterClocks,
+        voter_settings: voters.VoterSettings = voters.DEFAULT_SETTINGS,
+        settings: ControllerSettings = DEFAULT_SETTINGS,
+        leases: Callable[[float], Leases] = lambda _now: NO_LEASES,
+    ) -> None:
+        """`leases`: until when exclusive tasks may run, given the wall time by which that is told."""
+        self._consensus, self._membership, self._deaths, self._hosts = consensus, membership, deaths, hosts
+        self._clocks = clocks
+        self._voter_settings, self._settings = voter_settings, settings
+        self._leases = leases
+        self._learned_term = 0
+        self._leader_since = 0.0
+        self._sightings = Sightings(consensus.node_id)
+        self._passes, self._pass_took_s = Passes(), 0.0
+        self._uses = Uses(time.monotonic())
+        self._published: Mapping[ServiceId, ServiceProblem] = {}
+        self._faults, self._tenure = Faults(), Tenure()
+        self._failure = ""
+        """Why the last round came to nothing."""
+        self.counters = {"rounds": 0, "stale_transactions": 0, "interrupted_rounds": 0, "failed_rounds": 0}
+
+    async def run(self) -> None:
+        consensus = self._consensus
+        with listening(consensus.role_changed, self._membership.liveness_changed) as woken:
+            while True:
+                woken.clear()
+                if consensus.is_leader:
+                    await self._lead()
+                    self._publish({})
+                self._sightings.observe(self._liveness(), time.monotonic())
+                await woken.wait()
+
+    async def _lead(self) -> None:
+        """Until this peer leads no more. Those who only follow are not woken by every task's status."""
+        consensus = self._consensus
+        observed = (self._membership.changed, self._deaths.changed, self._hosts.changed)
+        with listening(consensus.role_changed, consensus.replica.changed, *observed) as woken:
+            while consensus.is_leader:
+                woken.clear()
+                self._sightings.observe(self._liveness(), time.monotonic())
+                wait_s = await self._round()
+                await asyncio.sleep(min(self._pass_took_s, REST_S_MAX))
+                await wait_at_most(woken, wait_s)
+
+    async def _round(self) -> float:
+        """One round of all duties; for how long nothing will have to be done if nothing changes, in seconds."""
+        self.counters["rounds"] += 1
+        waits_s, failures = [RESYNC_S], list[Exception]()
+        duties: tuple[Callable[[], Awaitable[float]], ...] = (self._raise_level, self._decide, self._look_after_voters)
+        for duty in duties:
+            try:
+                await self._learn()
+                waits_s.append(await duty())
+            except INTERRUPTED as error:
+                self.counters["interrupted_rounds"] += 1
+                log.info("leader_round_interrupted", error=str(error))
+                return SHORTEST_WAIT_S
+            except Exception as error:  # noqa: BLE001 - `_bear` logs and tells it
+                failures.append(error)
+        if failures:
+            await self._bear(failures[0])
+            return SHORTEST_WAIT_S
+        self._failure = ""
+        self._tenure.succeeded()
+        return min(waits_s)
+
+    async def _bear(self, failure: Exception) -> None:
+        """The round came to nothing, and one right after it would do no better."""
+        self.counters["failed_rounds"] += 1
+        known, self._failure = self._failure, f"{type(failure).__name__}: {failure}"
+        log.error("leader_round_failed", error=self._failure, exc_info=failure if self._failure != known else None)
+        if self._tenure.ends(time.monotonic()):
+            voters, progress = self._consensus.raft.membership.voters, self._consensus.raft.progress()
+            others = frozenset(node for node, each in progress.items() if node in voters and each.recently_active)
+            successor = next_in_turn(self._consensus.node_id, others - {self._consensus.node_id})
+            log.error("leader_hands_over", successor=successor, because=self._failure)
+            self._consensus.transfer_leadership(successor)
+        await asyncio.sleep(FAILED_WAIT_S)
+
+    def problems(self) -> list[str]:
+        if not self._consensus.is_leader:
+            return []
+        told = [f"{service}: nothing is decided about it ({text})" for service, text in self._faults.texts().items()]
+        if self._failure:
+            told.append(f"the leader fails to decide ({self._failure}): what runs goes on, its log says more")
+        if (clock := self._clocks.problem()) is not None:
+            told.append(clock)
+        return told
+
+    async def _learn(self) -> None:
+        """Once a term: what earlier leaders committed is applied here before this one decides anything.
+
+        And what time it is, whenever that is in doubt.
+        """
+        term = self._consensus.raft.term
+        if self._learned_term != term:
+            await self._consensus.barrier()
+            self._learned_term, self._leader_since = term, time.monotonic()
+            self._passes, self._uses = Passes(), Uses(time.monotonic())
+            self._clocks.begin_term()
+        await self._clocks.compare()
+
+    async def _decide(self) -> float:
+        state, now, wall_now = self._consensus.replica.state, time.monotonic(), self._clocks.now()
+        aside = self._faults.aside(state, now)
+        listened_s = now - (self._sightings.listening_since or self._leader_since)
+        observed = self._membership.observed()
+        try:
+            situation = Situation(
+                state,
+                observed,
+                wall_now,
+                gone=self._deaths.confirmed() - self._hosts.presence.undecided(now),
+                hosts_there=self._hosts.presence.there(now),
+                voters=self._consensus.raft.membership.voters,
+                settings=self._settings,
+                listening_since=wall_now - listened_s,
+                leases=self._leases(wall_now),
+                unused_s=self._uses.observe(state, observed, now),
+                aside=aside,
+                leapt_at=self._clocks.leapt_at,
+            )
+            outcome = await decide(self._passes, situation)
+            self._pass_took_s = time.monotonic() - now
+        except ServiceFault as fault:
+            if fault.service in aside:
+                raise
+            log.error("service_set_aside", service=fault.service, exc_info=fault)
+            self._faults.note(fault.service, str(fault), state, now)
+            return SHORTEST_WAIT_S  # then for all others
+        refused = await self._commit(outcome)
+        self._faults.keep(aside.keys() | refused)
+        waits_s = [RESYNC_S]
+        if outcome.wake_at is not None:
+            waits_s.append(outcome.wake_at - self._clocks.now())
+        if (retry_in_s := self._faults.retry_in_s(time.monotonic())) is not None:
+            waits_s.append(retry_in_s)
+        return max(SHORTEST_WAIT_S, min(waits_s))
+
+    async def _raise_level(self) -> float:
+        membership = self._consensus.raft.membership
+        members = membership.voters | membership.learners
+        change = feature_level.raised(self._consensus.replica.state, self._membership.observed(), members)
+        if change is not None and (await self._consensus.submit(change)).succeeded:
+            log.info("feature_level_raised", reason=change.reason)
+        return RESYNC_S
+
+    async def _commit(self, outcome: Outcome) -> set[ServiceId]:
+        """Whose transactions were refused, which is noted."""
+        refused = set[ServiceId]()
+        are_nodes_settled = await self._propose(outcome.of_nodes)
+        for services in outcome.batches() if are_nodes_settled else ():
+            turns = (self._propose(outcome.of_services[service]) for service in services)
+            for service, ended in zip(services, await asyncio.gather(*turns, return_exceptions=True), strict=True):
+                if isinstance(ended, SwarmletError) and not isinstance(ended, INTERRUPTED):
+                    # Beyond the store's limits, mostly: the others' may fit.
+                    log.error("transaction_refused", service=service, error=str(ended))
+                    self._faults.note(service, str(ended), self._consensus.replica.state, time.monotonic())
+                    refused.add(service)
+                elif isinstance(ended, BaseException):
+                    raise ended
+        self._publish(outcome.problems)
+        for transaction in outcome.others if are_nodes_settled else ():
+            await self._propose([transaction])
+        return refused
+
+    async def _propose(self, transactions: Iterable[Transaction]) -> bool:
+        """In their order, up to the first that fails; whether none did."""
+        for transaction in transactions:
+            result = await self._consensus.submit(transaction)
+            if not result.succeeded:
+                # Somebody wrote in between; the change that this makes wakes the next round.
+                self.counters["stale_transactions"] += 1
+                return False
+            log.info("transaction_committed", reason=transaction.reason, revision=result.revision)
+        return True
+
+    def _publish(self, problems: Mapping[ServiceId, ServiceProblem]) -> None:
+        for service in {*self._published, *problems}:
+            if self._published.get(service) != problems.get(service):
+                self._membership.publish_problem(service, problems.get(service))
+        self._published = problems
+
+    # Voters
+
+    async def _look_after_voters(self) -> float:
+        now, state = time.monotonic(), self._consensus.replica.state
+        liveness = self._deaths.tempered(self._liveness())
+        gone_since = self._sightings.gone_since(state.nodes, now, self._clocks.now())
+        for node in self._forgotten(liveness):
+            liveness[node] = Liveness.LEFT
+            gone_since.setdefault(node, self._leader_since)
+        for node in self._too_old(liveness):
+            del liveness[node]
+        roles = {node: state.role_of(node) for node in liveness.keys() | self._consensus.raft.membership.members}
+        for node in (node for node, role in roles.items() if role is None):
+            liveness[node], gone_since[node] = Liveness.LEFT, -inf
+        members = voters.GossipView(
+            liveness,
+            gone_since,
+            {node.id: node.facts.zone for node in self._membership.observed().nodes.values() if node.facts},
+            frozenset(node for node, role in roles.items() if role is not NodeRole.VOTER),
+        )
+        listed = frozenset(state.voter_list.value.nodes) if state.voter_list else None
+        view = self._view()
+        if view.leader in members.workers and (heirs := (view.voters - members.workers) & view.match_index.keys()):
+            self._consensus.transfer_leadership(min(heirs))
+            return FAILED_WAIT_S
+        change = voters.next_change(view, members, now, listed, self._voter_settings)
+        if change is None:
+            wait_s = voters.next_change_s(view, members, now, self._voter_settings)
+            return RESYNC_S if wait_s is None else min(RESYNC_S, max(SHORTEST_WAIT_S, wait_s))
+        await self._consensus.change_membership(change)
+        log.info("membership_changed", change=str(change))
+        return SHORTEST_WAIT_S
+
+    def _forgotten(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
+        """Members of the consensus that are gone, or unknown here, and that people have struck off: they have left."""
+        membership, nodes = self._consensus.raft.membership, self._consensus.replica.state.nodes
+        known = membership.voters | membership.learners
+        return [node for node in known - nodes.keys() if liveness.get(node) in (None, Liveness.DEAD)]
+
+    def _too_old(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
+        """Nodes that would join, and could not read what the cluster has agreed on."""
+        membership, observed = self._consensus.raft.membership, self._membership.observed()
+        joining = liveness.keys() - membership.voters - membership.learners
+        level = self._consensus.replica.state.level
+        return [node for node in joining if feature_level.level_of(observed, node) < level]
+
+    def _liveness(self) -> dict[NodeId, Liveness]:
+        return {member.node_id: member.liveness for member in self._membership.members().values()}
+
+    def _view(self) -> voters.ConsensusStatus:
+        raft = self._consensus.raft
+        return voters.ConsensusStatus(
+            leader=self._consensus.node_id,
+            voters=raft.membership.voters,
+            learners=raft.membership.learners,
+            commit_index=raft.commit_index,
+            match_index={node: each.match_index for node, each in raft.progress().items() if each.recently_active},
+            change_in_flight=raft.membership.is_joint,
+        )
+
+
+GONE = (Liveness.DEAD, Liveness.LEFT)
+
+
+class Sightings:
+    """What this peer has seen by gossip, and since when. Kept whoever leads, so that a new leader begins no wait anew.
+
+    - A node is gone since this peer's own gossip said so. Where the cluster agreed on it earlier (this peer may have
+      started since), that counts: both are past, and the earlier is the truth.
+    - Silence about a node says something only once this peer's gossip has reached others at all.
+    Times are monotonic unless they are called wall time.
+    """
+
+    def __init__(self, node_id: NodeId) -> None:
+        self._node_id = node_id
+        self._gone_since: dict[NodeId, float] = {}
+        self.listening_since: float | None = None
+        """When this peer first knew of another one; None before."""
+
+    def observe(self, liveness: Mapping[NodeId, Liveness], now: float) -> None:
+        """To be told of every change, whether this peer leads or not."""
+        gone = [node for node, each in liveness.items() if each in GONE]
+        self._gone_since = {node: self._gone_since.get(node, now) for node in gone}
+        if self.listening_since is None and liveness.keys() - {self._node_id}:
+            self.listening_since = now
+
+    def gone_since(self, agreed: Mapping[NodeId, Versioned[Node]], now: float, wall_now: float) -> dict[NodeId, float]:
+        """Since when each node that is gone has been so."""
+        return {
+            node: min(seen, _agreed_since(agreed.get(node), now, wall_now)) for node, seen in self._gone_since.items()
+        }
+
+
+def _agreed_since(agreed: Versioned[Node] | None, now: float, wall_now: float) -> float:
+    if agreed is None or agreed.value.status is NodeStatus.UP:
+        return now
+    return now - max(0.0, wall_now - agreed.value.status_since)

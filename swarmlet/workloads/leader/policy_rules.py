@@ -1,0 +1,32 @@
+"""Compiles rules in CEL as soon as they are stored, in a thread, so that a new leader need not do it on its loop."""
+
+import asyncio
+from collections.abc import Set
+
+from swarmlet._util.waiting import listening
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.model.policy import POLICIES
+
+PAUSE_S = 0.5
+"""Between two looks: the state may change thousands of times a second."""
+
+
+async def keep_rules_compiled(consensus: Consensus) -> None:
+    """Only voters pay for the library's memory."""
+    compiled: Set[str] = set()
+    with listening(consensus.replica.changed) as changed:
+        while True:
+            changed.clear()
+            policies = consensus.replica.state.tables[POLICIES].objects.values()
+            stored = {rule.expression for each in policies for rule in each.value.rules}
+            if stored - compiled and consensus.node_id in consensus.raft.membership.voters:
+                await asyncio.to_thread(_compile, stored)
+                compiled = stored
+            await asyncio.sleep(PAUSE_S)
+            await changed.wait()
+
+
+def _compile(expressions: Set[str]) -> None:
+    from swarmlet.workloads.admission.policies.cel_rules import compile_ahead
+
+    compile_ahead(expressions)

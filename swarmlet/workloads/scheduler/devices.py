@@ -1,0 +1,74 @@
+"""GPUs and whatever else a node has in pieces: whether they fit, and which of the named ones the leader gives to a
+task: those that it asks for by their ids, and the first free ones besides. `node.devices` has the last word.
+
+Rules: where numbers fit, names do: whoever holds a name is counted, too. Nothing is chosen of a kind that the node only
+counts, nor while tasks hold some of which nobody knows which (they were placed before the node named them, or by an
+older leader): then the node chooses, as it does for those.
+
+Decision record 0065.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from swarmlet.model.spec import ALL_DEVICES
+from swarmlet.workloads.scheduler.nodes import Allocated, Cluster, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.rules import Refusing
+
+NOT_KNOWN = "its capacity is not known yet"
+
+
+def devices_fit(request: PlacementRequest, cluster: Cluster) -> Iterator[Refusing]:
+    """Enough of them are free, and those that are asked for by their ids."""
+    wanted, ids = request.reservations.devices, request.reservations.device_ids
+
+    def refusal(node: NodeAccount) -> str | None:
+        if node.capacity is None:
+            return NOT_KNOWN
+        for kind, count in wanted.items():
+            if kind in ids and (reason := _ids_refusal(node, kind, ids[kind])) is not None:
+                return reason
+            has = node.devices(kind)
+            if not has:
+                return f"has no {kind}"
+            free = max(has - node.reserved_devices.get(kind, 0), 0)
+            if free < (has if count == ALL_DEVICES else count):
+                needed = "all" if count == ALL_DEVICES else count
+                return f"needs {needed} × {kind}, {free} of {has} free"
+        return None
+
+    if wanted:
+        yield Refusing(refusal)
+
+
+def _ids_refusal(node: NodeAccount, kind: str, wanted: Iterable[str]) -> str | None:
+    """Why a task can't have the devices that it asks for by their ids."""
+    if kind not in node.device_ids:
+        return f"does not name its {kind}" if node.devices(kind) else f"has no {kind}"
+    found: set[str] = set()
+    for asked in wanted:
+        device = node.find_device(kind, asked)
+        if not device:
+            return f"has no {kind} {asked}"
+        if node.is_held(kind, device):
+            return f"its {kind} {asked} is taken"
+        if device in found:
+            return f"its {kind} {asked} is asked for twice"
+        found.add(device)
+    if node.unnamed_devices.get(kind, 0) > 0:
+        return f"which of its {kind} are taken is not known: a task got some before they had names"
+    return None
+
+
+def own_devices(request: PlacementRequest, node: NodeAccount, cluster: Cluster) -> Allocated:
+    chosen = {}
+    for kind, count in request.reservations.devices.items():
+        ids = node.device_ids.get(kind, ())
+        if not ids or node.unnamed_devices.get(kind, 0) > 0:
+            continue
+        own = [node.find_device(kind, each) for each in request.reservations.device_ids.get(kind, ())]
+        number = len(ids) if count == ALL_DEVICES else count
+        free = [each for each in ids if not node.is_held(kind, each) and each not in own]
+        found = (*own, *free[: max(number - len(own), 0)])
+        if len(found) >= number:  # else its facts contradict each other: the node says what it lacks
+            chosen[kind] = found
+    return chosen

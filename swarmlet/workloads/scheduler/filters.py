@@ -1,0 +1,260 @@
+"""Filters: each says no to a node with a reason in words for people, or nothing at all. `FILTERS` has them all.
+
+What keeps a service away keeps it away from both sides, as in Kubernetes: a task never comes to where one is that does
+not bear it. A service is no neighbour of itself here but for being kept away from itself.
+"""
+
+from collections.abc import Callable, Iterator
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.objects import NodeStatus
+from swarmlet.model.observed import Liveness
+from swarmlet.model.service.placement import (
+    LABEL_PREFIX,
+    NODE_ID,
+    ServiceAffinity,
+    platform_parts,
+)
+from swarmlet.workloads.scheduler.devices import NOT_KNOWN, devices_fit
+from swarmlet.workloads.scheduler.nodes import Cluster, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.rules import Refusing
+
+CPU_ROUNDING = 1e-6
+"""Sums of fractions such as 0.1 are not exact; a millionth of a core decides nothing."""
+MIB = 1024 * 1024
+GIB = 1024 * MIB
+DISK_FAILED = "takes no writes to its disk, or did not a moment ago"
+
+Refusals = Iterator[Refusing]
+
+
+# What became of a node, and what people said of it
+
+
+def node_is_up(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """The cluster agreed that the node is a working member."""
+    said = {NodeStatus.DOWN: "is down", NodeStatus.LEFT: "has left"}
+    yield Refusing(lambda node: said.get(node.status), fixed=True)
+
+
+def node_is_alive(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """The failure detector has no doubt about the node right now."""
+    said = {
+        None: "has not been heard of yet",
+        Liveness.SUSPECT: "does not answer (suspected dead)",
+        Liveness.DEAD: "does not answer",
+        Liveness.LEFT: "does not answer",
+    }
+    yield Refusing(lambda node: said.get(node.liveness), fixed=True)
+
+
+def node_is_new_enough(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """Its agent understands what the cluster has agreed to write; it might not be able to read the task otherwise."""
+    yield Refusing(lambda node: "runs an older version than the cluster needs" if node.too_old else None, fixed=True)
+
+
+def node_is_not_cordoned(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """People allow new tasks there; a global service's, which are there for the node's own sake, need not be told."""
+    if not request.on_every_node:
+        yield Refusing(lambda node: "is cordoned" if node.cordoned else None, fixed=True)
+
+
+def taints_are_tolerated(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """The task puts up with every taint of the node."""
+    placement = request.placement
+
+    def refusal(node: NodeAccount) -> str | None:
+        for taint in node.taints:
+            if not placement.tolerates(taint):
+                return f"has the taint {taint}, which is not tolerated"
+        return None
+
+    yield Refusing(refusal, fixed=True)
+
+
+# What a node is
+
+
+def platform_matches(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """`platform`: the operating system, and the architecture where one is named."""
+    if not request.placement.platform:
+        return
+    os, wanted = platform_parts(request.placement.platform)
+
+    def refusal(node: NodeAccount) -> str | None:
+        if node.os == os and wanted in ("", node.architecture):
+            return None
+        found = f"is {node.os}/{node.architecture}" if node.os else "has a platform that is not known yet"
+        return f"{found}, not {request.placement.platform}"
+
+    yield Refusing(refusal, fixed=True)
+
+
+def constraints_hold(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """`deploy.placement.constraints`: all of them."""
+    constraints = request.placement.constraints
+
+    def refusal(node: NodeAccount) -> str | None:
+        for constraint in constraints:
+            found = node.attribute(constraint.attribute)
+            if not constraint.holds(found):
+                is_label = constraint.attribute.startswith(LABEL_PREFIX)
+                unset = "it has no such label" if is_label else "that is not known yet"
+                return f"{constraint} is not so: {f'it is {found}' if found else unset}"
+        return None
+
+    if constraints:
+        yield Refusing(refusal, fixed=True)
+
+
+# Who else is there
+
+
+def beside_others(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """`affinity` to a service, required."""
+    for wish in request.placement.affinities:
+        if wish.required and not wish.away:
+            yield _counting(neighbours(wish, cluster), f"no task of {wish.service}", wish.per, refused=False)
+
+
+def away_from_others(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """`anti_affinity` to a service, required."""
+    for wish in request.placement.affinities:
+        if wish.required and wish.away:
+            yield _counting(neighbours(wish, cluster), f"a task of {wish.service}", wish.per, refused=True)
+
+
+def not_repelled(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """No task that is there already asked to be away from this service."""
+    for per, places in cluster.repelled(request.service).items():
+        yield _counting(places.count, "a task that keeps away from it", per, refused=True)
+
+
+def neighbours(wish: ServiceAffinity, cluster: Cluster) -> Callable[[NodeAccount], int]:
+    """How many tasks of the other service are in a node's place."""
+    service = ServiceId(wish.service)
+    if wish.per == NODE_ID:
+        return lambda node: node.tasks_of.get(service, 0)
+    return cluster.tasks(wish.per, service).count
+
+
+def _counting(count: Callable[[NodeAccount], int], who: str, per: str, *, refused: bool) -> Refusing:
+    """Of places, those that have such tasks are `refused`, or else those that have none."""
+    return Refusing(lambda node: f"{who} is {place_text(per, node)}" if (count(node) > 0) is refused else None, per)
+
+
+def place_text(per: str, node: NodeAccount) -> str:
+    return "there" if per == NODE_ID else f"where {per} is {node.attribute(per) or 'not set'}"
+
+
+# What is left of a node
+
+
+def per_node_limit(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """`max_replicas_per_node`."""
+    limit, service = request.placement.per_node_max, request.service
+
+    def refusal(node: NodeAccount) -> str | None:
+        count = node.tasks_of.get(service, 0)
+        return None if count < limit else f"has {count} of its tasks, and {limit} is the most a node may get"
+
+    if limit:
+        yield Refusing(refusal)
+
+
+def image_can_be_had(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """The node did not fail to get the task's image of late, or has it by now."""
+    image = request.image
+
+    def refusal(node: NodeAccount) -> str | None:
+        return "could not get the image" if image in node.images_missed and image not in node.images else None
+
+    if any(node.images_missed for node in cluster.nodes.values()):
+        yield Refusing(refusal)
+
+
+def disk_takes_writes(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """The node may not be able to start it. What belongs there goes there all the same, above all to its data."""
+    volumes = frozenset(request.volumes)
+
+    def refusal(node: NodeAccount) -> str | None:
+        return DISK_FAILED if node.disk_failed and volumes.isdisjoint(node.volumes) else None
+
+    belongs_there = request.on_every_node or request.has_files
+    if not belongs_there and any(node.disk_failed for node in cluster.nodes.values()):
+        yield Refusing(refusal)
+
+
+def host_ports_free(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """A port that a task binds on the node itself (`network_mode: host`) is nobody else's."""
+    ports = request.host_ports
+
+    def refusal(node: NodeAccount) -> str | None:
+        taken = next((port for port in ports if node.host_ports.get(port, 0)), None)
+        return None if taken is None else f"port {taken} of the node is taken"
+
+    if ports:
+        yield Refusing(refusal)
+
+
+def resources_fit(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """What the task reserves is free: the node's capacity less the reservations of all tasks assigned to it."""
+    cpus, memory_bytes = request.reservations.cpus, request.reservations.memory_bytes
+    if not cpus and not memory_bytes:
+        return
+
+    def refusal(node: NodeAccount) -> str | None:
+        capacity = node.capacity
+        if capacity is None:
+            return NOT_KNOWN
+        free_cpus = capacity.cpus - node.reserved_cpus
+        free_bytes = capacity.memory_bytes - node.reserved_memory_bytes
+        lacks_cpus = cpus and cpus > free_cpus + CPU_ROUNDING
+        lacks_memory = memory_bytes and memory_bytes > free_bytes
+        if not lacks_cpus and not lacks_memory:
+            return None
+        short = []
+        if lacks_cpus:
+            short.append(f"needs {_number(cpus)} CPU{'' if cpus == 1 else 's'}, {_number(max(free_cpus, 0))} free")
+        if lacks_memory:
+            short.append(f"needs {size_text(memory_bytes)} of memory, {size_text(max(free_bytes, 0))} free")
+        return " and ".join(short)
+
+    yield Refusing(refusal)
+
+
+def _number(value: float) -> str:
+    return f"{value:.2f}".rstrip("0").rstrip(".")
+
+
+def size_text(size_bytes: int) -> str:
+    """`512 MiB`, `1.5 GiB`; sizes below one MiB in bytes."""
+    if size_bytes >= GIB:
+        return f"{_number(size_bytes / GIB)} GiB"
+    if size_bytes >= MIB:
+        return f"{_number(size_bytes / MIB)} MiB"
+    return f"{size_bytes} bytes" if size_bytes else "0 MiB"
+
+
+ELIGIBILITY = (platform_matches, constraints_hold)
+"""What a node has to be for a service, however full it is, whether or not it answers, whatever people said of it."""
+
+FILTERS = (
+    node_is_up,
+    node_is_alive,
+    node_is_new_enough,
+    node_is_not_cordoned,
+    taints_are_tolerated,
+    *ELIGIBILITY,
+    beside_others,
+    away_from_others,
+    not_repelled,
+    per_node_limit,
+    image_can_be_had,
+    disk_takes_writes,
+    host_ports_free,
+    devices_fit,
+    resources_fit,
+)
+"""In the order in which they are asked: the first refusal is the reason given. What people decided comes before what
+only happens to be so."""

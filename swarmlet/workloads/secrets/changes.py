@@ -1,0 +1,234 @@
+"""What people do with secrets and configs, as transactions: create, rotate, allow, remove, and deploy with them.
+
+Rules:
+- A template names a value by its id. A new value is a new revision, which is rolled out and back like any other.
+- A value that the secret has had, and that is still kept, is used again: the same files change nothing.
+- No value is decrypted here.
+"""
+
+import re
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.ids import ServiceId, StackName, service_id
+from swarmlet.model.kinds import KINDS
+from swarmlet.model.objects import Service
+from swarmlet.model.releases.features import NeedsUpgrade
+from swarmlet.model.secrets import (
+    OWNER_MARK,
+    SECRET_VALUES,
+    SECRETS,
+    Sealed,
+    Secret,
+    SecretValue,
+    owner_of,
+)
+from swarmlet.model.service.container import FileMount
+from swarmlet.model.spec import StackSpec
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned, write
+from swarmlet.workloads.admission import AdmissionRefusal, Refused
+from swarmlet.workloads.admission.refusals import RefusalKind, named
+from swarmlet.workloads.controllers.stacks.commands import with_value
+
+ID_BYTES = 12
+TARGET_CHARS_MAX = 130
+NOTHING = Transaction((), ())
+
+
+class SecretWrites:
+    """The secrets and values that one transaction writes."""
+
+    def __init__(self, state: ClusterState, vault: Vault, now: float) -> None:
+        self._state, self._vault, self._now = state, vault, now
+        self._secrets: dict[str, Secret] = {}
+        self._read: dict[str, Versioned[Secret] | None] = {}
+        """As they were at first: the state goes on while a deploy waits."""
+        self._values: list[tuple[SecretValue, Envelope]] = []
+        self._sealing: tuple[Transaction, Callable[[bytes], Sealed]] | None = None
+
+    def use(self, secret: Secret) -> Secret:
+        """As it is stored or written here; as given where it is new."""
+        stored = self._read.setdefault(secret.id, self._state.tables[SECRETS].objects.get(secret.id))
+        return self._secrets.setdefault(secret.id, stored.value if stored else secret)
+
+    def find(self, secret: str, envelope: Envelope) -> str | None:
+        """The id of the secret's latest value that is the same."""
+        state, vault = self._state, self._vault
+        known = [each for each in self._values if each[0].secret == secret]
+        readable = (each for each in values_of(state, secret) if not vault.is_lost(state, each.value_key))
+        known += [(each, vault.envelope(state, each)) for each in readable]
+        return next((value.id for value, other in known if other.has_value_of(envelope)), None)
+
+    def set(self, secret: Secret, envelope: Envelope, was_clear: bool = False) -> str:
+        """Makes it the secret's current value, and returns its id."""
+        id_ = self.find(secret.id, envelope)
+        if id_ is None:
+            id_ = secrets.token_hex(ID_BYTES)
+            self.write_version(secret, id_, envelope, was_clear=was_clear)
+        self._secrets[secret.id] = self.use(secret).model_copy(update={"current": id_})
+        return id_
+
+    def write_version(
+        self, secret: Secret, id_: str, envelope: Envelope, signal: int = 0, was_clear: bool = False
+    ) -> None:
+        _, seal = self._sealing = self._sealing or self._vault.sealing(self._state)
+        secret = self.use(secret)
+        value = SecretValue(
+            id=id_,
+            secret=secret.id,
+            version=secret.versions + 1,
+            created_at=self._now,
+            text=envelope.text,
+            value_key=seal(envelope.value_key),
+            signal=signal,
+            was_clear=was_clear,
+        )
+        self._values.append((value, envelope))
+        self._secrets[secret.id] = secret.model_copy(update={"versions": value.version})
+
+    def beside(self, change: Transaction) -> Transaction:
+        """The change with all of this; without operations where neither changes anything."""
+        tables = self._state.tables
+        steps = [self._sealing[0]] if self._sealing else []
+        steps += [write(value, tables[SECRET_VALUES].objects.get(value.id)) for value, _ in self._values]
+        for secret in self._secrets.values():
+            stored = self._read[secret.id]
+            if change.operations or stored is None or stored.value != secret:
+                steps.append(write(secret, stored))
+        for step in steps:
+            change = change.plus(step)
+        return change
+
+
+def sealed_stack(state: ClusterState, writes: SecretWrites, spec: StackSpec, sent: Mapping[str, Envelope]) -> StackSpec:
+    """With references in the place of its files' contents. `sent`: what came sealed, by the secret's id.
+
+    An external secret that the stack can't have gets no reference, and admission refuses it. Raises `NeedsUpgrade`.
+    """
+    if state.level < KINDS[SECRETS].since:
+        if sent or any(file.is_external for each in spec.services.values() for file in each.template.files):
+            raise NeedsUpgrade("an external or sealed secret", KINDS[SECRETS].since)
+        return spec
+
+    def sealed(service: ServiceId, file: FileMount) -> FileMount:
+        if file.is_external:
+            stored = state.tables[SECRETS].objects.get(file.secret_id)
+            return file.referring(file.source, writes.use(stored.value).current) if stored else file
+        envelope = sent.get(file.secret_id) or Envelope.of(file.content)
+        if (kept := _of_older_release(state, writes, service, file, envelope)) is not None:
+            return kept
+        return file.referring(file.source, writes.set(Secret(kind=file.kind, name=file.source), envelope))
+
+    services = {
+        name: each.with_files(sealed(service_id(StackName(spec.name), name), file) for file in each.template.files)
+        for name, each in spec.services.items()
+    }
+    return spec.model_copy(update={"services": services})
+
+
+def _of_older_release(
+    state: ClusterState, writes: SecretWrites, service: ServiceId, file: FileMount, envelope: Envelope
+) -> FileMount | None:
+    """The same file as an older release deployed it, whether it is sealed by now or not: its tasks are to stay."""
+    secret = secret_by_target(service, file)
+    if (id_ := writes.find(secret.id, envelope)) is not None:
+        return file.referring(writes.use(secret).name, id_)
+    stored = state.services.get(service)
+    for each in stored.value.spec.template.files if stored else ():
+        if not each.value and each.target == file.target and envelope.has_value_of(Envelope.of(each.content)):
+            return file.model_copy(update={"source": each.source, "content_base64": each.content_base64})
+    return None
+
+
+def secret_by_target(service: ServiceId, file: FileMount) -> Secret:
+    """Older releases did not store a file's name, so it is called after its service and its path."""
+    stack, _, name = service.partition(".")
+    path = re.sub(r"[^A-Za-z0-9_.-]", "-", file.target.lstrip("/"))[-TARGET_CHARS_MAX:]
+    return Secret(kind=file.kind, name=OWNER_MARK.join((stack, name, path)))
+
+
+def created(state: ClusterState, writes: SecretWrites, secret: Secret, envelope: Envelope) -> Transaction:
+    """Raises `Refused`."""
+    if secret.id in state.tables[SECRETS].objects:
+        raise _refused(secret, "secret-exists", f"is there already: `swarmlet {secret.kind} rotate` changes its value")
+    writes.set(secret, envelope)
+    return writes.beside(replace(NOTHING, reason=f"create {secret.kind} {secret.name}"))
+
+
+def rotated(state: ClusterState, writes: SecretWrites, id_: str, envelope: Envelope, signal: int) -> Transaction:
+    """With a signal the current value is overwritten. Services that have another one get a new revision.
+
+    Raises `Refused`.
+    """
+    secret = known_secret(state, id_).value
+    current = secret.current
+    if not signal:
+        current = writes.set(secret, envelope)
+    elif state.tables[SECRET_VALUES].objects[current].value.was_clear:
+        message = "may be on the disks of containers that an older release made: rotate it once without --signal"
+        raise _refused(secret, "secret-on-disk", message)
+    elif writes.find(id_, envelope) != current:
+        writes.write_version(secret, current, envelope, signal)
+    change = replace(NOTHING, reason=f"rotate {secret.kind} {secret.name}")
+    for stack in sorted({each.stack for each in users_of(state, id_)}):
+        change = change.plus(with_value(state, stack, id_, current))
+    return writes.beside(change)
+
+
+def allowed(state: ClusterState, id_: str, stacks: Sequence[str]) -> Transaction:
+    """These stacks may mount it, and no others. Raises `Refused`."""
+    stored = known_secret(state, id_)
+    after = stored.value.model_copy(update={"stacks": tuple(stacks)})
+    if owner_of(after.name):
+        raise _refused(after, "secret-of-stack", "belongs to its stack: create an external one to share it")
+    _refuse_in_use(after, [each for each in users_of(state, id_) if not after.is_for(each.stack)])
+    return write(after, stored, f"allow {after.kind} {after.name} for {named(stacks) or 'no stack'}")
+
+
+def removed(state: ClusterState, id_: str) -> Transaction:
+    """With all its values. Raises `Refused`."""
+    stored = known_secret(state, id_)
+    if owner_of(stored.value.name):
+        raise _refused(stored.value, "secret-of-stack", "belongs to its stack, and goes when no revision mounts it")
+    _refuse_in_use(stored.value, users_of(state, id_))
+    change = stored.deleted(f"remove {stored.value.kind} {stored.value.name}")
+    for each in state.tables[SECRET_VALUES].by["secret"].get(id_, {}).values():
+        change = change.plus(each.deleted())
+    return change
+
+
+def known_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
+    """Raises `Refused`, which names no others: the caller may have no right to know them."""
+    found = state.tables[SECRETS].objects.get(id_)
+    if found is None:
+        kind, _, name = id_.partition("/")
+        message = f"there is no {kind} '{name}': see `swarmlet {kind} list`"
+        raise Refused(AdmissionRefusal("unknown-secret", SECRETS + id_, message, RefusalKind.UNKNOWN))
+    return found
+
+
+def values_of(state: ClusterState, secret: str) -> list[SecretValue]:
+    """Those that are kept, the latest first."""
+    found = state.tables[SECRET_VALUES].by["secret"].get(secret, {}).values()
+    return sorted((each.value for each in found), key=lambda each: -each.version)
+
+
+def users_of(state: ClusterState, secret: str) -> list[Service]:
+    services = (each.value for _, each in sorted(state.services.items()))
+    return [each for each in services if any(file.secret_id == secret for file in each.spec.template.files)]
+
+
+def _refuse_in_use(secret: Secret, users: Sequence[Service]) -> None:
+    if users:
+        message = f"is mounted by {named([each.id for each in users])}: deploy without it first"
+        raise _refused(secret, "secret-in-use", message)
+
+
+def _refused(secret: Secret, rule: str, message: str) -> Refused:
+    told = f"the {secret.kind} '{secret.name}' {message}"
+    return Refused(AdmissionRefusal(rule, secret.key, told, RefusalKind.IN_THE_WAY))

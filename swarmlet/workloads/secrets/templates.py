@@ -1,0 +1,162 @@
+"""Seals and opens a template's environment, commands and labels (`model.service.sealed_fields`).
+
+Rules:
+- A value that the service has, or had, is stored as it was then: the same file changes nothing.
+- Sealing or opening a template that is already stored keeps its revision, so no task is replaced.
+- A node gets the values of its own tasks, and keeps them in memory while it has these tasks. So it can make
+  a container again while no voter answers. To restart a container it needs nothing.
+"""
+
+import asyncio
+from base64 import b64decode, b64encode
+from collections.abc import Awaitable, Callable
+
+import structlog
+from msgspec import msgpack
+
+from swarmlet._util.waiting import Signal, listening
+from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId, service_id
+from swarmlet.model.objects import SERVICES, Task
+from swarmlet.model.secrets import StateKey
+from swarmlet.model.service.bonds import with_same_revision
+from swarmlet.model.service.sealed_fields import (
+    FieldValue,
+    PrivateField,
+    as_opened,
+    as_sealed,
+    sealed_texts,
+    to_be_sealed,
+)
+from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.node.runtime.interface import HostLacks
+from swarmlet.workloads.secrets import state_keys
+
+ATTEMPTS_MAX = 5
+REST_S, RETRY_S = 0.5, 5.0
+
+log = structlog.get_logger()
+
+
+async def key_to_write_with(consensus: Consensus, vault: Vault) -> StateKey | None:
+    """None where the cluster encrypts nothing. Raises `NoDataKey`, and what `Consensus.submit` does."""
+    if consensus.replica.state.feature_level is None:
+        await consensus.barrier()  # a node that has just joined does not know yet what kind of cluster this is
+    for _ in range(ATTEMPTS_MAX):
+        state = consensus.replica.state
+        if (key := state_keys.current_key(state, vault)) is not None or not state_keys.encrypts(state):
+            return key
+        await consensus.submit(state_keys.new_key(state, vault))
+    raise NoDataKey
+
+
+def sealed_fields(
+    state: ClusterState, vault: Vault, key: StateKey, service: ServiceId, template: TaskTemplate
+) -> dict[str, object]:
+    """An update of the template that seals what it has in clear."""
+    update: dict[str, object] = {}
+    for field, value in to_be_sealed(template, state.level).items():
+        text = state_keys.encrypt(state, vault, key, _place(service, field), msgpack.encode(value, order="sorted"))
+        update |= as_sealed(field, value, b64encode(text).decode())
+    return update
+
+
+def sealed_templates(state: ClusterState, vault: Vault, key: StateKey | None, stack: StackSpec) -> StackSpec:
+    """For a deploy. Without a key, as in a dry run, new values stay in clear."""
+    services = {}
+    for name, spec in stack.services.items():
+        service = service_id(StackName(stack.name), name)
+        update = sealed_fields(state, vault, key, service, spec.template) if key else {}
+        update |= _as_stored_before(state, vault, service, spec.template)
+        services[name] = spec.model_copy(update={"template": spec.template.model_copy(update=update)})
+    return stack.model_copy(update={"services": services})
+
+
+def _as_stored_before(state: ClusterState, vault: Vault, service: ServiceId, wanted: TaskTemplate) -> dict[str, object]:
+    known = [state.services[service].value.spec.template] if service in state.services else []
+    known += [each.value.spec.template for _, each in sorted(state.history.get(service, {}).items(), reverse=True)]
+    update: dict[str, object] = {}
+    for field, value in to_be_sealed(wanted, state.level).items():
+        if same := next((each for each in known if _readable(state, vault, service, each, field) == value), None):
+            update |= {name: getattr(same, name) for name in (field.value, field.twin)}
+    return update
+
+
+def value_of(
+    state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate, field: PrivateField
+) -> FieldValue:
+    """In clear. Raises `NoDataKey`, `SecretLost`."""
+    stored: FieldValue = getattr(template, field) or ()
+    if not (text := getattr(template, field.twin)):
+        return stored
+    opened = state_keys.decrypt(state, vault, _place(service, field), b64decode(text))
+    if isinstance(stored, dict):
+        return stored | msgpack.decode(opened, type=dict[str, str])  # in the file's order
+    return msgpack.decode(opened, type=tuple[str, ...])
+
+
+def opened_fields(vault: Vault, state: ClusterState, service: ServiceId, template: TaskTemplate) -> dict[str, object]:
+    """An update of the template that opens what this node can open."""
+    found = {field: _readable(state, vault, service, template, field) for field in sealed_texts(template)}
+    return as_opened({field: value for field, value in found.items() if value is not None})
+
+
+def opened_spec(state: ClusterState, vault: Vault, service: ServiceId, spec: ServiceSpec) -> ServiceSpec:
+    """To be shown, and never to be stored. Where this node can't open them, the values stay sealed."""
+    update = opened_fields(vault, state, service, spec.template)
+    return spec.model_copy(update={"template": with_same_revision(spec.template, update)}) if update else spec
+
+
+def _readable(
+    state: ClusterState, vault: Vault, service: ServiceId, template: TaskTemplate, field: PrivateField
+) -> FieldValue | None:
+    try:
+        return value_of(state, vault, service, template, field)
+    except (NoDataKey, SecretLost):
+        return None
+
+
+def _place(service: ServiceId, field: PrivateField) -> str:
+    """Environments were sealed first, when the service alone named the place."""
+    return SERVICES + service + ("" if field is PrivateField.ENVIRONMENT else f"/{field}")
+
+
+class TemplateDelivery:
+    def __init__(self, fetch: Callable[[TaskId, PrivateField], Awaitable[FieldValue]]) -> None:
+        self._fetch = fetch
+        self._opened: dict[str, FieldValue] = {}
+        """By their sealed texts."""
+
+    async def provide(self, task: Task) -> TaskTemplate:
+        """The task's template, in clear. Raises `HostLacks`."""
+        values = {}
+        for field, text in sealed_texts(task.template).items():
+            if text not in self._opened:
+                try:
+                    self._opened[text] = await self._fetch(task.id, field)
+                except SwarmletError as error:
+                    raise HostLacks(f"its {field} ({error})") from None
+            values[field] = self._opened[text]
+        return task.template.model_copy(update=as_opened(values))
+
+    async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: Signal) -> None:
+        """Also fetches those of tasks that ran before this agent did, or before they were sealed."""
+        with listening(changed) as woken:
+            while True:
+                woken.clear()
+                own = (each for each in state().tasks_on(node) if each.may_start)
+                tasks = {text: each for each in own for text in sealed_texts(each.template).values()}
+                self._opened = {text: each for text, each in self._opened.items() if text in tasks}
+                pause_s = REST_S
+                for task in (each for text, each in tasks.items() if text not in self._opened):
+                    try:
+                        await self.provide(task)
+                    except HostLacks as error:
+                        log.debug("template_not_opened", task=task.id, problem=str(error))
+                        pause_s = RETRY_S
+                        woken.set()
+                await asyncio.sleep(pause_s)
+                await woken.wait()

@@ -1,0 +1,87 @@
+"""How the interpreter is set: what lives long is looked at once, and not while an event loop runs."""
+
+import gc
+import resource
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from swarmlet._util import interpreter
+
+
+@pytest.fixture(autouse=True)
+def as_before() -> Iterator[None]:
+    threshold, interval = gc.get_threshold(), sys.getswitchinterval()
+    yield
+    gc.unfreeze()
+    gc.set_threshold(*threshold)
+    sys.setswitchinterval(interval)
+
+
+def test_what_is_there_at_the_start_is_never_looked_at_again() -> None:
+    interpreter.tune()
+
+    assert gc.get_freeze_count() > 10_000
+    assert len(gc.get_objects()) < 1_000
+
+
+def test_what_has_come_since_is_kept_without_a_collection() -> None:
+    interpreter.tune()
+    collections = [each["collections"] for each in gc.get_stats()]
+    made = [[] for _ in range(2_000)]  # type: ignore[var-annotated]
+
+    interpreter.settle()
+
+    assert [each["collections"] for each in gc.get_stats()] == collections
+    assert gc.get_freeze_count() > len(made)
+    assert len(gc.get_objects()) < 1_000
+
+
+def test_an_agent_has_nothing_loaded_that_it_has_no_use_for() -> None:
+    program = """
+import os, sys
+before = dict(os.environ)
+from swarmlet._util import interpreter
+interpreter.load_libraries()
+import swarmlet.agent.process
+from aiohttp import connector
+assert dict(os.environ) == before
+assert connector._SSL_CONTEXT_VERIFIED.cert_store_stats()["x509"] == 0
+assert not {"prometheus_client", "typer", "yaml", "dnslib", "h2"} & sys.modules.keys()
+assert sys.modules["rich"] is sys.modules["bcrypt"] is None
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_memory_that_was_freed_between_blocks_in_use_goes_back_to_the_system() -> None:
+    program = """
+import asyncio
+from swarmlet._util import interpreter
+def pages():
+    return int(open("/proc/self/statm").read().split()[1])
+async def main():
+    before = pages()
+    blocks = [b"x" * 50_000 for _ in range(2_000)]
+    kept, taken = blocks[19::20], pages() - before
+    del blocks
+    assert pages() - before > taken / 2
+    giving = asyncio.create_task(interpreter.give_memory_back())
+    while pages() - before > taken / 4:
+        await asyncio.sleep(0.01)
+asyncio.run(main())
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_the_limit_of_open_files_is_raised_as_far_as_there_is_use_for() -> None:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 512), hard))
+    try:
+        allowed = interpreter.raise_descriptor_limit()
+
+        assert allowed == (65_536 if hard == resource.RLIM_INFINITY else min(hard, 65_536))
+        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (allowed, hard)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))

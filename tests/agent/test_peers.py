@@ -1,0 +1,27 @@
+"""Whom an agent asks for its cluster: the nodes that it has met, for as long as they are the cluster's."""
+
+import asyncio
+from pathlib import Path
+
+from swarmlet.agent.peers import KnownPeers
+from swarmlet.cluster.raft.storage import DataDirectory
+from swarmlet.model.ids import Address, NodeId
+from tests.cluster.drivers_builders import nodes, until
+
+CONFIGURED, OF_OLD = Address("192.0.2.1", 8421), Address("192.0.2.2", 8421)
+
+
+async def test_a_node_that_the_cluster_has_forgotten_is_no_longer_asked_or_kept(tmp_path: Path) -> None:
+    with DataDirectory.open(tmp_path / "data", "test", "a") as data:
+        data.save_peers({NodeId("z" * 16): OF_OLD})
+        peers = KnownPeers(data, [CONFIGURED])
+        assert peers.all() == (CONFIGURED, OF_OLD)
+
+        async with nodes(tmp_path, count=1) as made, asyncio.TaskGroup() as group:
+            first = await made.led()
+            keeping = group.create_task(peers.run(first.membership, first.consensus, first.network))
+            second = await made.start("b")
+            await until(lambda: list(data.load_peers()) == [second.id])
+            keeping.cancel()
+
+        assert peers.all() == (CONFIGURED, peers.address(second.id))

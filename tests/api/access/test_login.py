@@ -1,0 +1,135 @@
+"""Contexts and logins, by the command against a real peer and a provider."""
+
+import asyncio
+import stat
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp.test_utils import TestClient
+from typer.testing import CliRunner
+
+from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider
+from swarmlet.api.client.contexts import contexts_path
+from swarmlet.api.client.contexts.file import changing_contexts, present_token, read_contexts
+from swarmlet.cli.main import app
+from swarmlet.errors import Failed
+from tests.api.api_builders import TOKEN, a_peer, an_api
+
+
+async def run(words: str, stdin: str = "", **environment: str) -> str:
+    """What it prints, or why it fails."""
+    done = await asyncio.to_thread(CliRunner().invoke, app, words, input=stdin, env=environment)
+    return done.output if done.exit_code == 0 else f"failed: {done.exception} {done.output}"
+
+
+@pytest.fixture
+async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TestClient]:
+    """With the contexts `admin`, which has a token, and `ada`, which is in use."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    async with a_peer(tmp_path) as peer, an_api(peer) as made:
+        await run(f"context add admin http://127.0.0.1:{made.port} --token-stdin", TOKEN + "\n")
+        await run(f"context add ada http://127.0.0.1:{made.port}")
+        assert "is in use" in await run("context use ada")
+        yield made
+
+
+@pytest.fixture
+async def provider(api: TestClient, tmp_path: Path) -> AsyncIterator[OpenIdProvider]:
+    """Ada has logged in."""
+    async with an_openid_provider(tmp_path) as made:
+        await run(f"--context admin oidc set {made.issuer} --client-id {CLIENT_ID} --ca-file {made.ca_file}")
+        await run("oidc map shop groups=shop --role deployer --stack 'shop-*' --context admin")
+        told = await run("login")
+        assert "WDJB-MJHT" in told and "as oidc:ada@example.org: deployer of shop-*" in told
+        yield made
+
+
+def let_pass(part_of_life: float) -> None:
+    with changing_contexts() as saved:
+        login = saved.contexts["ada"].login
+        login.received_at -= part_of_life * login.lifetime_s
+
+
+async def test_a_login_is_refreshed_until_the_logout_revokes_it(provider: OpenIdProvider) -> None:
+    for _ in range(2):
+        before = set(provider.refresh_tokens)
+        let_pass(1)
+        assert (await run("whoami")).startswith("oidc:ada")
+        assert provider.refresh_tokens != before
+
+    assert "logged out" in await run("logout")
+
+    assert not provider.refresh_tokens
+    refusal = await run("whoami")
+    assert "needs a credential" in refusal
+    assert "'swarmlet login'" in refusal
+
+
+async def test_commands_side_by_side_use_a_refresh_token_once(provider: OpenIdProvider) -> None:
+    let_pass(1)
+    asked = provider.asked["/token"]
+
+    await asyncio.gather(*[asyncio.to_thread(present_token, "ada", read_contexts().named("ada")) for _ in range(3)])
+
+    assert provider.asked["/token"] == asked + 1
+
+
+async def test_t5_13_a_session_that_the_provider_has_ended_lasts_as_long_as_its_token(provider: OpenIdProvider) -> None:
+    provider.refresh_tokens.clear()
+
+    let_pass(0.8)
+    assert (await run("whoami")).startswith("oidc:ada")
+    let_pass(0.2)
+    assert "invalid_grant): run 'swarmlet login'" in await run("whoami")
+
+
+async def test_an_admin_sees_and_removes_mappings(provider: OpenIdProvider) -> None:
+    assert "deployer of shop-*" in await run("oidc show --context admin")
+    await run("oidc unset --dry-run --context admin")
+    await run("oidc unmap shop --context admin")
+    assert "no role" in await run("stacks")
+    await run("oidc unset --context admin")
+    assert "has no OpenID provider" in await run("login")
+
+
+async def test_t5_14_credentials_of_a_context_and_of_the_environment_do_not_mix(api: TestClient) -> None:
+    await run("context use admin")
+
+    assert "needs a credential" in await run("whoami", SWARMLET_ADDR=f"127.0.0.1:{api.port}")
+    assert "needs a credential" in await run("whoami --context ada", SWARMLET_TOKEN=TOKEN)
+    assert "unset one" in await run("whoami", SWARMLET_TOKEN=TOKEN)
+    assert "unset one" in await run("whoami", SWARMLET_CONTEXT="admin", SWARMLET_ADDR="127.0.0.1:1")
+    assert "already" in await run("context add admin elsewhere.example.org")
+
+
+async def test_t5_14_a_running_command_takes_no_token_of_another_cluster(provider: OpenIdProvider) -> None:
+    let_pass(1)
+    running = read_contexts().named("ada")
+    with changing_contexts() as saved:
+        saved.contexts["ada"].addresses = ("https://other.example.org",)
+
+    with pytest.raises(Failed, match="has changed"):
+        present_token("ada", running)
+
+
+async def test_t5_15_nobody_logs_in_unencrypted(api: TestClient) -> None:
+    await run("context add plain http://127.0.0.1.example.org")
+
+    assert "unencrypted" in await run("login --context plain")
+
+
+async def test_t5_16_others_cannot_read_the_credentials(api: TestClient) -> None:
+    assert stat.S_IMODE(contexts_path().stat().st_mode) == 0o600
+    listed = await run("context list -o json")
+    assert '"credential": "token"' in listed and TOKEN not in listed
+
+    contexts_path().chmod(0o644)
+
+    assert "chmod 600" in await run("whoami --context admin")
+
+
+async def test_commands_go_to_no_other_cluster_when_their_context_is_removed(api: TestClient) -> None:
+    await run("context remove ada")
+
+    assert "no context is called 'ada'" in await run("whoami")

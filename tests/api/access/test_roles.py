@@ -1,0 +1,295 @@
+"""What tokens and roles allow. The numbers are those of the threats in docs/security/access.md."""
+
+import json
+import re
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+
+from swarmlet.api.access import gate, middleware
+from swarmlet.api.access.rights import Requirement, Scope, requirement_of
+from swarmlet.model.access import AccessGrant, AccessRole, Principal, Right
+from swarmlet.model.objects import Task
+from swarmlet.model.revisions import Revision
+from swarmlet.model.spec import StackSpec
+from swarmlet.model.transaction import write
+from swarmlet.workloads.admission import Refused
+from swarmlet.workloads.admission.tenancy import check_certificates
+from tests.api.access.access_builders import GuardedApi, a_guarded_api
+from tests.api.api_builders import NODE, TOKEN
+
+BANKS_TASK = "0123456789ab"
+OF_THE_BANK = {"stack": "bank", "service": "bank.web", "job": "bank.web", "task": BANKS_TASK}
+BANKS_NETWORK = "networks: [n]", "networks: {n: {name: bank_default, external: true}}"
+
+
+def at(host: str, path: str = "/") -> str:
+    return f"x-swarmlet: {{ingress: [{{host: '{host}', path: {path}, port: 80}}]}}"
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
+    """With the stack `bank`, which has a task."""
+    async with a_guarded_api(tmp_path) as made:
+        told = await made.deploy(
+            TOKEN, "bank", f"environment: {{DSN: hunter2}}, command: [hunter2], {at('bank.example')}"
+        )
+        assert told[0] == 200, told
+        service = made.peer.consensus.replica.state.services["bank.web"].value
+        task = Task(
+            id=BANKS_TASK,
+            service=service.id,
+            slot=1,
+            node=NODE,
+            revision=service.revision,
+            template=service.spec.template,
+            created_at=0,
+        )
+        await made.peer.consensus.submit(write(task, None))
+        yield made
+
+
+def guarded_routes(api: GuardedApi) -> Iterator[tuple[str, Requirement]]:
+    """Method and path of each, about the bank."""
+    for route in api.app.router.routes():
+        if (needed := requirement_of(route.handler)) and needed.right:
+            path = re.sub(r"\{(\w+)\}", lambda part: OF_THE_BANK.get(part[1], "x"), route.resource.canonical)
+            yield f"{route.method} {path}", needed
+
+
+async def test_t4_1_a_route_without_a_right_is_refused_and_there_is_none(api: GuardedApi) -> None:
+    routes = api.app.router.routes()
+
+    assert {each.resource.canonical for each in routes if requirement_of(each.handler) is None} == {"/forgotten"}
+    assert (await api.ask(TOKEN, "GET /forgotten"))[0] == 403
+
+
+async def test_t4_2_no_route_answers_without_a_credential(api: GuardedApi) -> None:
+    assert [line for line, _ in guarded_routes(api) if (await api.ask(None, line))[0] != 401] == []
+
+
+async def test_t4_2_a_token_counts_only_whole_and_in_its_header(api: GuardedApi) -> None:
+    token = await api.issue("admin")
+    digest = gate.digest_of(token.encode())
+
+    assert (await api.ask(token, "GET /v1/status"))[0] == 200
+    for name in ("token", "access_token", "Authorization"):
+        assert (await api.ask(None, f"GET /v1/status?{name}={token}"))[0] == 401
+    assert (await api.ask(None, "GET /v1/status", headers={"Cookie": f"token={token}"}))[0] == 401
+    for forged in (token[:-1], token + "0", "swapi_", digest, "swapi_" + digest):
+        assert (await api.ask(forged, "GET /v1/status"))[0] == 401
+
+
+async def test_t4_3_a_viewer_cannot_write(api: GuardedApi) -> None:
+    viewer = await api.issue("viewer")
+    changes = [line for line, _ in guarded_routes(api) if not line.startswith(("GET", "HEAD"))]
+
+    assert [line for line in changes if (await api.ask(viewer, line))[0] != 403] == []
+    assert await api.raw(viewer, "PUT /v1/kv/by-the-shortcut") == 403
+    assert (await api.ask(viewer, "GET /metrics"))[0] == 200
+
+
+async def test_t4_4_a_viewer_reads_no_declared_value_and_no_digest(api: GuardedApi) -> None:
+    viewer, deployer = await api.issue("viewer"), await api.issue("deployer")
+    reads = [
+        line for line, _ in guarded_routes(api) if line.startswith("GET") and not line.endswith(("/events", "/traffic"))
+    ]
+
+    everything = "".join([(await api.ask(viewer, line))[1] for line in reads])
+
+    assert "environment.DSN" in everything
+    assert "hunter2" not in everything and gate.digest_of(deployer.encode()) not in everything
+    assert "hunter2" in (await api.ask(deployer, "GET /v1/services/bank.web/declared"))[1]
+    assert not any(deployer.encode() in each.value for each in api.peer.consensus.store.scan(""))
+
+
+@pytest.mark.parametrize("holder", [("operator",), ("admin", "*")])
+async def test_t4_5_only_an_admin_of_the_cluster_gets_credentials_or_a_backup(
+    api: GuardedApi, holder: tuple[str, ...]
+) -> None:
+    token = await api.issue(*holder)
+
+    for line in ("POST /v1/access/tokens", "GET /v1/access/credentials", "GET /v1/backup", "PUT /v1/voters"):
+        assert (await api.ask(token, line))[0] == 403
+
+
+def test_t4_5_exec_and_reading_secrets_are_rights_of_their_own() -> None:
+    operator = Principal("a", (AccessGrant(role=AccessRole.OPERATOR),))
+    debugger = Principal("b", (AccessGrant(role=AccessRole.VIEWER, stacks=("shop-*",), rights=(Right.EXEC,)),))
+
+    assert not operator.may(Right.EXEC, "shop-1") and not operator.may(Right.READ_SECRETS, "shop-1")
+    assert debugger.may(Right.EXEC, "shop-1")
+    assert not debugger.may(Right.EXEC, "my-shop-1") and not debugger.may(Right.READ_SECRETS, "shop-1")
+
+
+async def test_t4_6_a_deployer_gets_nowhere_in_another_stack_or_the_cluster(api: GuardedApi) -> None:
+    token = await api.issue("deployer", "shop-*")
+
+    for line, needed in guarded_routes(api):
+        if needed.scope is not Scope.FILTERED:
+            status, _ = await api.ask(token, f"{line}?stack=shop-1")
+            assert status == (404 if "/runs/x" in line else 403), line
+    assert (await api.deploy(token, "shop-1", f"volumes: ['d:/d'], {at('shop.example')}", "volumes: {d: }"))[0] == 200
+    assert (await api.deploy(token, "shop-2", "networks: [n]", "networks: {n: {name: shop-1_default}}"))[0] == 200
+    assert (await api.ask(token, "DELETE /v1/stacks/shop-1"))[0] == 200
+
+
+async def test_t4_7_listings_and_errors_leave_out_other_stacks(api: GuardedApi) -> None:
+    token = await api.issue("viewer", "shop")
+    listings = [
+        line for line, needed in guarded_routes(api) if needed.scope is Scope.FILTERED and "/events" not in line
+    ]
+    unknown = ["GET /v1/stacks/shop", "GET /v1/services/shop.x", "GET /v1/tasks?stack=*", "GET /v1/services?stack=*"]
+
+    assert [line for line in listings + unknown if "bank" in (await api.ask(token, line))[1]] == []
+    assert json.loads((await api.ask(token, "GET /v1/tasks?stack=bank"))[1])["items"] == []
+
+
+async def test_t4_7_events_leave_out_other_stacks(api: GuardedApi) -> None:
+    async with await api.open(await api.issue("viewer", "shop"), "GET /v1/events?from=0") as stream:
+        await api.deploy(TOKEN, "shop")
+        seen = await stream.content.readuntil(b"services/shop.web")
+
+    assert b"bank" not in seen and BANKS_TASK.encode() not in seen and b"credentials/" not in seen
+
+
+@pytest.mark.parametrize(
+    ("service", "rest"),
+    [
+        BANKS_NETWORK,
+        ("", "networks: {default: {name: bank_default}}"),
+        ("volumes: ['d:/d']", "volumes: {d: {name: bank_data}}"),
+        ("volumes: ['d:/d']", "volumes: {d: {external: true}}"),
+        ("volumes: ['db_data:/d']", "volumes: {db_data: }"),
+        (at("bank.example", "/login"), ""),
+        (at("*.some.example"), ""),
+        ("x-swarmlet: {priority: 10}", ""),
+        ("x-swarmlet: {placement: {anti_affinity: [{service: bank.web}]}}", ""),
+        ("volumes: ['d:/d']", "volumes: {d: {driver_opts: {type: nfs, o: addr=10.0.0.9, device: ':/bank'}}}"),
+    ],
+)
+async def test_t4_8_a_deployer_takes_nothing_of_other_stacks_unless_it_was_given(
+    api: GuardedApi, service: str, rest: str
+) -> None:
+    token = await api.issue("deployer", "shop")
+    await api.deploy(TOKEN, "shop_db")
+
+    status, told = await api.deploy(token, "shop", service, rest)
+
+    assert (status, json.loads(told)["refusals"][0]["rule"]) == (403, "other-stack"), told
+    assert (await api.deploy(TOKEN, "shop", service, rest))[0] == 200
+    assert (await api.deploy(token, "shop", f"command: [new], {service}", rest))[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("service", "rest"),
+    [
+        (at("BANK.example", "/login"), ""),
+        (at("bank.example.", "/login"), ""),
+        ("expose: [80], labels: {traefik.http.routers.a.rule: 'Host(`BANK.example`) && PathPrefix(`/login`)'}", ""),
+        ("volumes: ['d:/d']", "volumes: {d: {name: shop_x/../bank_data}}"),
+        ("volumes_from: ['container:bank.web']", ""),
+        ("network_mode: 'container:bank.web'", ""),
+    ],
+)
+async def test_t4_8_another_spelling_does_not_help(api: GuardedApi, service: str, rest: str) -> None:
+    status, told = await api.deploy(await api.issue("deployer", "shop"), "shop", service, rest)
+
+    assert status in (403, 422), told
+
+
+async def test_t4_8_a_rollback_does_not_bring_back_what_was_taken_away(api: GuardedApi) -> None:
+    await api.deploy(TOKEN, "shop", "volumes: ['d:/d']", "volumes: {d: {name: bank_data}}")
+    old = api.peer.consensus.replica.state.services["shop.web"].value
+    await api.peer.consensus.submit(
+        write(Revision(service=old.id, number=1, revision=old.revision, spec=old.spec, begun_at=0), None)
+    )
+    await api.deploy(TOKEN, "shop")
+
+    status, told = await api.ask(
+        await api.issue("deployer", "shop"), "POST /v1/services/shop.web/rollback", json={"to": 1}
+    )
+
+    assert status == 403 and "bank_data" in told, told
+
+
+async def test_t4_8_a_deployer_brings_no_certificate_for_another_host(api: GuardedApi) -> None:
+    await api.deploy(TOKEN, "shop", at("shop.example"))
+    state = api.peer.consensus.replica.state
+    stack = StackSpec(name="shop", services={"web": state.services["shop.web"].value.spec})
+    deployer = Principal("a", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
+
+    check_certificates(state, deployer, stack, ["shop.example"])
+    for foreign in ("bank.example", "*.example"):
+        with pytest.raises(Refused, match="not a host of this stack alone"):
+            check_certificates(state, deployer, stack, ["shop.example", foreign])
+
+
+async def test_t4_9_no_path_leads_out_of_a_stack_or_of_the_users_keys(api: GuardedApi) -> None:
+    scoped, deployer = await api.issue("deployer", "shop*", name="shop"), await api.issue("deployer")
+
+    for path in ("shop/../bank", "shop%2F..%2Fbank", "shop/%2e%2e/bank", "shop%00/../bank", "/bank", "%62ank"):
+        assert await api.raw(scoped, f"DELETE /v1/stacks/{path}") in (403, 404)
+    assert await api.raw("none", "GET /healthz/../v1/backup") == 401
+    for key in ("../stacks/bank", "..%2Fstacks%2Fbank", "/stacks/bank", "stacks/bank"):
+        assert await api.raw(deployer, f"GET /v1/kv/{key}") == 404
+        await api.raw(deployer, f"DELETE /v1/kv/{key}")
+    assert "bank" in api.peer.consensus.replica.state.stacks
+
+
+@pytest.mark.parametrize("end", ["revoked", "expired"])
+async def test_t4_10_a_token_that_has_ended_is_refused_and_loses_its_streams(
+    api: GuardedApi, end: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(middleware, "RECHECK_EVERY_S", 0.01)
+    token = await api.issue("deployer", ttl_s=3600)
+
+    async with await api.open(token, "GET /v1/events") as stream:
+        assert stream.status == 200
+        if end == "revoked":
+            await api.ask(TOKEN, "DELETE /v1/access/credentials/deployer")
+            await api.issue("deployer")  # the name alone revives nothing
+        else:
+            monkeypatch.setattr(
+                gate, "time", SimpleNamespace(time=lambda: time.time() + 3601, monotonic=time.monotonic)
+            )
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await stream.read()
+
+    status, told = await api.ask(token, "PUT /v1/kv/a")
+    assert status == 401 and end in told
+
+
+async def test_a_name_is_taken_until_its_credential_expires(api: GuardedApi) -> None:
+    await api.issue("viewer", name="old", ttl_s=1e-6)
+    await api.issue("viewer", ttl_s=1e-6)
+    await api.issue("viewer")
+
+    assert (await api.ask(TOKEN, "POST /v1/access/tokens", json={"name": "viewer", "role": "admin"}))[0] == 409
+    listed = json.loads((await api.ask(TOKEN, "GET /v1/access/credentials"))[1])["items"]
+    assert [each["name"] for each in listed] == ["viewer"]
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "Origin: http://localhost.evil.example",
+        "Origin: http://localhost@evil.example",
+        "Origin: null",
+        "Sec-Fetch-Site: cross-site",
+    ],
+)
+async def test_t4_11_a_web_page_is_refused(api: GuardedApi, header: str) -> None:
+    assert await api.raw(TOKEN, "PUT /v1/kv/a", header, "X-Forwarded-Host: localhost.evil.example") == 403
+
+
+@pytest.mark.parametrize("holder", [("deployer",), ("operator",), ("admin", "bank")])
+async def test_t7_10_only_an_admin_of_the_cluster_changes_a_policy(api: GuardedApi, holder: tuple[str, ...]) -> None:
+    token = await api.issue(*holder)
+    changes = [line.replace("/x", "/bank", 1) for line, _ in guarded_routes(api) if "/policies/" in line]
+
+    assert {(await api.ask(token, line))[0] for line in changes} == {403}

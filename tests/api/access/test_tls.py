@@ -1,0 +1,253 @@
+"""TLS between the command's client and the API, client certificates, and what a stolen worker gets from a voter."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+
+import msgspec
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from swarmlet.api.access import callers, tls
+from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedRequest
+from swarmlet.api.access.gate import GATE
+from swarmlet.api.access.tls import outdated_credentials
+from swarmlet.api.client import ApiClient, ApiError, AsyncApiClient, NoPeer
+from swarmlet.api.client.tls import ClientTls, TlsFiles
+from swarmlet.cluster.audit.records import AuditQuery
+from swarmlet.cluster.identity.api_certificates import API_CERTIFICATE
+from swarmlet.cluster.pki.authority import CROSS_SIGNED_MAX, ClusterCa
+from swarmlet.cluster.pki.host_certificates import key_pem, new_key, signing_request
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.trust import TrustedNodes
+from swarmlet.cluster.transport import PeerNetwork, RemoteError
+from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
+from swarmlet.model.ids import Address, NodeId
+from tests.api.access.access_builders import GuardedApi, a_guarded_api
+from tests.api.api_builders import ANY_PORT, NODE, RING, TOKEN
+
+KEY = NodeKey.generate()
+A_NODE = NodeIdentity(node=NodeId("other"), name="localhost", role=NodeRole.VOTER, keys=KEY.public)
+CSR = x509.load_der_x509_csr(signing_request(["any"], KEY.signing)).public_bytes(Encoding.PEM).decode()
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
+    async with a_guarded_api(tmp_path) as made:
+        await made.rotate()
+        yield made
+
+
+@pytest.fixture
+async def worker(api: GuardedApi) -> AsyncIterator[PeerNetwork]:
+    name = NodeId("stolen")
+    async with PeerNetwork(name, PeerCredentials(RING, name), ANY_PORT, lambda _: api.app[NETWORK].address) as made:
+        yield made
+
+
+async def whoami(api: GuardedApi, token: str | None, files: TlsFiles | None = None, host: str = "127.0.0.1") -> str:
+    """Both clients must come to the same."""
+    address, files = f"https://{host}:{api.address.port}", files or TlsFiles()
+    blocking, awaited = ApiClient(address, token, tls=files), AsyncApiClient(address, token, tls=files)
+    try:
+        found = await asyncio.to_thread(blocking.access.whoami)
+    except (ApiError, NoPeer) as error:
+        with pytest.raises(type(error)):
+            await awaited.access.whoami()
+        raise
+    assert await awaited.access.whoami() == found
+    return found.name
+
+
+def as_files(directory: Path, root: str, chain: str) -> TlsFiles:
+    """The chain is for `KEY`."""
+    files = TlsFiles(directory / "ca.pem", directory / "own.pem", directory / "own.key")
+    for path, text in zip(files, (root, chain, key_pem(KEY.signing).decode()), strict=True):
+        path.write_text(text)
+    return files
+
+
+async def test_tokens_and_client_certificates_work_by_tls_also_after_rotations(api: GuardedApi, tmp_path: Path) -> None:
+    token = await api.issue("viewer")
+    files = as_files(tmp_path, api.trust.roots[0], await api.issue("viewer", name="ada", csr=CSR))
+
+    for _ in range(3):
+        assert await whoami(api, token) == "token:viewer"
+        assert await whoami(api, None, files) == "certificate:ada"
+        await api.rotate()
+    assert await whoami(api, await api.issue("admin")) == "token:admin"
+
+
+async def test_a_token_is_called_outdated_from_the_rotation_on_that_cuts_it_off(api: GuardedApi) -> None:
+    token = await api.issue("viewer")
+
+    async def outdated() -> list[str]:
+        listed = await AsyncApiClient(f"http://127.0.0.1:{api.address.port}", TOKEN).access.list()
+        return [each.name for each in listed if each.is_outdated]
+
+    for done in range(CROSS_SIGNED_MAX + 1):
+        assert await whoami(api, token) == "token:viewer" and await outdated() == []
+        foretold = outdated_credentials(api.peer.consensus.replica.state, after_rotation=True)
+        assert foretold == ({"viewer"} if done == CROSS_SIGNED_MAX else set())
+        await api.rotate()
+
+    with pytest.raises(NoPeer, match="is the credential of this cluster"):
+        await whoami(api, token)
+    assert await outdated() == ["viewer"]
+
+
+async def test_a_certificate_is_renewed_after_a_third_of_its_life(
+    api: GuardedApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context = api.app[GATE].tls.context
+
+    first = await context()
+    assert await context() is first
+    monkeypatch.setattr(tls, "RENEW_AFTER_S", 0)
+    assert await context() is not first
+
+
+async def test_own_files_are_served_and_a_broken_renewal_keeps_the_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tls, "LOOK_EVERY_S", 0)
+    async with a_guarded_api(tmp_path, cert_file=tmp_path / "own.pem", key_file=tmp_path / "own.key") as api:
+        with pytest.raises(NoPeer, match="no certificate for TLS"):
+            await whoami(api, TOKEN)
+        for authority in (ClusterCa.generate(), ClusterCa.generate()):
+            chain = authority.sign_server(KEY.signing.public_key(), ["127.0.0.1"], time.time())
+            trusting = TlsFiles(as_files(tmp_path, authority.certificate, chain).ca)
+            assert await whoami(api, TOKEN, trusting) == "token-file"
+
+        as_files(tmp_path, authority.certificate, "half written")
+        assert await whoami(api, TOKEN, trusting) == "token-file"
+        assert api.app[GATE].tls.problems()
+
+
+async def test_t4_10_a_revoked_certificate_is_refused(api: GuardedApi, tmp_path: Path) -> None:
+    files = as_files(tmp_path, api.trust.roots[0], await api.issue("admin", csr=CSR))
+    await api.ask(TOKEN, "DELETE /v1/access/credentials/admin")
+
+    with pytest.raises(ApiError, match="unknown or revoked"):
+        await whoami(api, None, files)
+
+
+async def test_t4_15_only_an_issued_client_certificate_counts(api: GuardedApi, tmp_path: Path) -> None:
+    await api.issue("admin", csr=CSR)
+    own, public, now = api.app[GATE].tls.authority(), KEY.signing.public_key(), time.time()
+
+    for chain in (own.sign_node(A_NODE, now), own.sign_client(public, "admin", now, 3600)):
+        with pytest.raises(ApiError, match="unknown or revoked"):
+            await whoami(api, None, as_files(tmp_path, own.certificate, chain))
+    for chain in (
+        own.sign_server(public, ["admin"], now),
+        ClusterCa.generate().sign_client(public, "admin", now, 3600),
+    ):
+        with pytest.raises(NoPeer):
+            await whoami(api, None, as_files(tmp_path, own.certificate, chain))
+    wanted = {"name": "a", "role": "viewer", "csr": CSR[:100]}
+    assert (await api.ask(TOKEN, "POST /v1/access/certificates", json=wanted))[0] == 422
+
+
+async def test_t4_22_failed_handshakes_are_audited_and_limited(tmp_path: Path) -> None:
+    async with a_guarded_api(tmp_path, requests_per_s=1e-4) as api:
+        await api.rotate()
+        forged = ClusterCa.generate().sign_client(KEY.signing.public_key(), "admin", time.time(), 3600)
+        files = as_files(tmp_path, api.trust.roots[0], forged)
+        for _ in range(3):
+            assert await whoami(api, TOKEN, TlsFiles(files.ca)) == "token-file", "these do not count"
+
+        for _ in range(2):
+            with pytest.raises(NoPeer):
+                await whoami(api, None, files)
+
+        first, *_, last = (await api.peer.audit.find(AuditQuery())).records
+        assert (first.action, first.source, first.outcome) == ("TLS", "127.0.0.1", "denied")
+        assert "certificate" in first.reason and "too many handshakes" in last.reason
+        assert api.app[GATE].may_shake_hands("127.0.0.2")
+
+
+async def test_t4_16_plain_http_from_the_network_ends_with_the_shared_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(callers, "_is_local", lambda _: False)
+    async with a_guarded_api(tmp_path, token_file=tmp_path / "api.token") as api:
+        assert await api.raw(TOKEN, "PUT /v1/kv/a") == 200
+
+        api.trust.current = TrustedNodes(TrustStage.CERTIFICATES)
+
+        status, told = await api.ask(TOKEN, "GET /v1/status")
+        assert status == 403 and "https://" in told
+        assert await api.raw(TOKEN, "PUT /v1/kv/a") == 403
+        assert await api.raw(TOKEN, "GET /healthz") == 200
+
+
+@pytest.mark.parametrize("token", ["swapi_ab", "swapi_ab_cd", "swapi_mistyped", "eyJ.eyJ.c2ln"])
+def test_t4_16_the_command_sends_an_issued_token_by_tls(token: str) -> None:
+    assert ClientTls(TlsFiles(), token).is_meant("10.0.0.1:8420", "10.0.0.1")
+    assert not ClientTls(TlsFiles(), TOKEN).is_meant("10.0.0.1:8420", "10.0.0.1")
+
+
+async def test_t4_17_a_token_goes_to_no_other_cluster_or_host(api: GuardedApi) -> None:
+    with pytest.raises(NoPeer, match="token was not sent"):
+        await whoami(api, "swapi_ab_" + "0" * 64)
+    with pytest.raises(NoPeer, match="mismatch"):
+        await whoami(api, await api.issue("viewer"), host="localhost")
+
+
+async def test_t4_17_a_node_certificate_does_not_pass_for_the_host_of_its_name(tmp_path: Path) -> None:
+    authority = ClusterCa.generate()
+    files = as_files(tmp_path, authority.certificate, authority.sign_node(A_NODE, time.time()))
+
+    async with a_guarded_api(tmp_path, cert_file=files.certificate, key_file=files.key) as impostor:
+        with pytest.raises(NoPeer, match="mismatch"):
+            await whoami(impostor, TOKEN, TlsFiles(files.ca), host=A_NODE.name)
+
+
+async def test_t4_17_a_worker_gets_a_certificate_for_its_own_address_alone(
+    api: GuardedApi, worker: PeerNetwork
+) -> None:
+    point = new_key().public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+    api.own_names[:] = ["10.0.0.1"]
+
+    _, chain = msgspec.msgpack.decode(await worker.call(NODE, API_CERTIFICATE, point, 30))
+
+    extensions = x509.load_pem_x509_certificate(chain.encode()).extensions
+    assert [str(each.value) for each in extensions.get_extension_for_class(x509.SubjectAlternativeName).value] == [
+        "127.0.0.1"
+    ]
+    api.trust.current = TrustedNodes(TrustStage.CERTIFICATES, {A_NODE.node: A_NODE})
+    api.addresses[A_NODE.node] = Address("127.0.0.1", 8421)
+    with pytest.raises(RemoteError, match="another node's address"):
+        await worker.call(NODE, API_CERTIFICATE, point, 30)
+
+
+async def passed_on(worker: PeerNetwork, token: str, method: str, target: str, body: bytes = b"") -> tuple[int, bytes]:
+    asked = ForwardedRequest(method, target, {"Authorization": f"Bearer {token}"} if token else {}, body, "unix")
+    async with aclosing(worker.stream(NODE, API_REQUEST, msgspec.msgpack.encode(asked))) as parts:
+        head, *rest = [part async for part in parts]
+    return msgspec.msgpack.decode(head)[0], b"".join(rest)
+
+
+async def test_a_voter_serves_large_requests_and_answers_for_a_worker(api: GuardedApi, worker: PeerNetwork) -> None:
+    token, value = await api.issue("deployer"), bytes(range(256)) * 2000
+
+    assert (await passed_on(worker, token, "PUT", "/v1/kv/a", value))[0] == 200
+    assert await passed_on(worker, token, "GET", "/v1/kv/a") == (200, value)
+    assert await passed_on(worker, token, "HEAD", "/v1/kv/a") == (200, b"")
+    padded = b'{"compose": "services: {web: {image: web}}"}'.ljust(4_000_000)
+    assert (await passed_on(worker, token, "PUT", "/v1/stacks/a", padded))[0] == 200
+
+
+async def test_t4_18_a_worker_has_only_the_rights_of_the_token_that_it_passes_on(
+    api: GuardedApi, worker: PeerNetwork
+) -> None:
+    assert (await passed_on(worker, "", "PUT", "/v1/kv/a"))[0] == 401
+    assert (await passed_on(worker, await api.issue("viewer"), "PUT", "/v1/kv/a"))[0] == 403
+    for token, target in (("x\r\nHost: a", "/v1/kv/a"), ("x", "/healthz HTTP/1.1\r\n\r\nGET /v1/backup"), ("x", "/\n")):
+        with pytest.raises(RemoteError, match="malformed"):
+            await passed_on(worker, token, "GET", target)

@@ -1,0 +1,169 @@
+"""The blocking client against real little servers on loopback."""
+
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from lab.ports import a_free_port
+from swarmlet.api.client import ApiClient, ApiError, NoPeer
+from swarmlet.api.client.calls import change, get
+from swarmlet.api.client.peers import addresses_here
+from swarmlet.api.schema import WriteReply
+from swarmlet.api.schema.cluster import VotersRequest
+from swarmlet.api.schema.stacks import DeployRequest
+from swarmlet.errors import Failed
+from swarmlet.node.config.settings import default_data_dir
+
+Answering = Callable[[int, str], str]
+
+
+@pytest.fixture
+def peer() -> Iterator[Callable[..., str]]:
+    """Starts servers that answer everything with one status and body; gives their address."""
+    servers: list[ThreadingHTTPServer] = []
+
+    def start(status: int, body: str, seen: list[tuple[str, str, bytes]] | None = None) -> str:
+        class Answer(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                length = int(self.headers.get("Content-Length", "0"))
+                if seen is not None:
+                    seen.append((self.path, self.headers.get("Authorization", ""), self.rfile.read(length)))
+                self.send_response(status)
+                self.send_header("Content-Length", str(len(body)))
+                self.send_header("Swarmlet-Revision", "12")
+                self.end_headers()
+                self.wfile.write(body.encode())
+
+            do_PUT = do_GET
+
+            def log_message(self, *_: object) -> None:
+                return
+
+        server = ThreadingHTTPServer(("127.0.0.1", 0), Answer)
+        servers.append(server)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        return f"127.0.0.1:{server.server_address[1]}"
+
+    yield start
+    for server in servers:
+        server.shutdown()
+        server.server_close()
+
+
+@pytest.fixture
+def nobody() -> Iterator[str]:
+    """An address at which nothing listens."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{held.getsockname()[1]}"
+
+
+def test_an_absent_peer_is_passed_over(peer: Callable[..., str], nobody: str) -> None:
+    client = ApiClient((nobody, peer(200, '{"revision": 3}')), None)
+
+    answer = client.send(get("/v1/status", WriteReply))
+
+    assert answer.revision == 3
+
+
+def test_a_peer_without_a_leader_is_passed_over(peer: Callable[..., str]) -> None:
+    lost = peer(503, '{"title": "No leader", "status": 503, "detail": "none"}')
+
+    answer = ApiClient((lost, peer(200, '{"revision": 3}')), None).send(get("/v1/status", WriteReply))
+
+    assert answer.revision == 3
+
+
+def test_a_refusal_is_final_and_in_the_peers_words(peer: Callable[..., str]) -> None:
+    refusing = peer(404, '{"title": "Not found", "status": 404, "detail": "there is no stack \'x\'"}')
+
+    with pytest.raises(ApiError, match="there is no stack 'x'"):
+        ApiClient((refusing, peer(200, '{"revision": 3}')), None).send(get("/v1/stacks/x", WriteReply))
+
+
+def test_what_is_no_problem_document_is_shown_as_it_is(peer: Callable[..., str]) -> None:
+    with pytest.raises(ApiError, match="a proxy in between"):
+        ApiClient((peer(502, "a proxy in between"),), None).send(get("/v1/status", WriteReply))
+
+
+def test_no_answer_from_anybody_names_every_address_tried(nobody: str, tmp_path: Path) -> None:
+    with pytest.raises(NoPeer) as raised:
+        ApiClient((nobody, f"unix://{tmp_path}/none.sock"), None).send(get("/v1/status", WriteReply))
+
+    assert nobody in str(raised.value) and "none.sock" in str(raised.value) and "SWARMLET_ADDR" in str(raised.value)
+
+
+def test_an_address_that_is_none_says_what_to_write() -> None:
+    with pytest.raises(NoPeer, match="write HOST:PORT"):
+        ApiClient(("localhost:http",), None).send(get("/v1/status", WriteReply))
+
+
+def test_body_token_and_query_are_sent(peer: Callable[..., str]) -> None:
+    seen: list[tuple[str, str, bytes]] = []
+    client = ApiClient((peer(200, '{"revision": 3}', seen),), "secret")
+
+    client.send(
+        change("PUT", "/v1/stacks/x", WriteReply, DeployRequest(compose="services: {}"), a="b c", left_out=None)
+    )
+
+    ((path, authorization, body),) = seen
+    assert (path, authorization) == ("/v1/stacks/x?a=b+c", "Bearer secret")
+    assert b'"compose":"services: {}"' in body
+
+
+def test_a_name_that_is_no_text_is_not_sent(peer: Callable[..., str]) -> None:
+    seen: list[tuple[str, str, bytes]] = []
+
+    with pytest.raises(Failed, match="in UTF-8"):
+        ApiClient((peer(200, '{"revision": 3}', seen),), None).send(
+            change("PUT", "/v1/voters", WriteReply, VotersRequest(voters=["\udcff"]))
+        )
+
+    assert seen == []
+
+
+def test_the_agent_on_this_host_is_found_by_its_socket(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """And asked alone. One that can't be looked for is left out, as for users who may not enter the agent's folder."""
+    system = tmp_path / "api.sock"
+    monkeypatch.setattr("swarmlet.api.client.peers.SYSTEM_SOCKET", f"/{300 * 'x'}/api.sock")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert addresses_here() == ("127.0.0.1:8420",)
+
+    own = [default_data_dir(name, 1000).expanduser() / "api.sock" for name in ("node1", "node2")]
+    for path in (own[0], system):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    assert addresses_here() == (f"unix://{own[0]}",)
+
+    own[1].parent.mkdir()
+    own[1].touch()
+    with pytest.raises(Failed, match=f"SWARMLET_ADDR=unix://{own[0]}"):
+        addresses_here()
+
+    monkeypatch.setattr("swarmlet.api.client.peers.SYSTEM_SOCKET", str(system))
+    assert addresses_here() == (f"unix://{system}",)
+
+
+def test_where_no_agent_has_made_its_socket_yet_the_error_names_socket_and_port(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    port = a_free_port()
+    monkeypatch.setattr("swarmlet.api.client.peers.SYSTEM_SOCKET", str(tmp_path / "api.sock"))
+    monkeypatch.setattr("swarmlet.api.client.peers.API_PORT", port)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    monkeypatch.delenv("SWARMLET_ADDR", raising=False)
+
+    with pytest.raises(NoPeer, match=rf"unix://{tmp_path}/api\.sock.*there is no .*; 127\.0\.0\.1:{port}: "):
+        ApiClient.from_environment().send(get("/v1/status", WriteReply))
+
+
+def test_addresses_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, peer: Callable[..., str]) -> None:
+    address = peer(200, '{"revision": 3}')
+    monkeypatch.setenv("SWARMLET_ADDR", f" http://{address}/ ,")
+
+    assert ApiClient.from_environment().send(get("/v1/status", WriteReply)).revision == 3

@@ -1,0 +1,126 @@
+"""With a provider on HTTPS: its keys as time passes, and the device flow."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider, ec_key, signed
+from swarmlet._util.https import HttpsFailed
+from swarmlet.api.oidc.device_flow import GrantRefused, log_in, refresh
+from swarmlet.api.oidc.id_token import IdTokenRefused
+from swarmlet.api.oidc.keys import FRESH_S, PAUSE_S, USABLE_S, ProviderKeys, fetch_keys
+from swarmlet.model.oidc import OidcClient, OidcProvider
+
+ADA = "oidc:ada@example.org"
+
+
+@pytest.fixture
+async def provider(tmp_path: Path) -> AsyncIterator[OpenIdProvider]:
+    async with an_openid_provider(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture
+def client(provider: OpenIdProvider) -> OidcClient:
+    return OidcClient(issuer=provider.issuer, client_id=CLIENT_ID, ca=provider.ca)
+
+
+@pytest.fixture
+async def keys(provider: OpenIdProvider, client: OidcClient) -> AsyncIterator[ProviderKeys]:
+    made = ProviderKeys(client)
+    assert await verdict(made, provider.token(), 0) == ADA
+    yield made
+    await made.close()
+
+
+async def verdict(keys: ProviderKeys, token: str, at: float) -> str:
+    try:
+        return (await keys.authenticate(token, OidcProvider(client=keys.client), time.time(), at)).name
+    except IdTokenRefused as refused:
+        return str(refused)
+
+
+@pytest.mark.parametrize("kid", ["first", "second"])
+async def test_a_new_key_works_also_under_an_old_id(keys: ProviderKeys, provider: OpenIdProvider, kid: str) -> None:
+    provider.keys[kid] = ec_key()
+
+    assert await verdict(keys, provider.token(), PAUSE_S) == ADA
+
+
+async def test_t5_10_a_flood_of_key_ids_is_one_fetch(keys: ProviderKeys, provider: OpenIdProvider) -> None:
+    tokens = [signed(provider.claims(), ec_key(), kid=str(number)) for number in range(100)]
+
+    for _ in range(2):
+        assert all("no key" in told for told in await asyncio.gather(*(verdict(keys, t, PAUSE_S) for t in tokens)))
+
+    assert provider.asked["/keys"] == 2
+
+
+async def test_t5_10_who_hangs_up_keeps_no_new_key_away(keys: ProviderKeys, provider: OpenIdProvider) -> None:
+    provider.keys["second"] = ec_key()
+    stranger = asyncio.create_task(verdict(keys, signed(provider.claims(), ec_key()), PAUSE_S))
+    await asyncio.sleep(0)
+    stranger.cancel()
+
+    assert await verdict(keys, provider.token(), PAUSE_S) == ADA
+
+
+async def test_t5_11_a_withdrawn_key_ends(keys: ProviderKeys, provider: OpenIdProvider) -> None:
+    token, provider.keys = provider.token(), {}
+
+    assert "no key" in await verdict(keys, token, FRESH_S)
+
+
+async def test_t5_11_keys_outlast_an_outage_but_not_for_ever(keys: ProviderKeys, provider: OpenIdProvider) -> None:
+    provider.is_down = True
+
+    assert await verdict(keys, provider.token(), FRESH_S) == ADA
+    assert "can't fetch" in await verdict(keys, provider.token(), USABLE_S)
+    provider.is_down = False
+    assert await verdict(keys, provider.token(), USABLE_S + PAUSE_S) == ADA
+
+
+@pytest.mark.parametrize(
+    "metadata, cause",
+    [
+        ({"issuer": "https://other.example.org"}, "calls itself"),
+        ({"jwks_uri": "http://127.0.0.1/keys"}, "must begin with https"),
+        ({"more": "x" * 300_000}, "longer than"),
+    ],
+)
+async def test_t5_12_false_metadata_gives_no_keys(
+    client: OidcClient, provider: OpenIdProvider, metadata: dict[str, str], cause: str
+) -> None:
+    provider.metadata = metadata
+
+    with pytest.raises(HttpsFailed, match=cause):
+        await fetch_keys(client)
+
+
+async def test_t5_12_a_refresh_token_follows_no_redirect(client: OidcClient, provider: OpenIdProvider) -> None:
+    provider.metadata = {"token_endpoint": f"{provider.issuer}/moved"}
+
+    with pytest.raises(HttpsFailed, match="307"):
+        await refresh(client, "secret")
+    assert not provider.asked["/token"]
+
+
+async def test_the_device_flow_slows_down_for_good_when_told(client: OidcClient, provider: OpenIdProvider) -> None:
+    provider.poll_errors, pauses = ["slow_down", "authorization_pending"], []
+
+    async def note(pause_s: float) -> None:
+        pauses.append(round(pause_s))
+
+    assert (await log_in(client, print, note)).refresh_token in provider.refresh_tokens
+    assert pauses == [0, 5, 5]
+
+
+@pytest.mark.parametrize("error", ["access_denied", "expired_token"])
+async def test_the_device_flow_ends_at_a_refusal(client: OidcClient, provider: OpenIdProvider, error: str) -> None:
+    provider.poll_errors = [error]
+
+    with pytest.raises(GrantRefused, match=error):
+        await log_in(client, print)

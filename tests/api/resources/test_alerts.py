@@ -1,0 +1,59 @@
+"""Incidents in a real store: two dispatchers send one notification, and a mended receiver gets what it has missed."""
+
+import asyncio
+import time
+from contextlib import closing
+from pathlib import Path
+
+from lab.webhook import PATH, Webhook
+from swarmlet.api.peer import Peer
+from swarmlet.model.alerts import AlertRule
+from swarmlet.monitoring.alerts.books import StoredIncidents
+from swarmlet.monitoring.alerts.core.incidents import AlertCondition, AlertKey
+from swarmlet.monitoring.alerts.dispatcher import AlertDispatcher
+from tests.api.api_builders import a_peer, an_api
+
+LOOPS = AlertCondition(AlertKey(AlertRule.CRASH_LOOP, "shop.web"), "it loops", "swarmlet diagnose", stack="shop")
+
+
+async def diagnosed(service: str) -> str:
+    return f"{service} lacks memory"
+
+
+async def broken(_service: str) -> str:
+    raise KeyError
+
+
+async def look(peer: Peer, verdict=diagnosed) -> None:
+    """As a leader that has just begun, until its deliveries have ended."""
+    book = StoredIncidents(peer.consensus)
+    dispatcher = AlertDispatcher(book, lambda: peer.consensus.replica.state, peer.vault, "test", verdict)
+    async with asyncio.TaskGroup() as senders:
+        await dispatcher.look([LOOPS], time.time(), senders)
+
+
+async def test_two_leaders_at_once_send_one_notification_to_each_receiver(tmp_path: Path) -> None:
+    with closing(Webhook()) as webhook:
+        async with a_peer(tmp_path) as peer, an_api(peer) as api:
+            for name in "ab":
+                assert (await api.put(f"/v1/receivers/{name}", json={"address": webhook.address})).ok
+
+            await asyncio.gather(look(peer), look(peer))
+            await look(peer)
+
+            (incident,) = (await (await api.get("/v1/alerts")).json())["items"]
+            assert not any(PATH.encode() in each.value for each in peer.consensus.store.scan(""))
+    assert incident["deliveries"] == {"a": "sent", "b": "sent"}
+    assert [each.body["verdict"] for each in webhook.posts] == ["shop.web lacks memory"] * 2
+
+
+async def test_a_receiver_that_is_set_again_gets_what_it_has_missed_even_without_a_verdict(tmp_path: Path) -> None:
+    with closing(Webhook()) as wrong, closing(Webhook()) as right:
+        wrong.status = 404
+        async with a_peer(tmp_path) as peer, an_api(peer) as api:
+            for webhook, status in ((wrong, 409), (right, 200), (right, 200)):
+                await api.put("/v1/receivers/ops", json={"address": webhook.address})
+                await look(peer, broken)
+                assert (await api.post("/v1/receivers/ops/test")).status == status
+
+    assert len(wrong.of("crash-loop")) == len(right.of("crash-loop")) == 1

@@ -1,0 +1,120 @@
+"""What requests leave in the audit log, on aiohttp's way and on the short one."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from lab.ports import a_free_address
+from swarmlet._util.connection_budget import Account
+from swarmlet._util.waiting import listening
+from swarmlet.api.peer import Peer
+from swarmlet.api.resources import kv
+from swarmlet.api.server import make_app, serve
+from swarmlet.cluster.audit import log
+from swarmlet.cluster.audit.records import AuditQuery
+from tests.api.api_builders import TOKEN, a_peer
+
+COMPOSE = {"compose": "services: {web: {image: 'web:1'}}"}
+SECRET = "planted0123456789abcdef"
+BOTH_WAYS = pytest.mark.parametrize("way", [{}, {"Not-Plain": "1"}], ids=["short", "aiohttp"])
+
+
+@pytest.fixture
+async def peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Peer]:
+    monkeypatch.setattr(log, "FLUSH_WITHIN_S", 60)
+    async with a_peer(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture
+async def api(peer: Peer) -> AsyncIterator[aiohttp.ClientSession]:
+    address = a_free_address()
+    async with (
+        serve(make_app(peer, TOKEN, dict), address, None, Account("API", 64)) as open_doors,
+        aiohttp.ClientSession(f"http://{address}", headers={"Authorization": f"Bearer {TOKEN}"}) as session,
+    ):
+        open_doors()
+        yield session
+
+
+async def recorded(api: aiohttp.ClientSession, *fields: str) -> list[tuple]:
+    return [tuple(each[name] for name in fields) for each in (await (await api.get("/v1/audit")).json())["items"]]
+
+
+async def test_a_change_is_on_disk_before_it_is_answered(api: aiohttp.ClientSession, tmp_path: Path) -> None:
+    revision = (await (await api.put("/v1/stacks/shop", json=COMPOSE)).json())["revision"]
+
+    (record,) = (await log.AuditLog(tmp_path, "node1").find(AuditQuery())).records
+
+    assert (record.who, record.source, record.revision) == ("token-file", "127.0.0.1", revision)
+    assert (record.action, record.target, record.outcome) == ("PUT", "/v1/stacks/shop", "done")
+
+
+async def test_refusals_and_backups_are_recorded_but_not_reads_and_plans(api: aiohttp.ClientSession) -> None:
+    await api.get("/v1/stacks")
+    await api.get("/v1/stacks/none")
+    assert (await api.post("/v1/stacks/shop/plan", json=COMPOSE)).ok
+    await api.delete("/v1/stacks/none")
+    await (await api.get("/v1/backup")).read()
+
+    assert await recorded(api, "target", "outcome") == [("/v1/stacks/none", "refused"), ("/v1/backup", "read")]
+
+
+@BOTH_WAYS
+async def test_values_are_recorded_on_both_ways(api: aiohttp.ClientSession, way: dict[str, str]) -> None:
+    assert ("Server" in (await api.put("/v1/kv/a", headers=way)).headers) is bool(way)
+    await api.get("/v1/kv/a", headers=way)
+    await api.put("/v1/kv/a?revision=7", headers=way)
+    await api.get("/v1/kv/a", headers=way | {"Authorization": "Bearer wrong"})
+
+    assert await recorded(api, "who", "outcome", "revision", "reason") == [
+        ("token-file", "done", 1, ""),
+        ("token-file", "refused", 0, "412 Precondition Failed"),
+        ("", "denied", 0, "401 Unauthorized"),
+    ]
+
+
+@BOTH_WAYS
+async def test_t5_3_hanging_up_hides_no_change(
+    api: aiohttp.ClientSession, peer: Peer, way: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def write_as_the_client_leaves(peer: Peer, asked: kv.ObjectRequest) -> None:
+        await kv.write_value(peer, asked)
+        asking.cancel()
+        await asyncio.Future()
+
+    monkeypatch.setitem(kv.OBJECT_HANDLERS, "PUT", write_as_the_client_leaves)
+    with listening(peer.audit.written) as written:
+        asking = asyncio.ensure_future(api.put("/v1/kv/a", headers=way))
+        await asyncio.wait_for(written.wait(), 30)
+
+    assert await recorded(api, "who", "outcome") == [("token-file", "unknown")]
+
+
+async def test_t5_4_no_record_has_a_secret_of_a_request(api: aiohttp.ClientSession, peer: Peer) -> None:
+    await api.put("/v1/kv/a", data=SECRET)
+    await api.get(f"/v1/stacks?token={SECRET}", headers={"Authorization": f"Bearer {SECRET}"})
+    await api.delete(f"/v1/stacks/swapi_{SECRET}")
+    refused = await api.put("/v1/stacks/shop", json={"compose": f"services: {{web: {{image: a, ports: [{SECRET}]}}}}"})
+    assert SECRET in await refused.text()
+    await peer.audit.flush()
+
+    assert len(await recorded(api)) == 4
+    assert not any(SECRET in file.read_text() for file in peer.audit.directory.iterdir())
+
+
+@pytest.mark.parametrize("query, wanted", [("", ["new"]), ("&since=0", ["old", "new"])])
+async def test_a_follower_gets_each_record_once(api: aiohttp.ClientSession, query: str, wanted: list[str]) -> None:
+    await api.put("/v1/kv/old")
+    seen: list[str] = []
+
+    async with asyncio.timeout(30), api.get(f"/v1/audit?follow=1{query}") as stream:
+        await api.put("/v1/kv/new")
+        while "new" not in seen:
+            seen += [each["target"][-3:] for each in json.loads(await stream.content.readline())["items"]]
+
+    assert seen == wanted

@@ -1,0 +1,98 @@
+"""Certificates are imported and listed over the API, and no answer, listing or event has a private key."""
+
+import json
+import time
+from base64 import b64encode
+from pathlib import Path
+
+from swarmlet.cluster.recovery.backup_file import read_backup
+from swarmlet.model.certificates import CERTIFICATES
+from swarmlet.model.transaction import Transaction, put
+from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+from tests.api.api_builders import a_peer, an_api
+from tests.workloads.controllers.certificates_builders import a_service
+
+SHOP = "shop.example.org"
+AUTHORITY, KEY = new_authority("company")
+PEM = HostAuthority(AUTHORITY, KEY).sign([SHOP], time.time()).decode()
+SECRET = "".join(PEM.partition("PRIVATE KEY-----")[2].split()[:2])
+FILES = {"certificate": PEM, "key": PEM}
+
+
+async def test_an_imported_certificate_is_listed_kept_sealed_and_removed(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        await peer.consensus.submit(
+            Transaction((), (put(a_service(SHOP, "b.example.org").key, a_service(SHOP, "b.example.org")),))
+        )
+
+        assert (await api.put(f"/v1/certificates/{SHOP}", json=FILES)).status == 200
+        items = {each["host"]: each for each in (await (await api.get("/v1/certificates")).json())["items"]}
+        assert (items[SHOP]["source"], items[SHOP]["issuer"]) == ("imported", "swarmlet cluster company")
+        assert items[SHOP]["valid_until"] > time.time()
+        assert items["b.example.org"]["problem"] == "no authority is asked: see ingress.acme"
+
+        (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
+        stored = b"".join(read_backup(tmp_path / "backup")[1])
+        assert b"BEGIN CERTIFICATE" in stored and SECRET.encode() not in stored and b"PRIVATE KEY" not in stored
+
+        assert (await api.delete(f"/v1/certificates/{SHOP}")).status == 200
+        assert (await api.delete(f"/v1/certificates/{SHOP}")).status == 404
+        items = {each["host"]: each for each in (await (await api.get("/v1/certificates")).json())["items"]}
+        assert items[SHOP]["source"] == "authority"
+
+
+async def test_what_cant_be_served_is_refused_with_the_reason_and_without_the_key(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        for host, files, reason in (
+            ("b.example.org", FILES, f"the certificate is not for b.example.org, but for {SHOP}"),
+            (SHOP, {**FILES, "key": KEY.decode()}, "the private key is not the certificate's"),
+            (SHOP, {**FILES, "key": "?"}, "there is no private key: it begins with"),
+        ):
+            answer = await api.put(f"/v1/certificates/{host}", json=files)
+            assert answer.status == 422 and (await answer.json())["detail"].startswith(reason)
+
+        malformed = await api.put(f"/v1/certificates/{SHOP}", json={"certificate": PEM, "kee": PEM})
+        assert malformed.status == 422 and SECRET not in await malformed.text()
+        assert (await api.post(f"/v1/certificates/{SHOP}/renew")).status == 404
+        assert (await api.get("/v1/certificate-authority")).status == 404
+
+
+def a_deploy(*hosts: str, pem: str = PEM) -> dict[str, object]:
+    web = {"image": "web", "x-swarmlet": {"ingress": {"host": hosts, "certificate": {"cert": "tls", "key": "tls"}}}}
+    compose = {"services": {"web": web}, "secrets": {"tls": {"environment": "TLS"}}}
+    return {"compose": json.dumps(compose), "variables": {"TLS": pem}}
+
+
+async def test_a_deploy_imports_a_certificate_from_secrets_sealed_and_only_when_it_changes(tmp_path: Path) -> None:
+    renewed = HostAuthority(AUTHORITY, KEY).sign([SHOP], time.time()).decode()
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        changed, imported = [], []
+        for pem in (PEM, PEM, renewed):
+            reply = await (await api.put("/v1/stacks/shop", json=a_deploy(SHOP, pem=pem))).json()
+            changed.append(reply["changed"] + reply["imported"])
+            imported += peer.consensus.replica.state.tables[CERTIFICATES].objects.values()
+
+        assert changed == [["shop.web", SHOP], [], [SHOP]]
+        assert imported[0] == imported[1] and imported[2].value.chain in renewed
+        (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
+        stored = b"".join(read_backup(tmp_path / "backup")[1])
+        assert b"PRIVATE KEY" not in stored and b64encode(renewed.encode()) not in stored
+
+
+async def test_a_dry_run_and_a_refused_deploy_import_nothing(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        assert (await api.post("/v1/stacks/shop/plan", json=a_deploy(SHOP))).status == 200
+        refused = await api.put("/v1/stacks/shop", json=a_deploy(SHOP, "b.example.org"))
+
+        assert "certificate: the certificate is not for b.example.org" in (await refused.json())["detail"]
+        state = peer.consensus.replica.state
+        assert not state.services and not state.tables[CERTIFICATES].objects
+
+
+async def test_the_dry_run_of_an_import_checks_the_certificate_and_keeps_nothing(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        before = peer.consensus.store.revision
+
+        assert (await (await api.put(f"/v1/dry-run/certificates/{SHOP}", json=FILES)).json())["changes"]
+        assert (await api.put("/v1/dry-run/certificates/b.example.org", json=FILES)).status == 422
+        assert peer.consensus.store.revision == before

@@ -1,0 +1,75 @@
+"""Records of deaths over HTTP: who sees what, and what becomes of a node that lies or is away."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from pydantic import ValidationError
+
+from swarmlet.api.peer import Peer
+from swarmlet.cluster.transport import PeerUnavailable
+from swarmlet.model.evidence import TEXT_CHARS_MAX, EvidenceQuery, NodeEvidence
+from swarmlet.model.ids import NodeId
+from swarmlet.model.transaction import Transaction, put
+from tests.api.api_builders import NODE, a_peer, an_api
+from tests.node.node_builders import a_task
+
+DEATH = {
+    "at": 1,
+    "end": {"by": "itself", "exit_code": 1},
+    "command": ["serve", "--declared"],
+    "probes": [{"at": 1, "verdict": "failed", "output": "declared"}],
+}
+
+
+def an_answer(**changed: object) -> NodeEvidence:
+    task = {"task": "t1", "service": "demo.web", "deaths": [DEATH | changed]}
+    return NodeEvidence.model_validate_json(json.dumps({"at": 2, "tasks": [task]}))
+
+
+async def answering(_node: NodeId, _query: EvidenceQuery) -> NodeEvidence:
+    return an_answer()
+
+
+async def asked_by(peer: Peer, role: str, stack: str) -> Any:
+    task = a_task().model_copy(update={"node": NODE})
+    await peer.consensus.submit(Transaction((), (put(task.key, task),)))
+    async with an_api(peer) as api:
+        issued = await api.post("/v1/access/tokens", json={"name": "x", "role": role, "stacks": [stack]})
+        headers = {"Authorization": f"Bearer {(await issued.json())['credential']}"}
+        return await (await api.get("/v1/deaths?task=t1", headers=headers)).json()
+
+
+@pytest.mark.parametrize(
+    ("role", "stack", "records", "declared"),
+    [("deployer", "demo", 1, 2), ("viewer", "demo", 1, 0), ("deployer", "other", 0, 0)],
+)
+async def test_each_role_sees_its_part(tmp_path: Path, role: str, stack: str, records: int, declared: int) -> None:
+    async with a_peer(tmp_path) as peer:
+        told = await asked_by(replace(peer, evidence=answering), role, stack)
+
+    assert (len(told["items"]), str(told).count("declared")) == (records, declared)
+
+
+async def test_a_node_that_is_away_is_named(tmp_path: Path) -> None:
+    async def away(node: NodeId, _query: EvidenceQuery) -> NodeEvidence:
+        raise PeerUnavailable(node, "gone")
+
+    async with a_peer(tmp_path) as peer:
+        told = await asked_by(replace(peer, evidence=away), "viewer", "demo")
+
+    assert told == {"items": [], "missing": ["the records of node1: peer node-1 is unavailable: gone"]}
+
+
+@pytest.mark.parametrize(
+    "lie", [{"at": float("nan")}, {"at": 1e300}, {"gauges": {"pids": 10**400}}, {"command": ["x"] * 1000}]
+)
+def test_a_nodes_impossible_answer_is_refused(lie: dict[str, object]) -> None:
+    with pytest.raises(ValidationError):
+        an_answer(**lie)
+
+
+def test_a_nodes_text_loses_its_escapes_and_its_excess() -> None:
+    assert an_answer(image="\x1b[2J" + "x" * 9999).tasks[0].deaths[0].image == "x" * TEXT_CHARS_MAX

@@ -1,0 +1,162 @@
+"""The facts of a diagnosis, as a peer gathers them."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.api.diagnosing import asking
+from swarmlet.api.peer import Moment, Peer
+from swarmlet.api.resources.diagnose import _scope
+from swarmlet.api.resources.services import service_views
+from swarmlet.api.schema.cluster import RaftRole
+from swarmlet.model.access import AccessGrant, Principal
+from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
+from swarmlet.model.frozen import Stored, encode
+from swarmlet.model.ids import Address, NodeId
+from swarmlet.model.objects import Node, Service, Task
+from swarmlet.model.observed import Liveness, NodeProblems, ObservedNode, ObservedState, TaskStatus
+from swarmlet.model.policy import CLUSTER_SCOPE, SecurityPolicy
+from swarmlet.model.revisions import Revision
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.monitoring.diagnosis.facts import DiagnosisScope
+from swarmlet.monitoring.diagnosis.findings import findings_of
+from tests.api.api_builders import a_peer
+
+WEB = DiagnosisScope(services=("shop.web",))
+VIEWER = Principal("ada", (AccessGrant(role="viewer", stacks=("shop",)),))
+PROBES = [{"at": 8, "verdict": "failed", "output": "hunter2"}]
+PROBLEMS = NodeProblems(messages=("bank.web lacks a secret",))
+DEATH = {"probes": PROBES, "at": 9, "end": {"by": "out_of_memory"}, "command": ["serve", "--password=hunter2"]}
+
+
+@pytest.fixture
+async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
+    async with a_peer(tmp_path) as made:
+        yield replace(made, evidence=evidence)
+
+
+async def evidence(node: NodeId, query: EvidenceQuery) -> NodeEvidence:
+    if node == "silent":
+        await asyncio.Event().wait()
+    tasks = [{"task": task, "service": "shop.web", "deaths": [DEATH]} for task in query.tasks]
+    return NodeEvidence(at=9000 if node == "ahead" else 10, tasks=tasks)
+
+
+def a_moment(*nodes: str) -> Moment:
+    """Two stacks in one network. The second revision of shop.web dies on each node."""
+    template = TaskTemplate(image="web:2", environment={"MOTTO": "hunter2"}, command=("serve", "--password=hunter2"))
+    old, new = (ServiceSpec(name="web", template=each, networks={"n": ()}) for each in ({"image": "web:1"}, template))
+    of = {"service": "shop.web", "revision": "r2"}
+    stored = [
+        *(Service(id=f"{stack}.web", stack=stack, spec=new, revision="r2") for stack in ("shop", "bank")),
+        Revision(service="shop.web", number=1, revision="r1", spec=old, begun_at=0, outcome="healthy"),
+        Revision(number=2, spec=new, begun_at=5, **of),
+        *(Node(id=node, name=node, status="up", status_since=0) for node in nodes),
+        *(Task(id=node, slot=1, node=node, template=template, created_at=5, **of) for node in nodes),
+    ]
+    told = {"phase": "backoff", "last_death": {"at": 9, "by": "out_of_memory", "verdict": "it \x1b[2Jleaks"}, **of}
+    seen = {
+        node: ObservedNode(
+            node,
+            node,
+            Address("::1", 1),
+            Liveness.ALIVE,
+            tasks={node: TaskStatus(task=node, **told)},
+            own_problems=PROBLEMS,
+        )
+        for node in nodes
+    }
+    state = ClusterState.of(((each.key, encode(each), 1) for each in stored), 1)
+    return Moment(state, ObservedState(seen), dict.fromkeys(nodes, RaftRole.VOTER), None, 10)
+
+
+def test_a_task_may_be_named_as_listings_print_it() -> None:
+    assert _scope(a_moment("one"), VIEWER, "shop.web.1") == DiagnosisScope(services=("shop.web",), tasks=("one",))
+
+
+async def test_a_silent_node_is_named_and_the_others_tell_the_cause(
+    peer: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(asking, "ANSWER_WITHIN_S", 0.05)
+
+    facts = await asking.gather_facts(peer, a_moment("one", "silent"), WEB, VIEWER)
+
+    assert facts.missing == ("silent did not answer within 0.05 s",)
+    assert [each.cause for each in findings_of(facts)] == ["out-of-memory"]
+
+
+async def test_facts_hold_no_values_no_arguments_and_no_foreign_stack(peer: Peer) -> None:
+    facts = await asking.gather_facts(peer, a_moment("one"), WEB, VIEWER)
+
+    changes = facts.services["shop.web"].revisions[0].changes
+    assert changes == ("image web:1 -> web:2", "command added", "environment.MOTTO added")
+    assert "hunter2" not in facts.model_dump_json()
+    assert "bank" not in facts.model_dump_json()
+
+
+async def evidence_after(peer: Peer, *stored: Stored) -> str:
+    moment = a_moment("one")
+    for each in stored:
+        moment.state.put(each.key, encode(each), 2)
+    facts = await asking.gather_facts(peer, moment, WEB, VIEWER)
+    assert "bank" not in facts.model_dump_json()
+    return "\n".join(findings_of(facts)[0].evidence)
+
+
+def a_revision(number: int, template: object = None, **fields: object) -> Revision:
+    spec = ServiceSpec(name="web", template=template or {"image": "web:1"})
+    return Revision(service="shop.web", number=number, revision=f"r{number}", spec=spec, begun_at=0, **fields)
+
+
+async def test_every_kind_of_change_is_told_also_beside_many_variables(peer: Peer) -> None:
+    then = {"policy": {"level": "baseline", "exceptions": "host-paths"}, "nodes": ["two"]}
+    template = {
+        "image": "web:1",
+        "command": ["serve"],
+        "environment": {f"V{n}": "x" for n in range(20)},
+        "limits": {"cpus": 0.5},
+        "mounts": [{"kind": "volume", "target": "/data"}],
+    }
+
+    told = await evidence_after(
+        peer,
+        a_revision(1, outcome="healthy", image_digests={"amd64": "sha256:a"}, baseline=then),
+        a_revision(2, template, image_digests={"amd64": "sha256:b"}),
+        SecurityPolicy(scope=CLUSTER_SCOPE, level="restricted"),
+        SecurityPolicy(scope="shop", exceptions=[{"rule": "host-paths", "owner": "ada", "ends_at": 9}]),
+    )
+
+    for change in ("sha256:a -> sha256:b", "command added", "V0 added", "cpus 0.0 -> 0.5", "/data added", "12 more"):
+        assert change in told
+    assert "since revision 1 became healthy: exceptions host-paths -> none; level baseline -> restricted" in told
+    assert "revision 1 became healthy on two, not on one" in told
+
+
+async def test_policies_of_other_stacks_and_services_are_no_change(peer: Peer) -> None:
+    told = await evidence_after(
+        peer,
+        a_revision(1, outcome="healthy", baseline={"policy": {"level": "baseline"}}),
+        SecurityPolicy(scope=CLUSTER_SCOPE, legacy_stacks=["bank"]),
+        SecurityPolicy(scope="bank", level="restricted"),
+        SecurityPolicy(scope="shop", exceptions=[{"rule": "limits", "service": "db", "owner": "ada", "ends_at": 99}]),
+    )
+
+    assert "policy" not in told
+
+
+async def test_no_change_of_policy_is_claimed_without_a_baseline(peer: Peer) -> None:
+    assert "policy" not in await evidence_after(peer, SecurityPolicy(scope="shop", level="restricted"))
+
+
+async def test_clocks_are_compared_with_most_voters_and_not_with_the_asked_peer(peer: Peer) -> None:
+    facts = await asking.gather_facts(peer, a_moment("one", "two", "ahead"), WEB, VIEWER)
+
+    assert [name for name, host in facts.hosts.items() if abs(host.clock_ahead_s) > 1000] == ["ahead"]
+
+
+def test_a_service_shows_the_verdict_that_its_tasks_gossip() -> None:
+    assert [each.verdict for each in service_views(a_moment("one"))] == ["", "it leaks"]

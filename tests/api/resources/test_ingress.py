@@ -1,0 +1,59 @@
+"""Hosts and paths, who answers for them, and labels that are left to a proxy of the cluster's own."""
+
+from pathlib import Path
+
+from tests.api.api_builders import a_peer, an_api
+
+WEB = "services: {web: {image: web, x-swarmlet: {ingress: shop.example.org}}}"
+LABELLED = """
+services:
+  web:
+    image: web
+    labels: ["traefik.http.routers.a.rule=Host(`shop.example.org`)"]
+    expose: [80]
+"""
+PROXY = "services: {edge: {image: edge, ports: ['80:80']}}"
+
+
+async def test_places_and_nodes_are_shown_and_a_request_followed(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        assert (await api.put("/v1/stacks/shop", json={"compose": WEB})).status == 200
+
+        shown = await (await api.get("/v1/ingress")).json()
+        (place,) = shown["places"]
+        assert (place["host"], place["path"], place["service"], place["http"]) == (
+            "shop.example.org",
+            "/",
+            "shop.web",
+            "auto",
+        )
+        assert [node["problems"] for node in shown["nodes"]] == [[]]
+
+        found = await (await api.get("/v1/ingress/trace?url=https://shop.example.org/a")).json()
+        assert not found["arrives"]
+        assert found["steps"][-1]["says"].startswith("no task of shop.web serves")
+        assert (await api.get("/v1/ingress/trace?url=ftp://x")).status == 400
+
+
+async def test_a_host_is_one_services_and_the_refusal_has_its_place_in_the_file(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        assert (await api.put("/v1/stacks/shop", json={"compose": WEB})).status == 200
+
+        refused = await api.put("/v1/stacks/blog", json={"compose": WEB})
+
+        (refusal,) = (await refused.json())["refusals"]
+        assert (refused.status, refusal["rule"], refusal["line"], refusal["column"]) == (409, "place-taken", 1, 52)
+
+
+async def test_labels_are_answered_unless_a_service_of_the_cluster_has_the_ports(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        reply = await (await api.put("/v1/stacks/shop", json={"compose": LABELLED})).json()
+        assert reply["warnings"] == []
+        assert len((await (await api.get("/v1/ingress")).json())["places"]) == 1
+        assert (await api.delete("/v1/stacks/shop")).status == 200
+
+        assert (await api.put("/v1/stacks/proxy", json={"compose": PROXY})).status == 200
+        reply = await (await api.put("/v1/stacks/shop", json={"compose": LABELLED})).json()
+
+        assert "are left to proxy.edge, which has the ports for HTTP" in reply["warnings"][0]
+        assert (await (await api.get("/v1/ingress")).json())["places"] == []

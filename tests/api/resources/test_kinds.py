@@ -1,0 +1,82 @@
+"""A new kind of stored objects is a model and a row in the table of kinds: everything else follows from these."""
+
+from pathlib import Path
+
+import pytest
+
+from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet.cluster.recovery.backup_file import read_backup
+from swarmlet.cluster.store import Store
+from swarmlet.model.frozen import Stored, encode
+from swarmlet.model.ids import RevisionHash, ServiceId, StackName
+from swarmlet.model.kinds import KINDS, OF_SERVICE, Kind
+from swarmlet.model.objects import Service
+from swarmlet.model.pieces import joined
+from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel, NeedsUpgrade
+from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.model.transaction import Delete, Transaction, put
+from swarmlet.workloads.controllers.changes.garbage_collection import collected
+from tests.api.api_builders import a_peer, an_api
+
+TOYS = "toys/"
+APP = Service(
+    id=ServiceId("web.app"), stack=StackName("web"), revision=RevisionHash("r"),
+    spec=ServiceSpec(name="app", template=TaskTemplate(image="app:1")),
+)  # fmt: skip
+
+
+class Toy(Stored, key=TOYS + "{name}"):
+    name: str
+    service: ServiceId
+
+
+CAR = Toy(name="car", service=APP.id)
+
+
+@pytest.fixture(autouse=True)
+def _toys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(KINDS, TOYS, Kind(TOYS, Toy, owners=(OF_SERVICE,), since=LEVEL))  # type: ignore[arg-type]
+
+
+async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        consensus = peer.consensus
+        state = consensus.replica.state
+
+        with listening(consensus.replica.changed) as woken:
+            await consensus.submit(Transaction((), (put(APP.key, APP), put(CAR.key, CAR))))
+            assert await wait_at_most(woken, 5.0)
+        assert state.tables[TOYS].objects["car"].value == CAR
+        assert list(state.tables[TOYS].by["service"][APP.id]) == ["car"]
+
+        listed = await (await api.get("/v1/objects/toys")).json()
+        assert [each["key"] for each in listed["items"]] == ["car"]
+
+        (tmp_path / "backup").write_bytes(await (await api.get("/v1/backup")).read())
+        kept = Store.restore(joined(read_backup(tmp_path / "backup")[1])).get(CAR.key)
+        assert kept is not None and kept.value == encode(CAR)
+
+        assert collected(state, ()) == []
+        await consensus.submit(Transaction((), (Delete(APP.key),)))
+        for each in collected(state, ()):
+            assert (await consensus.submit(each)).succeeded
+        assert state.tables[TOYS].objects == {}
+
+
+async def test_it_is_withheld_while_a_member_does_not_understand_it(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer:
+        peer.consensus.replica.state.put(FEATURE_LEVEL, encode(FeatureLevel(level=LEVEL - 1)), 0)
+
+        with pytest.raises(NeedsUpgrade, match="an object under 'toys/' can't be used before all nodes are upgraded"):
+            await peer.consensus.submit(Transaction((), (put(CAR.key, CAR),)))
+
+        assert peer.consensus.store.get(CAR.key) is None
+
+
+async def test_a_listing_of_no_kind_says_which_there_are(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        answer = await api.get("/v1/objects/gadgets")
+
+        assert answer.status == 404
+        assert "there is acme_accounts, addresses, asleep, autoscaling, " in (await answer.json())["detail"]

@@ -1,0 +1,88 @@
+"""`swarmlet policy` against a real peer."""
+
+import asyncio
+import shlex
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp.test_utils import TestClient
+from typer.testing import CliRunner
+
+from lab.signing import public_pem
+from swarmlet.cli import main
+from tests.api.api_builders import a_peer, an_api, cli_environment
+
+Api = TestClient[Any, Any]
+COMPOSE = "services:\n  web:\n    image: web:1\n    volumes:\n      - /data\n      - /srv/www:/www\n"
+DEPLOY = "deploy shop - --detach"
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[Api]:
+    async with a_peer(tmp_path) as peer, an_api(peer) as client:
+        yield client
+
+
+async def typed(api: Api, line: str, status: int = 0) -> str:
+    invoke = partial(CliRunner().invoke, main.app, shlex.split(line), input=COMPOSE, env=cli_environment(api))
+    result = await asyncio.to_thread(invoke)
+    told = f"{result.output}{result.exception or ''}"
+    assert result.exit_code == status, told
+    return told
+
+
+async def test_a_refusal_names_the_line_and_the_command_that_allows_it(api: Api) -> None:
+    told = await typed(api, DEPLOY, 1)
+    assert ":6:9: 'shop.web' breaks the policy rule host-paths" in told
+
+    await typed(api, told.rpartition("swarmlet ")[2])
+    await typed(api, DEPLOY)
+
+    assert "exception: NAME, until" in await typed(api, "policy check")
+    await typed(api, "policy allow shop.web host-paths --owner ann --for 1h")
+    assert "exception of ann from the policy rule host-paths ends" in await (await api.get("/v1/status")).text()
+    await typed(api, "policy revoke shop.web host-paths")
+    assert "would be refused: shop.web" in await typed(api, "policy check", 1)
+
+
+async def test_a_dry_run_says_what_would_be_refused_and_changes_nothing(api: Api) -> None:
+    await typed(api, "policy set --stack shop --level privileged")
+    await typed(api, DEPLOY)
+
+    assert "shop.web: host-paths" in await typed(api, "policy set --stack shop --reset --dry-run")
+    assert "shop.web: two" in await typed(api, "policy add-rule two 'service.replicas > 1' --dry-run")
+    assert await typed(api, "policy show") == "cluster: baseline\nstack shop: privileged\n"
+
+
+async def test_all_that_is_set_is_enforced_shown_and_taken_back(api: Api, tmp_path: Path) -> None:
+    (tmp_path / "cosign.pub").write_text(public_pem())
+    await typed(api, "policy set --registry example.org/ --require limits")
+    await typed(api, "policy add-rule two 'service.replicas > 1'")
+    await typed(api, f"policy add-signer ci --key {tmp_path}/cosign.pub")
+
+    refusals = (await (await api.put("/v1/stacks/shop", json={"compose": COMPOSE})).json())["refusals"]
+    rules = {each["rule"].removeprefix("policy:") for each in refusals}
+    assert rules == {"host-paths", "registries", "limits", "two", "signature"}
+    assert len((await typed(api, "policy show")).splitlines()) == 5
+
+    for line in ("set --registry any --require none", "remove-rule two", "remove-signer ci"):
+        await typed(api, f"policy {line}")
+    assert await typed(api, "policy show") == "cluster: baseline\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        ("allow shop host-path --owner ann --for 1h", "no rule 'host-path'"),
+        ("allow shop host-paths --owner '' --for 1h", "owner"),
+        ("set --registry shop", "would match no image"),
+        ("set --stack Shop --level baseline", "is no name"),
+        ("add-rule privileged true", "built-in rule"),
+        ("add-signer ci --key /dev/null", "no public ECDSA key"),
+    ],
+)
+async def test_a_mistake_is_told(api: Api, line: str, why: str) -> None:
+    assert why in await typed(api, f"policy {line}", 1)

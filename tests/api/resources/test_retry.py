@@ -1,0 +1,55 @@
+"""Another attempt at a parked task: asked for by its id, or by deploying its stack again."""
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.objects import Task
+from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.transaction import Transaction, put
+from tests.api.api_builders import NODE, a_peer, an_api
+
+TEMPLATE = TaskTemplate(image="web:1")
+
+
+def a_task(name: str) -> Task:
+    return Task(
+        id=TaskId(name),
+        service=ServiceId("shop.web"),
+        slot=1,
+        node=NODE,
+        revision=TEMPLATE.revision(),
+        template=TEMPLATE,
+        created_at=900.0,
+    )
+
+
+async def test_deploying_a_stack_again_has_its_parked_tasks_tried_at_once(tmp_path: Path) -> None:
+    asked: list[str] = []
+
+    async def retry(task: Task) -> None:
+        asked.append(task.id)
+
+    async with a_peer(tmp_path) as peer, an_api(replace(peer, retry=retry)) as api:
+        wanted = {"compose": "services:\n  web: {image: web:1}\n"}
+        await api.put("/v1/stacks/shop", json=wanted)
+        tasks = [a_task("well"), a_task("parked")]
+        await peer.consensus.submit(Transaction((), tuple(put(task.key, task) for task in tasks)))
+        for task in tasks:
+            is_parked = task.id == "parked"
+            phase = Phase.BACKOFF if is_parked else Phase.RUNNING
+            status = TaskStatus(
+                task=task.id, service=task.service, revision=task.revision, phase=phase, parked=is_parked
+            )
+            peer.membership.publish_task(task.id, status)
+
+        assert (await api.put("/v1/stacks/shop", json=wanted)).status == 200
+        assert asked == ["parked"]
+
+        for name, expected in {"parked": 200, "well": 409, "nobody": 404}.items():
+            assert (await api.post(f"/v1/dry-run/tasks/{name}/retry")).status == expected
+        assert (await api.post("/v1/tasks/well/retry")).status == 200
+        assert (await api.post("/v1/tasks/nobody/retry")).status == 404
+        assert asked == ["parked", "well"]

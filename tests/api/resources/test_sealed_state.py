@@ -1,0 +1,269 @@
+"""Templates and the key-value store against a real voter: people see them, and the log does not show them."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pyrage
+import pytest
+import pytest_asyncio
+from aiohttp.test_utils import TestClient
+from msgspec.structs import replace
+
+from swarmlet._util.waiting import Signal
+from swarmlet.api.peer import Peer
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault
+from swarmlet.cluster.raft.storage.log_database import LogDatabase
+from swarmlet.cluster.recovery.recover import restore
+from swarmlet.cluster.recovery.sealed import state_of
+from swarmlet.cluster.store import Store
+from swarmlet.model.frozen import Stored
+from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.objects import Task
+from swarmlet.model.releases.features import FeatureLevel
+from swarmlet.model.revisions import Revision
+from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
+from swarmlet.model.service.sealed_fields import FieldValue, PrivateField
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.transaction import Transaction, put
+from swarmlet.node.config import Config
+from swarmlet.node.runtime.interface import HostLacks
+from swarmlet.workloads.controllers.changes.garbage_collection import collected
+from swarmlet.workloads.controllers.stacks.differences import field_changes
+from swarmlet.workloads.secrets import state_keys
+from swarmlet.workloads.secrets.calls import KeysRefused
+from swarmlet.workloads.secrets.keeper import sealed_afterwards
+from swarmlet.workloads.secrets.templates import TemplateDelivery, opened_fields, value_of
+from tests.api.api_builders import NODE, a_peer, an_api
+
+COMPOSE = """services:
+  web: {image: web:1, environment: {Z: z, WORD: $WORD}, depends_on: {init: {condition: service_completed_successfully}}}
+  init: {image: init:1, entrypoint: [run, $WORD], command: [--password, $WORD], labels: {token: $WORD},
+    environment: {WORD: $WORD}}
+"""
+WEB, INIT, VALUE = ServiceId("shop.web"), ServiceId("shop.init"), "hush-hush"
+KEY, OTHERS_KEY = NodeKey.generate(), NodeKey.generate()
+OTHER = NodeIdentity(node="other", name="other", role=NodeRole.VOTER, keys=OTHERS_KEY.public)
+
+
+class Voter:
+    def __init__(self, peer: Peer, api: TestClient[Any, Any]) -> None:
+        self.api, self.consensus, self.vault, self.state = api, peer.consensus, peer.vault, peer.consensus.replica.state
+
+    async def write(self, *values: Stored) -> None:
+        await self.consensus.submit(Transaction((), tuple(put(each.key, each) for each in values)))
+
+    async def adopt(self) -> None:
+        own = NodeIdentity(node=NODE, name="node1", role=NodeRole.VOTER, keys=KEY.public)
+        await self.write(Trust(stage=TrustStage.CERTIFICATES), own, OTHER)
+        await self.consensus.submit(self.vault.sealing(self.state)[0])
+
+    async def deploy(self, word: str = VALUE, root: str = "/v1") -> Any:
+        answer = await self.api.put(f"{root}/stacks/shop", json={"compose": COMPOSE, "variables": {"WORD": word}})
+        assert answer.ok, await answer.text()
+        return await answer.json()
+
+    async def read(self, path: str) -> str:
+        return await (await self.api.get(f"/v1/{path}", raise_for_status=True)).text()
+
+    async def tidy(self) -> None:
+        """As a leader does."""
+        state, vault = self.state, self.vault
+        while (
+            change := vault.tended(state)
+            or sealed_afterwards(state, vault, 0)
+            or next(iter(collected(state, ())), None)
+        ):
+            assert (await self.consensus.submit(change)).succeeded
+
+    def shows_value(self) -> bool:
+        return VALUE.encode() in b"".join(self.consensus.store.view().pieces())
+
+    def template(self) -> TaskTemplate:
+        return self.state.services[WEB].value.spec.template
+
+    def a_task(self) -> Task:
+        return Task(id="t", service=WEB, slot=1, node=NODE, revision="r", template=self.template(), created_at=0)
+
+
+@pytest_asyncio.fixture
+async def voter(tmp_path: Path) -> AsyncIterator[Voter]:
+    async with a_peer(tmp_path) as made, an_api(peer := replace(made, vault=Vault(lambda: None, KEY))) as api:
+        yield Voter(peer, api)
+
+
+async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> None:
+    await voter.adopt()
+    await voter.deploy(root="/v1/dry-run")
+    assert not voter.state.tables[STATE_KEYS].objects
+
+    await voter.deploy()
+
+    assert not voter.shows_value()
+    assert VALUE in await voter.read("services/shop.web/declared")
+    assert VALUE in await voter.read("stacks/shop/export/kubernetes")
+    assert (await voter.deploy())["changed"] == []
+    assert {each["action"] for each in (await voter.deploy(root="/v1/dry-run"))["services"]} == {"unchanged"}
+    _, planned = (await voter.deploy("new", "/v1/dry-run"))["services"]
+    assert planned["fields"] == [{"key": "environment.WORD", "before": VALUE, "after": "new"}]
+    with pytest.raises(SecretLost):
+        value_of(voter.state, voter.vault, ServiceId("blog.web"), voter.template(), PrivateField.ENVIRONMENT)
+
+
+async def test_what_was_stored_in_clear_is_sealed_and_keeps_its_revision(voter: Voter) -> None:
+    revisions = (await voter.deploy())["revisions"]
+    await voter.write(voter.a_task())
+    await voter.api.put("/v1/kv/old", data="as before")
+    await voter.adopt()
+    assert (await voter.deploy())["changed"] == [] and voter.shows_value()
+
+    await voter.tidy()
+
+    assert not voter.shows_value()
+    assert {id_: each.value.spec.template.revision() for id_, each in voter.state.services.items()} == revisions
+    assert voter.state.tasks[TaskId("t")].value.template == voter.template()
+    assert (await voter.deploy())["changed"] == []
+    assert await voter.read("kv/old") == "as before"
+
+
+async def test_commands_stay_in_clear_until_all_nodes_can_open_them(voter: Voter) -> None:
+    await voter.adopt()
+    await voter.write(FeatureLevel(level=9))
+    revisions = (await voter.deploy())["revisions"]
+    await voter.tidy()
+    template = voter.state.services[INIT].value.spec.template
+    assert template.command == ("--password", VALUE) and template.sealed_environment
+
+    await voter.write(FeatureLevel(level=10))
+    await voter.tidy()
+
+    again = await voter.deploy()
+    assert not voter.shows_value() and (again["changed"], again["revisions"]) == ([], revisions)
+
+
+@pytest.mark.parametrize(
+    "rule", ["!('bad' in service.command)", "!('bad' in service.entrypoint)", "service.labels.token != 'bad'"]
+)
+async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, rule: str) -> None:
+    await voter.adopt()
+    await voter.write(FeatureLevel(level=10))
+    voter.state.unseal = partial(opened_fields, voter.vault)
+    wanted = {"expression": f"service.name != 'init' || {rule}"}
+    await voter.api.put("/v1/policies/shop/rules/good", json=wanted, raise_for_status=True)
+
+    await voter.deploy()
+    with pytest.raises(AssertionError, match="rule good: write it so"):
+        await voter.deploy("bad")
+    voter.consensus.replica.reset(voter.consensus.store)  # as by a snapshot
+    scaled = await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 2})
+    assert scaled.ok, await scaled.text()
+
+    voter.consensus.replica.state.unseal = partial(opened_fields, Vault(lambda: None))
+    assert "has no key" in await (await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 3})).text()
+
+
+async def test_a_node_without_keys_still_tells_which_fields_changed(voter: Voter) -> None:
+    await voter.adopt()
+    await voter.deploy()
+    before = voter.state.services[INIT].value.spec
+
+    await voter.deploy("other")
+
+    assert {each.key for each in field_changes(before, voter.state.services[INIT].value.spec)} >= set(PrivateField)
+
+
+async def test_first_writes_at_once_share_one_key_and_keep_their_sizes(voter: Voter) -> None:
+    await voter.adopt()
+
+    await asyncio.gather(*(voter.api.put(f"/v1/kv/{each}", data=VALUE * each) for each in range(4)))
+
+    assert not voter.shows_value() and len(voter.state.tables[STATE_KEYS].objects) == 1
+    assert [await voter.read(f"kv/{each}") for each in range(4)] == [VALUE * each for each in range(4)]
+    listed = await (await voter.api.get("/v1/kv")).json()
+    assert [each["size_bytes"] for each in listed["items"]] == [len(VALUE) * each for each in range(4)]
+
+
+async def test_t6_2_a_former_voter_opens_no_later_environment(voter: Voter) -> None:
+    await voter.adopt()
+    await voter.deploy()
+    former = Vault(lambda: None, OTHERS_KEY)
+    known = state_keys.keys_for_backup(voter.state, former)
+
+    await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
+    await voter.tidy()
+
+    assert (await voter.deploy())["changed"] == []
+    await voter.deploy("later")
+    current = state_keys.current_key(voter.state, voter.vault)
+    assert known and current is not None and current.id not in known
+    with pytest.raises(NoDataKey):
+        value_of(voter.state, former, WEB, voter.template(), PrivateField.ENVIRONMENT)
+
+
+async def test_a_backup_with_a_recipient_has_no_key_in_clear(voter: Voter) -> None:
+    await voter.adopt()
+    await voter.deploy()
+    (key,) = state_keys.keys_for_backup(voter.state, voter.vault).values()
+    assert key.encode() in await (await voter.api.get("/v1/backup")).read()
+
+    await voter.write(BackupRecipients(recipients=(str(pyrage.x25519.Identity.generate().to_public()),)))
+
+    assert key.encode() not in await (await voter.api.get("/v1/backup")).read()
+
+
+async def test_a_node_can_make_an_adopted_container_again_without_a_voter(voter: Voter) -> None:
+    await voter.adopt()
+    await voter.deploy()
+    await voter.write(task := voter.a_task())
+    is_gone = asyncio.Event()
+
+    async def answer_once(_task: TaskId, _field: PrivateField) -> FieldValue:
+        if is_gone.is_set():
+            raise KeysRefused("no voter")
+        is_gone.set()
+        return value_of(voter.state, voter.vault, WEB, task.template, PrivateField.ENVIRONMENT)
+
+    delivery = TemplateDelivery(answer_once)
+    async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+        running = group.create_task(delivery.run(NODE, lambda: voter.state, Signal()))
+        await is_gone.wait()
+        assert (await delivery.provide(task)).environment == {"Z": "z", "WORD": VALUE}
+        running.cancel()
+    with pytest.raises(HostLacks, match=r"its environment \(no voter"):
+        await TemplateDelivery(answer_once).provide(task)
+
+
+async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(voter: Voter) -> None:
+    await voter.adopt()
+    for number, word in enumerate(("before", VALUE), start=1):
+        await voter.deploy(word)
+        spec = voter.state.services[WEB].value.spec
+        await voter.write(Revision(service=WEB, number=number, revision="r", spec=spec, begun_at=0, outcome="healthy"))
+
+    bundle = await voter.read(f"diagnose/bundle?target={WEB}")
+
+    assert "environment.WORD changed" in bundle and VALUE not in bundle
+
+
+async def test_a_restore_opens_what_was_sealed_before_and_after_a_voter_left(voter: Voter, tmp_path: Path) -> None:
+    await voter.adopt()
+    await voter.deploy()
+    await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
+    await voter.tidy()
+    await voter.api.put("/v1/kv/later", data=VALUE)
+    (backup := tmp_path / "backup").write_bytes(await (await voter.api.get("/v1/backup")).read())
+    (file := tmp_path / "new.toml").write_text(f'name = "new"\naddress = "127.0.0.9:8421"\ndata_dir = "{tmp_path}/new"')
+
+    head = restore(config := Config.load(file), backup, other_cluster=True)
+
+    with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
+        store = Store.restore(database.load().snapshot.data)
+    state, vault = state_of(store), Vault(lambda: None, NodeKey.load_or_make(config.data_dir))
+    assert len(head.state_keys) == 2 and vault.is_ready(state)
+    assert opened_fields(vault, state, INIT, state.services[INIT].value.spec.template)["labels"] == {"token": VALUE}
+    assert state_keys.decrypt(state, vault, "kv/later", store.get("kv/later").value).endswith(VALUE.encode())

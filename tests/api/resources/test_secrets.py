@@ -1,0 +1,255 @@
+"""Secrets and configs against a real peer: the commands, who may do what, and what is kept."""
+
+import asyncio
+import hashlib
+import json
+from base64 import b64encode
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from aiohttp.test_utils import TestClient
+from typer.testing import CliRunner
+
+from swarmlet.api.client.sealing import sealed
+from swarmlet.api.peer import Peer
+from swarmlet.cli import main
+from swarmlet.model.frozen import encode
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.objects import Service
+from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
+from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.secrets import SECRET_VALUES, SECRETS, VALUE_BYTES_MAX
+from swarmlet.workloads.admission import DesiredChange, Refused, admitted
+from swarmlet.workloads.compose import ComposeSource, Given, parse_stack
+from swarmlet.workloads.controllers.changes.garbage_collection import collected
+from swarmlet.workloads.controllers.stacks.commands import deploy
+from swarmlet.workloads.secrets.keeper import forgotten, sealed_afterwards
+from tests.api.api_builders import a_peer, an_api, cli_environment
+
+OWN = "services: {web: {image: web:1, secrets: [key]}}\nsecrets: {key: {environment: KEY}}\n"
+EXTERNAL = OWN.replace("environment: KEY", "external: true, name: db")
+VALUE = "hush-hush-hush!"
+ENCODED = b64encode(VALUE.encode()).decode()
+
+
+class Desk:
+    def __init__(self, peer: Peer, api: TestClient[Any, Any]) -> None:
+        self.peer, self.api, self.state = peer, api, peer.consensus.replica.state
+
+    async def typed(self, line: str, given: str = "", **variables: str) -> str:
+        """What it printed, or why it failed."""
+        invoke = partial(CliRunner().invoke, main.app, line, input=given, env=cli_environment(self.api) | variables)
+        done = await asyncio.to_thread(invoke)
+        return done.stdout if done.exit_code == 0 else f"FAILED {done.exception} {done.output}"
+
+    async def deploy(self, stack: str, compose: str, value: str = VALUE) -> str:
+        return await self.typed(f"deploy {stack} - --detach", compose, KEY=value)
+
+    async def token(self, role: str, *stacks: str, rights: tuple[str, ...] = ()) -> str:
+        wanted = {"name": role, "role": role, "stacks": stacks, "rights": rights}
+        return str((await (await self.api.post("/v1/access/tokens", json=wanted)).json())["credential"])
+
+    async def tidy(self) -> None:
+        """As a leader does."""
+        while change := (
+            sealed_afterwards(self.state, self.peer.vault, 0.0)
+            or next(iter(collected(self.state, ())), None)
+            or forgotten(self.state)
+        ):
+            assert (await self.peer.consensus.submit(change)).succeeded
+
+    def web(self, stack: str = "shop") -> Service:
+        return self.state.services[ServiceId(f"{stack}.web")].value
+
+    def stored(self) -> bytes:
+        return b"".join(self.peer.consensus.store.view().pieces())
+
+    def be_at(self, level: int) -> None:
+        self.state.put(FEATURE_LEVEL, encode(FeatureLevel(level=level)), 0)
+
+
+@pytest_asyncio.fixture
+async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
+    """With the external secret `db`, for the stacks `shop…`."""
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        made = Desk(peer, api)
+        assert await made.typed("secret create db --stack 'shop*'", VALUE) == "db: created for shop*\n"
+        yield made
+
+
+async def test_configs_have_the_same_commands_and_names_of_their_own(desk: Desk) -> None:
+    await desk.typed("config create db --stack shop --command 'echo a; b'")
+
+    assert await desk.typed("config reveal db") == "a; b"
+    assert await desk.typed("secret reveal db") == VALUE
+    assert "is there already" in await desk.typed("config create db --stack shop", "x")
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ("", "the value is empty"),
+        ("--command \"sh -c 'echo half; exit 3'\"", "ended with status 3"),
+        ("--command /nowhere", "can't be run"),
+        ("--file /dev/zero", "more than 131,072 bytes"),
+    ],
+)
+async def test_a_source_that_fails_replaces_no_value(desk: Desk, options: str, told: str) -> None:
+    assert told in await desk.typed(f"secret rotate db {options}")
+    assert await desk.typed("secret reveal db") == VALUE
+
+
+async def test_a_rotation_makes_new_revisions_in_all_stacks_and_one_by_signal_makes_none(desk: Desk) -> None:
+    for stack in ("shop", "shop2"):
+        await desk.deploy(stack, EXTERNAL)
+
+    assert "rolling out shop.web, shop2.web" in await desk.typed("secret rotate db -d", "second")
+    rolled = desk.web()
+    assert "SIGHUP" in await desk.typed("secret rotate db --signal HUP", "third")
+    assert "already" in await desk.typed("secret rotate db --signal HUP", "third")
+
+    assert "nothing changed" in await desk.deploy("shop", EXTERNAL) and desk.web() == rolled
+    assert await desk.typed("secret reveal db") == "third"
+    assert (await desk.typed("secret list")).splitlines()[1].split()[:2] == ["db", "3"]
+
+
+async def test_values_are_forgotten_once_nothing_mounts_them(desk: Desk) -> None:
+    for value in ("one", "two"):
+        assert "changed: shop.web" in await desk.deploy("shop", OWN, value)
+    await desk.tidy()
+    assert len(desk.state.tables[SECRET_VALUES].by["secret"]["secret/shop:key"]) == 1
+
+    await desk.api.delete("/v1/stacks/shop")
+    await desk.tidy()
+
+    assert list(desk.state.tables[SECRETS].objects) == ["secret/db"]
+
+
+async def test_a_value_that_a_deploy_takes_up_again_is_not_forgotten_by_a_leader_that_is_behind(desk: Desk) -> None:
+    for value in ("one", "two"):
+        await desk.deploy("shop", OWN, value)
+    await desk.peer.consensus.submit(collected(desk.state, ())[0])
+    late = forgotten(desk.state)
+
+    await desk.deploy("shop", OWN, "one")
+
+    assert late is not None and not (await desk.peer.consensus.submit(late)).succeeded
+
+
+async def test_what_an_older_release_stored_is_sealed_and_stays_the_same_revision(desk: Desk) -> None:
+    waits = "depends_on: {init: {condition: service_completed_successfully}}}, init: {image: x:1, secrets: [key]}}"
+    compose = OWN.replace("[key]}}", f"[key], {waits}")
+    spec = parse_stack("shop", Given((ComposeSource("c", compose),), {"KEY": VALUE})).spec
+    desk.be_at(7)
+    await desk.peer.consensus.submit(deploy(desk.state, spec, 0.0, salt="old"))
+    desk.be_at(LEVEL)
+    before = {id_: each.value.revision for id_, each in desk.state.services.items()}
+    assert "nothing changed" in await desk.deploy("shop", compose) and ENCODED.encode() in desk.stored()
+
+    await desk.tidy()
+
+    assert ENCODED.encode() not in desk.stored()
+    assert {id_: each.value.spec.template.revision() for id_, each in desk.state.services.items()} == before
+    assert "nothing changed" in await desk.deploy("shop", compose)
+    assert "was stored in clear" in await desk.typed("secret list")
+    assert "without --signal" in await desk.typed("secret rotate shop:web:run-secrets-key --signal HUP", "new")
+    assert "changed: shop.init, shop.web" in await desk.deploy("shop", compose, "new")
+
+
+async def test_t6_4_the_store_has_nothing_to_try_guesses_against(desk: Desk) -> None:
+    await desk.deploy("shop", OWN)
+    assert (await desk.api.put("/v1/stacks/blog", json={"compose": OWN, "variables": {"KEY": VALUE}})).ok
+    values = [each.value for each in desk.state.tables[SECRET_VALUES].objects.values()]
+    fingerprint, digest = desk.peer.vault.open(desk.state, values[0].value_key)[32:], hashlib.sha256(VALUE.encode())
+
+    for each in (VALUE.encode(), digest.digest(), fingerprint):
+        assert not any(form in desk.stored() for form in (each, each.hex().encode(), b64encode(each)))
+    assert len({field for each in values for field in (each.id, each.text, each.value_key.text)}) == 9
+
+
+@pytest.mark.parametrize(
+    ("name", "told"),
+    [
+        ("db", "there is no secret 'db' for the stack blog"),
+        ("none", "there is no secret 'none' for the stack blog"),
+        ("'shop:key'", "is no name of a secret"),
+        ("../secret/db", "is no name of a secret"),
+    ],
+)
+async def test_t6_7_a_stack_does_not_mount_the_secret_of_another(desk: Desk, name: str, told: str) -> None:
+    await desk.deploy("shop", OWN)
+
+    assert told in await desk.deploy("blog", EXTERNAL.replace("name: db", f"name: {name}"))
+
+
+async def test_t6_7_a_rollback_brings_back_no_secret_that_was_taken_away_or_made_anew(desk: Desk) -> None:
+    await desk.deploy("shop", EXTERNAL)
+    back = DesiredChange({desk.web().id: desk.web().spec})
+    for line in ("secret remove db", "secret allow db --stack blog"):
+        assert "is mounted by shop.web" in await desk.typed(line)
+    await desk.deploy("shop", OWN)
+
+    await desk.typed("secret allow db --stack blog")
+    with pytest.raises(Refused, match="no secret 'db' for the stack shop"):
+        admitted(desk.state, back)
+    await desk.typed("secret remove db")
+    await desk.typed("secret create db --stack shop", "other")
+    with pytest.raises(Refused, match="was removed"):
+        admitted(desk.state, back)
+
+
+@pytest.mark.parametrize(
+    ("grant", "line", "right"),
+    [
+        ("viewer", "secret reveal db", "read-secrets"),
+        ("operator", "secret reveal shop:key", "read-secrets"),
+        ("deployer blog", "secret rotate shop:key", "deploy"),
+        ("deployer shop", "secret rotate db", "operate"),
+        ("deployer blog", "secret allow db --stack blog", "operate"),
+        ("deployer", "secret remove db", "operate"),
+        ("operator", "backup recipients --none", "administer"),
+    ],
+)
+async def test_t6_8_a_role_does_no_more_with_secrets_than_it_may(desk: Desk, grant: str, line: str, right: str) -> None:
+    await desk.deploy("shop", OWN)
+
+    assert f"lacks the right '{right}'" in await desk.typed(line, "x", SWARMLET_TOKEN=await desk.token(*grant.split()))
+
+
+async def test_t6_8_who_reads_the_secrets_of_one_stack_sees_no_others(desk: Desk) -> None:
+    for stack in ("shop", "blog"):
+        await desk.deploy(stack, OWN)
+    typed = partial(desk.typed, SWARMLET_TOKEN=await desk.token("viewer", "blog", rights=("read-secrets",)))
+
+    assert await typed("secret reveal blog:key") == VALUE
+    assert [each["name"] for each in json.loads(await typed("secret list -o json"))] == ["blog:key"]
+    for name in ("shop:key", "db"):
+        assert "lacks the right" in await typed(f"secret reveal {name}")
+
+
+async def test_t6_9_a_sealed_value_is_taken_under_its_own_name_alone_and_whole(desk: Desk) -> None:
+    keys = desk.peer.vault.public_keys(desk.state)
+    recorded = sealed(keys, "secret/shop:key", VALUE.encode()).model_dump()
+    own = sealed(keys, "secret/blog:key", b"x").model_dump()
+    huge = sealed(keys, "secret/blog:key", bytes(VALUE_BYTES_MAX + 1)).model_dump()
+
+    for value in (recorded, huge, {**own, "text": "AAAA"}, {**own, "text": "é"}, {**own, "keys": {}}):
+        reply = await desk.api.put("/v1/stacks/blog", json={"compose": OWN, "sealed": {"secret/blog:key": value}})
+        assert reply.status == 400 and "the value of secret/blog:key" in await reply.text()
+
+
+async def test_t6_9_a_deploy_overwrites_no_secret_of_others(desk: Desk) -> None:
+    value = sealed(desk.peer.vault.public_keys(desk.state), "secret/db", b"mine").model_dump()
+
+    assert (await desk.api.put("/v1/stacks/shop", json={"compose": EXTERNAL, "sealed": {"secret/db": value}})).ok
+
+    assert await desk.typed("secret reveal db") == VALUE
+
+
+@pytest.mark.parametrize("key", ["age1nothing", "age1" + "q" * 52 + "5cu47z"])
+async def test_a_recipient_for_whom_nothing_can_be_wrapped_is_refused(desk: Desk, key: str) -> None:
+    assert "no recipient of age" in await desk.typed(f"backup recipients {key}")

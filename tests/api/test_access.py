@@ -1,0 +1,123 @@
+"""Who is let in, as bytes on a connection: also what no HTTP library would send."""
+
+import asyncio
+import json
+import os
+import socket
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from aiohttp.test_utils import TestServer
+
+from lab.ports import a_free_address
+from swarmlet._util.connection_budget import Account
+from swarmlet.api.server import make_app, serve
+from tests.api.api_builders import TOKEN, a_peer
+
+NOBODY = 65534
+BEARER = b"Authorization: Bearer " + TOKEN.encode()
+
+Answer = tuple[int, dict[str, str], str]
+"""Status, headers with names in lower case, and the problem's detail."""
+
+
+async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str, *headers: bytes) -> Answer:
+    writer.write(b"\r\n".join([f"GET {path} HTTP/1.1".encode(), b"Connection: close", *headers, b"", b""]))
+    head, _, body = (await reader.read()).partition(b"\r\n\r\n")
+    writer.close()
+    first, *rest = head.decode().split("\r\n")
+    named = {name.lower(): value for name, _, value in (line.partition(": ") for line in rest)}
+    return int(first.split()[1]), named, json.loads(body).get("detail", "")
+
+
+async def over_tcp(directory: Path, token: str | None, *headers: bytes, path: str = "/v1/nodes/none") -> Answer:
+    async with a_peer(directory) as peer, TestServer(make_app(peer, token, dict)) as server:
+        return await ask(*await asyncio.open_connection("127.0.0.1", server.port), path, *headers)
+
+
+@asynccontextmanager
+async def a_socket(directory: Path) -> AsyncIterator[Path]:
+    """The Unix socket of an agent without a token."""
+    path = directory / "api.sock"
+    listen = a_free_address()
+    async with (
+        a_peer(directory) as peer,
+        serve(make_app(peer, None, dict), listen, path, Account("API", 8)) as open_api,
+    ):
+        open_api()
+        yield path
+
+
+@pytest.mark.parametrize("given", [b"Bearer wrong", b"Bearer \xff\xfe", "Bearer tökén".encode(), b""])
+async def test_a_wrong_token_is_refused_with_what_is_wanted(tmp_path: Path, given: bytes) -> None:
+    status, headers, detail = await over_tcp(tmp_path, TOKEN, b"Host: localhost", b"Authorization: " + given)
+
+    assert (status, headers["www-authenticate"]) == (401, "Bearer")
+    assert "SWARMLET_TOKEN" in detail
+
+
+async def test_the_right_token_is_let_in(tmp_path: Path) -> None:
+    status, _, detail = await over_tcp(tmp_path, TOKEN, b"Host: any", BEARER)
+
+    assert status == 404 and "'none'" in detail
+
+
+async def test_without_a_token_file_nobody_is_let_in_over_loopback(tmp_path: Path) -> None:
+    """Any local user can connect there, and whoever may deploy is root where the agent is."""
+    for headers in ((), (BEARER,), (b"Authorization: Bearer None",), (b"Authorization:",)):
+        status, _, detail = await over_tcp(tmp_path, None, b"Host: localhost", *headers)
+
+        assert status == 401 and "Unix socket" in detail
+
+
+async def test_a_probe_needs_no_token(tmp_path: Path) -> None:
+    assert (await over_tcp(tmp_path, None, b"Host: any", path="/healthz"))[0] == 200
+
+
+@pytest.mark.parametrize("origin", [b"http://evil.example", b"null", b"http://[", b"http://localhost:3000", b"\xff"])
+async def test_web_pages_of_others_are_refused_even_with_the_token(tmp_path: Path, origin: bytes) -> None:
+    status, _, detail = await over_tcp(tmp_path, TOKEN, b"Host: localhost", BEARER, b"Origin: " + origin)
+
+    assert status == 403 and "web pages" in detail
+
+
+async def test_t4_11_the_agents_user_needs_no_token_on_its_socket_but_a_local_name(tmp_path: Path) -> None:
+    """The socket may be forwarded to where a browser is: a page whose name leads there must not use it."""
+    async with a_socket(tmp_path) as path:
+        local = await ask(*await asyncio.open_unix_connection(path), "/v1/nodes/none", b"Host: localhost")
+        foreign = await ask(*await asyncio.open_unix_connection(path), "/v1/nodes/none", b"Host: evil.example")
+
+    assert local[0] == 404 and "'none'" in local[2]
+    assert foreign[0] == 403 and "localhost" in foreign[2]
+
+
+@pytest.fixture
+def open_directory() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as name:
+        Path(name).chmod(0o755)
+        yield Path(name)
+
+
+def connected_as(user: int, path: Path) -> socket.socket:
+    """To a socket whose mode somebody has widened."""
+    assert path.stat().st_mode & 0o777 == 0o600
+    path.chmod(0o666)
+    made = socket.socket(socket.AF_UNIX)
+    os.seteuid(user)
+    try:
+        made.connect(str(path))
+    finally:
+        os.seteuid(0)
+    return made
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
+async def test_another_user_is_refused_whatever_the_sockets_mode_says(open_directory: Path) -> None:
+    async with a_socket(open_directory) as path:
+        streams = await asyncio.open_unix_connection(sock=connected_as(NOBODY, path))
+        status, _, detail = await ask(*streams, "/v1/status", b"Host: localhost")
+
+    assert status == 403 and f"user {NOBODY}" in detail

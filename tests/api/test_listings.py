@@ -1,0 +1,128 @@
+"""Listings of one stack, service or node: what is there, and 404 for a name that nobody has."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp.test_utils import TestClient
+from typer.testing import CliRunner
+
+from swarmlet.api.client import ApiError
+from swarmlet.cli.main import app
+from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.objects import Desired, Node, NodeStatus, Task
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.transaction import Transaction, put
+from tests.api.api_builders import NODE, a_peer, an_api, cli_environment
+
+Client = TestClient  # type: ignore[type-arg]
+
+COMPOSE = "services:\n  web: {image: web:1}\n"
+TEMPLATE = TaskTemplate(image="web:1")
+OF_A_REMOVED_STACK = Task(
+    id=TaskId("t1"), service=ServiceId("gone.web"), slot=1, node=NODE, revision=TEMPLATE.revision(), template=TEMPLATE,
+    desired=Desired.STOP, created_at=900.0,
+)  # fmt: skip
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[Client]:
+    async with a_peer(tmp_path) as peer, an_api(peer) as client:
+        node = Node(id=NODE, name="node1", status=NodeStatus.UP, status_since=1.0)
+        written = (put(OF_A_REMOVED_STACK.key, OF_A_REMOVED_STACK), put(node.key, node))
+        await peer.consensus.submit(Transaction((), written))
+        assert (await client.put("/v1/stacks/shop", json={"compose": COMPOSE})).status == 200
+        yield client
+
+
+async def listed(api: Client, path: str) -> list[str]:
+    response = await api.get(f"/v1/{path}")
+    assert response.status == 200, await response.text()
+    return [item["id"] for item in (await response.json())["items"]]
+
+
+async def test_the_tasks_of_a_forgotten_node_are_not_left_for_a_removal_to_wait_for(tmp_path: Path) -> None:
+    node = Node(id=NodeId("node-2"), name="node2", status=NodeStatus.DOWN, status_since=1.0)
+    lost = OF_A_REMOVED_STACK.model_copy(update={"node": node.id})
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        await peer.consensus.submit(Transaction((), (put(lost.key, lost), put(node.key, node))))
+        assert await listed(api, "tasks?all=1") == [lost.id]
+
+        assert (await api.delete("/v1/nodes/node2")).status == 200
+
+        assert await listed(api, "tasks?all=1") == []
+
+
+async def test_a_trace_from_a_service_without_tasks_says_so(api: Client) -> None:
+    done = await asyncio.to_thread(CliRunner().invoke, app, ["trace", "shop.web", "db"], env=cli_environment(api))
+
+    assert "no task of 'shop.web' is known" in str(done.exception)
+
+
+@pytest.mark.parametrize(
+    ("path", "said"),
+    [
+        ("services?stack=none", "there is no stack 'none'; there is shop"),
+        ("jobs?stack=none", "there is no stack 'none'; there is shop"),
+        ("tasks?stack=none", "there is no stack 'none'; there is shop"),
+        ("tasks?service=shop.none", "there is no service 'shop.none'; there is shop.web"),
+        ("tasks?node=none", "there is no node 'none'; there is node1"),
+        ("tasks?stack=shop&node=none&all=1", "there is no node 'none'; there is node1"),
+        ("nodes/none", "there is no node 'none'; there is node1"),
+    ],
+)
+async def test_a_name_that_nobody_has_is_not_found(api: Client, path: str, said: str) -> None:
+    response = await api.get(f"/v1/{path}")
+
+    assert (response.status, (await response.json())["detail"]) == (404, said)
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "jobs?stack=shop",
+        "tasks?stack=shop",
+        "tasks?service=shop.web",
+        "tasks?node=node1",
+        f"tasks?node={NODE}",
+        "tasks",
+    ],
+)
+async def test_what_is_known_and_has_none_of_it_lists_nothing(api: Client, path: str) -> None:
+    assert await listed(api, path) == []
+
+
+async def test_tasks_of_what_was_removed_are_listed_as_long_as_they_are_remembered(api: Client) -> None:
+    assert await listed(api, "tasks?service=gone.web&all=1") == ["t1"]
+    assert await listed(api, "tasks?stack=gone&all=true") == ["t1"]
+    assert await listed(api, "tasks?all=0") == []
+    assert (await api.get("/v1/tasks?all=all")).status == 400
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "services none",
+        "job list none",
+        "tasks none",
+        "tasks none.web",
+        "tasks --node none",
+        "top none",
+        "logs none.web",
+    ],
+)
+async def test_the_command_says_so_too(api: Client, command: str) -> None:
+    environment = cli_environment(api)
+
+    done = await asyncio.to_thread(CliRunner().invoke, app, command.split(), env=environment)
+
+    assert isinstance(done.exception, ApiError) and "there is " in str(done.exception)
+
+
+async def test_removing_a_stack_waits_until_nothing_of_it_is_known(api: Client) -> None:
+    environment = cli_environment(api)
+
+    done = await asyncio.to_thread(CliRunner().invoke, app, ["remove", "shop"], env=environment)
+
+    assert done.exit_code == 0 and "shop: removed" in done.stdout

@@ -1,0 +1,76 @@
+"""Names come to the API as they were given to the command, whatever is in them."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from swarmlet.api.client import ApiError
+from swarmlet.cli.main import app
+from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.objects import Task
+from swarmlet.model.transaction import Transaction, put
+from tests.api.api_builders import a_peer, an_api, cli_environment
+
+COMPOSE = "services:\n  web: {image: web:1}\n"
+ODD_NAMES = ("s?x", "s#x", "s/x", "s%2Fx", "..", "s x", "sü", "s;x", "s+x", "s&x=1")
+COMMANDS = ("remove", "rollback", "history", "rollout status", "job run", "explain", "export kubernetes")
+
+
+async def test_a_name_that_is_none_is_refused_as_a_whole(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        await api.put("/v1/stacks/s", json={"compose": COMPOSE})
+        environment = cli_environment(api)
+
+        for name in ODD_NAMES:
+            for command in COMMANDS:
+                argv = [*command.split(), name]
+                done = await asyncio.to_thread(CliRunner().invoke, app, argv, env=environment)
+                assert isinstance(done.exception, ApiError), argv
+                assert f"'{name}'" in str(done.exception), argv
+
+        assert (await api.get("/v1/stacks/s")).status == 200
+
+
+@pytest.mark.parametrize("key", ["a/b", "a//b", "/a", "a%2Fb", "a?b#c", "ü"])
+async def test_a_key_is_kept_as_it_is(tmp_path: Path, key: str) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        environment = cli_environment(api)
+
+        put = await asyncio.to_thread(CliRunner().invoke, app, ["kv", "put", key, "value"], env=environment)
+        got = await asyncio.to_thread(CliRunner().invoke, app, ["kv", "get", key], env=environment)
+
+        assert (put.exit_code, got.stdout) == (0, "value")
+        assert [one.key for one in peer.consensus.store.scan("kv/", None, 10)] == [f"kv/{key}"]
+
+
+async def test_a_service_may_have_capitals_and_dots(tmp_path: Path) -> None:
+    compose = "services:\n  App.worker: {image: a, ports: ['80:80']}\n  php.8: {image: b}\n"
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        deployed = await api.put("/v1/stacks/shop", json={"compose": compose})
+        assert deployed.status == 200, await deployed.text()
+        service = ServiceId("shop.App.worker")
+        stored = peer.consensus.replica.state.services[service].value
+        task = Task(
+            id=TaskId("0" * 12),
+            service=service,
+            slot=2,
+            node=NodeId("a"),
+            revision=stored.revision,
+            template=stored.spec.template,
+            created_at=0.0,
+        )
+        await peer.consensus.submit(Transaction((), (put(task.key, task),)))
+        environment = cli_environment(api)
+
+        async def output(*argv: str) -> str:
+            done = await asyncio.to_thread(CliRunner().invoke, app, argv, env=environment)
+            assert done.exit_code == 0, (argv, done.output, done.exception)
+            return done.output
+
+        assert "shop.App.worker" in await output("services")
+        assert task.id in await output("tasks", "shop.App.worker")
+        assert task.id in await output("tasks", "shop.App.worker.2")
+        assert task.id not in await output("tasks", "shop.php.8")
+        assert "name: app-worker" in await output("export", "kubernetes", "shop")

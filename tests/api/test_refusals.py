@@ -1,0 +1,207 @@
+"""What a refused change says: all that is wrong, as data and in words, with the place in the right file."""
+
+import asyncio
+import inspect
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer
+
+from swarmlet.api.peer import Peer
+from swarmlet.api.problems import problem_middleware
+from swarmlet.api.requests import PEER, commit
+from swarmlet.cli import main
+from swarmlet.cluster.raft.leader_calls import NoLeader
+from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.objects import Node, NodeStatus, Task
+from swarmlet.model.observed import FACTS_KEY, NodeFacts
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Put, Transaction, put
+from swarmlet.workloads.admission import unknown
+from tests.api.api_builders import NODE, a_peer, an_api, cli_environment
+
+Api = TestClient[Any, Any]
+TAKEN = "services:\n  web: {image: 'web:1', ports: ['8080:80']}\n"
+BASE = "services:\n  front:\n    image: web:1\n    ports:\n      - 9000:90\n      - 8080:80\n"
+
+
+@pytest.fixture
+async def peer(tmp_path: Path) -> AsyncIterator[Peer]:
+    async with a_peer(tmp_path) as peer:
+        await peer.consensus.barrier()
+        peer.membership.publish(
+            FACTS_KEY, NodeFacts(name="node1", version="0", runtime="fake", cpus=8, memory_bytes=2**33)
+        )
+        yield peer
+
+
+@pytest.fixture
+async def api(peer: Peer) -> AsyncIterator[Api]:
+    async with an_api(peer) as client:
+        yield client
+
+
+async def typed(api: Api, monkeypatch: pytest.MonkeyPatch, *words: str) -> int:
+    """By the command's own entry, which tells failures."""
+    for name, value in cli_environment(api).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr("sys.argv", ["swarmlet", *words])
+    with pytest.raises(SystemExit) as ended:
+        await asyncio.to_thread(main.main)
+    return int(ended.value.code or 0)
+
+
+async def test_a_port_of_another_stack_is_told_with_the_line_of_the_file_that_was_extended(api: Api) -> None:
+    await api.put("/v1/stacks/taken", json={"compose": TAKEN})
+    compose = "services:\n  web:\n    extends: {file: parts/base.yaml, service: front}\n"
+
+    refused = await api.put("/v1/stacks/shop", json={"compose": compose, "files": {"parts/base.yaml": BASE}})
+
+    problem = await refused.json()
+    (refusal,) = problem["refusals"]
+    assert refused.status == 409
+    assert (refusal["rule"], refusal["object"], refusal["key"]) == ("port-taken", "services/shop.web", "ports.8080")
+    assert (refusal["file"], refusal["line"], refusal["column"]) == ("parts/base.yaml", 6, 9)
+    assert (problem["file"], problem["line"]) == ("parts/base.yaml", 6)
+    assert problem["detail"].startswith("parts/base.yaml:6:9: 'shop.web' can't have port 8080: it is published by")
+
+
+async def test_what_others_have_is_told_in_the_order_of_the_file(api: Api) -> None:
+    await api.put("/v1/stacks/taken", json={"compose": TAKEN.replace("['8080:80']", "['8080:80', '8081:81']")})
+    compose = "services:\n  z: {image: x, ports: ['8080:1']}\n  a: {image: x, ports: ['9000:1', '8081:1']}\n"
+
+    refused = await api.put("/v1/stacks/shop", json={"compose": compose})
+
+    told = [(each["line"], each["object"], each["key"]) for each in (await refused.json())["refusals"]]
+    assert told == [(2, "services/shop.z", "ports.8080"), (3, "services/shop.a", "ports.8081")]
+
+
+async def test_ten_problems_are_told_each_on_its_line(
+    api: Api, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text("services:\n" + "".join(f"  s{number}: {{image: x, prots: []}}\n" for number in range(10)))
+
+    status = await typed(api, monkeypatch, "deploy", "shop", str(file))
+
+    lines = [line for line in capsys.readouterr().err.splitlines() if line.startswith("swarmlet: ")]
+    assert status == 1
+    assert [line.split(": ")[1] for line in lines] == [f"compose.yaml:{number + 2}:18" for number in range(10)]
+    assert all("write 'ports' instead" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("PUT", "stacks/shop", {"compose": TAKEN.replace("8080", "8081")}),
+        ("DELETE", "stacks/taken", None),
+        ("PATCH", "services/taken.web", {"replicas": 3}),
+        ("POST", "services/taken.web/restart", None),
+        ("PATCH", "services/taken.web", {"replicas": 20_000}),
+        ("PATCH", "services/nobody", {"replicas": 1}),
+        ("POST", "services/taken.web/rollback", {}),
+        ("POST", "jobs/taken.web/runs", {}),
+        ("PUT", "voters", {"voters": []}),
+    ],
+)
+async def test_a_dry_run_writes_nothing_and_is_refused_like_the_change(
+    api: Api, method: str, path: str, body: dict[str, object] | None
+) -> None:
+    await api.put("/v1/stacks/taken", json={"compose": TAKEN})
+    before = (await api.get("/v1/stacks")).headers["Swarmlet-Revision"]
+
+    tried = await api.request(method, f"/v1/dry-run/{path}", json=body)
+
+    after = (await api.get("/v1/stacks")).headers["Swarmlet-Revision"]
+    done = await api.request(method, f"/v1/{path}", json=body)
+    assert (after, tried.status) == (before, done.status)
+    if done.status >= 400:
+        assert await tried.json() == await done.json()
+    else:
+        assert (await tried.json())["changes"] is True
+
+
+async def test_what_is_no_agreed_change_has_no_dry_run(api: Api) -> None:
+    assert (await api.put("/v1/dry-run/kv/key", data=b"value")).status == 404
+
+
+async def test_a_drain_is_tried_and_shows_who_would_find_no_place(
+    api: Api, peer: Peer, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await api.put("/v1/stacks/taken", json={"compose": TAKEN})
+    web = peer.consensus.replica.state.services[ServiceId("taken.web")].value
+    node = Node(id=NODE, name="node1", status=NodeStatus.UP, status_since=1.0)
+    task = Task(
+        id=TaskId("t1"),
+        service=web.id,
+        slot=1,
+        node=NODE,
+        revision=web.revision,
+        template=web.spec.template,
+        created_at=1.0,
+    )
+    await peer.consensus.submit(Transaction((), (put(node.key, node), put(task.key, task))))
+    capsys.readouterr()
+
+    status = await typed(api, monkeypatch, "node", "drain", "node1", "--dry-run", "--output", "json")
+
+    told = json.loads(capsys.readouterr().out)
+    (service,) = told["services"]
+    assert (status, told["settled"], service["id"]) == (1, False, "taken.web")
+    assert service["problem"]
+    assert (await (await api.get("/v1/nodes/node1")).json())["cordoned"] is False
+
+
+async def test_what_a_peer_refuses_that_was_behind_is_judged_again(peer: Peer) -> None:
+    """It has not heard of the service, which another peer has just acknowledged."""
+    judged: list[int] = []
+
+    def scale(_state: ClusterState) -> Transaction:
+        judged.append(len(judged))
+        if len(judged) == 1:
+            raise unknown("service", "services/shop.web", "shop.web", [])
+        return Transaction((), (Put("kv/scaled", b"yes"),))
+
+    async def handler(request: web.Request) -> web.Response:
+        revision, _ = await commit(request, scale)
+        return web.json_response({"revision": revision})
+
+    app = web.Application(middlewares=[problem_middleware])
+    app[PEER] = peer
+    app.router.add_post("/it", handler)
+    async with TestClient(TestServer(app)) as client:
+        assert (await client.post("/it")).status == 200
+    assert judged == [0, 1]
+
+
+async def test_without_a_leader_a_refusal_stands_by_what_the_peer_knows(
+    peer: Peer, api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else a command could not tell whether something was done."""
+
+    async def nobody_answers(_timeout_s: float = 0.0) -> int:
+        raise NoLeader(5.0, "it did not answer in time")
+
+    monkeypatch.setattr(peer.consensus, "barrier", nobody_answers)
+
+    refused = await api.patch("/v1/services/shop.web", json={"replicas": 2})
+
+    assert (refused.status, (await refused.json())["refusals"][0]["rule"]) == (404, "unknown-service")
+
+
+async def test_every_route_below_dry_run_knows_of_dry_runs(api: Api) -> None:
+    """A new route that changes something in its own way must not get a dry run just by its path."""
+
+    def knows(function: Any, seen: tuple[str, ...] = ()) -> bool:
+        names, beside = set(function.__code__.co_names).difference(seen), function.__globals__
+        helpers = [name for name in names if inspect.isfunction(beside.get(name))]
+        return "is_dry_run" in names or any(knows(beside[name], (*seen, name)) for name in helpers)
+
+    routes = [each for each in api.app.router.routes() if each.resource.canonical.startswith("/v1/dry-run/")]
+
+    assert len(routes) > 30
+    assert [each.resource.canonical for each in routes if not knows(inspect.unwrap(each.handler))] == []

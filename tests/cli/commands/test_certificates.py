@@ -1,0 +1,80 @@
+"""`swarmlet cert` against a real little server that answers as a peer would."""
+
+import json
+from collections.abc import Iterator
+from http.server import ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from swarmlet.api.schema import Listing
+from swarmlet.api.schema.certificates import AuthorityView, CertificateView
+from swarmlet.cli.main import app
+from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
+
+AT = 1_772_323_200.0
+SHOWN = [
+    CertificateView(host="a.example.org", source="acme", issuer="CA", valid_until=AT, renewal_at=AT),
+    CertificateView(host="b.example.org", source="imported", issuer="Company", valid_until=AT),
+    CertificateView(host="localhost", source="authority", problem="it is no public name"),
+]
+
+
+class Answers(JsonAnswers):
+    asked: list[tuple[str, str, str]]
+
+    def do_GET(self) -> None:
+        if self.path == "/v1/certificates":
+            self.reply(Listing[CertificateView](revision=3, items=SHOWN).model_dump_json())
+        else:
+            self.reply(AuthorityView(certificate="-----BEGIN").model_dump_json())
+
+    def do_PUT(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
+        self.asked.append((self.command, self.path, body))
+        self.reply('{"revision": 4}')
+
+    do_DELETE = do_POST = do_PUT
+
+
+@pytest.fixture(autouse=True)
+def asked(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, str, str]]]:
+    monkeypatch.setenv("TZ", "UTC")
+    Answers.asked = []
+    with asked_by_the_command(ThreadingHTTPServer(("127.0.0.1", 0), Answers), monkeypatch):
+        yield Answers.asked
+
+
+def test_certificates_are_a_table() -> None:
+    shown = CliRunner().invoke(app, ["cert", "list"])
+
+    assert [line.split("  ")[0] for line in shown.stdout.splitlines()] == [
+        "HOST", "a.example.org", "b.example.org", "localhost",
+    ]  # fmt: skip
+    assert "Company (imported)" in shown.stdout and "the cluster's own" in shown.stdout
+    assert "2026-03-01" in shown.stdout and "it is no public name" in shown.stdout
+
+
+def test_a_certificate_is_imported_from_files_renewed_and_removed(
+    tmp_path: Path, asked: list[tuple[str, str, str]]
+) -> None:
+    cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
+    cert.write_text("chain")
+    key.write_text("secret")
+
+    imported = CliRunner().invoke(app, ["cert", "import", "*.example.org", "--cert", str(cert), "--key", str(key)])
+    for command in ("renew", "remove"):
+        assert CliRunner().invoke(app, ["cert", command, "a.example.org"]).exit_code == 0
+
+    assert imported.stdout == "*.example.org has this certificate now\n"
+    assert json.loads(asked[0][2]) == {"certificate": "chain", "key": "secret"}
+    assert [each[:2] for each in asked] == [
+        ("PUT", "/v1/certificates/%2A.example.org"),
+        ("POST", "/v1/certificates/a.example.org/renew"),
+        ("DELETE", "/v1/certificates/a.example.org"),
+    ]
+
+
+def test_the_authoritys_certificate_is_printed_as_it_is() -> None:
+    assert CliRunner().invoke(app, ["cert", "authority"]).stdout == "-----BEGIN"

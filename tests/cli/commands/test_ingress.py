@@ -1,0 +1,79 @@
+"""`swarmlet ingress` against a real little server that answers as a peer would."""
+
+import json
+from collections.abc import Iterator
+from http.server import ThreadingHTTPServer
+
+import pytest
+from typer.testing import CliRunner
+
+from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
+from swarmlet.api.schema.services import TraceStep
+from swarmlet.cli.main import app
+from swarmlet.errors import Failed
+from tests.cli.cli_builders import JsonAnswers, asked_by_the_command
+
+SHOWN = IngressView(
+    revision=3,
+    places=[
+        AnsweredPlace(
+            host="a.example.org", path="/", exact=False, service="shop.web", port=80, ready=2, wanted=3, http="auto",
+            canary="shop.next", canary_percent=10, certificate="CA",
+        ),
+        AnsweredPlace(
+            host="b.example.org", path="/x", exact=True, service="shop.web", port=80, ready=2, wanted=3, http="auto",
+            redirect="https://a.example.org",
+        ),
+    ],
+    nodes=[
+        AnsweringNode(node="n1", address="192.0.2.1", problems=[]),
+        AnsweringNode(node="n2", address="192.0.2.2", problems=["port 80: another program listens there"]),
+    ],
+    round_robin=("192.0.2.1",),
+    vips=(FloatingAddress(address="192.0.2.9", holder="n1", standby=[], problems={"n2": "the node is drained"}),),
+)  # fmt: skip
+
+
+class Answers(JsonAnswers):
+    def do_GET(self) -> None:
+        if self.path == "/v1/ingress":
+            self.reply(SHOWN.model_dump_json())
+        else:
+            step = TraceStep(what="rule", says="no service answers at x/", passes=False)
+            self.reply(RequestTrace(url="x", arrives=False, steps=[step]).model_dump_json())
+
+
+@pytest.fixture(autouse=True)
+def _peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with asked_by_the_command(ThreadingHTTPServer(("127.0.0.1", 0), Answers), monkeypatch):
+        yield
+
+
+def test_places_are_a_table_and_nodes_that_answer_are_named_for_dns() -> None:
+    shown = CliRunner().invoke(app, ["ingress"])
+
+    assert shown.stdout.splitlines() == [
+        "HOST           PATH        SERVICE                      TASKS  HTTP  CERTIFICATE",
+        "a.example.org  /           shop.web:80, 10 % shop.next  2/3    auto  CA",
+        "b.example.org  /x (exact)  → https://a.example.org             auto  the cluster's own",
+        "",
+        "Nodes that answer: n1 (192.0.2.1)",
+        "n2 (192.0.2.2) does not: port 80: another program listens there",
+        "DNS round robin: 192.0.2.1",
+        "Floating address 192.0.2.9: held by n1; standby: none",
+        "  n2 can't hold it: the node is drained",
+    ]
+    assert CliRunner().invoke(app, ["ingress", "list"]).stdout == shown.stdout
+
+
+def test_programs_get_all_of_it() -> None:
+    shown = CliRunner().invoke(app, ["ingress", "--output", "json"])
+
+    assert [node["node"] for node in json.loads(shown.stdout)["nodes"]] == ["n1", "n2"]
+
+
+def test_a_request_that_nobody_answers_fails_the_command() -> None:
+    shown = CliRunner().invoke(app, ["ingress", "trace", "x"])
+
+    assert shown.stdout == "rule  no service answers at x/\n"
+    assert isinstance(shown.exception, Failed)

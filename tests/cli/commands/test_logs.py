@@ -1,0 +1,196 @@
+"""`swarmlet logs` of services: whose logs, in which order, and what becomes of one that can't be had."""
+
+import threading
+from collections.abc import Iterator
+from datetime import datetime
+from http.server import ThreadingHTTPServer
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+from typer.testing import CliRunner
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.schema import Listing
+from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView
+from swarmlet.api.server import LOCAL_CONNECTIONS_MAX
+from swarmlet.cli.commands import logs
+from swarmlet.cli.log_streams import following
+from swarmlet.cli.log_streams.following import follow_tasks
+from swarmlet.cli.log_streams.reading import TASKS_MAX, LogOptions
+from swarmlet.cli.main import app
+from tests.cli.cli_builders import JsonAnswers, a_task, asked_by_the_command
+
+
+class Logs(ThreadingHTTPServer):
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Answers)
+        self.tasks: list[TaskView] = []
+        self.lines: dict[str, list[float]] = {}
+        """By task: when it wrote a line. Who is missing has no log."""
+        self.restarts = 0
+        """So often a log breaks off behind its first line; the node is away at the next request."""
+        self.away = False
+        self.runs = 0
+        """So often its task is asked for until it has ended for good; each run writes a line."""
+
+
+class Answers(JsonAnswers):
+    server: Logs
+
+    def do_GET(self) -> None:
+        asked = urlsplit(self.path)
+        match asked.path.split("/")[2:]:
+            case ["tasks"]:
+                chosen = [task for task in self.server.tasks if "all" in asked.query or task.desired == "run"]
+                self.reply(Listing[TaskView](revision=3, items=chosen).model_dump_json())
+            case ["tasks", task] if self.server.runs:
+                self.server.runs -= 1
+                self.server.lines[task].append(max(self.server.lines[task]) + 1)
+                phase = "backoff" if self.server.runs else "exited"
+                self.reply(a_task(task, phase=phase, restarts=9 - self.server.runs).model_dump_json())
+            case ["tasks", task] if self.server.tasks:
+                self.reply(a_task(task, phase="exited").model_dump_json())
+            case ["tasks", task, "logs"] if task in self.server.lines:
+                since = float(parse_qs(asked.query).get("since", ["0"])[0])
+                tail = int(parse_qs(asked.query).get("tail", ["0"])[0])
+                written = [at for at in self.server.lines[task] if at > since][-tail:]
+                lines = [LogLineView(task=task, node="n", at=at, stream="stdout", text=f"at {at:g}") for at in written]
+                texts = [line.model_dump_json() + "\n" for line in lines]
+                if self.server.away:
+                    self.server.away = False
+                    self.problem(502, "n is not reachable")
+                elif self.server.restarts:
+                    self.server.restarts -= 1
+                    self.server.away = True
+                    self.reply(texts[0], LOG_LINES_TYPE, missing=1)
+                else:
+                    self.reply("".join(texts), LOG_LINES_TYPE)
+            case _:
+                self.send_error(404)
+
+
+@pytest.fixture
+def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Logs]:
+    server = Logs()
+    monkeypatch.setattr(following, "NEW_TASKS_EVERY_S", 0.01)
+    monkeypatch.setattr(following, "RECONNECT_S", 0.01)
+    with asked_by_the_command(server, monkeypatch):
+        before = set(threading.enumerate())
+        yield server
+        # A reader that outlived its peer would go on asking for ever, in the midst of later tests.
+        for thread in set(threading.enumerate()) - before:
+            if thread.is_alive():
+                thread.join(10)
+
+
+def test_lines_of_all_tasks_that_are_to_run_come_in_the_order_of_their_time(peer: Logs) -> None:
+    peer.tasks = [a_task("t1"), a_task("t2"), a_task("old", desired="stop")]
+    peer.lines = {"t1": [1, 4], "t2": [2, 3], "old": [0.5]}
+
+    shown = CliRunner().invoke(app, ["logs", "shop.web"])
+    everything = CliRunner().invoke(app, ["logs", "shop.web", "--all", "--since", "1970-01-01T00:00:01.5+00:00"])
+
+    assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["1", "2", "3", "4"]
+    assert [line.split()[-1] for line in everything.stdout.splitlines()] == ["2", "3", "4"]
+
+
+def test_the_last_lines_of_a_service_are_those_of_each_of_its_tasks(peer: Logs) -> None:
+    peer.tasks = [a_task("t1"), a_task("t2")]
+    peer.lines = {"t1": [1, 5, 6], "t2": [2, 3, 4]}
+
+    shown = CliRunner().invoke(app, ["logs", "shop.web", "-n", "2"])
+
+    assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["3", "4", "5", "6"]
+
+
+def test_lines_of_a_whole_stack_say_whose_they_are_and_by_choice_when(peer: Logs) -> None:
+    peer.tasks = [a_task("t1"), a_task("t2", service="shop.db")]
+    peer.lines = {"t1": [86_400.25], "t2": [86_400.5]}
+
+    shown = CliRunner().invoke(app, ["logs", "shop", "--timestamps"])
+
+    times, names = zip(*(line.split()[:2] for line in shown.stdout.splitlines()), strict=True)
+    assert [datetime.fromisoformat(each).timestamp() for each in times] == [86_400.25, 86_400.5]
+    assert names == ("shop.web.1@n", "shop.db.1@n")
+
+
+def test_a_log_that_ended_with_its_task_is_no_failure_and_one_of_a_task_that_is_to_run_is(peer: Logs) -> None:
+    peer.tasks = [a_task("t1"), a_task("old", desired="stop")]
+    peer.lines = {"t1": [1]}
+    assert CliRunner().invoke(app, ["logs", "shop.web", "--all"]).exit_code == 0
+
+    peer.tasks.append(a_task("t2"))
+    failed = CliRunner().invoke(app, ["logs", "shop.web"])
+    assert "at 1" in failed.stdout and "t2: " in str(failed.exception)
+
+
+def test_as_many_logs_as_are_read_at_once_leave_room_for_other_commands_on_the_host() -> None:
+    assert TASKS_MAX < LOCAL_CONNECTIONS_MAX
+
+
+def test_tasks_that_begin_later_are_followed_too(peer: Logs) -> None:
+    class Enough(Exception):
+        pass
+
+    peer.lines = {"t1": [1], "t2": [2]}
+    seen: list[str] = []
+
+    def say(line: LogLineView) -> None:
+        seen.append(line.task)
+        if len(seen) == 2:
+            raise Enough
+
+    def later() -> list[TaskView]:
+        return [a_task("t2")] if seen else []
+
+    with pytest.raises(Enough):
+        follow_tasks(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), say, later)
+
+    assert seen == ["t1", "t2"]
+
+
+def test_a_log_goes_on_behind_its_last_line_when_the_node_of_its_task_is_back(peer: Logs) -> None:
+    peer.tasks, peer.lines, peer.restarts = [a_task("t1")], {"t1": [1, 2, 3]}, 2
+    seen: list[LogLineView] = []
+
+    follow_tasks(ApiClient.from_environment(), peer.tasks, LogOptions(follow=True), seen.append)
+
+    assert [line.at for line in seen if line.stream == "stdout"] == [1, 2, 3]
+    assert [line.text[:15] for line in seen if line.stream == "gap"] == ["its log is inte", "its log goes on"]
+
+
+def test_a_task_that_is_started_again_is_followed_through_all_its_runs(peer: Logs) -> None:
+    peer.lines, peer.runs = {"t1": [1]}, 3
+    seen: list[float] = []
+
+    follow_tasks(
+        ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), lambda line: seen.append(line.at)
+    )
+
+    assert seen == [1, 2, 3, 4], "also the last run, which came and went between two questions"
+
+
+def test_the_loss_of_a_logs_rest_is_said(peer: Logs) -> None:
+    peer.lines, peer.restarts = {"t1": [1, 2]}, 1
+    seen: list[LogLineView] = []
+
+    follow_tasks(ApiClient.from_environment(), [a_task("t1")], LogOptions(follow=True), seen.append)
+
+    assert [line.text for line in seen] == ["at 1", "the rest of its log is missing: the task is gone"]
+
+
+def test_a_tail_counts_the_lines_that_match_and_are_in_time(peer: Logs) -> None:
+    peer.tasks, peer.lines = [a_task("t1")], {"t1": [1, 2, 3, 4, 5, 6, 7]}
+
+    shown = CliRunner().invoke(app, ["logs", "shop", "-n2", "--grep", "[1357]", "--until", "1970-01-01T00:00:06+00:00"])
+
+    assert [line.split()[-1] for line in shown.stdout.splitlines()] == ["3", "5"]
+
+
+def test_each_task_has_a_colour_and_only_a_programs_colours_pass(capsys: pytest.CaptureFixture[str]) -> None:
+    say = logs.printer(False, {"t1": "a", "t2": "b"}, color=True)
+
+    for task, text in (("t1", "\x1b]52;c;eA==\x07\x1b[2Jx"), ("t2", "\x1b[31mred")):
+        say(LogLineView(task=task, node="n", at=1, stream="stdout", text=text))
+
+    assert capsys.readouterr().out == "\x1b[36ma@n\x1b[0m  x\n\x1b[32mb@n\x1b[0m  \x1b[31mred\x1b[0m\n"

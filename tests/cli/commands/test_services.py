@@ -1,0 +1,71 @@
+"""The words in the tables of `swarmlet services` and `swarmlet tasks`."""
+
+from collections.abc import Callable
+
+import pytest
+from typer.testing import CliRunner
+
+from swarmlet.api.schema import Listing
+from swarmlet.api.schema.services import ServiceState, ServiceView, TaskView
+from swarmlet.cli.main import app
+from tests.cli.cli_builders import RawPeer, a_task, an_answer
+
+Table = Callable[[str, Listing[ServiceView] | Listing[TaskView]], list[list[str]]]
+
+
+@pytest.fixture
+def table(raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch) -> Table:
+    """The words of each row that a command prints for a peer's answer."""
+
+    def rows(command: str, listing: Listing[ServiceView] | Listing[TaskView]) -> list[list[str]]:
+        monkeypatch.setenv("SWARMLET_ADDR", raw_peer(an_answer(200, listing.model_dump_json())).address)
+        return [line.split() for line in CliRunner().invoke(app, [command]).stdout.splitlines()[1:]]
+
+    return rows
+
+
+def a_job(name: str, tasks: int) -> ServiceView:
+    return ServiceView(
+        id=f"shop.{name}", stack="shop", name=name, image="job:1", mode="replicated-job", wanted=tasks, ready=tasks,
+        outdated=0, revision="r", ports=[], state=ServiceState.CONVERGED,
+    )  # fmt: skip
+
+
+def test_a_job_is_done_or_scheduled_and_one_that_waits_counts_no_tasks(table: Table) -> None:
+    ended, waiting = table("services", Listing[ServiceView](revision=3, items=[a_job("once", 2), a_job("daily", 0)]))
+
+    assert ended[:3] == ["shop.once", "done", "2/2"]
+    assert waiting[:2] == ["shop.daily", "scheduled"] and "0/0" not in waiting
+
+
+def test_a_task_that_was_killed_as_it_was_told_shows_no_exit_status(table: Table) -> None:
+    tasks = [a_task("t1", desired="stop", phase="stopped", exit_code=137), a_task("t2", phase="backoff", exit_code=137)]
+
+    stopped, crashed = table("tasks", Listing[TaskView](revision=3, items=tasks))
+
+    assert ("137" in stopped, "137" in crashed) == (False, True)
+
+
+def test_retry_of_a_service_with_several_tasks_says_how_to_name_one(
+    raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listing = Listing[TaskView](revision=3, items=[a_task("t1"), a_task("t2", slot=2)])
+    monkeypatch.setenv("SWARMLET_ADDR", raw_peer(an_answer(200, listing.model_dump_json())).address)
+
+    refusal = CliRunner().invoke(app, ["retry", "shop.web"]).exception
+
+    assert str(refusal) == "'shop.web' has 2 tasks: name one, such as shop.web.1 or t1"
+
+
+def test_top_says_which_tasks_are_near_a_limit(table: Table) -> None:
+    tasks = [
+        a_task("t1", cpus_used=0.5, cpus_limit=1, memory_used_bytes=2**30),
+        a_task("t2", cpus_used=0.018, cpus_limit=0.02),
+        a_task("t3", cpus_used=0, memory_used_bytes=60 * 2**20, memory_limit_bytes=64 * 2**20),
+    ]
+
+    free, throttled, full = map(" ".join, table("top", Listing[TaskView](revision=3, items=tasks)))
+
+    assert "limit" not in free
+    assert "near its CPU limit of 0.02" in throttled
+    assert "near its memory limit of 64" in full

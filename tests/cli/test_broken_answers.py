@@ -1,0 +1,199 @@
+"""Answers that break off, answers of others than peers, addresses and tokens that can be none: one message each."""
+
+import socket
+from collections.abc import Callable
+from http.client import HTTPConnection
+
+import pytest
+
+from swarmlet.api.client import ApiClient, ApiError, BrokenOff, NoPeer, NotAPeer
+from swarmlet.api.client.calls import JSON_LINES, TIMEOUT_S, ApiRequest, CallStream, get
+from swarmlet.api.schema import WriteReply
+from swarmlet.api.schema.cluster import EventView, StatusView
+from swarmlet.api.schema.services import LogLineView
+from swarmlet.cli.commands import status
+from swarmlet.cli.commands.status import follow_events
+from swarmlet.cli.log_streams.reading import LogOptions, read_back
+from swarmlet.errors import Failed, SwarmletError
+from tests.cli.cli_builders import RawPeer, a_task, an_answer
+
+RawPeers = Callable[..., RawPeer]
+
+LINE = LogLineView(task="t1", node="node1", at=1.0, stream="stdout", text="hello").model_dump_json().encode() + b"\n"
+LOG_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n"
+EVENTS_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
+END = b"0\r\n\r\n"
+WEB_PAGE = an_answer(200, "<h1>It works!</h1>", "text/html")
+
+
+def chunk(content: bytes) -> bytes:
+    return b"%x\r\n%s\r\n" % (len(content), content)
+
+
+def log_of(peer: RawPeer) -> list[str]:
+    lines = CallStream(ApiRequest("GET", "/v1/tasks/t1/logs"), lambda line, _: line.decode(), JSON_LINES)
+    return list(ApiClient(peer.address).stream(lines))
+
+
+@pytest.mark.parametrize(
+    "body", [chunk(LINE), chunk(LINE) + b"40\r\n{", chunk(LINE) + b"HTTP/1.1 502 Bad Gateway\r\n\r\n", b""]
+)
+def test_a_stream_without_its_end_is_an_error(raw_peer: RawPeers, body: bytes) -> None:
+    with pytest.raises(BrokenOff, match="broke off"):
+        log_of(raw_peer(LOG_HEAD + body))
+
+
+def test_lines_come_whole_however_they_are_cut_into_chunks(raw_peer: RawPeers) -> None:
+    text = "ä\nb\r\n\nlast".encode()
+    body = b"".join(chunk(text[at : at + 1]) for at in range(len(text)))
+
+    assert log_of(raw_peer(LOG_HEAD + body + END)) == ["ä", "b\r", "", "last"]
+
+
+@pytest.mark.parametrize("answer", [LOG_HEAD + chunk(LINE) + b"40\r\n{", LOG_HEAD + chunk(LINE + b"{}\n") + END])
+def test_reading_several_logs_ends_with_an_error_when_one_breaks_off(raw_peer: RawPeers, answer: bytes) -> None:
+    lines: list[LogLineView] = []
+
+    with pytest.raises(SwarmletError, match=r"not all logs could be read: .*(broke off|no peer of this version)"):
+        read_back(
+            ApiClient((raw_peer(answer).address,), None), [a_task("t1"), a_task("t2")], LogOptions(), lines.append
+        )
+
+    assert [line.text for line in lines] == ["hello", "hello"]
+
+
+@pytest.mark.parametrize(("ending", "resumed_at"), [("\n", 7), ("", 5)], ids=["after", "within"])
+def test_events_go_on_after_a_stream_that_broke_off(
+    raw_peer: RawPeers,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    ending: str,
+    resumed_at: int,
+) -> None:
+    class Enough(Exception):
+        pass
+
+    event = EventView(revision=7, kind="put", key="k", message="m", at=1.0)
+    told: list[EventView] = []
+
+    def say(one: EventView) -> None:
+        told.append(one)
+        if len(told) == 2:
+            raise Enough
+
+    monkeypatch.setattr(status, "RECONNECT_S", 0.01)
+    sent = f"id: 5\n: follow\n\nid: 7\nevent: put\ndata: {event.model_dump_json()}\n{ending}"
+    peer = raw_peer(EVENTS_HEAD + chunk(sent.encode()) + b"40\r\n")
+    with pytest.raises(Enough):
+        follow_events(ApiClient((peer.address,), None), None, say)
+
+    assert (told, peer.asked) == ([event, event], ["GET /v1/events", f"GET /v1/events?from={resumed_at}"])
+    assert capsys.readouterr().err.startswith("connected again: all that was agreed meanwhile follows")
+
+
+def test_events_that_end_at_once_are_asked_for_again_with_a_pause(
+    monkeypatch: pytest.MonkeyPatch, raw_peer: RawPeers
+) -> None:
+    class Paused(Exception):
+        pass
+
+    def sleep(_: float) -> None:
+        raise Paused
+
+    monkeypatch.setattr(status.time, "sleep", sleep)
+    peer = raw_peer(EVENTS_HEAD + END)
+    with pytest.raises(Paused):
+        follow_events(ApiClient((peer.address,), None), None, lambda _: None)
+
+    assert len(peer.asked) == 1
+
+
+@pytest.mark.parametrize("answer", [WEB_PAGE, EVENTS_HEAD + chunk(b"id: latest\n\n") + END])
+def test_events_of_no_peer_are_an_error(raw_peer: RawPeers, answer: bytes) -> None:
+    with pytest.raises(NotAPeer, match="SWARMLET_ADDR"):
+        follow_events(ApiClient((raw_peer(answer).address,), None), None, lambda _: None)
+
+
+def test_a_stream_without_a_time_out_connects_within_one_and_notices_that_its_peer_s_host_is_lost(
+    monkeypatch: pytest.MonkeyPatch, raw_peer: RawPeers
+) -> None:
+    seen: list[tuple[float | None, float | None, bool]] = []
+
+    def answered(connection: HTTPConnection) -> None:
+        is_kept_alive = connection.sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
+        seen.append((connection.timeout, connection.sock.gettimeout(), is_kept_alive))
+        raise ConnectionResetError
+
+    monkeypatch.setattr(HTTPConnection, "getresponse", answered)
+    with pytest.raises(NoPeer):
+        next(ApiClient((raw_peer(b"").address,), None).tasks.logs("t1", follow=True))
+
+    assert seen == [(TIMEOUT_S, None, True)]
+
+
+def test_an_answer_that_is_cut_off_is_an_error(raw_peer: RawPeers) -> None:
+    peer = raw_peer(an_answer(200, '{"revision": 3}')[:-4])
+
+    with pytest.raises(BrokenOff, match=f"the answer of {peer.address} broke off .4 bytes are missing.: try again"):
+        ApiClient((peer.address,), None).send(get("/v1/status", WriteReply))
+
+
+def test_a_connection_that_is_reset_is_told_with_its_address(raw_peer: RawPeers) -> None:
+    peer = raw_peer(b"", reset=True)
+
+    with pytest.raises(NoPeer, match=f"{peer.address}: .*reset by peer"):
+        ApiClient((peer.address,), None).send(get("/v1/status", WriteReply))
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        WEB_PAGE,
+        an_answer(200, '{"fine": true}'),
+        b"HTTP/1.1 200 OK\r\nSwarmlet-Revision: latest\r\nContent-Length: 0\r\n\r\n",
+    ],
+)
+def test_what_answers_and_is_no_peer_is_named(raw_peer: RawPeers, answer: bytes) -> None:
+    peer = raw_peer(answer)
+
+    with pytest.raises(NotAPeer, match=f"what answers at {peer.address} is no peer .*: set SWARMLET_ADDR"):
+        ApiClient((peer.address,), None).send(get("/v1/status", StatusView))
+
+
+def test_a_web_page_instead_of_a_problem_document_is_shortened_to_a_line(raw_peer: RawPeers) -> None:
+    peer = raw_peer(an_answer(404, "<h1>Not\nFound</h1>" + 1_000 * "x", "text/html"))
+
+    with pytest.raises(
+        ApiError, match=f"<h1>Not Found</h1>x+ .status 404 from {peer.address}, .* set SWARMLET_ADDR"
+    ) as raised:
+        ApiClient((peer.address,), None).send(get("/v1/status", WriteReply))
+
+    assert len(str(raised.value)) < 350
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "localhost:http", "localhost:99999", "localhost:0", "localhost:\u00b2", "ftp://localhost", "http://localhost/v1",
+        "a b:8420", "a..b:8420", "::1", "user@host", f"{'x' * 64}:8420", "host\udcff:8420", "a\x01b", "unix://", "unix:///a\0b",
+    ],
+)  # fmt: skip
+def test_what_can_be_no_address_says_what_to_write_before_anybody_is_asked(address: str) -> None:
+    with pytest.raises(NoPeer, match="write HOST:PORT"):
+        ApiClient(("localhost:8420", address), None)
+
+
+@pytest.mark.parametrize(
+    "address",
+    ["localhost", "localhost:1", "http://localhost:1/", "[::1]:8420", "[fe80::1%eth0]", "b\u00fccher.example"],
+)
+def test_addresses_are_written_in_several_ways(address: str) -> None:
+    ApiClient((address, "unix:///run/api.sock", "unix:api.sock"), None)
+
+
+@pytest.mark.parametrize("token", ["two words", "line\n", "t\u00f6ken", "\udcff"])
+def test_what_can_be_no_token_is_refused_before_anybody_is_asked(token: str) -> None:
+    with pytest.raises(Failed, match="SWARMLET_TOKEN") as raised:
+        ApiClient(("localhost:8420",), token)
+
+    assert token not in str(raised.value)

@@ -1,0 +1,121 @@
+"""Formats, order, filters and `--watch`, tried on `swarmlet tasks`."""
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from swarmlet.api.client import NoPeer
+from swarmlet.api.schema import Listing
+from swarmlet.api.schema.services import TaskView
+from swarmlet.cli import watching
+from swarmlet.cli.failures import say_failure
+from swarmlet.cli.main import app
+from tests.cli.cli_builders import RawPeer, a_task, an_answer
+
+TASKS = [
+    a_task("a", node="node10", memory_used_bytes=2 << 30, restarts=10, devices={"nvidia.com/gpu": ["0"]}),
+    a_task("b", node="node2", memory_used_bytes=900 << 20, restarts=9, message="\x1b]0;owned\x07no"),
+    a_task("c", node="node2", service="shop.db", phase="backoff", ready=False),
+]
+Typed = Callable[..., Any]
+
+
+@pytest.fixture
+def tasks(raw_peer: Callable[..., RawPeer]) -> Typed:
+    def typed(words: str, items: list[TaskView] = TASKS) -> Any:
+        peer = raw_peer(an_answer(200, Listing[TaskView](revision=1, items=items).model_dump_json()))
+        return CliRunner().invoke(app, f"tasks {words}", env={"SWARMLET_ADDR": peer.address})
+
+    return typed
+
+
+@pytest.mark.parametrize(
+    ("words", "names"),
+    [
+        ("--sort memory", "cba"),
+        ("--sort -RESTARTS", "abc"),
+        ("--sort node,-task", "cba"),
+        ("--filter phase=Running", "ab"),
+        ("--filter phase!=running,starting", "c"),
+        ("--filter service=shop.web", "ab"),
+        ("--filter service=*.db.1", "c"),
+        ("--filter ready=false", "c"),
+        ("--filter memory>1G", "a"),
+        ("--filter memory<=900MiB", "b"),
+        ("--filter restarts>0 --filter node=node2", "b"),
+        ("--filter devices.nvidia.com/gpu=0", "a"),
+        ("--filter message!=", "b"),
+    ],
+)
+def test_rows_are_chosen_and_ordered(tasks: Typed, words: str, names: str) -> None:
+    assert tasks(f"{words} -o name").stdout.split() == list(names)
+
+
+def test_json_and_yaml_say_the_same_of_the_chosen_rows(tasks: Typed) -> None:
+    as_json, as_yaml = (tasks(f"--filter task=b -o {each}").stdout for each in ("json", "yaml"))
+
+    assert json.loads(as_json) == yaml.safe_load(as_yaml) == [TASKS[1].model_dump()]
+
+
+def test_wide_has_more_columns_and_no_cell_steers_the_terminal(tasks: Typed) -> None:
+    wide = tasks("-o wide").stdout
+
+    assert "IMAGE" in wide and "IMAGE" not in tasks("").stdout
+    assert "owned" in wide and "\x1b" not in wide
+
+
+@pytest.mark.parametrize(
+    ("words", "told"),
+    [("--sort ram", "write one of task, service"), ("--filter up", "KEY=PATTERN"), ("--filter cpu>x", "like 3")],
+)
+def test_a_wrong_key_or_condition_says_what_to_write(tasks: Typed, words: str, told: str) -> None:
+    assert told in str(tasks(words).exception)
+
+
+def test_an_empty_listing_tells_people_why(tasks: Typed) -> None:
+    assert "--all" in tasks("", []).stderr
+    assert "no row of 3 passes" in tasks("--filter node=x").stderr
+    assert (tasks("-o name", []).output, tasks("-o json", []).output) == ("", "[]\n")
+
+
+def test_watching_prints_what_differs_and_outlasts_a_lost_peer(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rounds = iter(["one", "one", NoPeer(["a"]), NoPeer(["a"]), "two", KeyboardInterrupt()])
+
+    def show() -> None:
+        if isinstance(found := next(rounds), BaseException):
+            raise found
+        print(found)  # noqa: T201
+
+    monkeypatch.setattr(watching, "EVERY_S", 0)
+    with pytest.raises(KeyboardInterrupt):
+        watching.watch(show)
+
+    printed = capsys.readouterr()
+    assert (printed.out.split(), printed.err.count("no peer answered")) == (["one", "two"], 1)
+
+
+def test_watching_ends_at_once_after_a_mistake(tasks: Typed) -> None:
+    assert "no column" in str(tasks("--watch --sort ram").exception)
+
+
+@pytest.mark.parametrize("words", ["voters --auto -w", "audit -f --sort who"])
+def test_a_change_is_not_watched_and_a_stream_not_sorted(words: str) -> None:
+    assert CliRunner().invoke(app, words, env={"SWARMLET_ADDR": "127.0.0.1:1"}).exit_code == 2
+
+
+@pytest.mark.parametrize(("status", "detail"), [(404, "404: Not Found"), (503, "no \x1b[2Jleader")])
+def test_a_peer_s_error_gets_a_next_step(
+    raw_peer: Callable[..., RawPeer], capsys: pytest.CaptureFixture[str], status: int, detail: str
+) -> None:
+    peer = raw_peer(an_answer(status, json.dumps({"title": "", "status": status, "detail": detail})))
+
+    say_failure(CliRunner().invoke(app, "tasks", env={"SWARMLET_ADDR": peer.address}).exception)
+
+    told = capsys.readouterr().err
+    assert "'swarmlet status'" in told and "\x1b" not in told

@@ -1,0 +1,52 @@
+"""Mistakes of new administrators are told where they are typed, without a peer, and leave nothing behind."""
+
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from swarmlet.api.client.contexts.file import read_contexts
+from swarmlet.cli.main import app
+from swarmlet.errors import SwarmletError
+
+TOKEN = f"swapi_{'a' * 64}_{'b' * 64}"
+MISTAKES = {
+    "backup list": "keeps no backups",
+    "backup -": "not written to standard output",
+    "backup restore notes": "swarmlet restore FILE",
+    "access token bob --role viewer --ttl 400d": "365d at most",
+    "access token bob --role viewer --stack shop,blog": "--stack: write one name",
+    "secret create db --stack shop,blog": "--stack: write one name",
+    "oidc map ops groups=ops --role viewer --stack shop,blog": "--stack: write one name",
+    "token create --ttl 0s": "--ttl (seconds): it must be greater than 0",
+    "token create --label 'a b=c'": "--label: it is malformed",
+    "oidc set id.example.org --client-id x": "begins with https://",
+    "oidc set https://id.example.org --client-id x --ca-file notes": "notes has no certificate",
+    "context add prod 10.0.0.1 --ca-file notes": "notes: it has no whole certificate",
+    "context add prod 10.0.0.1 --cert-file notes": "no certificate with its key",
+    "context remove local": "can't be removed",
+}
+
+
+@pytest.mark.parametrize(("typed", "told"), MISTAKES.items())
+def test_a_mistake_is_named(typed: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("notes").write_text("buy milk")
+
+    error = CliRunner().invoke(app, typed, env={"SWARMLET_ADDR": "unix:///nowhere"}).exception
+
+    assert isinstance(error, SwarmletError) and told in str(error)
+    assert [each.name for each in tmp_path.iterdir()] == ["notes"]
+
+
+@pytest.mark.parametrize(
+    ("token", "told"), [(TOKEN[:60], "cut"), (TOKEN[:-2], "cut"), ("swjoin1-ab-cd", "join token"), ("", "no token")]
+)
+def test_a_context_takes_no_broken_token(token: str, told: str) -> None:
+    assert told in str(CliRunner().invoke(app, "context add prod 10.0.0.1 --token-stdin", input=token).exception)
+
+
+def test_a_context_takes_addresses_as_the_environment_has_them() -> None:
+    CliRunner().invoke(app, "context add prod 10.0.0.1,10.0.0.2 --token-stdin", input=TOKEN)
+
+    assert read_contexts().named("prod").addresses == ("https://10.0.0.1", "https://10.0.0.2")

@@ -1,0 +1,161 @@
+"""Rules for every command. A new one fails here until it has the options of its kind, or a reason not to."""
+
+import os
+import re
+import shlex
+from collections.abc import Callable, Iterator
+from inspect import getsource, unwrap
+from typing import Any
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from swarmlet.cli import main
+from swarmlet.cli.options import CONTEXT, confirm
+from swarmlet.errors import Failed
+from tests.cli.cli_builders import RawPeer, an_answer
+
+COMMANDS: dict[str, Any] = {
+    f"{name} {below}".strip(): command
+    for name in main.PLACES
+    for below, command in getattr(main._loaded(name), "commands", {"": main._loaded(name)}).items()
+}
+ONLY_READ = {
+    "access roots", "backup verify", "cert authority", "compose check", "config check", "config example",
+    "config reveal", "events", "explain", "export kubernetes", "ingress trace", "inspect", "job logs", "keygen",
+    "kv get", "logs", "plan", "policy check", "policy show", "rollout status", "secret reveal", "status", "trace",
+    "version", "whoami", "diagnose", "doctor", "export compose",
+}  # fmt: skip
+"""Besides the listings."""
+WITHOUT_DRY_RUN = {
+    "only the container knows what would happen": {"exec", "attach", "debug", "cp", "port-forward"},
+    "it is a trial itself": {"receiver test"},
+    "it sets up this host": {"init", "join", "agent", "ca recover"},
+    "without --yes it only tells": {"recover"},
+    "it changes the user's own files": {
+        "context add",
+        "context use",
+        "context remove",
+        "login",
+        "logout",
+        "backup save",
+    },
+}
+DESTROYING = {
+    **{name: "" for name in COMMANDS if re.search("remove|delete|revoke|forget|cancel|unset|unmap|prune", name)},
+    "node drain": "--deadline 0",
+    "backup recipients": "--none",
+    "ca rotate": "",
+    "ca adopt": "",
+}
+"""With the options that make them so."""
+
+
+def having(option: str) -> set[str]:
+    return {name for name, command in COMMANDS.items() if any(option in each.opts for each in command.params)}
+
+
+@pytest.fixture
+def answering(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], int]]:
+    """Puts the command at a real terminal, and types there. Returns the descriptor of the screen."""
+    outer, inner = os.openpty()
+    with os.fdopen(inner, closefd=False) as keys, os.fdopen(inner, "w") as screen, monkeypatch.context() as patched:
+
+        def answer(text: str) -> int:
+            patched.setattr("sys.stdin", keys)
+            patched.setattr("sys.stderr", screen)
+            os.write(outer, text.encode())
+            return outer
+
+        yield answer
+    os.close(outer)
+
+
+def test_every_listing_has_the_same_options() -> None:
+    plain = {name: unwrap(each.callback) for name, each in COMMANDS.items() if name not in having("--watch")}
+
+    assert having("--watch") == having("--sort") == having("--filter")
+    assert {name for name, each in plain.items() if name.endswith(" list") or "show_table(" in getsource(each)} == {
+        "rebalance"  # its table is the outcome of a change
+    }
+    for name in having("--watch"):
+        (output,) = (each for each in COMMANDS[name].params if "-o" in each.opts)
+        assert output.display_type(typer.Context(COMMANDS[name])) == "<table|wide|name|json|yaml>"
+
+
+def test_every_command_that_changes_something_has_a_dry_run_or_a_reason() -> None:
+    excused = ONLY_READ.union(*WITHOUT_DRY_RUN.values())
+
+    assert COMMANDS.keys() - having("--watch") - having("--dry-run") - excused == set()
+
+
+@pytest.mark.parametrize("name", DESTROYING)
+def test_a_command_that_destroys_asks_before_it_sends_anything(
+    name: str, answering: Callable[[str], int], raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = raw_peer(an_answer(200, '{"revision": 1}'))
+    monkeypatch.setenv("SWARMLET_ADDR", peer.address)
+    arguments = ["x" for each in COMMANDS[name].params if each.required]
+    answering("\n")
+
+    with pytest.raises(Failed, match="nothing was changed"):
+        main.app([*name.split(), *arguments, *shlex.split(DESTROYING[name])])
+
+    assert name in having("--yes") and peer.asked == []
+
+
+def test_the_question_names_the_context_and_yes_skips_it(answering: Callable[[str], int]) -> None:
+    CONTEXT.set("prod")
+    screen = answering("Y\n\x04")
+
+    confirm("Never asked?", yes=True)
+    confirm("Remove it?", yes=False)
+    with pytest.raises(Failed):
+        confirm("And after Ctrl-D?", yes=False)
+
+    seen = b""
+    while b"Ctrl-D" not in seen:
+        seen += os.read(screen, 1_000)
+    assert b"[context prod] Remove it? [y/N]" in seen and b"Never" not in seen
+
+
+def test_without_a_terminal_nobody_is_asked(raw_peer: Callable[..., RawPeer]) -> None:
+    peer = raw_peer(an_answer(200, '{"revision": 1}'))
+
+    done = CliRunner().invoke(main.app, "remove shop --detach", input="n\n", env={"SWARMLET_ADDR": peer.address})
+
+    assert (done.exit_code, done.stderr, peer.asked) == (0, "", ["DELETE /v1/stacks/shop"])
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_help_explains_every_parameter_without_python_s_types(name: str) -> None:
+    command = COMMANDS[name]
+    words = [word for each in command.params for word in each.opts]
+
+    done = CliRunner().invoke(main.app, [*name.split(), "--help"])
+
+    assert done.exit_code == 0 and command.help
+    assert re.findall(r"<[a-z][\w\[\]| ]*>|\{[A-Z]", done.stdout) == []
+    assert [each.name for each in command.params if not each.help] == []
+    assert len(words) == len(set(words))
+
+
+def test_every_name_of_a_stack_a_service_a_task_or_a_node_is_completed() -> None:
+    assert [
+        (name, each.name)
+        for name, command in COMMANDS.items()
+        for each in command.params
+        if re.fullmatch(r"(STACK|SERVICE|TASK|NODE|[].|[])+", each.metavar) and each._custom_shell_complete is None
+    ] == []
+
+
+@pytest.mark.parametrize(
+    ("words", "helps"),
+    [("scale", "scale "), ("scale a b", "scale "), ("tasks --sort", "tasks "), ("node x", "node "), ("--x", "")],
+)
+def test_a_mistake_in_the_command_line_is_one_line_with_the_next_step(words: str, helps: str) -> None:
+    done = CliRunner().invoke(main.app, words)
+
+    assert done.exit_code == 2
+    assert re.fullmatch(f"swarmlet: .+: see 'swarmlet {helps}--help'\n", done.stderr)

@@ -1,0 +1,56 @@
+"""Commands that wait outlive a restart of the agent that they ask, but no refusal."""
+
+from collections.abc import Callable
+
+import pytest
+
+from swarmlet.api.client import ApiError, BrokenOff, NoPeer
+from swarmlet.api.schema import Problem
+from swarmlet.cli import waiting
+from swarmlet.cli.output import ProgressLines
+from swarmlet.cli.waiting import polls
+from swarmlet.errors import SwarmletError
+
+AWAY = NoPeer(["127.0.0.1:8420: refused"])
+NO_LEADER = ApiError(Problem(title="No leader", status=503, detail="none is elected"))
+REFUSED = ApiError(Problem(title="Not found", status=404, detail="there is no stack 'shop'"))
+
+
+@pytest.fixture(autouse=True)
+def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "POLL_S", 0.001)
+
+
+def answering(*seen: int | SwarmletError) -> Callable[[], int]:
+    """The last one stays."""
+    left = list(seen)
+
+    def look() -> int:
+        now = left.pop(0) if len(left) > 1 else left[0]
+        if isinstance(now, SwarmletError):
+            raise now
+        return now
+
+    return look
+
+
+def test_polls_that_fail_for_a_moment_are_made_anew_and_told(capsys: pytest.CaptureFixture[str]) -> None:
+    found = polls(answering(1, AWAY, BrokenOff("127.0.0.1:8420", "reset"), NO_LEADER, 2), None, ProgressLines())
+
+    assert [next(found), next(found)] == [1, 2]
+    assert "trying again: none is elected" in capsys.readouterr().out
+
+
+def test_a_refusal_ends_them() -> None:
+    with pytest.raises(ApiError, match="there is no stack"):
+        next(polls(answering(REFUSED), None, ProgressLines()))
+
+
+def test_they_end_with_the_time_out_whether_or_not_a_peer_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert set(polls(answering(1), 0.02, ProgressLines())) == {1}
+    with pytest.raises(NoPeer):
+        next(polls(answering(AWAY), 0.02, ProgressLines()))
+
+    monkeypatch.setattr(waiting, "AWAY_S", 0.02)
+    with pytest.raises(NoPeer):
+        next(polls(answering(AWAY), None, ProgressLines()))

@@ -1,0 +1,100 @@
+"""Commands that wait for tasks to end wait as long as their services declare, and say what they wait for."""
+
+from collections.abc import Iterator
+from http.server import ThreadingHTTPServer
+
+import pytest
+from typer.testing import CliRunner
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.schema import Listing, WriteReply
+from swarmlet.api.schema.services import ServiceState, ServiceView, TaskView
+from swarmlet.cli import waiting
+from swarmlet.cli.main import app
+from swarmlet.cli.output import ProgressLines
+from swarmlet.cli.waiting import wait_removed, wait_scaled_down
+from swarmlet.errors import Failed
+from tests.cli.cli_builders import JsonAnswers, a_task, asked_by_the_command
+
+SCALED = ServiceView(
+    id="shop.web", stack="shop", name="web", image="web:1", mode="replicated", wanted=0, ready=0, outdated=0,
+    revision="r", ports=[], state=ServiceState.CONVERGED,
+)  # fmt: skip
+
+
+class Tasks(ThreadingHTTPServer):
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Answers)
+        self.looks: list[list[TaskView]] = []
+        """One for each look; the last one stays."""
+
+
+class Answers(JsonAnswers):
+    server: Tasks
+
+    def do_PATCH(self) -> None:
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.reply(WriteReply(revision=3).model_dump_json())
+
+    def do_GET(self) -> None:
+        if self.path.startswith("/v1/services/"):
+            self.reply(SCALED.model_dump_json())
+            return
+        tasks = self.server.looks.pop(0) if len(self.server.looks) > 1 else self.server.looks[0]
+        self.reply(Listing[TaskView](revision=3, items=tasks).model_dump_json())
+
+
+@pytest.fixture
+def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Tasks]:
+    server = Tasks()
+    monkeypatch.setattr(waiting, "POLL_S", 0.01)
+    monkeypatch.setattr(waiting, "STOP_PATIENCE_S", 0.0)
+    monkeypatch.setattr(waiting, "LOST_PATIENCE_S", 1.5)  # the first look has to be answered within it
+    with asked_by_the_command(server, monkeypatch):
+        yield server
+
+
+def test_a_removal_waits_for_the_longest_grace_period_that_is_declared(
+    peer: Tasks, capsys: pytest.CaptureFixture[str]
+) -> None:
+    slow = a_task("t1", desired="stop", phase="stopping", stop_grace_s=120.0)
+    peer.looks = [*[[slow, a_task("t2", desired="stop", phase="stopped")]] * 20, []]
+
+    wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
+
+    assert "stopping: 1 task of shop.web (each has up to 120 s to end)" in capsys.readouterr().out
+
+
+def test_what_outlives_its_grace_period_is_told(peer: Tasks) -> None:
+    peer.looks = [[a_task("t1", desired="stop", phase="stopping", stop_grace_s=0.1)]]
+
+    with pytest.raises(Failed, match="still stopping after"):
+        wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
+
+
+def test_a_time_out_ends_a_scale_before_the_grace_period_does(peer: Tasks) -> None:
+    peer.looks = [[a_task("t1", desired="stop", phase="stopping", stop_grace_s=120.0)]]
+
+    failure = CliRunner().invoke(app, ["scale", "shop.web", "0", "--timeout", "0.05"]).exception
+
+    assert isinstance(failure, Failed) and "1 task is still stopping" in str(failure)
+
+
+def test_a_smaller_service_waits_for_those_that_were_told_to_stop_alone(peer: Tasks) -> None:
+    peer.looks = [[a_task("t1")]]
+
+    wait_scaled_down(ApiClient.from_environment(), "shop.web", None, ProgressLines())
+
+
+def test_a_lost_host_is_not_waited_for_but_one_that_restarts_is(
+    peer: Tasks, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """It would fail for good: nothing ends there before it is back."""
+    ends, lost = (a_task(f"t{phase}", phase=phase, stop_grace_s=9.0) for phase in ("stopping", "unknown"))
+    peer.looks = [[lost], [ends, lost], [lost]]
+
+    wait_removed(ApiClient.from_environment(), "shop", None, ProgressLines())
+
+    said = capsys.readouterr().out
+    assert "stopping: 2 tasks of shop.web" in said
+    assert f"{lost.node} can't be reached: 1 task there will end later" in said

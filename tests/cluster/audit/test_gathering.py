@@ -1,0 +1,56 @@
+"""What a node that gathers records believes of the others."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from lab.ports import a_free_address
+from swarmlet.agent.peer_rights import RIGHTS, PeerKind
+from swarmlet.cluster.audit.gathering import FIND, AuditCalls, GatheredRecords
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.audit.records import AuditPage, AuditQuery, AuditRecord
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.model.ids import NodeId
+
+RING = KeyRing((ClusterKey(bytes(range(32))),))
+NAMES = {NodeId("a" * 16): "voter", NodeId("b" * 16): "stolen"}
+
+
+def a_page(at: float) -> bytes:
+    return msgspec.msgpack.encode(AuditPage([AuditRecord(1, at, "voter", "ada", "DELETE", "shop", "done")], 1))
+
+
+async def gathered_with(answer: bytes, directory: Path) -> GatheredRecords:
+    async def lie(_sender: NodeId, _body: bytes) -> bytes:
+        return answer
+
+    addresses = {node: a_free_address() for node in NAMES}
+    voter, stolen = (PeerNetwork(node, PeerCredentials(RING, node), addresses[node], addresses.get) for node in NAMES)
+    stolen.on_call(FIND, lie)
+    audit = AuditLog(directory, "voter")
+    audit.record("eve", "PUT", "shop", "done")
+    async with voter, stolen:
+        return await AuditCalls(audit, voter).gather(NAMES, AuditQuery())
+
+
+def test_t5_6_only_voters_may_ask_for_records() -> None:
+    assert RIGHTS[FIND] is PeerKind.VOTER
+
+
+async def test_t5_6_a_node_cannot_answer_in_another_s_name(tmp_path: Path) -> None:
+    gathered = await gathered_with(a_page(1.0), tmp_path)
+
+    assert [(each.node, each.who) for each in gathered.records] == [("stolen", "ada"), ("voter", "eve")]
+
+
+@pytest.mark.parametrize(
+    "answer", [b"\xc1", a_page(float("nan")), b"\x81\xa1x" + b"\x91" * 100_000], ids=["garbage", "no time", "nested"]
+)
+async def test_t5_6_a_malformed_answer_hides_no_other_node_s_records(tmp_path: Path, answer: bytes) -> None:
+    gathered = await gathered_with(answer, tmp_path)
+
+    assert [each.who for each in gathered.records] == ["eve"]
+    assert [NAMES[node] for node in gathered.missing] == ["stolen"]

@@ -1,0 +1,169 @@
+"""One node's audit log: what it keeps, for how long, and on which disks."""
+
+import asyncio
+import errno
+import json
+import stat
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from lab.openid import an_https_server
+from swarmlet._util.waiting import listening
+from swarmlet.cluster.audit import log as audit_log
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.cluster.audit.records import TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
+from swarmlet.cluster.audit.sink import AuditSink
+
+SMALL_BYTES = 200_000
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit_log, "FLUSH_WITHIN_S", 60)
+
+
+@asynccontextmanager
+async def a_log(directory: Path) -> AsyncIterator[AuditLog]:
+    audit = AuditLog(directory, "node1", SMALL_BYTES)
+    running = asyncio.create_task(audit.run())
+    await asyncio.sleep(0)
+    try:
+        yield audit
+    finally:
+        running.cancel()
+        await asyncio.wait([running])
+        assert running.cancelled()
+
+
+async def targets(audit: AuditLog, **query: object) -> list[str]:
+    return [each.target for each in (await audit.find(AuditQuery(**query))).records]
+
+
+async def flood(audit: AuditLog, who: str, target: str, outcome: AuditOutcome) -> None:
+    for _ in range(20):
+        for _ in range(100):
+            audit.record(who, "PUT", target, outcome)
+        await audit.flush()
+
+
+async def test_records_outlast_a_restart_in_files_that_others_cannot_read(tmp_path: Path) -> None:
+    async with a_log(tmp_path) as audit:
+        audit.record("ann", "PUT", "a", "done")
+        audit.record("", "PUT", "b", "denied")
+
+    async with a_log(tmp_path) as audit:
+        audit.record("ann", "PUT", "c", "done")
+
+        assert await targets(audit) == ["a", "b", "c"]
+        assert await targets(audit, limit=2) == ["b", "c"]
+        assert await targets(audit, who="a*", outcome="done") == ["a", "c"]
+        assert await targets(audit, until=1.0) == []
+    assert {stat.S_IMODE(each.stat().st_mode) for each in audit.directory.iterdir()} == {0o600}
+
+
+async def test_a_line_that_a_crash_cut_off_costs_no_other_record(tmp_path: Path) -> None:
+    async with a_log(tmp_path) as audit:
+        audit.record("ann", "PUT", "a", "done")
+    (file,) = audit.directory.iterdir()
+    file.write_bytes(b"\0\xff\n" + file.read_bytes() + b'{"sequence":')
+
+    async with a_log(tmp_path) as audit:
+        audit.record("ann", "PUT", "b", "done")
+
+    assert await targets(AuditLog(tmp_path, "node1")) == ["a", "b"]
+
+
+async def test_a_cursor_gets_each_record_once_while_others_are_written(tmp_path: Path) -> None:
+    async with a_log(tmp_path) as audit:
+        seen, cursor = [], 0
+        for turn in range(60):
+            for number in range(turn * 10, min(turn * 10 + 10, 400)):
+                audit.record("ann", "PUT", str(number), ("done", "denied", "read")[number % 3])
+            _, page = await asyncio.gather(audit.flush(), audit.find(AuditQuery(after=cursor, limit=7)))
+            seen, cursor = seen + [int(each.target) for each in page.records], page.cursor
+            assert not page.has_gap
+
+    assert seen == list(range(400))
+
+
+@pytest.mark.parametrize(
+    "who, target, outcome",
+    [("", "x", "denied"), ("eve", "x", "refused"), ("eve", "x", "read"), ("eve", "/v1/kv/x", "done")],
+)
+async def test_t5_1_a_flood_pushes_out_no_change_and_fills_no_disk(
+    tmp_path: Path, who: str, target: str, outcome: AuditOutcome
+) -> None:
+    async with a_log(tmp_path) as audit:
+        audit.record("eve", "DELETE", "/v1/stacks/shop", "done")
+        cursor = (await audit.find(AuditQuery())).cursor
+
+        await flood(audit, who, target, outcome)
+
+        assert await targets(audit, action="DELETE") == ["/v1/stacks/shop"]
+        assert sum(each.stat().st_size for each in audit.directory.iterdir()) < SMALL_BYTES / 4
+        assert (await audit.find(AuditQuery(after=cursor))).has_gap
+
+
+async def test_t5_2_a_callers_text_forges_no_line_and_steers_no_terminal(tmp_path: Path) -> None:
+    async with a_log(tmp_path) as audit:
+        audit.record("eve", "PUT", '\n{"who":"ann"}\x1b[2J\udcff' + "x" * 9_000, "denied")
+
+    (target,) = await targets(AuditLog(tmp_path, "node1"))
+    assert target.isprintable() and len(target) == TEXT_LENGTH_MAX
+
+
+async def test_t5_5_on_a_full_disk_records_wait_and_losses_are_told(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_space(_descriptor: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(audit_log, "WAITING_MAX", 2)
+    async with a_log(tmp_path) as audit:
+        with monkeypatch.context() as full:
+            full.setattr("os.fdatasync", no_space)
+            for target in "abc":
+                audit.record("ann", "PUT", target, "done")
+            await audit.flush()
+
+            assert "2 records wait in memory, 1 are lost" in audit.problems()[0]
+            assert await targets(audit) == ["a", "b"]
+        with listening(audit.written) as written:
+            while audit.problems():
+                written.clear()
+                await asyncio.wait_for(written.wait(), 30)
+
+    found = (await AuditLog(tmp_path, "node1").find(AuditQuery())).records
+    assert [(each.action, each.target) for each in found] == [("PUT", "a"), ("PUT", "b"), ("audit.lost", "changes")]
+
+
+async def test_a_sink_gets_all_records_across_its_outage_and_a_restart(tmp_path: Path) -> None:
+    statuses, taken = [503], asyncio.Queue[str]()
+    (token_file := tmp_path / "token").write_text("of-the-sink\n")
+
+    async def take(request: web.Request) -> web.Response:
+        lines = (await request.read()).splitlines()
+        assert request.headers["Authorization"] == "Bearer of-the-sink"
+        if statuses:
+            return web.Response(status=statuses.pop())
+        for line in lines:
+            taken.put_nowait(json.loads(line)["target"])
+        return web.Response(status=204)
+
+    seen: list[str] = []
+    async with an_https_server(tmp_path, take) as (url, ca_file):
+        for life in ("ab", "cd"):
+            async with a_log(tmp_path) as audit, asyncio.timeout(60):
+                shipping = asyncio.create_task(AuditSink(audit, url, token_file, ca_file).run())
+                for target in life:
+                    audit.record("ann", "PUT", target, "done")
+                    while target not in seen:
+                        seen.append(await taken.get())
+                shipping.cancel()
+                await asyncio.wait([shipping])
+
+    assert "".join(seen) in ("abcd", "abbcd"), "only what was not acknowledged comes again"

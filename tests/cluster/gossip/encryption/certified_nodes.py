@@ -1,0 +1,58 @@
+"""Nodes with real keys and certificates, each with its own idea of whom the cluster trusts."""
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from swarmlet.cluster.gossip.encryption.signers import GossipSigners
+from swarmlet.cluster.pki.authority import ClusterCa
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.trust import TrustedNodes
+from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
+from swarmlet.model.ids import NodeId
+
+TODAY = 1_800_000_000.0
+
+
+@dataclass
+class CertifiedNode:
+    identity: NodeIdentity
+    key: NodeKey
+    current: TrustedNodes
+    roots: tuple[str, ...]
+    certificate: str
+
+    def __post_init__(self) -> None:
+        self.signers = GossipSigners(self.identity.node, self.key, self, lambda: TODAY)
+
+    def reaches(self, stage: TrustStage) -> None:
+        self.current = replace(self.current, stage=stage)
+
+    def learns_of_removal(self, other: "CertifiedNode") -> None:
+        removed = other.identity.model_copy(update={"is_removed": True})
+        self.current = replace(self.current, identities={**self.current.identities, removed.node: removed})
+
+    def has_not_heard_of(self, other: "CertifiedNode") -> None:
+        known = {id_: each for id_, each in self.current.identities.items() if id_ != other.identity.node}
+        self.current = replace(self.current, identities=known)
+
+
+def certified_nodes(
+    voters: str, workers: str = "", stage: TrustStage = TrustStage.CERTIFICATES, signed_at: float = TODAY
+) -> dict[str, CertifiedNode]:
+    """One for each letter, which is its name; its id is `id-LETTER`."""
+    authority, keys = ClusterCa.generate(), {name: NodeKey.generate() for name in voters + workers}
+    identities = [
+        NodeIdentity(
+            node=NodeId(f"id-{name}"),
+            name=name,
+            role=NodeRole.VOTER if name in voters else NodeRole.NODE,
+            keys=key.public,
+        )
+        for name, key in keys.items()
+    ]
+    trusted, roots = TrustedNodes(stage, {each.node: each for each in identities}), (authority.certificate,)
+    return {
+        each.name: CertifiedNode(each, keys[each.name], trusted, roots, authority.sign_node(each, signed_at))
+        for each in identities
+    }

@@ -1,0 +1,270 @@
+"""The seal between two nodes. The numbers are those of the threats in docs/security/gossip.md."""
+
+from collections import deque
+from random import Random
+
+import pytest
+
+from swarmlet.cluster.gossip.core.settings import SENT_SIZE_BYTES_MAX
+from swarmlet.cluster.gossip.encryption import pair_seal
+from swarmlet.cluster.gossip.encryption.handshake import FIELD_BYTES, PREFIX_BYTES, PairKind, hello
+from swarmlet.cluster.gossip.encryption.signers import GossipSigners
+from swarmlet.cluster.gossip.encryption.staged_seal import StagedSealer
+from swarmlet.cluster.pki import seal
+from swarmlet.cluster.pki.authority import LIFE_S, ClusterCa
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.seal import DatagramSealer, DropReason, Opened
+from swarmlet.model.identity import TrustStage
+from swarmlet.model.ids import Address
+from tests.cluster.gossip.encryption.certified_nodes import TODAY, CertifiedNode, certified_nodes
+
+RING = KeyRing((ClusterKey(bytes(32)),))
+
+
+def at(name: str) -> Address:
+    return Address(name, 8421)
+
+
+class Wire:
+    """Carries datagrams between sealers at once, and records them."""
+
+    def __init__(self, nodes: dict[str, CertifiedNode]) -> None:
+        self.nodes, self.now = nodes, 100.0
+        self.sealers: dict[str, StagedSealer] = {}
+        self.recorded: list[tuple[str, str, bytes]] = []
+        self.refusals: list[DropReason] = []
+        for name, node in nodes.items():
+            self.start(name, node.signers)
+
+    def start(self, name: str, signers: GossipSigners) -> None:
+        self.sealers[name] = StagedSealer(DatagramSealer(RING, "test", self.now), signers, self.now)
+
+    def sealed(self, sender: str, receiver: str, payload: bytes = b"news") -> tuple[bytes, ...]:
+        return self.sealers[sender].datagrams(payload, at(receiver), self.now)
+
+    def bring(self, source: str, receiver: str, datagram: bytes) -> Opened:
+        return self.sealers[receiver].open(datagram, at(source), self.now)
+
+    def say(self, sender: str, receiver: str, lost: int = -1, after_s: float = 1.0) -> list[str | None]:
+        """The proven sender of each payload that arrives. `lost`: which datagram of the conversation is."""
+        self.now += after_s
+        self.recorded, self.refusals, senders = [], [], list[str | None]()
+        flying = deque((sender, receiver, each) for each in self.sealed(sender, receiver))
+        while flying:
+            self.recorded.append(flying.popleft())
+            source, target, datagram = self.recorded[-1]
+            opened = Opened() if len(self.recorded) - 1 == lost else self.bring(source, target, datagram)
+            flying.extend((target, source, each) for each in opened.answers)
+            self.refusals += [opened.refusal] if opened.refusal else []
+            senders += [opened.sender] if opened.payload == b"news" else []
+        return senders
+
+
+@pytest.fixture
+def wire() -> Wire:
+    """Nodes a and b have just met; w is a worker."""
+    found = Wire(certified_nodes("ab", "w"))
+    assert found.say("a", "b") == ["id-a"]
+    return found
+
+
+def test_one_handshake_serves_both_directions(wire: Wire) -> None:
+    for sender, receiver in ("ba", "ab"):
+        assert wire.say(sender, receiver) == [f"id-{sender}"]
+        assert len(wire.recorded) == 1
+
+
+def test_a_full_datagram_fits_an_mtu_of_1400_under_either_seal() -> None:
+    assert 40 + 8 + max(seal.OVERHEAD_BYTES, pair_seal.OVERHEAD_BYTES) + SENT_SIZE_BYTES_MAX <= 1400
+
+
+@pytest.mark.parametrize("restarted", "ab")
+def test_a_restart_loses_nothing(wire: Wire, restarted: str) -> None:
+    wire.start(restarted, wire.nodes[restarted].signers)
+
+    assert wire.say("a", "b") == ["id-a"]
+    assert wire.say("b", "a") == ["id-b"]
+
+
+@pytest.mark.parametrize("lost", range(4))
+def test_the_next_payload_makes_up_for_any_lost_datagram_of_a_handshake(wire: Wire, lost: int) -> None:
+    wire.say("w", "a", lost)
+
+    assert wire.say("w", "a") == ["id-w"]
+
+
+def test_both_ends_may_begin_at_once(wire: Wire) -> None:
+    flying = [(one, other, each) for one, other in ("aw", "wa") for each in wire.sealed(one, other)]
+    while flying:
+        flying = [(to, by, answer) for by, to, each in flying for answer in wire.bring(by, to, each).answers]
+
+    assert wire.say("a", "w") + wire.say("w", "a") == ["id-a", "id-w"]
+
+
+def test_a_host_may_answer_from_another_address(wire: Wire) -> None:
+    (offer,) = wire.bring("w", "a", *wire.sealed("w", "a")).answers
+
+    assert wire.bring("another", "w", offer).answers_to == at("a")
+
+
+def test_keys_are_renewed_each_day(wire: Wire) -> None:
+    assert wire.say("a", "b", after_s=seal.SESSION_S) == ["id-a"]
+    assert wire.recorded[0][2].startswith(PairKind.HELLO.prefix)
+    assert wire.say("b", "a") == ["id-b"]
+
+
+@pytest.mark.parametrize("way", ["aw", "wa"])
+def test_a_certificate_stands_in_while_the_log_is_behind(wire: Wire, way: str) -> None:
+    wire.nodes["w"].has_not_heard_of(wire.nodes["a"])
+
+    assert wire.say(way[0], way[1]) == [f"id-{way[0]}"]
+    assert not wire.nodes["w"].signers.is_voter(wire.nodes["a"].identity.node)
+
+
+@pytest.mark.parametrize("speaks_between", [True, False])
+def test_nothing_is_lost_while_nodes_change_their_stage_one_by_one(speaks_between: bool) -> None:
+    wire = Wire(certified_nodes("ab", stage=TrustStage.CLUSTER_KEY))
+    assert wire.say("a", "b") == [None]
+    assert {datagram[0] for _, _, datagram in wire.recorded} == {seal.VERSION}
+
+    for stage in (TrustStage.CHANGING, TrustStage.CERTIFICATES):
+        for node in wire.nodes.values():
+            node.reaches(stage)
+            if speaks_between or stage is TrustStage.CERTIFICATES:
+                assert wire.say("b", "a")
+                assert wire.say("a", "b")
+
+
+@pytest.mark.parametrize("name", ["b", "x"], ids=["a member's id", "an id of its own"])
+@pytest.mark.parametrize("way", ["xa", "ax"])
+def test_t3_1_a_node_of_another_authority_neither_speaks_nor_reads(wire: Wire, name: str, way: str) -> None:
+    stranger = certified_nodes(name)[name]
+    stranger.current = wire.nodes["a"].current
+    wire.start("x", stranger.signers)
+
+    assert wire.say(way[0], way[1]) == []
+    assert DropReason.FOREIGN in wire.refusals
+
+
+def test_t3_1_an_expired_certificate_introduces_nobody() -> None:
+    wire = Wire(certified_nodes("a", "w", signed_at=TODAY - LIFE_S - 1))
+    wire.nodes["a"].has_not_heard_of(wire.nodes["w"])
+
+    assert wire.say("w", "a") == []
+    assert DropReason.FOREIGN in wire.refusals
+
+
+def test_t3_1_no_changed_byte_and_no_noise_passes(wire: Wire) -> None:
+    rng, (data,) = Random(1), wire.sealed("a", "b")
+    changed = [data[:n] + bytes([data[n] ^ 1]) + data[n + 1 :] for n in range(len(data))]
+    cut = [whole[:n] for _, _, whole in wire.recorded for n in range(60)]
+    noise = [kind.prefix + rng.randbytes(rng.randrange(1000)) for kind in PairKind for _ in range(50)]
+
+    assert all(wire.bring("a", "b", each).refusal for each in changed + cut + noise)
+    assert wire.bring("a", "b", data).payload == b"news"
+
+
+@pytest.mark.parametrize("shown", "aw", ids=["the victim's certificate", "its own certificate"])
+@pytest.mark.parametrize("is_known", [True, False])
+def test_t3_2_a_worker_cannot_shake_hands_as_another_node(wire: Wire, shown: str, is_known: bool) -> None:
+    if not is_known:
+        wire.nodes["b"].has_not_heard_of(wire.nodes["a"])
+    wire.start("w", GossipSigners(wire.nodes["a"].identity.node, wire.nodes["w"].key, wire.nodes[shown], lambda: TODAY))
+
+    assert wire.say("w", "b") == []
+    assert DropReason.FOREIGN in wire.refusals
+
+
+def test_t3_2_a_recorded_introduction_is_useless_with_a_fresh_cookie(wire: Wire) -> None:
+    finish, end = wire.recorded[2][2], PREFIX_BYTES + 2 * FIELD_BYTES
+    (offer,) = wire.bring("w", "b", hello(bytes(FIELD_BYTES))).answers
+
+    forged = PairKind.FINISH.prefix + offer[PREFIX_BYTES:end] + finish[end:]
+
+    assert wire.bring("w", "b", forged).refusal is DropReason.FOREIGN
+
+
+@pytest.mark.parametrize("after_s", [0, 3, 60])
+def test_t3_3_a_recorded_conversation_does_not_work_again(wire: Wire, after_s: float) -> None:
+    wire.now += after_s
+
+    assert [wire.bring(*each).refusal for each in wire.recorded[1:]] == [DropReason.REPLAYED] * 3
+
+
+def test_t3_3_nor_after_a_restart(wire: Wire) -> None:
+    wire.start("b", wire.nodes["b"].signers)
+
+    assert [wire.bring(*each).refusal for each in wire.recorded[2:]] == [DropReason.REPLAYED, DropReason.UNPROVEN]
+
+
+def test_t3_3_a_datagram_that_was_held_back_is_refused(wire: Wire) -> None:
+    (held,) = wire.sealed("a", "b")
+    wire.now += seal.LATE_S + 1
+
+    assert wire.bring("a", "b", held).refusal is DropReason.UNPROVEN
+
+
+def test_t3_3_a_datagram_is_worthless_at_its_sender_and_at_a_third_node(wire: Wire) -> None:
+    wire.say("a", "w")
+    (data,) = wire.sealed("a", "b")
+
+    assert wire.bring("b", "a", data).refusal is DropReason.FOREIGN
+    assert wire.bring("a", "w", data).refusal is DropReason.UNPROVEN
+
+
+def test_t3_3_a_reflected_handshake_fails(wire: Wire) -> None:
+    assert wire.say("a", "a") == []
+    assert wire.refusals == [DropReason.FOREIGN]
+
+
+def test_t3_4_the_shared_key_is_worthless_after_the_change(wire: Wire) -> None:
+    wire.nodes["w"].reaches(TrustStage.CLUSTER_KEY)
+
+    assert wire.say("w", "a") == []
+    assert wire.refusals == [DropReason.FOREIGN_VERSION]
+    assert wire.say("a", "w") + wire.say("a", "w") == []
+
+
+def test_t3_4_a_forged_reset_ends_nothing(wire: Wire) -> None:
+    wire.bring("b", "a", PairKind.RESET.prefix + pair_seal.HEADER.unpack_from(wire.recorded[-1][2])[1])
+
+    assert wire.say("a", "b") == ["id-a"]
+    assert len(wire.recorded) == 1
+
+
+def test_t3_5_a_removed_node_neither_speaks_nor_reads_nor_comes_back(wire: Wire) -> None:
+    wire.nodes["a"].learns_of_removal(wire.nodes["b"])
+
+    assert wire.say("b", "a") == []
+    assert wire.refusals == [DropReason.REMOVED]
+    assert wire.say("a", "b") == []
+    wire.start("b", wire.nodes["b"].signers)
+    assert wire.say("b", "a") == []
+    assert DropReason.FOREIGN in wire.refusals
+
+
+def test_t3_5_a_node_that_only_a_retired_root_vouched_for_is_cut_off(wire: Wire) -> None:
+    wire.nodes["a"].has_not_heard_of(wire.nodes["w"])
+    assert wire.say("w", "a")
+
+    wire.nodes["a"].roots = (ClusterCa.generate().certificate,)
+
+    assert wire.say("w", "a") + wire.say("a", "w") == []
+
+
+def test_t3_6_a_stranger_gets_no_more_bytes_than_it_sends(wire: Wire) -> None:
+    for datagram in (kind.prefix + bytes(size) for kind in PairKind for size in range(1400)):
+        assert sum(map(len, wire.bring("x", "a", datagram).answers)) <= len(datagram)
+
+
+@pytest.mark.parametrize(("hosts", "checked"), [(1, pair_seal.FAILURES_OF_A_HOST_MAX), (300, pair_seal.FAILURES_MAX)])
+def test_t3_6_a_flood_of_handshakes_is_cut_short_and_keeps_no_peer_out(wire: Wire, hosts: int, checked: int) -> None:
+    wire.now += 5
+    refusals = []
+    for source in (f"x{n % hosts}" for n in range(300)):
+        (offer,) = wire.bring(source, "a", hello(bytes(FIELD_BYTES))).answers
+        refusals.append(wire.bring(source, "a", PairKind.FINISH.prefix + offer[PREFIX_BYTES:]).refusal)
+    wire.start("b", wire.nodes["b"].signers)
+
+    assert refusals == [DropReason.FOREIGN] * checked + [DropReason.THROTTLED] * (300 - checked)
+    assert wire.say("b", "a", after_s=0) == ["id-b"]

@@ -1,0 +1,64 @@
+"""What the driver of gossip does beside carrying out the core's effects."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from lab.ports import a_free_address
+from swarmlet.cluster.gossip import memberlist
+from swarmlet.model.ids import NodeId, ServiceId, TaskId
+from swarmlet.model.observed import Phase, TaskStatus
+from tests.cluster.drivers_builders import Node, nodes, until
+
+QUICK, SLOW = TaskId("quick"), TaskId("slow")
+
+
+def publish(node: Node, task: TaskId, phase: Phase) -> None:
+    node.membership.publish_task(task, TaskStatus(task=task, service=ServiceId("web.app"), revision="r", phase=phase))
+
+
+def phase_of(node: Node, task: TaskId) -> Phase | None:
+    status = node.membership.observed().status(node.id, task)
+    return status.phase if status else None
+
+
+async def test_a_large_cluster_hears_of_a_tasks_first_steps_only_where_they_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memberlist, "SMALL_CLUSTER", 0)
+    monkeypatch.setattr(memberlist, "FIRST_STEPS_HELD_S", 0.05)
+    async with nodes(tmp_path, count=1) as made:
+        node = await made.led()
+
+        for task in (QUICK, SLOW):
+            publish(node, task, Phase.PULLING)
+            publish(node, task, Phase.STARTING)
+        publish(node, QUICK, Phase.RUNNING)
+
+        assert (phase_of(node, QUICK), phase_of(node, SLOW)) == (Phase.RUNNING, None)
+        await until(lambda: phase_of(node, SLOW) is Phase.STARTING)
+        assert phase_of(node, QUICK) is Phase.RUNNING
+        publish(node, QUICK, Phase.STARTING)
+        assert phase_of(node, QUICK) is Phase.STARTING, "that it serves no more is told at once"
+
+
+async def test_a_join_address_that_is_busy_is_not_asked_again_meanwhile(tmp_path: Path) -> None:
+    addresses = {NodeId("b" * 16): a_free_address()}
+    joiner, busy = (Node(name, tmp_path, addresses, snapshot_every=1_000) for name in "ab")
+    asked: list[NodeId] = []
+
+    async def never(sender: NodeId, _body: bytes) -> bytes:
+        asked.append(sender)
+        return await asyncio.Future()
+
+    busy.network.on_call(memberlist.EXCHANGE, never)
+    async with busy.network:
+        await joiner.start((busy.network.address,))
+        try:
+            await until(lambda: asked and joiner.membership.counters.exchanges >= 3)
+        finally:
+            await joiner.stop()
+            busy.storage.close()
+
+    assert asked == [joiner.id]

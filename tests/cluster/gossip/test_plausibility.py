@@ -1,0 +1,70 @@
+"""What a node says of itself, with values that would harm others. See the threats in docs/security/gossip.md."""
+
+import asyncio
+from contextlib import suppress
+from math import inf, nan
+from pathlib import Path
+
+import msgpack
+import pytest
+import uvloop
+
+from swarmlet.cluster.gossip.memberlist import FAULTS_MAX
+from swarmlet.cluster.gossip.plausibility import implausible_field
+from swarmlet.cluster.transport.sockets import takes_connections
+from swarmlet.model import observed as records
+from swarmlet.model.frozen import Frozen
+from swarmlet.model.ids import Address, is_ip_address
+from swarmlet.model.releases.reading import Reading, read
+from tests.cluster.drivers_builders import nodes, until
+
+STATUS = records.TaskStatus(task="t", service="web.app", revision="r", phase=records.Phase.RUNNING, address="10.2.1.5")
+FACTS = records.NodeFacts(name="a", version="1", runtime="podman", cpus=2, memory_bytes=1 << 30)
+RULES = " }; flush ruleset"
+
+
+@pytest.mark.parametrize(
+    ("record", "field", "value"),
+    [
+        (STATUS, "address", "10.2.1.5" + RULES),
+        (STATUS, "address", "fe80::1%" + RULES),
+        (STATUS, "endpoints", (records.Endpoint(target_port=1 << 20, host="10.2.1.5", port=80),)),
+        (STATUS, "changed_at", nan),
+        (STATUS, "image_digest", "../../other/image:latest"),
+        (FACTS, "cpus", -1),
+        (FACTS, "cpus", inf),
+        (FACTS, "vips", {"10.0.0.1" + RULES: records.VipStatus()}),
+        (FACTS, "link", records.LinkOffer(unencrypted_networks=("everything",))),
+        (records.HostPorts(), "agent", (70_000,)),
+        (records.CanaryCounts(window="1"), "requests", -1000),
+        (records.NodeUsage(), "metrics", {"t": {"queue": nan}}),
+    ],
+)
+def test_t3_12_a_value_that_no_agent_writes_is_found(record: Frozen, field: str, value: object) -> None:
+    assert implausible_field(record) == ""
+    assert implausible_field(record.model_copy(update={field: value})) == field
+
+
+def test_t3_12_a_record_full_of_faults_is_given_up_at_once() -> None:
+    crafted = msgpack.packb({"agent": [None] * 60_000})
+
+    assert read(records.HostPorts, crafted, faults_max=FAULTS_MAX) == Reading(None, "60000 parts are not understood")
+
+
+async def test_t3_12_a_record_with_such_a_value_counts_as_absent(tmp_path: Path) -> None:
+    async with nodes(tmp_path, count=1) as made:
+        node = await made.led()
+        node.membership.publish_task(STATUS.task, STATUS)
+        await until(lambda: node.membership.observed().status(node.id, STATUS.task))
+
+        node.membership.publish_task(STATUS.task, STATUS.model_copy(update={"changed_at": 1e300}))
+
+        assert node.membership.observed().status(node.id, STATUS.task) is None
+        assert node.membership.undecodable == 1
+
+
+@pytest.mark.parametrize("zone", ["a..b", "..", ".", "eth0.7", "-", "a" * 15])
+def test_t3_12_no_address_of_a_silent_node_ends_the_voter_that_probes_it(zone: str) -> None:
+    if is_ip_address(host := f"::1%{zone}"):
+        with suppress(OSError), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(takes_connections(Address(host, 1), 0.1))

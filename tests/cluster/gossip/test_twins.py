@@ -1,0 +1,102 @@
+"""Two agents with one node id: the later one finds the other and gives way."""
+
+import asyncio
+
+import msgpack
+import pytest
+
+from lab.ports import a_free_address
+from swarmlet._util.waiting import Signal
+from swarmlet.cluster.gossip import twins
+from swarmlet.cluster.gossip.twins import TOGETHER_S, TwinFound, Twins, gives_way
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Address
+from tests.cluster.drivers_builders import RING
+
+NODE, OTHER = NodeId("a" * 16), NodeId("b" * 16)
+LOW, HIGH = Address("10.0.0.1", 8421), Address("10.0.0.2", 8421)
+
+
+def a_network(node: NodeId, address: Address | None = None) -> PeerNetwork:
+    return PeerNetwork(node, PeerCredentials(RING, node), address or a_free_address(), lambda _: None)
+
+
+def a_twin(network: PeerNetwork) -> Twins:
+    return Twins(network, network.address, "/data", lambda: None, Signal(), lambda _: None)
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [(5.0, 3600.0), (10.0, 10.0 + TOGETHER_S / 2), (10.0, 10.0)])
+def test_of_two_twins_exactly_one_gives_way(ours: float, theirs: float) -> None:
+    assert gives_way(ours, HIGH, theirs, LOW)
+    assert not gives_way(theirs, LOW, ours, HIGH)
+
+
+async def test_a_copy_finds_the_original_where_the_node_ran_last() -> None:
+    async with a_network(NODE) as first, a_network(NODE) as second:
+        original = a_twin(first)
+        original._started_at -= 3600
+        remembered: list[Address] = []
+        copy = Twins(second, second.address, "/copy", lambda: first.address, Signal(), remembered.append)
+
+        with pytest.raises(TwinFound, match=r"/copy is a copy of its data directory"):
+            await copy.check(first.address)
+        assert remembered == [first.address], "a supervisor's next start asks there before anything else"
+        await original.check(second.address)  # the older one stays
+
+
+async def test_another_node_at_the_last_address_is_no_twin_and_nobody_is_none_either() -> None:
+    async with a_network(OTHER) as there, a_network(NODE) as here:
+        a_twin(there)
+        moved = a_twin(here)
+
+        await moved.check(there.address)
+        await moved.check(a_free_address())
+        await moved.check(here.address)
+
+
+@pytest.mark.parametrize("answer", [b"\x05", b"\x93abc", b"\xc1", b""])
+async def test_what_is_no_answer_is_no_twin(answer: bytes) -> None:
+    async with a_network(NODE) as there, a_network(NODE) as here:
+
+        async def other(_sender: NodeId, _body: bytes) -> bytes:
+            return answer
+
+        there.on_call(twins.IDENTITY, other)
+        assert not await a_twin(here).check(there.address)
+
+
+async def test_t2_4_another_node_that_claims_to_be_an_older_twin_ends_nobody() -> None:
+    async with a_network(OTHER) as liar, a_network(NODE) as here:
+
+        async def claim(_sender: NodeId, _body: bytes) -> bytes:
+            return msgpack.packb((NODE, 3600.0))
+
+        liar.on_call(twins.IDENTITY, claim)
+        assert not await a_twin(here).check(liar.address)
+
+
+async def test_a_twin_is_asked_while_it_answers_and_anew_when_it_is_seen_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(twins, "LOOK_AGAIN_S", 0.01)
+    asked = asyncio.Semaphore(0)
+    seen, where = Signal(), a_free_address()
+    async with a_network(NODE) as here:
+        original = Twins(here, here.address, "/data", lambda: (asked.release(), where)[1], seen, lambda _: None)
+        original._started_at -= 3600
+        looking = asyncio.create_task(original.run())
+        async with asyncio.timeout(30):
+            async with a_network(NODE, where) as there:
+                a_twin(there)
+                await asyncio.sleep(0)
+                seen.set()
+                for _ in range(3):  # the younger one is the one to end: it is asked until it does
+                    await asked.acquire()
+
+            while not asked.locked():  # nobody answers any more: no further question
+                await asked.acquire()
+                await asyncio.sleep(0.1)
+
+            seen.set()
+            await asked.acquire()
+        looking.cancel()

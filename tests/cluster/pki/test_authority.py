@@ -1,0 +1,127 @@
+"""Which certificates pass as a node's: in a real TLS handshake, and by the check that a joining host makes."""
+
+import ssl
+import time
+from contextlib import suppress
+
+import pytest
+
+from swarmlet.cluster.pki.authority import DAY_S, ClusterCa, UntrustedCertificate, read_node, verify_node
+from swarmlet.cluster.pki.credentials import NodeCredentials
+from swarmlet.cluster.pki.host_certificates import key_pem
+from swarmlet.cluster.pki.joining import JoinGreeting, JoinRefused, check_greeting
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing, generate_key
+from swarmlet.cluster.pki.lifecycle import is_due, own_alarm
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_tls import BY_THE_CA, CALLS, Proof, UnknownPeer, proof_of
+from swarmlet.cluster.pki.trust import TrustedNodes
+from swarmlet.cluster.pki.trust_file import TrustBundle
+from swarmlet.cluster.transport.join_stream import join_context
+from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
+from swarmlet.model.ids import NodeId
+
+CA, KEY, NOW = ClusterCa.generate(), NodeKey.generate(), time.time()
+NODE = NodeIdentity(node=NodeId("0" * 16), name="node1", role=NodeRole.VOTER, keys=KEY.public)
+RING = KeyRing((ClusterKey.parse(generate_key()),))
+GOOD = CA.sign_node(NODE, NOW)
+
+
+def showing(certificate: str, stage: TrustStage = TrustStage.CERTIFICATES) -> NodeCredentials:
+    roots = () if stage is TrustStage.CLUSTER_KEY else (CA.certificate,)
+    return NodeCredentials(NODE.node, KEY, RING, TrustBundle(stage=stage, roots=roots, certificate=certificate))
+
+
+def shake(client: ssl.SSLContext, server: NodeCredentials | None = None) -> Proof:
+    """What the server makes of the client."""
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = client.wrap_bio(down, up), (server or showing(GOOD)).server_context.wrap_bio(up, down, server_side=True)
+    for end in ends * 2:
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    return proof_of(ends[1])
+
+
+def test_a_certificate_proves_id_role_and_key() -> None:
+    assert shake(showing(GOOD).client_context) == Proof(NODE.node, BY_THE_CA, CALLS, "voter", KEY.public.signing)
+
+
+def test_t1_1_no_certificate() -> None:
+    with pytest.raises(ssl.SSLError, match="PEER_DID_NOT_RETURN_A_CERTIFICATE"):
+        shake(join_context())
+
+
+@pytest.mark.parametrize(("signed_days_ago", "told"), [(31, "has expired"), (-365, "not yet valid")])
+def test_t1_2_a_certificate_outside_its_time(signed_days_ago: int, told: str) -> None:
+    with pytest.raises(ssl.SSLCertVerificationError, match=told):
+        shake(showing(CA.sign_node(NODE, NOW - signed_days_ago * DAY_S)).client_context)
+
+
+@pytest.mark.parametrize("forger", ["another cluster", "the root's name", "a node"])
+def test_t1_3_a_foreign_certificate(forger: str) -> None:
+    forged = {
+        "another cluster": ClusterCa.generate(),
+        "the root's name": ClusterCa(CA.certificate, key_pem(KEY.signing)),
+        "a node": ClusterCa(GOOD, key_pem(KEY.signing), [GOOD]),
+    }[forger].sign_node(NODE.model_copy(update={"name": "other"}), NOW)
+
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shake(showing(forged).client_context)
+    with pytest.raises(UntrustedCertificate):
+        verify_node(forged, [CA.certificate])
+
+
+def test_t1_4_certificates_of_the_api_are_no_nodes() -> None:
+    client = CA.sign_client(KEY.signing.public_key(), f"swarmlet:node:{NODE.node}", NOW, DAY_S)
+    server = CA.sign_server(KEY.signing.public_key(), ["node1"], NOW)
+
+    with pytest.raises(UnknownPeer, match="names no node"):
+        shake(showing(client).client_context)
+    with pytest.raises(ssl.SSLCertVerificationError, match="purpose"):
+        shake(showing(server).client_context)
+    for each in (client, server):
+        with pytest.raises(UntrustedCertificate, match="not a node's"):
+            verify_node(each, [CA.certificate])
+
+
+def test_a_node_that_knows_only_an_older_root_accepts_the_newest() -> None:
+    newest = ClusterCa.generate(ClusterCa.generate(CA))
+    certificate = newest.sign_node(NODE, NOW)
+
+    assert shake(showing(certificate).client_context).node == NODE.node
+    assert verify_node(certificate, [CA.certificate]).root == newest.id
+
+
+def test_neighbouring_stages_of_an_adoption_accept_each_other() -> None:
+    between = showing(GOOD, TrustStage.CHANGING)
+    for other in (showing("", TrustStage.CLUSTER_KEY), showing("", TrustStage.CHANGING), showing(GOOD)):
+        assert shake(between.client_context, other).node == shake(other.client_context, between).node
+
+
+def test_t1_5_the_shared_key_opens_nothing_after_the_adoption() -> None:
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shake(showing("", TrustStage.CHANGING).client_context)
+
+
+@pytest.mark.parametrize(("days", "due", "alarm"), [
+    (9, False, ""), (11, True, ""), (21, True, "not renewed"), (31, True, "ca recover"), (-365, True, "set the clock"),
+])  # fmt: skip
+def test_renewal_is_due_at_a_third_and_the_alarm_at_two(days: int, due: bool, alarm: str) -> None:
+    shown, now = read_node(GOOD), NOW + days * DAY_S
+
+    assert is_due(shown, TrustedNodes(TrustStage.CERTIFICATES, {NODE.node: NODE}), CA.id, now) is due
+    assert alarm in own_alarm(shown, now) if alarm else not own_alarm(shown, now)
+
+
+@pytest.mark.parametrize(("days", "told"), [(365, "365 days ahead of node1"), (-365, "365 days behind node1")])
+def test_a_clock_that_is_a_year_off_is_told_as_that(days: int, told: str) -> None:
+    greeting = JoinGreeting(cluster="c", certificate=GOOD, roots=(), now=NOW, nonce="")
+
+    with pytest.raises(JoinRefused, match=told):
+        check_greeting(greeting, KEY.public.signing, [CA.certificate], NOW + days * DAY_S)
+
+
+def test_t1_6_a_man_in_the_middle_passes_on_a_voters_greeting() -> None:
+    greeting = JoinGreeting(cluster="c", certificate=GOOD, roots=(), now=NOW, nonce="")
+
+    with pytest.raises(JoinRefused, match="certificate of another node"):
+        check_greeting(greeting, NodeKey.generate().public.signing, [CA.certificate], NOW)

@@ -1,0 +1,105 @@
+"""What a traffic process can do with its key, and a former voter with the key of the root."""
+
+import socket
+import time
+from pathlib import Path
+
+import pytest
+
+from swarmlet.cluster.gossip.encryption.signers import GossipSigners
+from swarmlet.cluster.identity.join_client import JoinClient, JoinUnanswered
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.authority import ClusterCa, UntrustedCertificate, split_chain, verify_node
+from swarmlet.cluster.pki.credentials import NodeCredentials
+from swarmlet.cluster.pki.host_certificates import key_pem
+from swarmlet.cluster.pki.joining import JoinGreeting
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import Barred, relay_id
+from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet.cluster.pki.trust_file import TrustBundle
+from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
+from swarmlet.cluster.transport.join_stream import join_context, join_stream
+from swarmlet.model.frozen import encode
+from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage, root_digest
+from swarmlet.model.ids import Address, NodeId
+
+OLDER = ClusterCa.generate()
+CA, RING = ClusterCa.generate(OLDER), KeyRing((ClusterKey(bytes(32)),))
+HERE, OTHER, INVENTED = map(NodeId, ("here", "other", "invented"))
+KEYS = {node: NodeKey.generate() for node in (HERE, OTHER, INVENTED)}
+ANYWHERE, WITHIN_S = Address("127.0.0.1", 0), 20.0
+
+
+def a_voter(node: NodeId) -> NodeIdentity:
+    key = KEYS[node]
+    return NodeIdentity(node=node, name=node, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay)
+
+
+def bundle_of(node: NodeId, stage: TrustStage = TrustStage.CERTIFICATES, **of_other: object) -> TrustBundle:
+    if stage is TrustStage.CLUSTER_KEY:
+        return TrustBundle()
+    known = a_voter(HERE), a_voter(OTHER).model_copy(update=of_other)
+    certificate = CA.sign_node(a_voter(node), time.time())
+    return TrustBundle(stage=stage, identities=known, roots=(OLDER.certificate,), certificate=certificate)
+
+
+AFTER_DEMOTION = bundle_of(HERE, role=NodeRole.NODE, knows_roots=(root_digest(OLDER.certificate),))
+
+
+@pytest.mark.parametrize("stage", TrustStage)
+async def test_t9_13_a_traffic_process_relays_and_neither_makes_nor_answers_calls(stage: TrustStage) -> None:
+    own, other = (NodeCredentials(each, KEYS[each], RING, bundle_of(each, stage)) for each in (HERE, OTHER))
+    own.gate = bundle_of(HERE, stage).trusted.gate(())
+    assert key_pem(KEYS[OTHER].signing) not in other.relay_pem[0]
+    async with (
+        PeerNetwork(HERE, own, ANYWHERE, lambda _: None) as here,
+        PeerNetwork(OTHER, PeerContexts(*other.relay_pem), ANYWHERE, lambda _: here.address) as taken,
+    ):
+        with pytest.raises(RemoteError, match="relays nothing"):
+            await taken.open_relay(HERE, b"", pytest.fail, WITHIN_S)
+        with pytest.raises(PeerUnavailable):
+            await taken.call(HERE, "any", b"", WITHIN_S)
+        with pytest.raises(PeerUnavailable, match=Barred.RELAYS_ONLY):
+            await here.call(taken.address, "any", b"", WITHIN_S)
+
+
+def test_t9_13_its_certificate_counts_neither_in_a_join_nor_in_gossip() -> None:
+    with pytest.raises(UntrustedCertificate, match="not a node's"):
+        verify_node(split_chain(bundle_of(OTHER).certificate)[1], [OLDER.certificate])
+
+
+def test_t2_9_a_former_voter_uses_its_relay_key_for_its_own_relays_only() -> None:
+    gate, key = AFTER_DEMOTION.trusted.gate(AFTER_DEMOTION.roots), KEYS[OTHER].public_relay
+
+    assert gate.bars_relays(OTHER, key) is None
+    assert gate.bars_relays(HERE, key) and gate.bars_relays(INVENTED, key) and gate.bars(relay_id(OTHER), key)
+    assert gate._replace(removed=(OTHER,)).bars_relays(OTHER, key)
+
+
+@pytest.mark.parametrize("claimed", [OTHER, INVENTED])
+async def test_t2_9_a_node_without_a_leader_does_not_ask_a_former_voter_whom_to_trust(claimed: NodeId) -> None:
+    forged = NodeCredentials(claimed, KEYS[claimed], RING, bundle := bundle_of(claimed))
+
+    async def greet(accepted: socket.socket, _source: str) -> None:
+        greeting = JoinGreeting(cluster="c", certificate=bundle.certificate, roots=(), now=time.time(), nonce="")
+        async with join_stream(accepted, join_context(forged.pem[0])) as stream:
+            stream.send(encode(greeting))
+            await stream.wait_closed()
+
+    async with PeerNetwork(claimed, forged, ANYWHERE, lambda _: None) as forger:
+        forger.inbound.on_join = greet
+        assert await JoinClient([forger.address], bundle_of(HERE)).cluster_name() == "c"
+
+        with pytest.raises(JoinUnanswered, match="is no voter"):
+            await JoinClient([forger.address], AFTER_DEMOTION).cluster_name()
+
+
+def test_t2_9_a_former_voter_invents_no_node_in_gossip(tmp_path: Path) -> None:
+    trust = TrustStore(tmp_path)
+    signers = GossipSigners(HERE, KEYS[HERE], trust, time.time)
+
+    for bundle, name in ((AFTER_DEMOTION, None), (bundle_of(HERE), INVENTED)):
+        trust.take(bundle)
+        signers.introduce(INVENTED, bundle_of(INVENTED).certificate)
+        assert signers.name_of(INVENTED) == name

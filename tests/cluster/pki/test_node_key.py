@@ -1,0 +1,37 @@
+"""A node's keys: kept across starts, and good for one node and one purpose only."""
+
+from pathlib import Path
+
+import pytest
+
+from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, BadNodeKey, NodeKey, NotForThisNode, is_signed_by, wrap_for
+
+
+def test_a_node_keeps_its_key_and_refuses_one_that_is_open_or_damaged(tmp_path: Path) -> None:
+    assert NodeKey.load_or_make(tmp_path).public == NodeKey.load_or_make(tmp_path).public
+    path = tmp_path / NODE_KEY_FILE
+    path.write_bytes(path.read_bytes()[:48])
+    with pytest.raises(BadNodeKey, match="damaged"):
+        NodeKey.load_or_make(tmp_path)
+    path.chmod(0o640)
+    with pytest.raises(BadNodeKey, match="chmod 600"):
+        NodeKey.load_or_make(tmp_path)
+
+
+def test_a_signature_holds_for_its_node_purpose_and_message() -> None:
+    key = NodeKey.generate()
+    signature = key.sign("record", b"up")
+    assert is_signed_by(key.public, "record", b"up", signature)
+    assert not is_signed_by(key.public, "record", b"down", signature)
+    assert not is_signed_by(key.public, "renewal", b"up", signature)
+    assert not is_signed_by(key.public, "record", b"up", b"")
+    assert not is_signed_by(NodeKey.generate().public, "record", b"up", signature)
+
+
+def test_what_is_wrapped_opens_for_its_node_and_purpose() -> None:
+    key = NodeKey.generate()
+    wrapped = wrap_for(key.public, "data key", b"secret")
+    assert key.unwrap("data key", wrapped) == b"secret"
+    for who, purpose, text in ((NodeKey.generate(), "data key", wrapped), (key, "x", wrapped), (key, "data key", b"")):
+        with pytest.raises(NotForThisNode):
+            who.unwrap(purpose, text)

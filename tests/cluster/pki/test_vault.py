@@ -1,0 +1,227 @@
+"""Secrets stay readable while the cluster's keys change, and an old key opens nothing that is written after it."""
+
+from base64 import b64decode
+
+import pytest
+
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.vault import SEALED_AT_ONCE, NoDataKey, SecretLost, Vault, rests_on
+from swarmlet.model.certificates import CERTIFICATES, AcmeAccount, Certificate, CertificateOrder, Source
+from swarmlet.model.frozen import Stored, encode
+from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.ids import NodeId
+from swarmlet.model.secrets import DATA_KEYS, Sealed
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Delete, Put, Transaction
+
+OLD, NEW = ClusterKey(b"o" * 32), ClusterKey(b"n" * 32)
+
+
+class World:
+    """A state, and a leader's vault whose ring changes."""
+
+    def __init__(self, *keys: ClusterKey) -> None:
+        self.state, self.ring = ClusterState(), KeyRing(keys)
+        self.vault = Vault(lambda: self.ring)
+        self.commit(self.vault.needs(self.state))
+
+    def commit(self, transaction: Transaction | None) -> None:
+        assert transaction is not None
+        revision = self.state.revision + 1
+        assert all(self.state.revision_of(each.key) == each.revision for each in transaction.compares)
+        for each in transaction.operations:
+            match each:
+                case Put(key, value):
+                    self.state.put(key, value, revision)
+                case Delete(key):
+                    self.state.delete(key, revision)
+
+    def keep(self, number: int) -> None:
+        name = f"h{number}.example.org"
+        sealed = self.vault.seal(self.state, name.encode())
+        certificate = Certificate(
+            source=Source.IMPORTED, name=name, chain="", private_key=sealed, issuer="", begins_at=0, ends_at=0
+        )
+        self.write(certificate)
+
+    def write(self, value: Stored) -> None:
+        self.state.put(value.key, encode(value), self.state.revision + 1)
+
+    def tend(self) -> int:
+        """Until all is as it should be; in how many steps."""
+        for steps in range(100):
+            transaction = self.vault.tended(self.state)
+            if transaction is None:
+                return steps
+            self.commit(transaction)
+        raise AssertionError("it never ends")
+
+    def certificates(self) -> list[Certificate]:
+        return [each.value for each in self.state.tables[CERTIFICATES].objects.values()]
+
+    def only(self) -> Certificate:
+        (found,) = self.certificates()
+        return found
+
+    def read(self, *keys: ClusterKey) -> list[str]:
+        """All secrets, by somebody who has these keys and this state alone."""
+        vault = Vault(lambda: KeyRing(keys))
+        return [vault.open(self.state, each.private_key).decode() for each in self.certificates()]
+
+
+def test_a_rotation_keeps_secrets_readable_at_each_of_its_steps_and_the_old_key_opens_none_in_the_end() -> None:
+    world = World(OLD)
+    for number in range(SEALED_AT_ONCE + 1):
+        world.keep(number)
+    expected = world.read(OLD)
+    assert world.tend() == 0
+
+    world.ring = KeyRing((OLD, NEW))
+    assert rests_on(world.state, world.ring, OLD.id)
+    assert world.tend() == 1
+    assert not rests_on(world.state, world.ring, OLD.id)
+    assert world.read(NEW) == world.read(OLD) == expected
+
+    world.ring = KeyRing((NEW,))
+    assert world.read(NEW) == expected
+    assert world.tend() == 4, "a new data key, all secrets in two parts, and the old data key goes"
+    assert world.read(NEW) == expected
+    with pytest.raises(SecretLost):
+        world.read(OLD)
+    assert len(world.state.tables[DATA_KEYS].objects) == 1
+
+
+def test_whoever_knows_an_old_data_key_reads_nothing_that_was_sealed_after_the_rotation() -> None:
+    world = World(OLD)
+    world.keep(1)
+    thief = Vault(lambda: KeyRing((OLD,)))
+    assert thief.open(world.state, world.only().private_key) == b"h1.example.org"
+
+    world.ring = KeyRing((OLD, NEW))
+    world.tend()
+    world.ring = KeyRing((NEW,))
+    world.tend()
+
+    with pytest.raises(SecretLost):
+        thief.open(world.state, world.only().private_key)
+
+
+def test_what_was_sealed_with_keys_that_nobody_has_is_lost_and_new_secrets_are_not() -> None:
+    world = World(OLD)
+    world.keep(1)
+    world.ring = KeyRing((NEW,))
+    world.vault = Vault(lambda: world.ring)
+
+    world.commit(world.vault.needs(world.state))
+    world.keep(2)
+    assert world.tend() == 0, "what is lost stays as it is: the key may come back"
+
+    assert world.vault.open(world.state, world.certificates()[1].private_key) == b"h2.example.org"
+    with pytest.raises(SecretLost):
+        world.read(NEW)
+    assert world.read(OLD, NEW) == ["h1.example.org", "h2.example.org"]
+
+
+def test_two_data_keys_made_at_once_become_one() -> None:
+    world = World(OLD)
+    other = Vault(lambda: world.ring)
+    world.commit(other.needs(ClusterState()))
+    world.keep(1)
+    by_other = other.seal(world.state, b"x")
+    world.write(AcmeAccount(directory="https://ca/dir", private_key=by_other, thumbprint="t"))
+    world.write(CertificateOrder(name="a", names=("a",), directory="https://ca/dir", private_key=by_other))
+
+    world.tend()
+
+    assert len(world.state.tables[DATA_KEYS].objects) == 1
+    assert world.read(OLD) == ["h1.example.org"]
+
+
+def test_a_sealed_text_shows_nothing_and_is_another_each_time() -> None:
+    world = World(OLD)
+
+    one, two = (world.vault.seal(world.state, b"secret") for _ in range(2))
+
+    assert one != two and b"secret" not in b64decode(one.text)
+    assert isinstance(one, Sealed) and one.by == two.by
+
+
+class Nodes(World):
+    """A cluster that is changing to certificates: `a` leads, `b` is a voter, too, and `w` a worker."""
+
+    def __init__(self) -> None:
+        super().__init__(OLD)
+        self.keep(1)
+        self.keys = {name: NodeKey.generate() for name in "abcw"}
+        self.vault = Vault(lambda: self.ring, self.keys["a"])
+        for name in "abw":
+            self.enrol(name, NodeRole.NODE if name == "w" else NodeRole.VOTER)
+        self.reach(TrustStage.CHANGING)
+
+    def enrol(self, name: str, role: NodeRole, is_removed: bool = False) -> None:
+        keys = self.keys[name].public
+        self.write(NodeIdentity(node=NodeId(name), name=name, role=role, keys=keys, is_removed=is_removed))
+
+    def reach(self, stage: TrustStage) -> None:
+        self.write(Trust(stage=stage))
+        self.tend()
+
+    def vault_of(self, name: str) -> Vault:
+        return Vault(lambda: None, self.keys[name])
+
+    def opens(self, vault: Vault) -> bool:
+        return not vault.is_lost(self.state, self.only().private_key)
+
+
+def test_t6_1_a_worker_neither_opens_nor_makes_a_data_key() -> None:
+    world = Nodes()
+    world.reach(TrustStage.CERTIFICATES)
+
+    assert [name for name in "abw" if world.opens(world.vault_of(name))] == ["a", "b"]
+    with pytest.raises(NoDataKey):
+        world.vault_of("w").needs(world.state)
+
+
+def test_t6_2_the_cluster_key_opens_nothing_once_it_has_stopped_counting() -> None:
+    world, by_ring = Nodes(), Vault(lambda: KeyRing((OLD,)))
+    assert world.opens(by_ring) and world.opens(world.vault_of("b"))
+
+    world.reach(TrustStage.CERTIFICATES)
+
+    assert not world.opens(by_ring) and world.opens(world.vault_of("b"))
+
+
+@pytest.mark.parametrize(("role", "is_removed"), [(NodeRole.VOTER, True), (NodeRole.NODE, False)])
+def test_t6_2_a_former_voter_does_not_open_what_is_sealed_anew(role: NodeRole, is_removed: bool) -> None:
+    world = Nodes()
+    world.reach(TrustStage.CERTIFICATES)
+    former = world.vault_of("b")
+    assert world.opens(former)
+
+    world.enrol("b", role, is_removed)
+    assert former.tended(world.state) is None, "it would know the key that it makes"
+    world.tend()
+
+    assert not world.opens(former) and world.opens(world.vault_of("a"))
+
+
+def test_a_new_voter_that_leads_waits_for_the_data_key_and_any_holder_gives_it() -> None:
+    world = Nodes()
+    world.reach(TrustStage.CERTIFICATES)
+    world.enrol("c", NodeRole.VOTER)
+    new = world.vault_of("c")
+    assert new.is_waiting(world.state) and new.tended(world.state) is None
+
+    world.commit(world.vault_of("b").shared(world.state))
+
+    assert world.opens(new) and not new.is_waiting(world.state)
+
+
+def test_a_founder_seals_before_there_is_a_log() -> None:
+    own, state = NodeKey.generate(), ClusterState()
+
+    key, sealed = Vault(lambda: None, own).first(b"secret")
+    state.put(key.key, encode(key), 1)
+
+    assert Vault(lambda: None, own).open(state, sealed) == b"secret"

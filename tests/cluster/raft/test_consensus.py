@@ -1,0 +1,53 @@
+"""What the driver of the core owes to writes, whenever messages come."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from swarmlet._util.waiting import Watermark
+from swarmlet.cluster.raft.leader_calls import NoLeader
+from tests.cluster.drivers_builders import nodes, puts, until
+
+
+async def test_what_is_written_before_a_node_runs_holds_up_no_write_when_it_leads(tmp_path: Path) -> None:
+    async with nodes(tmp_path) as made:
+        leader = await made.led()
+        name = made.name_of(made.follower())
+        await made.stop(name)
+        await leader.consensus.submit(puts("kv/missed", 1))
+
+        last_index = leader.consensus.raft.last_index
+        late = await made.start(name, runs_when=lambda node: node.storage.load().entries[-1].index >= last_index)
+        leader.consensus.transfer_leadership(late.id)
+        await until(lambda: late.consensus.is_leader)
+
+        await late.consensus.submit(puts("kv/now", 1))
+
+
+async def test_a_write_waits_to_be_applied_only_for_what_the_leader_has_left_of_its_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    granted_s: list[float] = []
+
+    class NeverReached(Watermark):
+        async def reach(self, _value: int, timeout_s: float) -> bool:
+            granted_s.append(timeout_s)
+            return False
+
+    async with nodes(tmp_path, count=1) as made:
+        consensus = (await made.led()).consensus
+        call = consensus.leader_calls.call
+
+        async def slowly(*arguments: Any) -> bytes:
+            answer = await call(*arguments)
+            await asyncio.sleep(0.2)
+            patch.setattr(consensus.machine, "revision_reached", NeverReached())
+            return answer
+
+        with monkeypatch.context() as patch, pytest.raises(NoLeader, match="has not caught up"):
+            patch.setattr(consensus.leader_calls, "call", slowly)
+            await consensus.submit(puts("kv/slow", 1), timeout_s=10)
+
+    assert max(granted_s) < 9.85

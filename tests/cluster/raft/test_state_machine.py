@@ -1,0 +1,79 @@
+from swarmlet._util.waiting import listening
+from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership, Snapshot
+from swarmlet.cluster.raft.state_machine import Replica, StateMachine
+from swarmlet.cluster.store import Change, Store, encode_transaction
+from swarmlet.model.frozen import encode
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import NODES, Node, NodeStatus
+from swarmlet.model.transaction import Delete, Operation, Put, Transaction
+
+
+def named(id_: str, name: str) -> Put:
+    node = Node(id=NodeId(id_), name=name, status=NodeStatus.UP, status_since=0)
+    return Put(node.key, encode(node))
+
+
+LOG: tuple[Operation, ...] = (
+    named("a", "one"),
+    named("b", "two"),
+    named("c", "three"),
+    named("b", "other"),
+    Delete(NODES + "c"),
+    named("d", "four"),
+)
+
+
+def entries() -> list[Entry]:
+    return [
+        Entry(index, 1, EntryKind.NORMAL, encode_transaction(Transaction((), (operation,))))
+        for index, operation in enumerate(LOG, 1)
+    ]
+
+
+def a_machine(applied: int) -> StateMachine:
+    machine = StateMachine(None, lambda _entry, _result: None)
+    machine.apply(entries()[:applied])
+    return machine
+
+
+def test_a_later_state_of_another_peer_is_taken_over_and_what_has_not_changed_stays_the_very_same() -> None:
+    behind, ahead = a_machine(applied=3), a_machine(applied=6)
+    kept = behind.replica.state.nodes[NodeId("a")]
+
+    behind.catch_up(ahead.store, ahead.applied_index)
+
+    assert behind.replica.state.nodes == ahead.replica.state.nodes
+    assert behind.replica.state.nodes[NodeId("a")] is kept
+    assert behind.replica.state.revision == ahead.replica.state.revision
+
+
+def test_the_log_may_tell_the_same_once_more() -> None:
+    behind, ahead = a_machine(applied=1), a_machine(applied=5)
+    behind.catch_up(ahead.store, ahead.applied_index)
+
+    behind.receive(Snapshot(3, 1, Membership(), a_machine(applied=3).store.snapshot()))
+    behind.apply(entries()[3:])
+
+    assert (behind.received, behind.applied_index) == (None, 6)
+    assert behind.store.state_hash() == a_machine(applied=6).store.state_hash()
+
+
+def test_an_older_state_is_left_and_so_is_any_while_this_one_is_wrong() -> None:
+    machine, store = a_machine(applied=3), Store()
+
+    machine.catch_up(store, 3)
+    machine.distrusted = True
+    machine.catch_up(store, 4)
+
+    assert machine.store is not store
+
+
+async def test_users_own_objects_raise_the_revision_and_wake_nobody() -> None:
+    replica, node = Replica(Store()), named("a", "one")
+
+    with listening(replica.changed) as woken:
+        replica.take([Change(2, "mine/a", b"1", ""), Change(3, "mine/a", None, ""), Change(1, "mine/b", b"1", "")])
+        assert (replica.state.revision, woken.is_set()) == (3, False)
+
+        replica.take([Change(4, node.key, node.value, "")])
+        assert (replica.state.revision, woken.is_set()) == (4, True)

@@ -1,0 +1,130 @@
+"""The file of a backup: whatever is not exactly what was written is refused, and never left half written."""
+
+import zlib
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from swarmlet.cluster.recovery.backup_file import (
+    FRAME,
+    MAGIC,
+    BackupHead,
+    BadBackup,
+    backup_parts,
+    read_backup,
+    save,
+)
+
+HEAD = BackupHead("c", "node1", revision=7, index=9, term=2, taken_at=1.5, version="0.1")
+PIECES = [b"one", b"", b"three" * 1000]
+
+Read = tuple[BackupHead, list[bytes]]
+
+
+def parts(pieces: Iterable[bytes] = PIECES) -> list[bytes]:
+    return list(backup_parts(HEAD, pieces))
+
+
+@pytest.fixture
+def read(tmp_path: Path) -> Callable[[bytes], Read]:
+    def read(content: bytes) -> Read:
+        file = tmp_path / "b"
+        file.write_bytes(content)
+        return read_backup(file)
+
+    return read
+
+
+def test_what_was_saved_is_read_again_and_is_for_its_owner_only(tmp_path: Path) -> None:
+    file = tmp_path / "b"
+
+    assert save(file, parts()) == HEAD
+
+    assert read_backup(file) == (HEAD, PIECES)
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("size", [1, 7, 1000])
+def test_it_is_saved_from_any_parts(tmp_path: Path, size: int) -> None:
+    content = b"".join(parts())
+
+    save(tmp_path / "b", (content[start : start + size] for start in range(0, len(content), size)))
+
+    assert read_backup(tmp_path / "b") == (HEAD, PIECES)
+
+
+def test_every_flipped_bit_is_found(read: Callable[[bytes], Read]) -> None:
+    content = b"".join(parts((b"one", b"two")))
+    for place in range(len(content) * 8):
+        flipped = bytearray(content)
+        flipped[place // 8] ^= 1 << place % 8
+        with pytest.raises(BadBackup):
+            read(bytes(flipped))
+
+
+def test_every_end_that_is_missing_is_found(read: Callable[[bytes], Read]) -> None:
+    content = b"".join(parts((b"one", b"two")))
+    for length in range(len(content)):
+        with pytest.raises(BadBackup):
+            read(content[:length])
+
+
+def test_what_follows_the_end_is_refused(read: Callable[[bytes], Read]) -> None:
+    with pytest.raises(BadBackup, match="something follows"):
+        read(b"".join(parts()) + b"x")
+
+
+def test_pieces_left_out_are_found_although_every_frame_is_whole(read: Callable[[bytes], Read]) -> None:
+    whole = parts()
+
+    with pytest.raises(BadBackup):
+        read(b"".join([whole[0], *whole[2:]]))
+
+
+def test_another_file_is_no_backup(read: Callable[[bytes], Read]) -> None:
+    for content in (b"", b"SWLT", Random(1).randbytes(1000)):
+        with pytest.raises(BadBackup, match="it is no backup"):
+            read(content)
+
+
+def test_a_backup_of_a_newer_format_is_refused_with_what_to_do(read: Callable[[bytes], Read]) -> None:
+    content = b"".join(parts()).replace(b'"format": 1', b'"format": 3')
+    kind, length, _ = FRAME.unpack_from(content, len(MAGIC))
+    frame = content[len(MAGIC) + FRAME.size :][:length]
+    checksum = zlib.crc32(frame, zlib.crc32(bytes((kind,))))
+
+    with pytest.raises(BadBackup, match="it is of format 3, this version reads 2"):
+        read(MAGIC + FRAME.pack(kind, length, checksum) + frame)
+
+
+def test_a_backup_that_breaks_off_leaves_what_was_there(tmp_path: Path) -> None:
+    file = tmp_path / "b"
+    save(file, parts())
+    before = file.read_bytes()
+
+    with pytest.raises(BadBackup, match="its end is missing"):
+        save(file, parts()[:-1])
+
+    assert file.read_bytes() == before
+    assert list(tmp_path.iterdir()) == [file]
+
+
+def a_frame(kind: int, content: bytes) -> bytes:
+    return FRAME.pack(kind, len(content), zlib.crc32(bytes((kind,)) + content)) + content
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        pytest.param(MAGIC + a_frame(1, b"[" * 60_000), id="deep head"),
+        pytest.param(MAGIC + FRAME.pack(1, 1 << 20, 0), id="large head"),
+        pytest.param(parts()[0] + FRAME.pack(2, 2**32 - 1, 0), id="large piece"),
+        pytest.param(parts()[0] + a_frame(3, b"[" * 60_000), id="deep end"),
+        pytest.param(parts()[0] + a_frame(3, b"[]"), id="odd end"),
+    ],
+)
+def test_t9_12_a_bomb_with_right_checksums_is_refused(read: Callable[[bytes], Read], content: bytes) -> None:
+    with pytest.raises(BadBackup, match=r"is damaged|head can't be read"):
+        read(content)

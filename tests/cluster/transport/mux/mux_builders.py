@@ -1,0 +1,60 @@
+"""Two ends of a connection and the bytes between them, which arrive as the test says."""
+
+from collections import defaultdict
+
+from swarmlet.cluster.transport.mux import Connection, Event, Received, Stream
+
+ALL = 1 << 40
+
+
+class End:
+    """One side, with what it was told; it reads everything at once unless `is_slow`."""
+
+    def __init__(self, *, has_dialled: bool, is_slow: bool = False, is_shared: bool = True) -> None:
+        self.mux = Connection(has_dialled=has_dialled, is_shared=is_shared)
+        self.is_slow = is_slow
+        self.unread: list[Received] = []
+        self.events: list[Event] = []
+        self.data: defaultdict[Stream, bytearray] = defaultdict(bytearray)
+        self.opened: list[Stream] = []
+
+    def hear(self, data: bytes) -> None:
+        for event in self.mux.receive(data):
+            self.events.append(event)
+            stream = getattr(event, "stream", None)
+            if stream is not None and not stream.is_ours and stream not in self.opened:
+                self.opened.append(stream)
+            if isinstance(event, Received):
+                self.data[event.stream] += event.data
+                self.unread.append(event)
+        if not self.is_slow:
+            self.read()
+
+    def read(self, count: int | None = None) -> None:
+        reading, self.unread = self.unread[:count], self.unread[count:] if count is not None else []
+        for received in reading:
+            self.mux.consumed(received.stream, received.cost_bytes)
+
+    def said(self, size_bytes: int = ALL) -> bytes:
+        return b"".join(self.mux.take(size_bytes))
+
+    def of(self, stream: Stream) -> list[Event]:
+        """What was told of one stream."""
+        return [event for event in self.events if getattr(event, "stream", None) is stream]
+
+
+def a_pair(*, is_slow: bool = False) -> tuple[End, End]:
+    """Who dialled, and who was dialled; `is_slow` is said of the latter."""
+    return End(has_dialled=True), End(has_dialled=False, is_slow=is_slow)
+
+
+def talk(one: End, other: End) -> None:
+    """Until both have said all that they can."""
+    while True:
+        there, back = one.said(), other.said()
+        if not there and not back:
+            return
+        if there:
+            other.hear(there)
+        if back:
+            one.hear(back)

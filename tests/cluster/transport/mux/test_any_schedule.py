@@ -1,0 +1,185 @@
+"""Two ends that do anything at any time, with the bytes between them split anywhere, late, or lost for good.
+
+What must hold, whatever happens: what one side is told of a stream is a beginning of what the other sent, in order,
+once, with the same boundaries of messages; nothing is told after an end or a reset. And when both read on, everything
+arrives, and every stream that was ended or reset is over on both sides.
+"""
+
+import random
+from dataclasses import dataclass, field
+
+from hypothesis import HealthCheck, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+
+from swarmlet.cluster.transport.mux import Connection, Ended, Received, Reset, Stream, Urgency
+
+PATTERN = random.Random(0).randbytes(3 << 20)
+"""What is sent at position N of a stream is this from N on: enough to tell whether it arrives in order."""
+SIZES = st.sampled_from([0, 1, 100, 4095, 4096, 65_536, 65_537, 200_000, 1 << 20])
+SIDES = st.integers(0, 1)
+
+
+@dataclass
+class Direction:
+    """What one side has sent on a stream, or was told of it."""
+
+    size_bytes: int = 0
+    boundaries: list[int] = field(default_factory=list)
+    end: bytes | None = None
+    """The failure's words, or nothing for a regular end."""
+
+
+class Side:
+    def __init__(self, *, has_dialled: bool) -> None:
+        self.mux = Connection(has_dialled=has_dialled)
+        self.streams: list[Stream] = []
+        self.sent: dict[Stream, Direction] = {}
+        self.told: dict[Stream, Direction] = {}
+        self.reset: set[Stream] = set()
+        """By either side, as this one knows."""
+        self.unread: list[Received] = []
+        self.wire = bytearray()
+        """On its way to this side."""
+
+    def add(self, stream: Stream) -> None:
+        self.streams.append(stream)
+        self.sent[stream], self.told[stream] = Direction(), Direction()
+
+    def hear(self, size_bytes: int) -> None:
+        data = bytes(self.wire[:size_bytes])
+        del self.wire[:size_bytes]
+        for event in self.mux.receive(data):
+            stream = getattr(event, "stream", None)
+            if stream is not None and stream not in self.told:
+                assert not stream.is_ours
+                self.add(stream)
+            match event:
+                case Received(stream, data, ends_message, _):
+                    self.on_data(stream, data, ends_message)
+                    self.unread.append(event)
+                case Ended(stream, failure):
+                    assert self.told[stream].end is None and stream not in self.reset
+                    self.told[stream].end = failure or b""
+                case Reset(stream):
+                    assert stream not in self.reset, "told twice"
+                    self.reset.add(stream)
+
+    def on_data(self, stream: Stream, data: bytes | memoryview, ends_message: bool) -> None:
+        told = self.told[stream]
+        assert told.end is None and stream not in self.reset
+        position, told.size_bytes = told.size_bytes, told.size_bytes + len(data)
+        assert data == PATTERN[position : told.size_bytes]
+        if ends_message:
+            told.boundaries.append(told.size_bytes)
+
+    def read(self, count: int) -> None:
+        for received in self.unread[:count]:
+            self.mux.consumed(received.stream, received.cost_bytes)
+        del self.unread[:count]
+
+    def can_send(self) -> list[Stream]:
+        return [stream for stream in self.streams if not stream.has_ended_here and stream not in self.reset]
+
+
+class AnySchedule(RuleBasedStateMachine):
+    def __init__(self) -> None:
+        super().__init__()
+        self.sides = Side(has_dialled=True), Side(has_dialled=False)
+        self.is_lost = False
+
+    @rule(side=SIDES, urgency=st.sampled_from(Urgency))
+    def open(self, side: int, urgency: Urgency) -> None:
+        if len(self.sides[side].streams) < 20:
+            self.sides[side].add(self.sides[side].mux.open(urgency))
+
+    @rule(side=SIDES, choice=st.randoms(use_true_random=False), size_bytes=SIZES, ends_message=st.booleans())
+    def send(self, side: int, choice: random.Random, size_bytes: int, ends_message: bool) -> None:
+        here = self.sides[side]
+        if not (streams := here.can_send()):
+            return
+        sent = here.sent[stream := choice.choice(streams)]
+        data = PATTERN[sent.size_bytes : sent.size_bytes + size_bytes]
+        here.mux.send(stream, data, ends_message=ends_message)
+        sent.size_bytes += len(data)
+        if ends_message:
+            sent.boundaries.append(sent.size_bytes)
+
+    @rule(side=SIDES, choice=st.randoms(use_true_random=False), failure=st.sampled_from([b"", b"no more"]))
+    def end(self, side: int, choice: random.Random, failure: bytes) -> None:
+        here = self.sides[side]
+        if streams := here.can_send():
+            stream = choice.choice(streams)
+            here.sent[stream].end = failure
+            if failure:
+                here.mux.fail(stream, failure)
+            else:
+                here.mux.end(stream)
+
+    @rule(side=SIDES, choice=st.randoms(use_true_random=False))
+    def reset(self, side: int, choice: random.Random) -> None:
+        here = self.sides[side]
+        if streams := [stream for stream in here.streams if not stream.is_over]:
+            stream = choice.choice(streams)
+            here.mux.reset(stream)
+            here.reset.add(stream)
+
+    @precondition(lambda self: not self.is_lost)
+    @rule(side=SIDES, size_bytes=st.sampled_from([1, 1000, 70_000, 1 << 20]))
+    def write(self, side: int, size_bytes: int) -> None:
+        self.sides[1 - side].wire += b"".join(self.sides[side].mux.take(size_bytes))
+
+    @rule(side=SIDES, size_bytes=st.one_of(st.integers(1, 20), st.sampled_from([4096, 65_536, 300_000, 1 << 22])))
+    def deliver(self, side: int, size_bytes: int) -> None:
+        self.sides[side].hear(size_bytes)
+
+    @rule(side=SIDES, count=st.integers(1, 50))
+    def read(self, side: int, count: int) -> None:
+        self.sides[side].read(count)
+
+    @rule(kept_bytes=st.integers(0, 100))
+    def lose_the_connection(self, kept_bytes: int) -> None:
+        """What is on its way may arrive in part; after that nothing does."""
+        self.is_lost = True
+        for side in self.sides:
+            del side.wire[kept_bytes:]
+
+    @invariant()
+    def what_is_told_is_a_beginning_of_what_was_sent(self) -> None:
+        for here, there in (self.sides, self.sides[::-1]):
+            sent_by_number = {stream.number: sent for stream, sent in there.sent.items() if stream.number}
+            for stream, told in here.told.items():
+                if not stream.number:
+                    assert told == Direction()
+                    continue
+                sent = sent_by_number.get(stream.number, Direction())
+                assert told.boundaries == sent.boundaries[: len(told.boundaries)]
+                assert told.size_bytes <= sent.size_bytes
+                assert told.end is None or told == sent, "an end comes after everything else"
+
+    def teardown(self) -> None:
+        if self.is_lost:
+            return
+        one, other = self.sides
+        while True:
+            for here, there in (self.sides, self.sides[::-1]):
+                there.wire += b"".join(here.mux.take(1 << 30))
+            if not one.wire and not other.wire:
+                break
+            for side in self.sides:
+                side.hear(len(side.wire))
+                side.read(len(side.unread))
+        for here, there in (self.sides, self.sides[::-1]):
+            assert not here.mux.queued_bytes, "both read, and yet something waits"
+            known = {stream.number: stream for stream in there.streams}
+            for stream in here.streams:
+                other_end = known.get(stream.number) if stream.number else None
+                has_ended = stream.has_ended_here and stream.has_ended_there
+                assert stream.is_over == (has_ended or stream in here.reset)
+                assert other_end is None or other_end.is_over == stream.is_over
+
+
+AnySchedule.TestCase.settings = settings(
+    max_examples=100, stateful_step_count=60, suppress_health_check=list(HealthCheck)
+)
+TestAnySchedule = AnySchedule.TestCase

@@ -1,0 +1,298 @@
+"""The protocol's sentences, one by one."""
+
+import pytest
+
+from swarmlet.cluster.transport.mux import (
+    Agreed,
+    Connection,
+    Ended,
+    Messages,
+    MessageTooLarge,
+    ProtocolViolation,
+    Reason,
+    Received,
+    Reset,
+    Urgency,
+    connection,
+)
+from swarmlet.cluster.transport.mux.connection import ASK_AFTER_S, ASKS_MAX
+from swarmlet.cluster.transport.mux.frames import (
+    HEADER,
+    PAYLOAD_BYTES_MAX,
+    STREAM_WINDOW_BYTES,
+    VERSIONS,
+    FrameKind,
+    encode,
+)
+from tests.cluster.transport.mux.mux_builders import End, a_pair, talk
+
+
+def test_a_question_and_its_answer_are_a_stream_that_is_over_on_both_sides() -> None:
+    alice, bob = a_pair()
+    question = alice.mux.open()
+
+    alice.mux.send(question, b"how are you?", ends_message=True, ends=True)
+    talk(alice, bob)
+    [asked] = bob.opened
+    assert bytes(bob.data[asked]) == b"how are you?"
+    bob.mux.send(asked, b"well", ends_message=True, ends=True)
+    talk(alice, bob)
+
+    assert bytes(alice.data[question]) == b"well"
+    assert alice.of(question)[-1] == Ended(question, None)
+    assert question.is_over and asked.is_over
+
+
+def test_each_direction_ends_on_its_own() -> None:
+    alice, bob = a_pair()
+    stream = alice.mux.open()
+    alice.mux.send(stream, b"all that I have")
+    alice.mux.end(stream)
+    talk(alice, bob)
+    [there] = bob.opened
+    assert bob.of(there)[-1] == Ended(there, None) and not there.is_over
+
+    for _ in range(3):
+        bob.mux.send(there, b"more ")
+        talk(alice, bob)
+
+    assert bytes(alice.data[stream]) == b"more more more "
+    bob.mux.end(there)
+    talk(alice, bob)
+    assert stream.is_over and there.is_over
+
+
+def test_a_failure_comes_after_what_was_sent_before_it() -> None:
+    alice, bob = a_pair()
+    stream = alice.mux.open()
+    alice.mux.send(stream, bytes(100_000))
+
+    alice.mux.fail(stream, b"the disk is full")
+    talk(alice, bob)
+
+    [there] = bob.opened
+    assert len(bob.data[there]) == 100_000
+    assert bob.of(there)[-1] == Ended(there, b"the disk is full")
+
+
+def test_a_reset_ends_both_directions_and_forgets_what_has_not_left() -> None:
+    alice, bob = a_pair()
+    stream = alice.mux.open()
+    alice.mux.send(stream, b"first")
+    talk(alice, bob)
+    [there] = bob.opened
+    alice.mux.send(stream, b"never")
+    bob.mux.send(there, b"crosses the reset")
+
+    alice.mux.reset(stream, Reason.REFUSED)
+    talk(alice, bob)
+
+    assert bob.of(there)[-1] == Reset(there, Reason.REFUSED) and bytes(bob.data[there]) == b"first"
+    assert alice.of(stream) == [] and not alice.mux.queued_bytes
+    bob.mux.send(there, b"goes nowhere")
+    assert not bob.mux.queued_bytes
+
+
+def test_a_stream_that_is_reset_before_it_left_is_never_heard_of() -> None:
+    alice, bob = a_pair()
+    stream = alice.mux.open()
+    alice.mux.send(stream, b"on second thoughts")
+
+    alice.mux.reset(stream)
+    talk(alice, bob)
+
+    assert bob.opened == []
+
+
+def test_messages_keep_their_boundaries_whatever_their_size() -> None:
+    alice, bob = a_pair()
+    stream = alice.mux.open()
+    sent = [b"", b"x", b"y" * PAYLOAD_BYTES_MAX, b"", b"z" * 300_000, b"end"]
+
+    for message in sent:
+        alice.mux.send(stream, message, ends_message=True)
+    talk(alice, bob)
+
+    messages = Messages(limit_bytes=300_000)
+    for event in bob.events:
+        if isinstance(event, Received):
+            messages.add(event)
+    assert [messages.take()[0] for _ in range(len(messages))] == sent
+
+
+def test_a_message_larger_than_the_window_passes_and_a_second_one_waits_for_the_reader() -> None:
+    alice, bob = a_pair(is_slow=True)
+    stream, messages = alice.mux.open(), Messages(limit_bytes=8 << 20)
+    for letter in b"abc":
+        alice.mux.send(stream, bytes([letter]) * (5 << 20), ends_message=True)
+
+    def gather() -> None:
+        talk(alice, bob)
+        while bob.unread:
+            cost_bytes = sum(messages.add(received) for received in bob.unread)
+            bob.unread.clear()
+            bob.mux.consumed(bob.opened[0], cost_bytes)
+            talk(alice, bob)
+
+    for letter in b"abc":
+        gather()
+        assert len(messages) == 1
+        message, cost_bytes = messages.take()
+        assert message == bytes([letter]) * (5 << 20)
+        bob.mux.consumed(bob.opened[0], cost_bytes)
+
+
+def test_a_message_over_its_readers_limit_is_not_gathered() -> None:
+    alice, bob = a_pair()
+    alice.mux.send(alice.mux.open(), bytes(200_000), ends_message=True)
+    talk(alice, bob)
+
+    messages = Messages(limit_bytes=100_000)
+    with pytest.raises(MessageTooLarge):
+        for event in bob.events:
+            if isinstance(event, Received):
+                messages.add(event)
+
+
+def test_a_heartbeat_waits_for_one_frame_of_a_blob_at_most() -> None:
+    alice, bob = a_pair()
+    talk(alice, bob)
+    alice.mux.send(alice.mux.open(Urgency.BULK), bytes(1 << 19))
+    bob.hear(alice.said(size_bytes=1))
+    assert len(bob.data[bob.opened[0]]) == PAYLOAD_BYTES_MAX
+
+    alice.mux.send(alice.mux.open(Urgency.URGENT), b"I live")
+    bob.hear(alice.said(size_bytes=1))
+
+    assert bob.opened[1].urgency is Urgency.URGENT
+    assert bytes(bob.data[bob.opened[1]]) == b"I live"
+    assert len(bob.data[bob.opened[0]]) == PAYLOAD_BYTES_MAX
+
+
+def test_streams_of_one_urgency_take_turns() -> None:
+    alice, bob = a_pair()
+    for _ in range(3):
+        alice.mux.send(alice.mux.open(), bytes(200_000))
+
+    for _ in range(6):
+        bob.hear(alice.said(size_bytes=1))
+
+    assert {len(bob.data[stream]) for stream in bob.opened} == {2 * PAYLOAD_BYTES_MAX}
+
+
+def test_a_slow_reader_holds_up_its_own_stream_only() -> None:
+    alice, bob = a_pair(is_slow=True)
+    slow, quick = alice.mux.open(), alice.mux.open()
+
+    alice.mux.send(slow, bytes(3 << 20))
+    talk(alice, bob)
+    held = bob.opened[0]
+    assert STREAM_WINDOW_BYTES * 0.9 < len(bob.data[held]) <= STREAM_WINDOW_BYTES
+    alice.mux.send(quick, b"passes")
+    talk(alice, bob)
+    assert bytes(bob.data[bob.opened[1]]) == b"passes"
+
+    while bob.unread:
+        bob.read()
+        talk(alice, bob)
+    assert len(bob.data[held]) == 3 << 20
+
+
+def test_streams_that_nobody_reads_leave_room_for_what_is_more_urgent() -> None:
+    alice, bob = a_pair(is_slow=True)
+    for _ in range(80):
+        alice.mux.send(alice.mux.open(Urgency.BULK), bytes(1 << 20))
+    talk(alice, bob)
+    assert alice.mux.queued_bytes > 1 << 20, "even the connection's window is full"
+
+    call, heartbeat = alice.mux.open(), alice.mux.open(Urgency.URGENT)
+    alice.mux.send(call, b"a call")
+    alice.mux.send(heartbeat, b"a heartbeat")
+    talk(alice, bob)
+
+    assert [bytes(bob.data[stream]) for stream in bob.opened[-2:]] == [b"a heartbeat", b"a call"]
+
+
+def test_one_stream_too_many_is_refused_and_may_be_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "STREAMS_MAX", 2)
+    alice, bob = a_pair()
+    streams = [alice.mux.open() for _ in range(3)]
+    for stream in streams:
+        alice.mux.send(stream, b"please")
+    talk(alice, bob)
+
+    assert alice.events[-1] == Reset(streams[2], Reason.REFUSED)
+    assert len(bob.opened) == 2
+    alice.mux.reset(streams[0])
+    alice.mux.send(alice.mux.open(), b"again")
+    talk(alice, bob)
+    assert len(bob.opened) == 3
+
+
+def test_a_hello_agrees_on_a_version_and_ignores_features_it_does_not_know() -> None:
+    newer = encode(FrameKind.HELLO, 0, bytes((VERSIONS[0], 9)) + b"datagrams  zstd")
+
+    assert Connection(has_dialled=False).receive(newer) == [Agreed(VERSIONS[1], frozenset({"datagrams", "zstd"}))]
+    with pytest.raises(ProtocolViolation, match="speaks versions 8 to 9"):
+        Connection(has_dialled=False).receive(encode(FrameKind.HELLO, 0, bytes((8, 9))))
+
+
+def test_frames_of_unknown_kinds_are_skipped() -> None:
+    alice, bob = a_pair()
+    bob.hear(alice.said() + HEADER.pack(200, 7, 50_000, 3) + bytes(50_000))
+
+    alice.mux.send(alice.mux.open(), b"known")
+    talk(alice, bob)
+
+    assert [type(event) for event in bob.events] == [Agreed, Received]
+
+
+def test_a_peer_that_is_silent_while_it_is_waited_for_is_asked_and_then_given_up() -> None:
+    alice, bob = a_pair()
+    talk(alice, bob)
+    assert all(alice.mux.tick(now) for now in range(0, 100, 5)) and not alice.said(), "nobody waits for anything"
+
+    alice.mux.send(alice.mux.open(), b"a question", ends=True)
+    for now in range(100, 200, 5):
+        talk(alice, bob)
+        assert alice.mux.tick(now), "it has no answer yet, but says that it is there"
+    alice.said()
+
+    given_up = [now for now in range(200, 300, 5) if not alice.mux.tick(now)]
+    assert given_up[0] == 195 + 5 * ASKS_MAX, "it was asked at 195 for the first time"
+
+
+def test_a_process_that_stood_still_itself_asks_its_peer_before_it_gives_it_up() -> None:
+    alice, bob = a_pair()
+    talk(alice, bob)
+    alice.mux.send(alice.mux.open(), b"a question", ends=True)
+    alice.said()
+    assert alice.mux.tick(0.0) and alice.mux.tick(ASK_AFTER_S - 1) and not alice.said()
+
+    later_s = 100 * ASK_AFTER_S
+    assert [alice.mux.tick(later_s) for _ in range(ASKS_MAX)] == [True] * ASKS_MAX
+    assert not alice.mux.tick(later_s)
+
+    bob.hear(alice.said())
+    alice.hear(bob.said())
+    assert alice.mux.tick(later_s) and alice.mux.tick(later_s + ASK_AFTER_S), "any word will do"
+
+
+def test_a_connection_for_one_stream_at_a_time_leaves_flow_control_to_tcp() -> None:
+    alice, bob = End(has_dialled=True, is_shared=False), End(has_dialled=False, is_slow=True, is_shared=False)
+    for _ in range(3):
+        stream = alice.mux.open()
+        alice.mux.send(stream, bytes(5 << 20), ends=True)
+        talk(alice, bob)
+        [*_, there] = bob.opened
+        assert len(bob.data[there]) == 5 << 20
+
+        second = alice.mux.open()
+        alice.mux.send(second, b"?")
+        talk(alice, bob)
+        assert alice.events[-1] == Reset(second, Reason.REFUSED)
+
+        bob.read()
+        bob.mux.end(there)
+        talk(alice, bob)
+        assert stream.is_over and there.is_over

@@ -1,0 +1,143 @@
+"""What a peer can do to this side's memory, and what ends its connection."""
+
+import tracemalloc
+from collections.abc import Callable
+
+import pytest
+
+from swarmlet.cluster.transport.mux import Connection, ProtocolViolation
+from swarmlet.cluster.transport.mux.connection import ANSWERS_MAX
+from swarmlet.cluster.transport.mux.frames import (
+    CONNECTION_WINDOW_BYTES,
+    CREDIT,
+    ENDS,
+    FRAME_COST_BYTES,
+    HEADER,
+    OPENS,
+    STREAM_WINDOW_BYTES,
+    FrameKind,
+    encode,
+    encode_hello,
+)
+from tests.cluster.transport.mux.mux_builders import ALL, End, a_pair, talk
+
+HELLO = encode_hello(frozenset())
+
+
+def data(number: int, payload: bytes = b"", flags: int = 0) -> bytes:
+    return HEADER.pack(FrameKind.DATA, flags, len(payload), number) + payload
+
+
+@pytest.mark.parametrize(
+    ("sent", "problem"),
+    [
+        (data(1, flags=OPENS), "no hello"),
+        (encode(FrameKind.HELLO, 0, b"\x01"), "without versions"),
+        (HELLO + HELLO, "second hello"),
+        (HELLO + HEADER.pack(200, 0, (64 << 10) + 1, 0), "a frame of 65537 bytes"),
+        (HELLO + data(1), "never opened"),
+        (HELLO + data(0, b"to the connection itself"), "never opened"),
+        (HELLO + data(2, b"an answer to nothing"), "never opened"),
+        (HELLO + data(2, flags=OPENS), "can't be opened"),
+        (HELLO + data(3, flags=OPENS) + data(1, flags=OPENS), "can't be opened"),
+        (HELLO + data(1, flags=OPENS) * 2, "can't be opened"),
+        (HELLO + data(1, flags=OPENS | ENDS) + data(1, b"more"), "after the end"),
+        (HELLO + encode(FrameKind.RESET, 5), "never opened"),
+        (HELLO + encode(FrameKind.WINDOW, 0, b"123"), "credit"),
+        (HELLO + encode(FrameKind.WINDOW, 2, CREDIT.pack(1)), "never opened"),
+        (HELLO + data(1, flags=OPENS) + data(1, bytes(60_000)) * 18, "stream 1 has room"),
+    ],
+)
+def test_what_the_protocol_does_not_allow_ends_the_connection(sent: bytes, problem: str) -> None:
+    with pytest.raises(ProtocolViolation, match=problem):
+        Connection(has_dialled=False).receive(sent)
+
+
+def test_all_streams_together_may_send_no_more_than_the_connection_has_room_for() -> None:
+    victim = Connection(has_dialled=False)
+    victim.receive(HELLO)
+    chunk = bytes(60_000)
+
+    sent = 0
+    with pytest.raises(ProtocolViolation, match="connection has room"):
+        for number in range(1, 1000, 2):
+            victim.receive(data(number, flags=OPENS))
+            for _ in range(17):
+                victim.receive(data(number, chunk))
+                sent += len(chunk)
+    assert sent <= CONNECTION_WINDOW_BYTES
+
+
+def flood_of_opened(victim: Connection, number: int) -> None:
+    victim.receive(data(2 * number + 1, flags=OPENS))
+
+
+def flood_of_pings(victim: Connection, number: int) -> None:
+    victim.receive(encode(FrameKind.PING, 0))
+
+
+def flood_of_opened_and_reset(victim: Connection, number: int) -> None:
+    victim.receive(data(2 * number + 1, b"?", OPENS) + encode(FrameKind.RESET, 2 * number + 1, b"\0"))
+
+
+@pytest.mark.parametrize("flood", [flood_of_opened, flood_of_pings, flood_of_opened_and_reset])
+def test_a_peer_that_reads_no_answers_costs_little(flood: Callable[[Connection, int], None]) -> None:
+    victim = Connection(has_dialled=False)
+    victim.receive(HELLO)
+
+    tracemalloc.start()
+    try:
+        for number in range(3 * ANSWERS_MAX):
+            flood(victim, number)
+    except ProtocolViolation as error:
+        assert "reads no answers" in str(error)
+    held_bytes = tracemalloc.get_traced_memory()[0]
+    tracemalloc.stop()
+
+    assert held_bytes < 4 << 20
+
+
+@pytest.mark.parametrize("message", [b"", b"x"])
+def test_tiny_messages_that_nobody_reads_cost_no_more_than_large_ones(message: bytes) -> None:
+    victim = End(has_dialled=False, is_slow=True)
+    victim.hear(HELLO + data(1, flags=OPENS))
+    frame, count = data(1, message, flags=2), STREAM_WINDOW_BYTES // (FRAME_COST_BYTES + len(message)) - 1
+
+    tracemalloc.start()
+    for _ in range(count):
+        victim.hear(frame)
+    held_bytes = tracemalloc.get_traced_memory()[0]
+    tracemalloc.stop()
+
+    assert held_bytes < 8 * STREAM_WINDOW_BYTES
+    with pytest.raises(ProtocolViolation, match="room"):
+        victim.hear(frame * 2)
+
+
+def test_bytes_that_trickle_in_become_no_objects_of_their_own() -> None:
+    victim = End(has_dialled=False, is_slow=True)
+    victim.hear(HELLO)
+    sent = data(1, bytes(60_000), OPENS)
+
+    for position in range(len(sent)):
+        victim.hear(sent[position : position + 1])
+
+    assert len(victim.unread) < 20
+    assert len(victim.data[victim.opened[0]]) == 60_000
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_what_was_sent_on_a_stream_that_is_reset_gives_its_room_back(is_slow: bool) -> None:
+    """Whether it was here, and nobody had read it, or was still on its way."""
+    alice, bob = a_pair(is_slow=is_slow)
+    for _ in range(100):
+        stream = alice.mux.open()
+        alice.mux.send(stream, bytes(900_000))
+        bob.hear(alice.said(ALL if is_slow else 1))
+        bob.mux.reset(bob.opened[-1])
+        talk(alice, bob)
+        assert stream.is_over and not alice.mux.queued_bytes
+
+    alice.mux.send(alice.mux.open(), bytes(900_000))
+    talk(alice, bob)
+    assert len(bob.data[bob.opened[-1]]) == 900_000

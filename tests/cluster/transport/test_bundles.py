@@ -1,0 +1,183 @@
+"""Calls that are begun in one turn travel as one, and each still ends in its own way."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from msgspec.msgpack import encode
+
+from swarmlet.cluster.transport.errors import BUSY, NOT_PERMITTED, PeerUnavailable, RemoteError
+from swarmlet.cluster.transport.peers import PeerNetwork
+from swarmlet.cluster.transport.rpc import client as rpc_client
+from swarmlet.cluster.transport.rpc import server as rpc_server
+from swarmlet.cluster.transport.rpc.bundles import BODY_BYTES_MAX, CALLS_MAX, Bundler, decode_bundle
+from swarmlet.cluster.transport.rpc.handlers import INTERNAL_ERROR
+from swarmlet.cluster.transport.rpc.requests import UNREADABLE
+from swarmlet.cluster.transport.rpc.server import RpcServer
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId
+from tests.cluster.transport.transport_builders import ALICE, BOB, DEADLINE_S, a_cluster, until
+
+
+class Unwelcome(SwarmletError):
+    pass
+
+
+class Pair:
+    """Alice asks; Bob answers `hold` when the test says so."""
+
+    def __init__(self, alice: PeerNetwork, bob: PeerNetwork) -> None:
+        self.alice, self.bob = alice, bob
+        self.held: dict[bytes, asyncio.Future[bytes]] = {}
+        bob.on_call("hold", self._hold)
+        bob.on_call("echo", self._echo)
+
+    async def begin(self, *bodies: bytes) -> list[asyncio.Future[bytes]]:
+        answers = [self.alice.begin_call(BOB, "hold", body) for body in bodies]
+        await until(lambda: set(bodies) <= {*self.held, b"at once"})
+        return answers
+
+    def _hold(self, _sender: NodeId, body: bytes) -> asyncio.Future[bytes]:
+        if body == b"at once":
+            raise Unwelcome("not this one")
+        self.held[body] = asyncio.get_running_loop().create_future()
+        return self.held[body]
+
+    async def _echo(self, _sender: NodeId, body: bytes) -> bytes:
+        return body
+
+
+@asynccontextmanager
+async def a_pair() -> AsyncIterator[Pair]:
+    """Connected: they have heard each other's hello."""
+    async with asyncio.timeout(DEADLINE_S), a_cluster() as cluster:
+        pair = Pair(await cluster.start(ALICE), await cluster.start(BOB))
+        await pair.alice.begin_call(BOB, "echo", b"")
+        yield pair
+
+
+async def test_many_calls_take_few_streams_and_each_gets_its_own_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rpc_client, "OPEN_REQUESTS_MAX", 4)
+    bodies = [b"%d" % number for number in range(2 * CALLS_MAX + 1)]
+    bodies.insert(7, bytes(BODY_BYTES_MAX + 1))
+    async with a_pair() as pair:
+        answers = await pair.begin(*bodies)
+        for body in reversed(bodies):
+            pair.held[body].set_result(body + b"!")
+
+        assert await asyncio.gather(*answers) == [body + b"!" for body in bodies]
+
+
+async def test_each_call_of_a_bundle_counts_against_what_a_peer_may_have_running(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rpc_server, "RUNNING_MAX", 3)
+    async with a_pair() as pair:
+        answers = await pair.begin(b"1", b"2", b"3")
+        with pytest.raises(RemoteError) as refused:
+            await pair.alice.begin_call(BOB, "echo", b"one too many")
+        assert refused.value.code == BUSY
+
+        for held in pair.held.values():
+            held.set_result(b"")
+        await asyncio.gather(*answers)
+        await pair.begin(b"4", b"5")
+        assert await pair.alice.begin_call(BOB, "echo", b"room again") == b"room again"
+
+
+async def test_a_peer_of_an_older_release_is_asked_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RpcServer, "features", frozenset())
+    async with a_pair() as pair:
+        first, second = await pair.begin(b"1", b"2")
+        pair.held[b"1"].set_result(b"one")
+
+        assert await first == b"one"
+        assert not second.done()
+
+
+async def test_a_refusal_or_a_fault_is_that_of_one_call() -> None:
+    async with a_pair() as pair:
+        answers = await pair.begin(b"good", b"at once", b"later", b"fault")
+        pair.held[b"fault"].set_exception(KeyError("secret"))
+        pair.held[b"later"].set_exception(Unwelcome("nor this"))
+        pair.held[b"good"].set_result(b"yes")
+
+        good, *errors = await asyncio.gather(*answers, return_exceptions=True)
+
+        assert good == b"yes"
+        codes = [error.code for error in errors if isinstance(error, RemoteError)]
+        assert codes == ["Unwelcome", "Unwelcome", INTERNAL_ERROR]
+        assert [str(error) for error in errors[:2]] == ["not this one", "nor this"]
+        assert "secret" not in str(errors[2])
+
+
+async def test_who_may_not_ask_may_not_in_a_bundle_either() -> None:
+    async with a_pair() as pair:
+        pair.bob.permit(lambda _peer, _method: False)
+
+        for answer in [pair.alice.begin_call(BOB, "hold", body) for body in (b"1", b"2")]:
+            with pytest.raises(RemoteError) as refused:
+                await answer
+            assert refused.value.code == NOT_PERMITTED
+        assert not pair.held
+
+
+async def test_one_who_loses_interest_costs_the_others_nothing() -> None:
+    async with a_pair() as pair:
+        first, second = await pair.begin(b"1", b"2")
+        second.cancel()
+        await pair.alice.begin_call(BOB, "echo", b"")
+        for body, held in pair.held.items():
+            held.set_result(body)
+
+        assert await first == b"1"
+
+
+async def test_the_peer_stops_when_nobody_waits_any_longer() -> None:
+    async with a_pair() as pair:
+        first, second = await pair.begin(b"1", b"2")
+        second.cancel()
+        first.set_exception(Unwelcome("as when the leader changes"))
+        assert first.exception()
+
+        await until(lambda: all(held.cancelled() for held in pair.held.values()))
+
+
+async def test_what_is_given_up_before_it_left_is_not_sent() -> None:
+    async with a_pair() as pair:
+        pair.alice.begin_call(BOB, "hold", b"never").cancel()
+        await pair.begin(b"wanted")
+
+        assert list(pair.held) == [b"wanted"]
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+async def test_all_fail_with_their_connection(has_left: bool) -> None:
+    async with a_pair() as pair:
+        answers = [pair.alice.begin_call(BOB, "hold", body) for body in (b"1", b"2")]
+        if has_left:
+            await until(lambda: len(pair.held) == 2)
+        pair.alice._drop_link(BOB)
+
+        for answer in answers:
+            with pytest.raises(PeerUnavailable):
+                await answer
+        await until(lambda: all(held.cancelled() for held in pair.held.values()))
+
+
+@pytest.mark.parametrize("answered", [b"", b"\xc1", encode([1]), encode([]), encode([(True, b"")] * 2)])
+async def test_an_answer_that_does_not_fit_fails_the_calls(answered: bytes) -> None:
+    whole: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    whole.set_result(answered)
+
+    with pytest.raises(RemoteError, match="do not fit"):
+        await Bundler(lambda _method, _body: whole).call("echo", b"")
+
+
+@pytest.mark.parametrize("bundle", [b"", b"\xc1", encode(["text"]), encode([]), encode([b""] * (CALLS_MAX + 1))])
+def test_what_is_no_bundle_is_refused(bundle: bytes) -> None:
+    with pytest.raises(RemoteError) as refused:
+        decode_bundle(bundle)
+
+    assert refused.value.code == UNREADABLE

@@ -1,0 +1,113 @@
+"""Dials that are called off, or fail late."""
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from lab.ports import a_free_address
+from swarmlet.cluster.pki.keyring import KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport import dial as dialling
+from swarmlet.cluster.transport.dial import DIALS_AT_ONCE, DialTurns, dial
+from swarmlet.cluster.transport.errors import PeerUnavailable
+from swarmlet.cluster.transport.protocol import PeerProtocol
+from tests.cluster.transport.transport_builders import ALICE, BOB, KEY, LOOPBACK, a_cluster, until
+
+TURNS_MAX = 400
+"""More than a handshake on loopback takes."""
+
+
+class Recording(PeerProtocol):
+    def __init__(self) -> None:
+        self.heard: list[str] = []
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.heard.append("made")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.heard.append("lost")
+
+
+@pytest.mark.parametrize("is_encrypted", [True, False])
+async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_that_was(is_encrypted: bool) -> None:
+    """Another dial is made for it then, and it must not take the end of the first connection for that of its own."""
+    credentials = PeerCredentials(KeyRing((KEY,)), ALICE)
+    context = credentials.client_context if is_encrypted else credentials.unencrypted_relay_context
+    called_off = 0
+    async with a_cluster() as cluster:
+        cluster.unencrypted_networks = (LOOPBACK,)
+        bob = await cluster.start(BOB)
+        for turns in range(TURNS_MAX):
+            protocol = Recording()
+            attempt = asyncio.create_task(
+                dial(BOB, bob.address, context, protocol, credentials.bars, is_encrypted=is_encrypted)
+            )
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            if attempt.done():
+                break
+            attempt.cancel()
+            with suppress(asyncio.CancelledError):
+                await attempt
+            called_off += 1
+            for _ in range(5):
+                await asyncio.sleep(0)
+            assert protocol.heard == [], f"called off after {turns} turns"
+    assert 0 < called_off < TURNS_MAX
+
+
+def sockets() -> int:
+    return sum(each.is_socket() for each in Path("/proc/self/fd").iterdir())
+
+
+async def test_a_dial_that_fails_after_its_handshake_keeps_no_descriptor() -> None:
+    context = PeerCredentials(KeyRing((KEY,)), ALICE).client_context
+    async with a_cluster() as cluster:
+        bob = await cluster.start(BOB)
+        before = sockets()
+
+        for _ in range(20):
+            with pytest.raises(PeerUnavailable, match="belongs to node"):
+                await dial(ALICE, bob.address, context, Recording(), lambda _: None)
+
+        await until(lambda: sockets() <= before)
+
+
+async def test_an_agent_that_is_slow_to_answer_has_longer_than_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dialling, "CONNECT_TIMEOUT_S", 0.5)
+    credentials, protocol = PeerCredentials(KeyRing((KEY,)), BOB), Recording()
+    async with AsyncExitStack() as stack:
+        bob = PeerNetwork(BOB, credentials, a_free_address(), lambda _: None)
+        await bob.start()
+        stack.push_async_callback(bob.close)
+        asyncio.get_running_loop().call_later(1.0, bob.inbound.open)
+
+        await dial(BOB, bob.address, credentials.client_context, protocol, credentials.bars)
+
+        assert protocol.heard == ["made"]
+    await until(lambda: protocol.heard == ["made", "lost"])
+
+
+@pytest.mark.parametrize(("turn_s", "begun"), [(3_600.0, DIALS_AT_ONCE), (0.01, 20)])
+async def test_a_few_dials_begin_at_a_time_and_those_that_wait_give_way(
+    turn_s: float, begun: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dialling, "TURN_S", turn_s)
+    turns, answered, under_way = DialTurns(), asyncio.Event(), list[int]()
+
+    async def waiting_dial(number: int) -> None:
+        async with turns.taken():
+            under_way.append(number)
+            await answered.wait()
+
+    async with asyncio.TaskGroup() as group:
+        for number in range(20):
+            group.create_task(waiting_dial(number))
+        await until(lambda: len(under_way) == begun)
+        answered.set()
+
+    assert under_way == list(range(20))
+    assert turns._free._value == DIALS_AT_ONCE, "each turn is given back once"

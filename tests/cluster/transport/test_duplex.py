@@ -1,0 +1,88 @@
+"""Streams with messages in both directions, between real peers."""
+
+import asyncio
+
+import pytest
+
+from swarmlet._util.channel import Channel
+from swarmlet.cluster.transport import RemoteError
+from swarmlet.cluster.transport.mux.frames import STREAM_WINDOW_BYTES
+from swarmlet.cluster.transport.rpc import handlers
+from swarmlet.model.ids import NodeId
+from tests.cluster.transport.transport_builders import ALICE, BOB, a_cluster
+
+MESSAGE = b"\xff" * 100_000
+
+
+class EndlessAsker:
+    def __init__(self) -> None:
+        self.accepted, self.sent, self.answers = asyncio.Event(), 0, list[bytes]()
+
+    async def accept(self) -> None:
+        self.accepted.set()
+
+    async def send(self, message: bytes) -> None:
+        self.answers.append(message)
+
+    async def receive(self) -> bytes:
+        await asyncio.sleep(0)
+        self.sent += 1
+        return MESSAGE
+
+
+async def echo(_sender: NodeId, body: bytes, channel: Channel) -> None:
+    await channel.accept()
+    for _ in range(int(body)):
+        await channel.send(await channel.receive())
+
+
+@pytest.mark.parametrize("target", [ALICE, BOB])
+async def test_all_answers_arrive_although_the_handler_leaves_input_unread(target: NodeId) -> None:
+    async with a_cluster() as cluster:
+        alice, bob, asker = await cluster.start(ALICE), await cluster.start(BOB), EndlessAsker()
+        for each in (alice, bob):
+            each.on_duplex("echo", echo)
+
+        await alice.duplex(target, "echo", b"50", asker)
+
+        assert asker.answers == [MESSAGE] * 50 and bob.counters.violations == 0
+        assert (asker.sent - 50) * len(MESSAGE) < 2 * STREAM_WINDOW_BYTES
+
+
+async def test_a_peer_without_the_method_is_sent_nothing_but_the_request() -> None:
+    async with a_cluster() as cluster:
+        alice, _, asker = await cluster.start(ALICE), await cluster.start(BOB), EndlessAsker()
+
+        with pytest.raises(RemoteError, match="no method"):
+            await alice.duplex(BOB, "echo", b"1", asker)
+
+        assert asker.sent == 0 and not asker.accepted.is_set()
+
+
+@pytest.mark.parametrize("cause", ["leaves", "is lost", "is demoted"])
+async def test_the_handler_is_cancelled_when_the_asker(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "RECHECK_EVERY_S", 0.01)
+    ended = asyncio.Event()
+
+    async def never_reads(_sender: NodeId, _body: bytes, channel: Channel) -> None:
+        try:
+            await channel.accept()
+            await asyncio.Future()
+        finally:
+            ended.set()
+
+    async with a_cluster() as cluster, asyncio.timeout(30):
+        alice, bob, asker = await cluster.start(ALICE), await cluster.start(BOB), EndlessAsker()
+        bob.on_duplex("wait", never_reads)
+        asking = asyncio.create_task(alice.duplex(BOB, "wait", b"", asker))
+        await asker.accepted.wait()
+
+        if cause == "leaves":
+            asking.cancel()
+        elif cause == "is lost":
+            bob.drop(ALICE)
+        else:
+            bob.permit(lambda _peer, _method: False)
+
+        await ended.wait()
+        assert isinstance((await asyncio.gather(asking, return_exceptions=True))[0], BaseException)

@@ -1,0 +1,89 @@
+"""Peers whose certificates are valid, and who get no connection all the same."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from lab.stolen import certified
+from swarmlet.cluster.pki.authority import ClusterCa
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.peer_gate import Barred, PeerGate
+from swarmlet.cluster.pki.trust import TrustedNodes
+from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
+from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage, root_digest
+from swarmlet.model.ids import Address, NodeId
+
+CA = ClusterCa.generate()
+HERE, MEMBER, FORMER, NEW = map(NodeId, ("here", "member", "former", "new"))
+KEYS = {node: NodeKey.generate() for node in (HERE, MEMBER, FORMER)}
+WITHIN_S = 20.0
+
+
+def a_gate(*, has_removed: bool, root: str = CA.certificate) -> PeerGate:
+    known = {id_: NodeIdentity(node=id_, name=id_, role=NodeRole.VOTER, keys=key.public) for id_, key in KEYS.items()}
+    if has_removed:
+        removed = {"is_removed": True, "knows_roots": (root_digest(CA.certificate),)}
+        known[FORMER] = known[FORMER].model_copy(update=removed)
+    return TrustedNodes(TrustStage.CERTIFICATES, known).gate([root])
+
+
+@asynccontextmanager
+async def a_peer(node: NodeId, key: NodeKey) -> AsyncIterator[PeerNetwork]:
+    async def who(sender: NodeId, _body: bytes) -> bytes:
+        return sender.encode()
+
+    async def endless(_sender: NodeId, _body: bytes) -> AsyncGenerator[bytes, None]:
+        yield b"first"
+        await asyncio.Event().wait()
+
+    async with PeerNetwork(node, certified(CA, node, key), Address("127.0.0.1", 0), lambda _: None) as network:
+        network.on_call("who", who)
+        network.on_stream("endless", endless)
+        yield network
+
+
+async def test_t2_8_streams_end_in_both_directions_and_the_removed_node_learns_why() -> None:
+    async with a_peer(HERE, KEYS[HERE]) as here, a_peer(FORMER, KEYS[FORMER]) as former, asyncio.timeout(WITHIN_S):
+        streams = former.stream(here.address, "endless", b""), here.stream(former.address, "endless", b"")
+        assert [await anext(each) for each in streams] == [b"first"] * 2
+
+        here.set_gate(a_gate(has_removed=True))
+
+        for each in streams:
+            with pytest.raises(PeerUnavailable):
+                await anext(each)
+        with pytest.raises(RemoteError, match=Barred.REMOVED):
+            await former.call(here.address, "who", b"", WITHIN_S)
+        with pytest.raises(PeerUnavailable, match=Barred.REMOVED):
+            await here.call(former.address, "who", b"", WITHIN_S)
+
+
+@pytest.mark.parametrize(
+    ("claimed", "why"), [(MEMBER, Barred.OTHER_KEY), (HERE, Barred.OTHER_KEY), (NEW, Barred.UNKNOWN)]
+)
+async def test_t2_9_a_former_voter_signs_itself_a_certificate(claimed: NodeId, why: Barred) -> None:
+    async with a_peer(HERE, KEYS[HERE]) as here, a_peer(claimed, KEYS[FORMER]) as forger:
+        here.set_gate(a_gate(has_removed=True))
+
+        with pytest.raises(PeerUnavailable):
+            await forger.call(here.address, "who", b"", WITHIN_S)
+        with pytest.raises(PeerUnavailable, match=why):
+            await here.call(forger.address, "who", b"", WITHIN_S)
+        assert here.counters.inbound.barred
+
+
+async def test_an_unknown_node_is_let_in_while_no_former_voter_can_sign() -> None:
+    async with a_peer(HERE, KEYS[HERE]) as here, a_peer(NEW, NodeKey.generate()) as new:
+        for gate in (a_gate(has_removed=False), a_gate(has_removed=True, root="the next root")):
+            here.set_gate(gate)
+
+            assert await new.call(here.address, "who", b"", WITHIN_S) == b"new"
+            assert here.certified_roles(NEW) == {NodeRole.VOTER}
+
+
+def test_t2_9_a_certificate_by_the_former_shared_key_opens_nothing() -> None:
+    gate = a_gate(has_removed=False)
+
+    assert (gate.bars(MEMBER, ""), gate.bars(NEW, "")) == (Barred.OTHER_KEY, Barred.UNKNOWN)

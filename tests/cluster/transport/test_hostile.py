@@ -1,0 +1,245 @@
+"""Peers that break, and strangers who want nothing good: what an agent's network does meanwhile."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager
+
+import pytest
+
+from swarmlet.cluster.pki.keyring import KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.transport import dial as dialling
+from swarmlet.cluster.transport import handshakes, listener, peers
+from swarmlet.cluster.transport.errors import PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
+from swarmlet.cluster.transport.mux import connection as mux_connection
+from swarmlet.cluster.transport.rpc import client as rpc_client
+from swarmlet.cluster.transport.rpc import server as rpc_server
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Address
+from tests.cluster.transport.transport_builders import ALICE, BOB, CAROL, DEADLINE_S, KEY, Cluster, a_cluster, until
+
+Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+@asynccontextmanager
+async def carol_as(
+    serve: Serve, cluster: Cluster, *, speaks_tls: bool = True
+) -> AsyncIterator[list[asyncio.StreamWriter]]:
+    """A peer that has the cluster's key and its own ways. Gives the connections that it got."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        await serve(reader, writer)
+
+    context = PeerCredentials(KeyRing((KEY,)), CAROL).server_context if speaks_tls else None
+    server = await asyncio.start_server(begin, "127.0.0.1", 0, ssl=context)
+    cluster.addresses[CAROL] = Address(*server.sockets[0].getsockname())
+    try:
+        yield writers
+    finally:
+        server.close()
+        for writer in writers:
+            writer.transport.abort()
+        await asyncio.sleep(0)
+
+
+async def hang_up(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    writer.transport.abort()
+
+
+async def say_nothing(_reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) -> None:
+    await asyncio.sleep(0)
+
+
+async def echo(_sender: NodeId, body: bytes) -> bytes:
+    return body
+
+
+async def test_a_peer_that_takes_connections_and_ends_them_is_not_dialled_in_a_storm() -> None:
+    async with a_cluster() as cluster, carol_as(hang_up, cluster) as connections:
+        alice = await cluster.start(ALICE)
+        until_s = asyncio.get_running_loop().time() + 1.5
+        while asyncio.get_running_loop().time() < until_s:
+            alice.notify(CAROL, "heartbeat", b"")
+            await asyncio.sleep(0.002)
+
+        assert 2 <= len(connections) <= 8
+
+
+async def test_a_peer_that_stands_still_is_given_up_by_those_who_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers, "HOUSEKEEPING_INTERVAL_S", 0.05)
+    monkeypatch.setattr(mux_connection, "ASK_AFTER_S", 0.2)
+    async with a_cluster() as cluster, carol_as(say_nothing, cluster):
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+
+        async def forever(_sender: NodeId, _body: bytes) -> AsyncIterator[bytes]:
+            yield b"first"
+            await asyncio.Future()
+
+        bob.on_stream("logs", forever)
+        living = alice.stream(BOB, "logs", b"")
+        assert await anext(living) == b"first"
+        more = asyncio.create_task(anext(living))
+
+        with pytest.raises(PeerTimeout):
+            await alice.call(CAROL, "echo", b"", timeout_s=0.1)
+        async with asyncio.timeout(5):
+            with pytest.raises(PeerUnavailable):
+                await anext(alice.stream(CAROL, "logs", b""))
+
+        assert not more.done(), "one that is silent and says that it is there is waited for"
+        more.cancel()
+        await asyncio.gather(more, return_exceptions=True)
+
+
+async def test_a_handshake_that_stalls_is_given_up_and_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dialling, "CONNECT_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(dialling, "HANDSHAKE_TIMEOUT_S", 0.3)
+    async with a_cluster() as cluster, carol_as(say_nothing, cluster, speaks_tls=False) as connections:
+        alice = await cluster.start(ALICE)
+
+        with pytest.raises(PeerUnavailable, match=r"within 0\.2 s"):
+            await alice.open_relay(CAROL, b"task", asyncio.Protocol, timeout_s=5)
+        with pytest.raises(PeerUnavailable, match=r"within 0\.3 s|no connection"):
+            await alice.call(CAROL, "echo", b"", timeout_s=5)
+
+        await until(lambda: len(connections) >= 2)
+        assert len(connections) == 2 and not alice._relays.connections
+
+
+@pytest.fixture
+def patient_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No handshake is given up for its time: whoever gets in has not just waited for that."""
+    monkeypatch.setattr(listener, "FIRST_BYTES_TIMEOUT_S", 3 * DEADLINE_S)
+    monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_S", 3 * DEADLINE_S)
+
+
+@pytest.mark.usefixtures("patient_listeners")
+async def test_silent_strangers_keep_neither_members_nor_new_peers_out() -> None:
+    async with a_cluster() as cluster:
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+        alice.on_call("echo", echo)
+        with ExitStack() as strangers:
+            for _ in range(60):
+                strangers.enter_context(socket.create_connection(alice.address))
+
+            assert await bob.call(ALICE, "echo", b"new", timeout_s=5) == b"new"
+            assert alice.counters.inbound.ousted > 0
+            alice.inbound.member_hosts = {"127.0.0.1"}
+            carol = await cluster.start(CAROL)
+            assert await carol.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
+
+
+@pytest.mark.usefixtures("patient_listeners")
+async def test_silent_connections_from_a_members_own_host_do_not_keep_it_out() -> None:
+    async with a_cluster() as cluster:
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+        alice.on_call("echo", echo)
+        alice.inbound.member_hosts = {"127.0.0.1"}
+        with ExitStack() as users:
+            for _ in range(200):
+                users.enter_context(socket.create_connection(alice.address))
+
+            assert await bob.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
+
+
+@pytest.mark.usefixtures("patient_listeners")
+async def test_nor_do_those_that_begin_a_handshake_and_never_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handshakes, "MEMBER_HANDSHAKES_MAX", 32)
+    async with a_cluster() as cluster:
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+        alice.on_call("echo", echo)
+        alice.inbound.member_hosts = {"127.0.0.1"}
+        with ExitStack() as users:
+            for _ in range(40):
+                users.enter_context(socket.create_connection(alice.address)).sendall(b"\x16\x03\x01")
+            await until(lambda: alice.counters.inbound.ousted == 8)
+
+            assert await bob.call(ALICE, "echo", b"member", timeout_s=5) == b"member"
+
+
+async def test_members_are_known_by_either_family_of_addresses() -> None:
+    async with a_cluster() as cluster:
+        alice = await cluster.start(ALICE, listen=Address("::", 0))
+        alice.inbound.member_hosts = {"127.0.0.1"}
+        with ExitStack() as members:
+            for _ in range(50):
+                members.enter_context(socket.create_connection(("127.0.0.1", alice.address.port)))
+            await until(lambda: len(alice.inbound.connections) == 50)
+
+        assert alice.counters.inbound.ousted == 0
+
+
+async def test_a_member_may_open_hundreds_of_relays_at_once() -> None:
+    async with a_cluster() as cluster:
+        cluster.descriptors = 4_096  # the usual ones have room for 192 relays; an agent raises its limit
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+        bob.inbound.member_hosts = {"127.0.0.1"}
+
+        async def accept(_sender: NodeId, _header: bytes) -> asyncio.Protocol:
+            return asyncio.Protocol()
+
+        bob.on_relay(accept)
+        opening = [alice.open_relay(BOB, b"task", asyncio.Protocol, timeout_s=60) for _ in range(300)]
+        opened = await asyncio.gather(*opening, return_exceptions=True)
+
+        assert [each for each in opened if isinstance(each, BaseException)] == []
+        assert bob.counters.inbound.over_limit == 0
+        alice.drop(BOB)
+        await until(lambda: not alice._relays.connections and bob.counters.inbound.accepted == 300)
+
+
+async def test_a_stream_goes_on_though_its_readers_backlog_was_full() -> None:
+    async with a_cluster() as cluster:
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+
+        async def flood(_sender: NodeId, _body: bytes) -> AsyncIterator[bytes]:
+            for _ in range(64):
+                yield bytes(64 << 10)
+
+        bob.on_stream("flood", flood)
+        stream = alice.stream(BOB, "flood", b"")
+        await anext(stream)
+        client = alice._links[BOB].client()
+        assert client is not None
+        client.pause_writing()
+        while alice.notify(BOB, "log", bytes(1 << 20)):
+            pass
+        before_credit = [await anext(stream) for _ in range(14)]  # a window holds 15 whole ones
+        client.resume_writing()
+
+        async with asyncio.timeout(5):
+            assert len([item async for item in stream]) == 63 - len(before_credit)
+
+
+@pytest.mark.parametrize(
+    ("side", "limit", "error"),
+    [(rpc_client, "OPEN_REQUESTS_MAX", PeerBusy), (rpc_server, "RUNNING_MAX", RemoteError)],
+    ids=["of the caller", "of the peer"],
+)
+async def test_a_call_over_the_limit_is_refused_at_once_and_room_comes_back(
+    monkeypatch: pytest.MonkeyPatch, side: object, limit: str, error: type[Exception]
+) -> None:
+    monkeypatch.setattr(side, limit, 3)
+    arrived: list[bytes] = []
+    goes_on = asyncio.Event()
+
+    async def slow(_sender: NodeId, body: bytes) -> bytes:
+        arrived.append(body)
+        await goes_on.wait()
+        return body
+
+    async with a_cluster() as cluster:
+        alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
+        bob.on_call("slow", slow)
+        waiting = asyncio.gather(*(alice.call(BOB, "slow", b"early", 20) for _ in range(3)))
+        await until(lambda: len(arrived) == 3)
+
+        with pytest.raises(error, match=r"3 requests .* already"):
+            await alice.call(BOB, "slow", b"too many", 20)
+
+        goes_on.set()
+        assert await waiting == [b"early"] * 3
+        assert await alice.call(BOB, "slow", b"later", 20) == b"later"

@@ -1,0 +1,32 @@
+"""What a task hears of its client, as bytes."""
+
+import pytest
+
+from swarmlet.cluster.transport.proxy_protocol import HEAD, OWN, header, parsed, rest_bytes
+from swarmlet.model.ids import Address
+
+
+@pytest.mark.parametrize(
+    ("client", "asked", "rest"),
+    [
+        (("192.0.2.7", 50_000), ("10.0.0.1", 443), "2111000c c0000207 0a000001 c350 01bb"),
+        (("2001:db8::7", 50_000), ("::1", 443), f"21210024 20010db8{'0' * 23}7 {'0' * 31}1 c350 01bb"),
+    ],
+)
+def test_a_client_is_told_as_the_protocol_says(client: tuple[str, int], asked: tuple[str, int], rest: str) -> None:
+    signature = "0d0a0d0a000d0a515549540a"
+    assert header(Address(*client), Address(*asked)) == bytes.fromhex(signature + rest)
+    assert parsed(bytes.fromhex(signature + rest)) == (client, asked)
+
+
+WHOLE = header(Address("192.0.2.7", 50_000), Address("10.0.0.1", 443))
+
+
+def test_the_head_says_how_much_follows() -> None:
+    assert rest_bytes(WHOLE[: HEAD.size]) == len(WHOLE) - HEAD.size
+
+
+@pytest.mark.parametrize("odd", [b"", OWN, WHOLE[:-1], WHOLE + b"\x16", b"PROXY TCP4 192.0.2.7 10.0.0.1 1 2\r\n"])
+def test_what_names_no_client_is_refused(odd: bytes) -> None:
+    with pytest.raises(ValueError, match="names a client"):
+        parsed(odd)

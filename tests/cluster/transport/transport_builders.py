@@ -1,0 +1,71 @@
+"""Agents' networks on loopback, and waiting for what must come true."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+
+from swarmlet._util.connection_budget import ConnectionBudget
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.transport.peers import DESCRIPTORS_USUAL, PeerNetwork
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Address
+
+KEY, FOREIGN_KEY = ClusterKey(b"k" * 32), ClusterKey(b"f" * 32)
+ALICE, BOB, CAROL = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
+ANY_PORT = Address("127.0.0.1", 0)
+LOOPBACK = "127.0.0.0/8"
+DEADLINE_S = 10.0
+
+
+async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -> None:
+    async with asyncio.timeout(deadline_s):
+        while not condition():  # noqa: ASYNC110 - what is waited for has no event
+            await asyncio.sleep(0.002)
+
+
+class Cluster:
+    """Some agents that know each other's addresses."""
+
+    unencrypted_networks: tuple[str, ...] = ()
+    descriptors = DESCRIPTORS_USUAL
+    """Both of those that are started from now on."""
+
+    def __init__(self) -> None:
+        self.addresses: dict[NodeId, Address] = {}
+        self._stack = AsyncExitStack()
+
+    def make(self, node_id: NodeId, key: ClusterKey = KEY, listen: Address = ANY_PORT) -> PeerNetwork:
+        credentials = PeerCredentials(KeyRing((key,)), node_id)
+        budget, networks = ConnectionBudget.of(self.descriptors), self.unencrypted_networks
+        return PeerNetwork(
+            node_id, credentials, listen, self.addresses.get, budget=budget, unencrypted_networks=networks
+        )
+
+    async def start_old(self, node_id: NodeId) -> PeerNetwork:
+        """An agent that offers no protocol by ALPN, as the first releases did."""
+        credentials = PeerCredentials(KeyRing((KEY,)), node_id)
+        for context in (credentials.server_context, credentials.client_context, credentials.relay_context):
+            context.set_alpn_protocols([])
+        network = PeerNetwork(node_id, credentials, ANY_PORT, self.addresses.get)
+        await self._stack.enter_async_context(network)
+        self.addresses[node_id] = network.address
+        return network
+
+    async def start(self, node_id: NodeId, key: ClusterKey = KEY, listen: Address = ANY_PORT) -> PeerNetwork:
+        network = self.make(node_id, key, listen)
+        await self._stack.enter_async_context(network)
+        self.addresses[node_id] = network.address
+        return network
+
+    async def close(self) -> None:
+        await self._stack.aclose()
+
+
+@asynccontextmanager
+async def a_cluster() -> AsyncIterator[Cluster]:
+    cluster = Cluster()
+    try:
+        yield cluster
+    finally:
+        await cluster.close()

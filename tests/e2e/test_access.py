@@ -1,0 +1,114 @@
+"""A voter and a worker as real agents, used by the command with tokens and client certificates."""
+
+import http.client
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from lab.cluster import EXAMPLE, SWARMLET, Agent, Cluster, cluster, eventually
+from swarmlet.cluster.pki.host_certificates import key_pem, new_key, signing_request
+
+VOTER, WORKER = "https://127.0.0.1:8420", "http://127.0.0.2:8420"
+"""All agents here connect from the voter's address, so the worker gets no certificate."""
+
+
+@pytest.fixture(scope="module")
+def pair() -> Iterator[Cluster]:
+    with cluster(2, "process", shared_key=False, workers=1) as made:
+        made.start()
+        yield made
+
+
+def run(address: str, *argv: str, status: int = 0, **variables: object) -> str:
+    named = {f"SWARMLET_{name.upper()}": str(value) for name, value in {"addr": address, **variables}.items()}
+    done = subprocess.run(
+        [SWARMLET, *argv], env=os.environ | named, capture_output=True, text=True, timeout=180, check=False
+    )
+    assert done.returncode == status, done.stderr
+    return done.stdout + done.stderr
+
+
+def test_a_deployer_works_through_a_worker_until_the_token_is_revoked(pair: Cluster) -> None:
+    voter, _ = pair.agents
+    token = voter.cli("access", "token", "ci", "--role", "deployer", "--stack", "hel*").stdout.strip()
+
+    assert run(VOTER, "whoami", token=token).startswith("token:ci: deployer of hel*, until")
+    run(WORKER, "deploy", "hello", str(EXAMPLE), token=token)
+    assert "hello.web" in run(WORKER, "inspect", "hello", token=token)
+    assert "lacks the right 'deploy'" in run(WORKER, "deploy", "other", str(EXAMPLE), token=token, status=1)
+    assert "via node2" in voter.cli("audit").stdout
+
+    task = voter.get("/v1/tasks?node=node1")["items"][0]["id"]
+    with closing(http.client.HTTPConnection("127.0.0.2", 8420, timeout=60)) as connection:
+        connection.request("GET", f"/v1/tasks/{task}/logs?follow=1", headers={"Authorization": f"Bearer {token}"})
+        lines = connection.getresponse()
+        assert lines.status == 200 and task.encode() in lines.readline()
+        voter.cli("access", "revoke", "ci")
+        with pytest.raises((http.client.IncompleteRead, ConnectionError)):
+            lines.read()
+
+
+def test_t4_19_root_on_a_worker_is_a_viewer(pair: Cluster) -> None:
+    socket = f"unix://{pair.agents[1].socket}"
+
+    assert "viewer of the cluster" in run(socket, "whoami")
+    assert "ask a voter (node1)" in run(socket, "access", "token", "me", "--role", "admin", status=1)
+    assert "ask a voter (node1)" in run(socket, "proxy", "node1", status=1)
+    run(socket, "kv", "put", "a", "through the worker", token=pair.token)
+    assert pair.agents[0].get("/v1/kv/a") == "through the worker"
+    assert run(socket, "kv", "get", "a", token=pair.token) == "through the worker"
+
+
+def test_a_client_certificate_outlives_a_rotation_of_the_authority(pair: Cluster, tmp_path: Path) -> None:
+    voter, key = pair.agents[0], new_key()
+    files = {name: tmp_path / name for name in ("ca_file", "cert_file", "key_file")}
+    (csr := tmp_path / "csr").write_bytes(
+        x509.load_der_x509_csr(signing_request(["a"], key)).public_bytes(Encoding.PEM)
+    )
+    files["key_file"].write_bytes(key_pem(key))
+    files["ca_file"].write_text(root := voter.cli("access", "roots").stdout)
+    files["cert_file"].write_text(
+        voter.cli("access", "certificate", "ada", "--role", "admin", "--csr", str(csr)).stdout
+    )
+
+    voter.request("POST", "/v1/ca/rotate", {"overlap_s": 0})
+    eventually("the old root retires", lambda: root not in voter.get("/v1/access/roots")["certificates"], 60)
+
+    assert "ada" in run(VOTER, "access", "list", **files)
+
+
+def test_a_voter_that_dies_leaves_no_client_of_a_worker_waiting_or_misled(pair: Cluster) -> None:
+    """The last test here: the voter stays dead."""
+    voter, headers = pair.agents[0], {"Authorization": f"Bearer {pair.token}"}
+    pair.deploy("last", "services: {web: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: global}}}")
+    pair.wait_converged("last", 60, pair.agents[1])
+    task = voter.get("/v1/tasks?node=node1&stack=last")["items"][0]["id"]
+    reading, writing = (http.client.HTTPConnection("127.0.0.2", 8420, timeout=90) for _ in range(2))
+    with closing(reading), closing(writing):
+        reading.request("GET", f"/v1/tasks/{task}/logs?follow=1", headers=headers)
+        lines = reading.getresponse()
+        voter.signal(signal.SIGSTOP)
+        writing.request("POST", "/v1/services/last.web/restart", headers=headers)
+        pair.agents[1].get("/v1/status")  # the worker has had its turn
+        voter.kill()
+
+        answer = writing.getresponse()
+        assert answer.status == 503 and b"nothing_done" not in answer.read()
+        with pytest.raises((http.client.IncompleteRead, ConnectionError)):
+            lines.read()
+    assert [each["outcome"] for each in eventually("it is audited", lambda: restarts(pair.agents[1]), 60)] == [
+        "unknown"
+    ]
+
+
+def restarts(agent: Agent) -> list[dict[str, str]]:
+    files = (each for each in (agent.data_directory / "audit").rglob("*") if each.is_file())
+    return [json.loads(line) for each in files for line in each.read_text().splitlines() if "/restart" in line]

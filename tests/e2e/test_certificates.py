@@ -1,0 +1,122 @@
+"""Five real agents and a real certificate authority: every host answers by HTTPS, whoever leads, whatever changes."""
+
+import socket
+import ssl
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.pebble import ISSUED, ORDERED, POLLED, CertificateAuthority, certificate_authority, why_no_authority
+from lab.workspace import end_traffic
+from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+
+pytestmark = pytest.mark.skipif(why_no_authority() is not None, reason=str(why_no_authority()))
+
+HTTP_PORT, HTTPS_PORT = 8088, 8443
+SHOP, INTERNAL = "shop.example.org", "shop.internal"
+COMPOSE = """
+services:
+  web:
+    image: swarmlet-demo:latest
+    command: ["web"]
+    deploy: {{replicas: 3}}
+    x-swarmlet: {{ingress: {{host: [{hosts}], port: 8080}}}}
+"""
+ISSUED_WITHIN_S = 60.0
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CertificateAuthority]:
+    pem, key = new_authority("pebble")
+    own = HostAuthority(pem, key).sign(["localhost"], time.time())
+    with certificate_authority(tmp_path_factory.mktemp("pebble"), own, pem, HTTP_PORT, HTTPS_PORT) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def settings(authority: CertificateAuthority) -> list[str]:
+    acme = f'{{ directory = "{authority.url}", ca_file = "{authority.ca_file}" }}'
+    told = {"http_port": HTTP_PORT, "https_port": HTTPS_PORT, "acme": acme}
+    ingress = [word for key, value in told.items() for word in ("--set", f"ingress.{key}={value}")]
+    return [*ingress, "--set", "scheduling.agent_grace=60s"]
+
+
+@pytest.fixture(scope="module")
+def five(settings: list[str]) -> Iterator[Cluster]:
+    with cluster(5, "process", shared_key=True) as made:
+        made.start(*settings)
+        yield made
+        assert made.stalls() == [], "no agent's event loop may stall"
+
+
+def greeted(agent: Agent, host: str, trusted_pem: str) -> bytes:
+    """What its host answers to whoever trusts this authority alone."""
+    context = ssl.create_default_context(cadata=trusted_pem)
+    address = (agent.host.address, HTTPS_PORT)
+    with socket.create_connection(address, 5) as plain, context.wrap_socket(plain, server_hostname=host) as secure:
+        secure.sendall(f"GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
+        return secure.recv(12)
+
+
+def answers_everywhere(made: Cluster, host: str, trusted_pem: str) -> None:
+    for agent in made.alive():
+        eventually(
+            f"{agent.name} answers as {host}",
+            lambda agent=agent: greeted(agent, host, trusted_pem) == b"HTTP/1.1 200",
+            ISSUED_WITHIN_S,
+        )
+
+
+def test_hosts_that_no_authority_certifies_have_the_clusters_own(five: Cluster) -> None:
+    five.deploy("shop", COMPOSE.format(hosts=INTERNAL))
+
+    own = eventually("there is an authority", lambda: five.agents[1].cli("cert", "authority", check=False).stdout)
+
+    answers_everywhere(five, INTERNAL, own)
+
+
+def test_a_leader_that_is_killed_between_order_and_finalisation_leaves_one_order_and_one_certificate(
+    five: Cluster, authority: CertificateAuthority, settings: list[str]
+) -> None:
+    leader = five.leader()
+    asked = next(agent for agent in five.agents if agent is not leader)
+    authority.point(SHOP, leader.host.address)  # the worst case: the authority asks the host that has no agent
+    five.deploy("shop", COMPOSE.format(hosts=f"{SHOP}, {INTERNAL}"))
+    eventually("the leader polls its order", lambda: authority.logged(POLLED), ISSUED_WITHIN_S, pause_s=0.001)
+
+    leader.kill()
+
+    assert authority.logged(ISSUED) == 0
+    answers_everywhere(five, SHOP, authority.root())
+    assert not asked.get("/v1/objects/certificate_orders")["items"]
+    shown = asked.cli("cert", "list").stdout
+    assert shown.count("Pebble") == 1 and "it is no public name" in shown
+    leader.start(five.addresses, *settings)
+    five.wait_formed(30)
+    answers_everywhere(five, SHOP, authority.root())
+    assert (authority.logged(ORDERED), authority.logged(ISSUED)) == (1, 1)
+
+
+def test_certificates_outlive_the_cluster_key_that_they_were_sealed_with(
+    five: Cluster, authority: CertificateAuthority, settings: list[str]
+) -> None:
+    agent, root = five.agents[0], authority.root()
+    (old,) = agent.get("/v1/keyring")["keys"]
+    new = agent.request("POST", "/v1/keyring/keys")["key"]
+    agent.cli("keyring", "use", new)
+    agent.cli("keyring", "remove", old)
+
+    agent.stop()
+    end_traffic(agent.host.directory)
+    agent.start(five.addresses, *settings)
+    five.wait_formed(30)
+
+    answers_everywhere(five, SHOP, root)
+    assert agent.cli("cert", "renew", SHOP).returncode == 0
+    eventually(
+        "another one is there",
+        lambda: agent.get("/v1/objects/certificates")["items"] and not agent.get("/v1/status")["problems"],
+        ISSUED_WITHIN_S,
+    )

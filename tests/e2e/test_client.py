@@ -1,0 +1,117 @@
+"""A real agent: the client's example from the docs, every listing in every format, and dry runs."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+from typer.testing import CliRunner
+
+from lab.cluster import cluster, eventually
+from swarmlet.api.client import ApiClient
+from swarmlet.cli import main
+
+TOUR = Path(__file__).parents[2] / "docs/examples/client/tour.py"
+COUNTER = "services:\n  counter: {image: swarmlet-demo:latest, command: [counter]}\n"
+SHOP = """
+services:
+  web: {image: swarmlet-demo:latest, command: [counter], secrets: [db]}
+  once: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: replicated-job}}
+secrets:
+  db: {external: true}
+"""
+
+
+def typed(address: str, words: str, given: str = "value") -> str:
+    done = CliRunner().invoke(main.app, words, input=given, env={"SWARMLET_ADDR": address})
+    assert done.exit_code == 0, (words, done.exception, done.output)
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def address() -> Iterator[str]:
+    with cluster(1, "process") as made:
+        made.start()
+        found = f"unix://{made.agents[0].socket}"
+        for words in ("secret create db --stack *", "config create c --stack *", "access token t --role viewer"):
+            typed(found, words)
+        typed(found, "kv put a 1")
+        for stack in ("shop", "bank"):
+            typed(found, f"deploy {stack} - --detach", SHOP)
+        typed(found, "deploy front - --detach", COUNTER.replace("]}", "], ports: ['8080:8080']}"))
+        eventually("the proxy runs", lambda: made.agents[0].cli("proxy", check=False).returncode == 0, 60)
+        yield found
+
+
+def test_the_example_of_the_docs_runs(address: str, tmp_path: Path) -> None:
+    (compose := tmp_path / "compose.yaml").write_text(COUNTER)
+
+    env = os.environ | {"SWARMLET_ADDR": address}
+    said = subprocess.check_output([sys.executable, "-W", "error", TOUR, compose], env=env, text=True, timeout=300)
+
+    for expected in ("would create a task", "tour.counter: 2 of 2 ready", "tour.counter.2 on node1: ", "status 404"):
+        assert expected in said
+    assert "tour" not in typed(address, "stacks -o name")
+
+
+def test_every_listing_prints_in_every_format(address: str) -> None:
+    listings = {
+        f"{name} {below}".strip(): "shop" if any(each.required for each in command.params) else ""
+        for name in main.PLACES
+        for below, command in getattr(main._loaded(name), "commands", {"": main._loaded(name)}).items()
+        if any("--watch" in each.opts for each in command.params)
+    }
+    del listings["oidc show"], listings["keyring list"]  # this cluster has no provider and no shared key
+
+    for words in map(" ".join, (listings | {"job show": "shop.once"}).items()):
+        assert typed(address, f"{words} -o wide")
+        assert "  " not in typed(address, f"{words} -o name")
+        as_json, as_yaml = typed(address, f"{words} -o json"), typed(address, f"{words} -o yaml")
+        assert as_yaml.startswith("---") and type(yaml.safe_load(as_yaml)) is type(json.loads(as_json))
+
+
+def test_a_filter_applies_to_the_rows_inside_a_view(address: str) -> None:
+    view = json.loads(typed(address, "voters --filter node=other -o json"))
+
+    assert (view["automatic"], view["items"]) == (True, [])
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "secret create new --stack shop", "secret allow db --stack shop --stack bank", "config rotate c",
+        "config remove c", "access token new --role admin", "access revoke t", "backup recipients --none",
+        "kv put a 22", "kv delete a", "voters --set node1", "token revoke {token}", "silence add shop",
+        "receiver set oncall webhook https://127.0.0.1:1/", "token create --role voter", "ca rotate", "ca adopt",
+    ],
+)  # fmt: skip
+def test_a_dry_run_says_what_it_would_do_and_does_not_do_it(address: str, words: str) -> None:
+    client, token = ApiClient(address).latest, json.loads(typed(address, "token create -o json"))["id"]
+
+    def state() -> list[object]:
+        listed = (client.secrets, client.configs, client.access, client.join_tokens)
+        assert not client.alerts.receivers() and not client.alerts.silences()
+        others = (client.kv.list().items, client.voters.get().automatic, client.ca.get().roots)
+        return [*(each.list() for each in listed), *others]
+
+    before = state()
+
+    assert typed(address, f"{words.format(token=token)} --dry-run").startswith("dry run: ")
+    assert state() == before
+
+
+def test_the_dry_run_of_a_rotation_shows_all_stacks_and_confirms_no_guess(address: str) -> None:
+    plan = json.loads(typed(address, "secret rotate db --dry-run -o json", "value"))
+
+    assert plan["changes"] and {each["id"] for each in plan["services"]} >= {"shop.web", "bank.web"}
+
+
+def test_a_new_token_is_alone_on_standard_output_and_its_end_is_told_beside_it(address: str) -> None:
+    done = CliRunner().invoke(main.app, "access token ada --role viewer", env={"SWARMLET_ADDR": address})
+
+    assert done.stdout.startswith("swapi_") and len(done.stdout.split()) == 1
+    assert done.stderr.split(" expires at ")[1].strip() in typed(address, "access list --filter name=ada")

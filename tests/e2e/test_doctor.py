@@ -1,0 +1,16 @@
+"""`swarmlet doctor` on an operator's own machine. `tests/system` has the hosts with faults."""
+
+import pytest
+
+from lab.cluster import cluster
+from swarmlet.machines.install.config_file import usual_path
+
+
+@pytest.mark.skipif(usual_path().exists(), reason="this machine is a node")
+def test_a_machine_that_is_only_a_client_is_not_judged_as_a_node() -> None:
+    with cluster(1, "process") as made:
+        made.start()
+
+        told = made.agents[0].cli("doctor").stdout
+
+    assert "swarmlet doctor host" in told and "1 of 1 alive" in told and "podman" not in told

@@ -1,0 +1,183 @@
+"""The life of certificates among real agents with clocks of their own: init, renewal, rotation, recovery, adoption."""
+
+import asyncio
+import json
+import shutil
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from lab.cluster import ROOT, Agent, Cluster, cluster, eventually
+from lab.first_steps import init, join, options
+from lab.stolen import id_of
+from soaking.machines import give_clock, set_clock
+from swarmlet.cluster.pki.authority import read_node
+from swarmlet.cluster.pki.keyring import load_ring
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.trust_file import load_trust
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport.errors import PeerUnavailable
+from swarmlet.model.ids import Address
+
+DAY_S = 86_400
+WITHIN_S = 60.0
+
+pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="clocks of their own need a C compiler")
+
+
+@pytest.fixture
+def four() -> Iterator[Cluster]:
+    with cluster(4, "process", workers=1) as made:
+        for agent in made.agents:
+            give_clock(agent)
+        made.start()
+        yield made
+
+
+def told(agent: Agent, words: str) -> None:
+    eventually(f"{agent.name} says {words!r}", lambda: words in str(agent.get("/v1/status")["problems"]), WITHIN_S)
+
+
+def certificates(agent: Agent, field: str) -> list[Any]:
+    return [each[field] for each in agent.get("/v1/ca")["nodes"]]
+
+
+def go_to_day(made: Cluster, day: int) -> None:
+    for agent in made.agents:
+        set_clock(agent, day * DAY_S)
+
+
+def offline(agent: Agent) -> list[str]:
+    return ["--config", str(ROOT / "configs/node1.toml"), *agent.settings(["127.0.0.99"]), f"--set=name={agent.name}"]
+
+
+def test_three_commands_make_three_voters() -> None:
+    with cluster(3, "process") as made:
+        one, two, three = made.agents
+        line = init(made, one)
+        refused = two.cli("join", *line, *options(two), "--set=name=node1", check=False)
+        join(made, two, line)
+        join(made, three, line)
+
+        eventually("all vote", lambda: len(three.get("/v1/status")["voters"]) == 3, WITHIN_S)
+        assert "name node1 is taken" in refused.stderr
+        assert "belongs to a cluster already" in one.cli("init", *options(one), check=False).stderr
+        assert "has certificates" in one.cli("keyring", "install", check=False).stderr
+        assert line[0] not in (two.host.directory / "node.toml").read_text()
+
+
+def test_a_node_that_was_away_is_missed_and_catches_up_with_a_rotation(four: Cluster) -> None:
+    one, two, _, away = four.agents
+    away.stop()
+    before = max(certificates(one, "ends_at"))
+
+    go_to_day(four, 21)
+    eventually("the others renew", lambda: min(certificates(one, "ends_at")[:3]) > before + 20 * DAY_S, WITHIN_S)
+    told(two, "certificate of node4 was not renewed")
+    new = json.loads(one.cli("ca", "rotate", "--overlap", "0s", "-o", "json").stdout)["roots"][0]["id"]
+    eventually("the old root retires", lambda: len(one.get("/v1/ca")["roots"]) == 1, WITHIN_S)
+    away.start(four.addresses)
+
+    eventually("it has caught up", lambda: certificates(away, "root") == [new] * 4, WITHIN_S)
+    set_clock(away, (21 + 365) * DAY_S)
+    told(away, "clock is 365 days ahead")
+
+
+def test_a_lone_node_gets_over_a_long_sleep_and_a_certificate_from_the_future() -> None:
+    """Swarm stops at both (moby/moby#24132, docker/for-linux#400)."""
+    with cluster(1, "process") as made:
+        (alone,) = made.agents
+        give_clock(alone)
+        go_to_day(made, 365)
+        made.start()
+        later = time.time() + 100 * DAY_S
+        eventually("it renews", lambda: certificates(alone, "ends_at")[0] > later, WITHIN_S)
+
+        go_to_day(made, 0)
+
+        eventually("it renews again", lambda: certificates(alone, "ends_at")[0] < later, WITHIN_S)
+
+
+def test_t1_14_ended_certificates_let_nobody_in_until_one_voter_is_recovered(four: Cluster) -> None:
+    one, *_, worker = four.agents
+    for agent in four.agents:
+        agent.stop()
+    go_to_day(four, 40)
+    assert "is no voter" in worker.cli("ca", "recover", *offline(worker), check=False).stderr
+    for agent in four.agents[1:]:
+        agent.start(four.addresses)
+    told(worker, "run `swarmlet ca recover`")
+
+    one.cli("ca", "recover", *offline(one))
+    one.start(four.addresses)
+
+    four.wait_formed(WITHIN_S)
+
+
+def test_a_cluster_whose_clocks_were_all_ahead_comes_back_by_itself() -> None:
+    with cluster(3, "process") as made:
+        for agent in made.agents:
+            give_clock(agent)
+        made.start()
+        later, directories = time.time() + 40 * DAY_S, [agent.data_directory for agent in made.agents]
+        go_to_day(made, 25)
+        eventually(
+            "all renew",
+            lambda: all(read_node(load_trust(each).certificate).ends_at > later for each in directories),
+            WITHIN_S,
+        )
+        for agent in made.agents:
+            agent.kill()
+
+        go_to_day(made, 0)
+
+        made.start()
+
+
+def test_t1_14_a_node_whose_certificate_has_ended_needs_a_token(four: Cluster) -> None:
+    one, *_, away = four.agents
+    away.stop()
+    before = max(certificates(one, "ends_at"))
+    go_to_day(four, 29)
+    eventually("the others renew", lambda: min(certificates(one, "ends_at")[:3]) > before + 20 * DAY_S, WITHIN_S)
+    go_to_day(four, 31)
+    away.start(four.addresses)
+    told(away, "`swarmlet join` with a new token")
+    away.stop()
+
+    away.cli(*one.cli("token", "create").stdout.split()[1:], *options(away), "--no-start")
+    away.start(four.addresses)
+
+    four.wait_formed(WITHIN_S)
+
+
+def test_t1_5_an_adoption_waits_for_every_node_and_ends_the_shared_key() -> None:
+    with cluster(3, "process", shared_key=True) as made:
+        made.start()
+        one, two, away = made.agents
+        eventually("the level is agreed", lambda: one.get("/v1/status")["feature_level"] >= 8, WITHIN_S)
+        away.stop()
+        eventually("it warns", lambda: "node3 is away" in str(one.request("POST", "/v1/dry-run/ca/adopt")), WITHIN_S)
+        assert one.get("/v1/ca")["roots"] == []
+        (first,) = one.request("POST", "/v1/ca/adopt")["roots"]
+        told(two, "waits for node3")
+        away.start(made.addresses)
+
+        one.cli("ca", "adopt")
+
+        assert first["id"] not in str(one.get("/v1/ca")), "the shared key opens that root in an old copy of the log"
+        with pytest.raises(PeerUnavailable):
+            asyncio.run(ask_with_shared_key(one, two))
+        two.stop()
+        two.key_file.unlink()
+        two.start(made.addresses, "--set", f"key_file={two.key_file}")
+        made.wait_formed(WITHIN_S)
+
+
+async def ask_with_shared_key(asked: Agent, posing_as: Agent) -> None:
+    credentials = PeerCredentials(load_ring(asked.key_file), id_of(posing_as))
+    credentials.use(credentials.pem[0], "".join(load_trust(asked.data_directory).roots).encode())
+    async with PeerNetwork(id_of(posing_as), credentials, Address("127.0.0.1", 0), lambda _: None) as network:
+        await network.call(Address(asked.host.address, 8421), "store.read_index", b"", WITHIN_S)

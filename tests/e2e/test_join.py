@@ -1,0 +1,221 @@
+"""Hostile joins at real agents: two voters and a worker."""
+
+import asyncio
+from base64 import b64encode
+from collections.abc import Iterator
+from random import SystemRandom
+from typing import Any
+
+import pytest
+
+from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.stolen import id_of, posing_as
+from swarmlet.api.client import ApiClient, AsyncApiClient, NoPeer
+from swarmlet.cluster.identity.authority_keeper import RENEW, RenewalRequest
+from swarmlet.cluster.identity.join_client import JoinClient, JoinUnanswered
+from swarmlet.cluster.pki.authority import read_node
+from swarmlet.cluster.pki.join_tokens import TokenText
+from swarmlet.cluster.pki.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.trust_file import TrustBundle
+from swarmlet.cluster.transport.errors import RemoteError
+from swarmlet.cluster.transport.join_stream import join_context, join_stream
+from swarmlet.model.frozen import decode, encode
+from swarmlet.model.ids import Address, new_node_id
+
+MESSAGE_BYTES_MAX = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def three() -> Iterator[Cluster]:
+    with cluster(3, "process", workers=1) as made:
+        made.start()
+        yield made
+
+
+@pytest.fixture
+def voter(three: Cluster) -> Agent:
+    return three.agents[0]
+
+
+class Joiner:
+    def __init__(self, **claims: Any) -> None:
+        self.key, node = NodeKey.generate(), new_node_id(SystemRandom())
+        self.request = JoinRequest(node=node, name=f"n{node}", keys=self.key.public).model_copy(update=claims)
+
+    async def join(self, agent: Agent, token: TokenText) -> TrustBundle:
+        request = self.request.model_copy(update={"secret": token.secret})
+        return await JoinClient([at(agent)], token).join("swarmlet", request, self.key)
+
+    async def is_refused(self, agent: Agent, token: TokenText, told: str) -> None:
+        with pytest.raises(JoinRefused, match=told):
+            await self.join(agent, token)
+
+
+def at(agent: Agent) -> Address:
+    return Address(agent.host.address, 8421)
+
+
+def a_token(agent: Agent, **terms: object) -> TokenText:
+    return TokenText.parse(agent.request("POST", "/v1/join-tokens", terms)["token"])
+
+
+def last_token(agent: Agent) -> Any:
+    return agent.get("/v1/join-tokens")["items"][-1]
+
+
+async def test_a_join_takes_role_and_labels_from_its_token_and_can_be_repeated(voter: Agent) -> None:
+    token, joiner = a_token(voter, labels={"disk": "ssd"}), Joiner()
+
+    for _ in range(2):
+        bundle = await joiner.join(voter, token)
+
+    assert read_node(bundle.certificate).role == "node"
+    assert bundle.trusted.identities[joiner.request.node].labels == {"disk": "ssd"}
+    assert last_token(voter)["used_by"] == [joiner.request.name]
+
+
+async def test_t1_6_another_cluster_hears_no_secret(voter: Agent) -> None:
+    await Joiner().is_refused(voter, a_token(voter)._replace(root_hash=bytes(32)), "of another cluster")
+
+    assert last_token(voter)["used_by"] == []
+
+
+async def test_t1_6_a_worker_hears_no_secret_and_names_the_voters(three: Cluster, voter: Agent) -> None:
+    client = JoinClient([at(three.agents[2])], a_token(voter))
+
+    assert await client.cluster_name() == "swarmlet"
+    assert id_of(three.agents[2]) not in client.voters
+
+
+@pytest.mark.parametrize("secret", ["", "0" * 32])
+async def test_t1_7_no_token_or_a_guessed_one(voter: Agent, secret: str) -> None:
+    await Joiner().is_refused(voter, a_token(voter)._replace(secret=secret), "token is unknown")
+
+
+async def test_t1_7_an_expired_token(voter: Agent) -> None:
+    await Joiner().is_refused(voter, a_token(voter, ttl_s=1e-6), "token is expired")
+
+
+async def test_t1_7_a_revoked_token(three: Cluster, voter: Agent) -> None:
+    token = a_token(voter)
+    voter.cli("token", "revoke", last_token(voter)["id"])
+
+    await Joiner().is_refused(three.agents[1], token, "token is revoked")
+
+
+async def test_t1_7_a_token_is_used_up_also_by_many_at_once_through_two_voters(three: Cluster, voter: Agent) -> None:
+    token = a_token(voter, uses=2)
+
+    ends = await asyncio.gather(*(Joiner().join(each, token) for each in three.agents[:2] * 3), return_exceptions=True)
+
+    assert sum(isinstance(each, TrustBundle) for each in ends) == 2
+    assert sum("token is used up" in str(each) for each in ends) == 4
+
+
+async def test_t1_8_a_request_is_replayed(voter: Agent) -> None:
+    joiner, recorded, answers = Joiner(secret=a_token(voter, uses=2).secret), b"", []
+    for _ in range(2):
+        async with join_stream(at(voter), join_context()) as stream:
+            nonce = decode(JoinGreeting, await stream.receive(MESSAGE_BYTES_MAX)).nonce
+            stream.send(recorded := recorded or encode(joiner.request.signed(joiner.key, nonce)))
+            answers.append(decode(JoinAnswer, await stream.receive(MESSAGE_BYTES_MAX)))
+
+    assert [each.bundle is None for each in answers] == [False, True]
+    assert "not signed" in answers[1].problem
+
+
+async def test_t1_9_a_token_takes_over_no_id_name_or_key(voter: Agent) -> None:
+    token, its_keys = a_token(voter), NodeKey.load_or_make(voter.data_directory).public
+
+    await Joiner(node=id_of(voter), name=voter.name).is_refused(voter, token, "belongs to a node with other keys")
+    await Joiner(node=id_of(voter), name=voter.name, keys=its_keys).is_refused(voter, token, "not signed")
+    await Joiner(name=voter.name).is_refused(voter, token, "name node1 is taken")
+    for copied, told in (
+        ({"wrapping": its_keys.wrapping}, "those of another node"),
+        ({"link": its_keys.link}, "those of another node"),
+        ({"link": its_keys.link + "\n"}, "malformed"),
+        ({"wrapping": b64encode(bytes(32)).decode()}, "malformed"),
+    ):
+        joiner = Joiner()
+        joiner.request = joiner.request.model_copy(update={"keys": joiner.key.public.model_copy(update=copied)})
+        await joiner.is_refused(voter, token, told)
+
+
+async def test_t1_9_two_hosts_ask_for_one_name_at_once(three: Cluster, voter: Agent) -> None:
+    joins = [Joiner(name="twin").join(each, a_token(voter)) for each in three.agents[:2]]
+
+    ends = await asyncio.gather(*joins, return_exceptions=True)
+
+    assert sorted("name twin is taken" in str(each) for each in ends) == [False, True]
+
+
+async def test_t1_9_a_worker_asks_for_a_voters_certificate(three: Cluster, voter: Agent) -> None:
+    asked = RenewalRequest(keys=NodeKey.load_or_make(voter.data_directory).public, certificate="")
+    async with posing_as(three.agents[2], three) as thief:
+        with pytest.raises(RemoteError, match="with these keys"):
+            await thief.call(id_of(voter), RENEW, encode(asked), 20.0)
+
+
+async def test_a_node_of_another_cluster_does_not_bring_its_log(voter: Agent) -> None:
+    await Joiner(has_log=True).is_refused(voter, a_token(voter), "holds a log")
+
+
+async def test_t1_10_a_removed_node_comes_back_neither_by_its_key_nor_by_its_token(voter: Agent) -> None:
+    token, removed = a_token(voter, uses=5), Joiner(name="stolen")
+    await removed.join(voter, token)
+
+    voter.cli("node", "remove", "stolen")
+
+    await removed.is_refused(voter, a_token(voter), "was removed")
+    await Joiner().is_refused(voter, token, "known to a removed node")
+    assert await Joiner(name="stolen").join(voter, a_token(voter))
+
+
+async def test_t1_11_the_log_holds_no_token(three: Cluster, voter: Agent) -> None:
+    token = a_token(voter, uses=2)
+    await Joiner().join(voter, token)
+
+    for agent in three.agents:
+        for file in (agent.log_file, *agent.data_directory.glob("raft.db*")):
+            assert token.secret.encode() not in file.read_bytes()
+    await Joiner().is_refused(voter, token._replace(secret=last_token(voter)["id"]), "token is unknown")
+
+
+@pytest.mark.parametrize("message", [b"", b"\xc1", b"\x81\x90\x01", b"\x91" * 2_000, bytes(100_000)], ids=len)
+async def test_t1_12_a_malformed_or_huge_request(voter: Agent, message: bytes) -> None:
+    async with join_stream(at(voter), join_context()) as stream:
+        await stream.receive(MESSAGE_BYTES_MAX)
+        stream.send(message)
+        with pytest.raises(ConnectionError):
+            await stream.receive(MESSAGE_BYTES_MAX)
+
+    assert "Traceback" not in voter.log_file.read_text()
+
+
+async def test_t1_13_a_token_ends_with_its_root(voter: Agent) -> None:
+    token = a_token(voter, uses=5)
+    voter.request("POST", "/v1/ca/rotate", {})
+    assert await Joiner().join(voter, token)
+
+    voter.request("POST", "/v1/ca/rotate", {"overlap_s": 0})
+    eventually("the old roots retire", lambda: len(voter.get("/v1/ca")["roots"]) == 1, 60.0)
+
+    await Joiner().is_refused(voter, token, "older than a rotation")
+    await Joiner().is_refused(voter, a_token(voter)._replace(secret=token.secret), "of a retired root")
+
+
+async def test_a_join_at_the_apis_port_is_told_the_peers_port(voter: Agent) -> None:
+    for host, why in ((voter.host.address, "takes no joins"), ("127.0.0.254", "refused")):
+        with pytest.raises(JoinUnanswered, match=f"{why}.*the API's port.*write {host}:8421"):
+            await JoinClient([Address(host, 8420)], a_token(voter)).cluster_name()
+
+
+@pytest.mark.parametrize("scheme", ["", "https://"])
+async def test_a_client_at_the_peers_port_is_told_the_apis_port(voter: Agent, scheme: str) -> None:
+    told = f"the peers' port.*write {scheme}{voter.host.address}:8420"
+
+    with pytest.raises(NoPeer, match=told):
+        ApiClient(f"{scheme}{at(voter)}").ca.get()
+    with pytest.raises(NoPeer, match=told):
+        await AsyncApiClient(f"{scheme}{at(voter)}").ca.get()

@@ -1,0 +1,15 @@
+"""Runs `api_fuzzer` in a process of its own: schemathesis patches Hypothesis, which then prints no counterexamples."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from lab.cluster import ROOT
+
+
+def test_t5_17_no_request_fails_the_agent_or_succeeds_without_its_right() -> None:
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT}/scripts", "PYTHONHASHSEED": "0"}
+
+    # Each of its requests has a deadline.
+    subprocess.run([sys.executable, Path(__file__).with_name("api_fuzzer.py")], env=environment, check=True)

@@ -1,0 +1,252 @@
+"""A thief with a worker's keys against real agents; then roles change and nodes are removed. In this order."""
+
+import asyncio
+import json
+from collections.abc import Iterator
+
+import msgspec
+import pytest
+
+from lab import image
+from lab.cluster import ROOT, Agent, Cluster, ask, cluster, eventually
+from lab.stolen import AGENT_PORT, RELAY_PORT, counted, hold_relay, id_of, lineage_of, posing_as
+from swarmlet.agent import peer_calls
+from swarmlet.cluster.gossip.formation import GRANT
+from swarmlet.cluster.identity import keyring
+from swarmlet.cluster.pki.trust_file import load_trust
+from swarmlet.cluster.raft.consensus import RAFT, READ_INDEX, SUBMIT
+from swarmlet.cluster.raft.core import messages
+from swarmlet.cluster.raft.core.codec import Wire
+from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership
+from swarmlet.cluster.store.codec import encode_transaction
+from swarmlet.cluster.transport import NOT_PERMITTED, CallFailed, PeerUnavailable, RemoteError
+from swarmlet.model.transaction import Delete, Put, Transaction
+from swarmlet.network.floating_ips.calls import VIP_LEASE
+from swarmlet.network.proxy.relay import RelayHeader, encode_header, encode_onward
+from swarmlet.workloads.secrets.calls import SEALED_FIELDS
+
+WITHIN_S = 60.0
+TERM = 1_000_000
+WEB = {"image": image.NAME, "command": ["web"], "stop_grace_period": "0s"}
+PLANTED = "planted-in-the-environment"
+BANK = {
+    "db": {
+        **WEB,
+        "expose": [8080],
+        "x-swarmlet": {"allow_from": ["app"]},
+        "deploy": {"placement": {"constraints": ["node.hostname == node1"]}},
+    },
+    "app": {
+        **WEB,
+        "command": ["sh", "-c", f"echo $$WORD {PLANTED}; exec sleep 600"],
+        "labels": {"token": PLANTED},
+        "environment": {"WORD": PLANTED},
+        "deploy": {"placement": {"constraints": ["node.hostname == node4"]}},
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def made() -> Iterator[Cluster]:
+    """Three voters, then two workers."""
+    with cluster(5, "process", shared_key=False, workers=2) as made:
+        made.start()
+        web = {**WEB, "ports": ["8080:8080"], "deploy": {"mode": "global"}}
+        lazy = {**WEB, "ports": ["8081:8080"], "x-swarmlet": {"scale_to_zero": {"idle": "5s"}}}
+        made.deploy("shop", json.dumps({"services": {"web": web, "lazy": lazy}}))
+        made.deploy("bank", json.dumps({"services": BANK}))
+        made.wait_converged("shop", WITHIN_S)
+        made.wait_converged("bank", WITHIN_S)
+        yield made
+
+
+def wait_for_voters(asked: Agent, *voters: Agent) -> None:
+    def have_settled() -> bool:
+        status, names = asked.get("/v1/status"), {each.name for each in voters}
+        return set(status["voters"]) == names and status["leader"] in names and not asked.get("/v1/voters")["changing"]
+
+    eventually("the voters have changed", have_settled, WITHIN_S, 0.1)
+
+
+def wait_until_it_knows(removed: Agent) -> None:
+    eventually("it says so", lambda: "was removed" in str(removed.get("/v1/status")["problems"]), WITHIN_S, 0.1)
+
+
+async def refusal(made: Cluster, victim: Agent, method: str, body: bytes = b"") -> str:
+    async with posing_as(victim, made) as thief, asyncio.timeout(WITHIN_S):
+        leader = id_of(made.leader())
+        is_stream = method == peer_calls.LOGS
+        with pytest.raises(RemoteError) as refused:
+            await (
+                anext(thief.stream(leader, method, body)) if is_stream else thief.call(leader, method, body, WITHIN_S)
+            )
+        return refused.value.code
+
+
+@pytest.mark.parametrize("key", ["services/shop.web", "nodes/{other}", "identities/{own}", "trust/cluster"])
+async def test_t2_1_a_worker_cannot_write(made: Cluster, key: str) -> None:
+    key = key.format(other=id_of(made.agents[0]), own=id_of(made.agents[4]))
+
+    for operation in (Delete(key), Put(key, b"{}")):
+        assert (
+            await refusal(made, made.agents[4], SUBMIT, encode_transaction(Transaction((), (operation,))))
+            == NOT_PERMITTED
+        )
+
+
+@pytest.mark.parametrize(
+    ("message", "epochs_ahead"),
+    [
+        (messages.PreVoteRequest(TERM, TERM, TERM), 0),
+        (messages.VoteRequest(TERM, TERM, TERM, by_transfer=True), 0),
+        (messages.AppendEntries(TERM, 0, 0, 1, (Entry(1, TERM, EntryKind.NOOP, b""),)), 0),
+        (messages.InstallSnapshot(TERM, TERM, TERM, Membership(frozenset(), frozenset()), 0, b"", done=True), 0),
+        (messages.TimeoutNow(TERM), 0),
+        (messages.StaleTerm(TERM), 0),
+        (messages.HeartbeatAnswer(TERM, 1), 0),
+        (messages.Heartbeat(1, 1, 0), 1),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+async def test_t2_2_a_worker_has_no_say_in_raft(made: Cluster, message: messages.Message, epochs_ahead: int) -> None:
+    lineage = lineage_of(made.agents[4])
+    envelope = msgspec.msgpack.encode(lineage._replace(epoch=lineage.epoch + epochs_ahead))
+    wire = Wire(envelope=bytes([len(envelope)]) + envelope)
+    async with posing_as(made.agents[4], made) as thief:
+        for agent in made.agents[:4]:
+            before = counted(agent, "messages_not_permitted")
+
+            assert thief.notify(id_of(agent), RAFT, wire.encode(id_of(agent), message))
+
+            await asyncio.to_thread(
+                eventually,
+                "it is dropped",
+                lambda a=agent, n=before: counted(a, "messages_not_permitted") > n,
+                WITHIN_S,
+            )
+            assert agent.get("/v1/voters")["term"] < TERM
+
+
+@pytest.mark.parametrize(
+    "method", [peer_calls.LOGS, peer_calls.RETRY, peer_calls.TRAFFIC, GRANT, keyring.TAKE, keyring.FETCH]
+)
+async def test_t2_3_a_worker_cannot_make_the_calls_of_others(made: Cluster, method: str) -> None:
+    assert await refusal(made, made.agents[4], method) == NOT_PERMITTED
+
+
+async def test_t2_11_a_worker_has_only_the_environments_commands_and_labels_of_its_own_tasks(made: Cluster) -> None:
+    voter, stolen, (task,) = made.agents[0], made.agents[4], made.tasks("bank.app")
+    eventually("the task has it", lambda: voter.cli("logs", "bank.app").stdout.count(PLANTED) == 2, WITHIN_S)
+    voter.request("PUT", "/v1/kv/planted-key", PLANTED)
+    assert stolen.get("/v1/kv?consistency=linearizable")["items"]
+
+    disk = b"".join(each.read_bytes() for each in stolen.data_directory.glob("raft.db*"))
+
+    assert b"WORD" in disk and PLANTED.encode() not in disk
+    for method in SEALED_FIELDS.values():
+        assert await refusal(made, stolen, method, msgspec.msgpack.encode((0, task["id"]))) == "KeysRefused"
+
+
+@pytest.mark.parametrize("port", [AGENT_PORT, RELAY_PORT])
+async def test_t2_12_only_a_worker_that_runs_a_caller_reaches_a_service_with_allow_from(
+    made: Cluster, port: int
+) -> None:
+    (called, third), (task,) = map(id_of, made.agents[:2]), made.tasks("bank.db")
+    async with posing_as(made.agents[3], made, port) as caller, posing_as(made.agents[4], made, port) as thief:
+        for claims in ({}, {"client": "127.0.0.1", "caller": "bank.app"}):
+            header = encode_header(RelayHeader(task["id"], 8080, **claims))
+            detours = [(third, encode_onward(called, header))] if port == RELAY_PORT else []
+            for way in ((called, header), *detours):
+                await caller.open_relay(*way, asyncio.Protocol, WITHIN_S)
+                with pytest.raises(RemoteError, match="runs none of the callers"):
+                    await thief.open_relay(*way, asyncio.Protocol, WITHIN_S)
+
+
+async def test_t2_13_malformed_messages_do_not_fill_the_log(made: Cluster) -> None:
+    leader, count = made.leader(), 100
+    async with posing_as(made.agents[4], made) as thief:
+        for _ in range(count):
+            with pytest.raises(RemoteError):
+                await thief.call(id_of(leader), VIP_LEASE, b"\xc1", WITHIN_S)
+
+    assert 0 < leader.log_file.read_text().count("handler_failed") < count / 5
+
+
+async def test_t9_13_the_traffic_process_of_each_node_shows_a_key_for_relays_only(made: Cluster) -> None:
+    async with posing_as(made.agents[4], made, RELAY_PORT) as asking:
+        for agent in made.agents[:4]:
+            with pytest.raises(PeerUnavailable, match="good for relays only"):
+                await asking.call(id_of(agent), READ_INDEX, b"", WITHIN_S)
+
+
+def test_a_client_of_a_worker_wakes_a_sleeping_service(made: Cluster) -> None:
+    eventually("it sleeps", lambda: not made.tasks("shop.lazy"), WITHIN_S, 0.1)
+
+    eventually("it answers", lambda: ask(made.agents[4].host.address, 8081), WITHIN_S)
+
+
+def test_a_worker_that_was_away_follows_a_leader_that_was_promoted_meanwhile(made: Cluster) -> None:
+    first, _, _, promoted, away = made.agents
+    assert first.cli("nodes").stdout.count(" worker ") == 2
+    away.stop()
+    config = "--config", str(ROOT / "configs/node2.toml"), *away.settings(made.addresses), "--set", f"name={away.name}"
+    assert "not have the role voter" in away.cli("recover", "--survivor", "--yes", *config, check=False).stderr
+    first.cli("node", "promote", promoted.name)
+    first.request("PUT", "/v1/voters", {"voters": [promoted.name]})
+    wait_for_voters(first, promoted)
+
+    away.start(made.addresses)
+
+    wait_for_voters(away, promoted)
+
+
+async def test_t2_10_a_demoted_leader_gives_way_and_cannot_write(made: Cluster) -> None:
+    *voters, demoted, _ = made.agents
+    (known_root,) = load_trust(demoted.data_directory).roots
+    async with posing_as(demoted, made) as thief:
+        assert "was a voter" in voters[0].cli("node", "demote", demoted.name).stdout
+
+        with pytest.raises(CallFailed, match=r"its role does not allow it|unavailable"):  # the latter: its root is gone
+            await thief.call(id_of(voters[0]), SUBMIT, b"", WITHIN_S)
+    wait_for_voters(voters[0], *voters)
+    for agent in made.agents:
+        eventually(
+            "the root is replaced", lambda a=agent: known_root not in load_trust(a.data_directory).roots, WITHIN_S, 0.1
+        )
+    assert await refusal(made, demoted, SUBMIT) == NOT_PERMITTED
+
+
+async def test_t2_8_a_removed_node_is_cut_off_everywhere_and_stays_so(made: Cluster) -> None:
+    *others, stolen = made.agents
+    made.wait_converged("shop", WITHIN_S)
+    tasks = {task["node"]: task["id"] for task in made.tasks("shop.web")}
+    async with posing_as(stolen, made, AGENT_PORT) as thief, posing_as(stolen, made, RELAY_PORT) as proxy:
+        ways = [(by, id_of(agent), tasks[agent.name], 8080) for by in (thief, proxy) for agent in others]
+        relays = [await hold_relay(*way) for way in ways]
+
+        assert "removed" in others[0].cli("node", "remove", stolen.name).stdout
+
+        await asyncio.wait_for(asyncio.gather(*(each.ended for each in relays)), WITHIN_S)
+        others[3].stop()
+        others[3].start(made.addresses)
+        wait_for_voters(others[3], *others[:3])
+        for way in ways:
+            with pytest.raises(PeerUnavailable):
+                await hold_relay(*way)
+        with pytest.raises(CallFailed):
+            await thief.call(id_of(others[0]), READ_INDEX, b"", WITHIN_S)
+    wait_until_it_knows(stolen)
+    stolen.stop()
+    eventually("it has left Raft", lambda: len(others[0].get("/v1/voters")["items"]) == len(others), WITHIN_S)
+    assert [each["name"] for each in others[0].get("/v1/nodes")["items"]] == [each.name for each in others]
+
+
+def test_the_cluster_goes_on_when_its_leader_is_removed(made: Cluster) -> None:
+    leader = made.leader()
+    others = [each for each in made.agents[:4] if each is not leader]
+    others[0].request("PUT", f"/v1/nodes/{others[2].name}/role", {"role": "voter"})
+
+    assert "change every secret" in others[0].cli("node", "remove", leader.name).stdout
+
+    wait_for_voters(others[0], *others)
+    wait_until_it_knows(leader)

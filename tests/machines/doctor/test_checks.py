@@ -1,0 +1,121 @@
+"""The pure checks, above all of what no test can provoke on its machine."""
+
+from typing import Any
+
+import pytest
+
+from swarmlet.machines.doctor.cluster.checks import DAY_S, check_cluster
+from swarmlet.machines.doctor.cluster.facts import ExaminedCluster, ExaminedNode, LinkTrial, NodeSurvey
+from swarmlet.machines.doctor.cluster.survey import EACH_SIDE, neighbours
+from swarmlet.machines.doctor.host.checks import GIB, check_basics, check_clock, check_disk_speed, check_kernel
+from swarmlet.machines.doctor.host.facts import BasicFacts, DiskFacts, KernelFacts, PodmanFacts
+from swarmlet.machines.doctor.host.podman import idle_timeout_s
+from swarmlet.machines.doctor.host.podman_checks import check_podman
+from swarmlet.machines.doctor.results import CheckResult
+
+Results = list[CheckResult]
+DOWN = {"is_alive": False}
+
+
+def host(**changed: Any) -> Results:
+    good = {"disk": DiskFacts("/d", 50 * GIB, 9 * GIB), "descriptors": 65_536, "mtu": 1_500}
+    return check_basics(BasicFacts(**good | {"controllers": frozenset({"cpu", "memory", "pids"})} | changed))
+
+
+def podman(version: str = "5.4.2", **changed: Any) -> Results:
+    return check_podman(PodmanFacts(version, **changed))
+
+
+def cluster(names: str = "abc", leader: str | None = "a", ingress: tuple[str, ...] = (), **changed: Any) -> Results:
+    good = {"port": 8421, "version": "1.0", "survey": NodeSurvey(0.0, links=dict.fromkeys(names, LinkTrial()))}
+    nodes = tuple(ExaminedNode(name, name, **good | changed.get(name, {})) for name in names)
+    return check_cluster(ExaminedCluster(nodes, leader, 10 * DAY_S, ingress))
+
+
+def surveyed(ahead_s: float | None = 0.0, **found: Any) -> dict[str, NodeSurvey]:
+    return {"survey": NodeSurvey(ahead_s, **found)}
+
+
+FINE = {
+    "a host": host(),
+    "a small share of a huge disk": host(disk=DiskFacts("/d", 9_000 * GIB, 90 * GIB)),
+    "plain processes need no helpers": host(controllers=None, missing_programs=("nft",)),
+    "a spinning disk": check_disk_speed([0.01, 0.01, 0.06], 0.15),
+    "a clock": check_clock(True),
+    "crun on one hierarchy": podman(oci_runtime="crun"),
+    "Podman 5 is told to copy no hosts file": podman(copies_hosts_file=True),
+    "a cluster": cluster(),
+    "a late answer is no wrong clock": cluster(b=surveyed(2.0, uncertainty_s=2.0)),
+    "a link to a stranger": cluster(b=surveyed(links={"z": LinkTrial(hears=False)})),
+}
+LIAR = {"votes": False, **surveyed(99.0)}
+FLAWED = {
+    "warning: /d has 2.0 GiB free": host(disk=DiskFacts("/d", 50 * GIB, 2 * GIB)),
+    "failure: /d has inodes for 0": host(disk=DiskFacts("/d", 50 * GIB, 9 * GIB, 0)),
+    "warning: /d is on nfs4": host(disk=DiskFacts("/d", 50 * GIB, 9 * GIB, None, "nfs4")),
+    "warning: the MTU is 1420": host(mtu=1_420),
+    "note: the MTU is 1450": host(mtu=1_450),
+    "skipped: this host has no route": host(mtu=None),
+    "warning: nft is missing": host(missing_programs=("nft",)),
+    "warning: a synced write takes 40.0 ms": check_disk_speed([0.04] * 3, 0.15),
+    "warning: a synced write takes 1.0 ms, the slowest of 3 900": check_disk_speed([0.001, 0.9, 0.001], 0.15),
+    "warning: no time service": check_clock(False),
+    "failure: without NAT, services have no names (no such": check_kernel(KernelFacts({"NAT": "no such file"})),
+    "warning: the connection tracking table is 95%": check_kernel(KernelFacts({}, conntrack_used=0.95)),
+    "note: swarmlet was not tested with Podman 6.0.0": podman("6.0.0", is_tried=False),
+    "warning: Podman 4.5.1 may hang": podman("4.5.1"),
+    "note: Podman 4.3.1 copies": podman("4.3.1", copies_hosts_file=True),
+    "failure: crun starts no": podman(oci_runtime="crun", has_hybrid_cgroups=True),
+    "warning: this rootless": podman(has_limits=False),
+    "warning: Podman uses CNI": podman(network_backend="cni"),
+    "failure: Podman has locks for 0": podman(free_locks=0),
+    "warning: Podman takes 3.0 s": podman(listing_s=3.0),
+    "note: nothing can be changed once": cluster("a"),
+    "failure: this node belongs to no": cluster("a", None, a={"votes": False}),
+    "failure: the voters have no leader": cluster(leader=None),
+    "warning: 2 of 3 voters answer": cluster(c=DOWN),
+    "failure: 1 of 3 voters answer": cluster(b=DOWN, c={"health": "silent"}),
+    "warning: b: no engine": cluster(b={"problems": ("no engine",)}),
+    "warning: b is 5000 entries behind": cluster(b={"health": "behind", "lag": 5_000}),
+    "warning: releases differ: 1.0 (level 0) on a, c; 1.0 (level 1) on b": cluster(b={"level": 1}),
+    "warning: the clock of a is 5 s behind": cluster(b=surveyed(5.0), c=surveyed(5.0)),
+    "failure: the clock of d is 99 s ahead": cluster("abcdefg", **dict.fromkeys("defg", LIAR)),
+    "skipped: b did not tell the time": cluster(b=surveyed(None)),
+    "warning: the certificate of b was not renewed": cluster(b={"certificate_left_s": DAY_S}),
+    "failure: the certificate of b has expired": cluster(b={"certificate_left_s": -1.0}),
+    "warning: shop.example ends": cluster(ingress=("shop.example ends",)),
+    "skipped: b has not tried its links: old": cluster(b=surveyed(problem="old")),
+    "failure: a can't reach b at UDP port 8421, though": cluster(b=surveyed(links={"a": LinkTrial(hears=False)})),
+}
+
+
+@pytest.mark.parametrize("case", FINE)
+def test_nothing_is_found_where_nothing_is_wrong(case: str) -> None:
+    assert {each.grade for each in FINE[case]} == {"ok"}
+
+
+@pytest.mark.parametrize("expected", FLAWED)
+def test_a_flaw_is_told_with_its_fix(expected: str) -> None:
+    first = next(each for each in FLAWED[expected] if each.grade != "ok")
+
+    assert f"{first.grade}: {first.message}".startswith(expected)
+    assert first.fix
+
+
+@pytest.mark.parametrize(("options", "expected"), [("", 5), ("--time=0", 0), ("-t 30", 30), ("--timeout 7", 7)])
+def test_the_command_line_overrides_the_idle_timeout(options: str, expected: int) -> None:
+    assert idle_timeout_s(f"podman --tmpdir 9 system service {options}", 5) == expected
+
+
+def test_a_socket_of_systemd_has_no_idle_timeout() -> None:
+    assert idle_timeout_s("/lib/systemd/systemd --system", 5) is None
+
+
+@pytest.mark.parametrize("size", [1, 2, 9, 100])
+def test_each_link_is_tried_from_both_ends_and_the_work_is_bounded(size: int) -> None:
+    ring = [f"n{number}" for number in range(size)]
+
+    tried = {(node, other) for place, node in enumerate(ring) for other in neighbours(ring, place)}
+
+    assert tried == {(other, node) for node, other in tried}
+    assert len(tried) == size * min(size - 1, 2 * EACH_SIDE)

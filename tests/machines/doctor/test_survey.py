@@ -1,0 +1,66 @@
+"""What a voter believes of the nodes that it surveys."""
+
+import time
+from functools import partial
+from random import Random
+
+import pytest
+from msgspec.msgpack import encode
+
+from lab.ports import a_free_address
+from swarmlet.agent.peer_rights import RIGHTS, PeerKind
+from swarmlet.cluster.gossip.core.gossip import Gossip
+from swarmlet.cluster.gossip.core.messages import Member
+from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.seal import DatagramSealer
+from swarmlet.cluster.raft.voter_clocks import CLOCK, SECONDS
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.cluster.transport.datagrams import DatagramEndpoint
+from swarmlet.machines.doctor.cluster.facts import LinkTrial, NodeSurvey
+from swarmlet.machines.doctor.cluster.survey import TRY_LINKS, Surveyor
+from swarmlet.model.ids import NodeId
+
+RING = KeyRing((ClusterKey(bytes(range(32))),))
+NODES = VOTER, OTHER = NodeId("a" * 16), NodeId("b" * 16)
+A_TIME = SECONDS.pack(1e9)
+
+
+async def surveyed(answers: dict[str, bytes]) -> NodeSurvey:
+    async def give(answer: bytes, _sender: NodeId, _body: bytes) -> bytes:
+        return answer
+
+    at, now = {node: a_free_address() for node in NODES}, time.monotonic()
+    voter, other = (PeerNetwork(node, PeerCredentials(RING, node), at[node], at.get) for node in NODES)
+    for method, answer in answers.items():
+        other.on_call(method, partial(give, answer))
+    gossip = Gossip(Member(VOTER, "voter", at[VOTER], 1), "test", GossipSettings(), Random(1), now)
+    membership = Memberlist(gossip, DatagramEndpoint(at[VOTER], DatagramSealer(RING, "test", now)), voter)
+    async with voter, other:
+        return (await Surveyor(voter, membership).survey(NODES))[OTHER]
+
+
+def test_only_voters_may_have_links_tried() -> None:
+    assert RIGHTS[TRY_LINKS] is PeerKind.VOTER
+
+
+async def test_an_older_release_is_called_so_and_still_tells_the_time() -> None:
+    found = await surveyed({CLOCK: A_TIME})
+
+    assert found.problem == "it runs an older release" and found.ahead_s is not None
+
+
+async def test_a_time_that_is_no_number_and_links_that_nobody_asked_about_are_left_out() -> None:
+    links = encode({VOTER: LinkTrial(), "stranger": LinkTrial(hears=False)})
+
+    found = await surveyed({CLOCK: SECONDS.pack(float("nan")), TRY_LINKS: links})
+
+    assert found == NodeSurvey(links={VOTER: LinkTrial()})
+
+
+@pytest.mark.parametrize("method", [CLOCK, TRY_LINKS])
+@pytest.mark.parametrize("answer", [b"\xc1", b"\x81\xa1\xff\x80", b"\x81\xa1x" * 100_000], ids=["junk", "text", "deep"])
+async def test_a_malformed_answer_is_told(method: str, answer: bytes) -> None:
+    assert (await surveyed({CLOCK: A_TIME, method: answer})).problem == "its answer is malformed"

@@ -1,0 +1,69 @@
+"""What a newer release wrote is read as far as it is understood, and given back as it was."""
+
+import msgpack
+
+from swarmlet.model.frozen import encode
+from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
+from swarmlet.model.objects import TASKS, Node, NodeStatus, Taint, Task
+from swarmlet.model.releases.reading import carried_over, read
+from swarmlet.model.service.placement import TaintEffect
+from swarmlet.model.spec import HealthCheck, HttpProbe, PublishedPort, TaskTemplate
+from swarmlet.model.state import ClusterState
+from tests.model.newer_builders import newer
+
+PORTS = (PublishedPort(target=80, published=8080), PublishedPort(target=81, published=8081))
+CHECK = HealthCheck(probe=HttpProbe(port=80))
+TEMPLATE = TaskTemplate(image="web:1", ports=PORTS, health_check=CHECK)
+TASK = Task(
+    id=TaskId("t1"), service=ServiceId("s.w"), slot=1, node=NodeId("n1"), revision=RevisionHash("r"),
+    template=TEMPLATE, created_at=1.0,
+)  # fmt: skip
+
+
+def test_unknown_fields_and_values_cost_no_more_than_themselves() -> None:
+    assert read(Task, newer(TASK, gadget=1, template__ports__0__colour="red")).value == TASK
+    assert read(Task, newer(TASK, outcome="postponed")).value == TASK
+    one_port = TASK.model_copy(update={"template": TEMPLATE.model_copy(update={"ports": PORTS[1:]})})
+    assert read(Task, newer(TASK, template__ports__0__published="any")).value == one_port
+    unchecked = TASK.model_copy(update={"template": TEMPLATE.model_copy(update={"health_check": None})})
+    assert read(Task, newer(TASK, template__health_check__probe__kind="grpc")).value == unchecked
+
+    assert read(Task, encode(TASK)).problem == ""
+    assert read(Task, newer(TASK, gadget=1)).problem == "gadget: Extra inputs are not permitted"
+
+
+def test_what_makes_no_sense_without_a_part_is_told_and_not_guessed() -> None:
+    assert read(Task, newer(TASK, service=7)).value is None
+    assert read(Task, msgpack.packb([1, 2])).value is None
+    assert read(Task, b"\xc1").value is None
+    assert read(Task, b"\xc1").problem
+
+
+def test_an_object_that_becomes_unreadable_stays_as_it_was_last_read() -> None:
+    state = ClusterState()
+    state.put(TASK.key, encode(TASK), 1)
+
+    assert state.put(TASK.key, newer(TASK, service=["a", "b"]), 2)
+
+    assert state.tasks_on(TASK.node) == [TASK]
+    assert list(state.unreadable) == [TASK.key]
+    state.put(TASK.key, encode(TASK), 3)
+    assert not state.unreadable
+    state.put(TASKS + "t2", newer(TASK, service=["a"]), 4)
+    state.delete(TASKS + "t2", 5)
+    assert not state.unreadable
+
+
+def test_whoever_writes_an_object_gives_back_what_it_did_not_understand() -> None:
+    node = Node(
+        id=NodeId("n1"), name="n1", status=NodeStatus.UP, status_since=1.0, labels={"disk": "ssd"},
+        taints=(Taint(key="a", effect=TaintEffect.NO_SCHEDULE),),
+    )  # fmt: skip
+    before = newer(node, maintenance={"until": 5}, taints__0__effect="slow-down")
+    found = read(Node, before).value
+    assert found == node
+
+    down = carried_over(Node, before, encode(found.model_copy(update={"status": NodeStatus.DOWN, "labels": {}})))
+
+    expected = newer(node.model_copy(update={"status": NodeStatus.DOWN, "labels": {}}), maintenance={"until": 5})
+    assert msgpack.unpackb(down) == {**msgpack.unpackb(expected), "taints": [{"key": "a", "effect": "slow-down"}]}

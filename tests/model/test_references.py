@@ -1,0 +1,165 @@
+"""What many objects have is stored once, is there as long as anybody refers to it, and goes then."""
+
+from collections.abc import Iterator
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from swarmlet.cluster.store import Store
+from swarmlet.model.frozen import Frozen
+from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
+from swarmlet.model.objects import FILES, SERVICES, TASKS, TEMPLATES, Service, Task
+from swarmlet.model.references import referring
+from swarmlet.model.service.container import FileMount
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Compare, Delete, Transaction, put
+from swarmlet.workloads.controllers.changes.garbage_collection import collected
+
+SECRET, CONFIG = (FileMount(target=f"/{name}", content_base64=name * 400) for name in ("aaaa", "bbbb"))
+TEMPLATES_TRIED = (
+    TaskTemplate(image="app:1", files=(SECRET, CONFIG), salt="1"),
+    TaskTemplate(image="app:2", files=(SECRET,), salt="2"),
+    TaskTemplate(image="app:3", files=(CONFIG, CONFIG), salt="3"),
+    TaskTemplate(image="app:4", files=(SECRET,)),
+)
+
+
+def a_service(number: int, template: TaskTemplate) -> Service:
+    return Service(
+        id=ServiceId(f"web.{number}"), stack=StackName("web"), revision=template.revision(),
+        spec=ServiceSpec(name=str(number), template=template),
+    )  # fmt: skip
+
+
+def a_task(number: int, template: TaskTemplate) -> Task:
+    return Task(
+        id=TaskId(str(number)), service=ServiceId("web.0"), slot=number, node=NodeId("n1"), template=template,
+        revision=RevisionHash("r"), created_at=1.0,
+    )  # fmt: skip
+
+
+class Replicated:
+    """A store, and how it looked at each of its revisions: whoever writes may be behind."""
+
+    def __init__(self) -> None:
+        self.store = Store()
+        self.states = [ClusterState()]
+
+    def apply(self, transaction: Transaction) -> bool:
+        result = self.store.apply(self.store.applied_index + 1, transaction)
+        objects = ((each.key, each.value, each.modified_revision) for each in self.store.scan(""))
+        self.states.append(ClusterState.of(objects, self.store.revision))
+        return result.succeeded
+
+    def write(self, *values: Service | Task) -> bool:
+        return self.apply(referring(Transaction((), tuple(put(each.key, each) for each in values)), self.states[-1]))
+
+    def keys(self, prefix: str) -> list[str]:
+        return [each.key for each in self.store.scan(prefix)]
+
+    def size_bytes(self, key: str) -> int:
+        found = self.store.get(key)
+        assert found is not None
+        return len(found.value)
+
+
+def test_a_template_and_its_files_are_stored_once_and_read_whole() -> None:
+    cluster, template = Replicated(), TEMPLATES_TRIED[0]
+    service, tasks = a_service(0, template), [a_task(number, template) for number in range(3)]
+
+    assert cluster.write(service, *tasks)
+
+    state = cluster.states[-1]
+    assert (len(cluster.keys(TEMPLATES)), len(cluster.keys(FILES))) == (1, 2)
+    assert state.services[service.id].value == service
+    assert [state.tasks[task.id].value for task in tasks] == tasks
+    assert state.tasks[tasks[0].id].value.template is state.services[service.id].value.spec.template
+    assert cluster.size_bytes(tasks[0].key) < 200
+
+
+def test_a_file_that_another_template_has_is_not_stored_again() -> None:
+    cluster = Replicated()
+    cluster.write(a_service(0, TEMPLATES_TRIED[0]))
+
+    cluster.write(a_service(1, TEMPLATES_TRIED[1]), a_service(2, TEMPLATES_TRIED[2]))
+
+    assert (len(cluster.keys(TEMPLATES)), len(cluster.keys(FILES))) == (3, 2)
+
+
+def test_no_name_is_a_digest_of_a_secret_alone() -> None:
+    """Where a template has no salt."""
+    cluster = Replicated()
+
+    cluster.write(a_service(0, TEMPLATES_TRIED[3]))
+
+    assert (len(cluster.keys(TEMPLATES)), cluster.keys(FILES)) == (1, [])
+
+
+def test_what_refers_to_something_that_is_not_there_can_not_be_read() -> None:
+    cluster, task = Replicated(), a_task(1, TEMPLATES_TRIED[0])
+    cluster.write(task)
+    (template,) = cluster.keys(TEMPLATES)
+
+    cluster.apply(Transaction((), (Delete(template),)))
+
+    assert cluster.states[-1].unreadable[task.key].problem == f"{template} is not there"
+
+
+REPLACED = [("deploy", 0, 0, 0), ("deploy", 0, 1, 0)]
+NUMBERS, BEHIND = st.integers(0, 3), st.integers(0, 4)
+STEPS = st.one_of(
+    st.tuples(st.just("deploy"), NUMBERS, NUMBERS, BEHIND),
+    st.tuples(st.sampled_from(["start", "start unguarded"]), NUMBERS, NUMBERS, BEHIND),
+    st.tuples(st.sampled_from(["remove", "stop"]), NUMBERS, st.just(0), st.just(0)),
+    st.tuples(st.just("collect"), st.just(0), st.just(0), BEHIND),
+)
+
+
+@given(st.lists(STEPS, max_size=30))
+@example([*REPLACED, ("collect", 0, 0, 0), ("start unguarded", 0, 0, 2)])  # it sees what was collected meanwhile
+@example([*REPLACED, ("deploy", 0, 0, 0), ("collect", 0, 0, 1)])  # it collects what is referred to again
+def test_nothing_goes_that_is_referred_to_however_far_behind_its_writers_are(
+    steps: list[tuple[str, int, int, int]],
+) -> None:
+    cluster, wanted = Replicated(), dict[str, Frozen]()
+    for what, number, other, behind in steps:
+        seen = cluster.states[-1 - min(behind, len(cluster.states) - 1)]
+        for transaction, written in _made(what, number, other, seen):
+            if cluster.apply(referring(transaction, seen)):
+                wanted |= written
+                for gone in (each.key for each in transaction.operations if isinstance(each, Delete)):
+                    wanted.pop(gone, None)
+            _as_wanted(cluster.states[-1], wanted)
+
+    while left := collected(cluster.states[-1], ()):
+        assert all(cluster.apply(each) for each in left)
+    _as_wanted(cluster.states[-1], wanted)
+    templates = {each.value.template.image for each in cluster.states[-1].tasks.values()}
+    templates |= {each.value.spec.template.image for each in cluster.states[-1].services.values()}
+    assert len(cluster.keys(TEMPLATES)) == len(templates)
+
+
+def _made(what: str, number: int, other: int, seen: ClusterState) -> Iterator[tuple[Transaction, dict[str, Frozen]]]:
+    """Transactions as somebody makes them who sees that state, and what they write."""
+    service = seen.services.get(ServiceId(f"web.{other}"))
+    if what == "deploy":
+        wanted = a_service(number, TEMPLATES_TRIED[other])
+        yield Transaction((), (put(wanted.key, wanted),)), {wanted.key: wanted}
+    elif what.startswith("start") and service is not None:
+        task = a_task(number, service.value.spec.template)
+        because = () if what.endswith("unguarded") else (Compare(service.value.key, service.revision),)
+        yield Transaction(because, (put(task.key, task),)), {task.key: task}
+    elif what == "remove":
+        yield Transaction((), (Delete(f"{SERVICES}web.{number}"),)), {}
+    elif what == "stop":
+        yield Transaction((), (Delete(f"{TASKS}{number}"),)), {}
+    elif what == "collect":
+        for each in collected(seen, ()):
+            yield each, {}
+
+
+def _as_wanted(state: ClusterState, wanted: dict[str, Frozen]) -> None:
+    assert not state.unreadable
+    objects = (*state.services.values(), *state.tasks.values())
+    assert {each.value.key: each.value for each in objects} == wanted

@@ -1,0 +1,161 @@
+"""From conditions to notifications, and from measurements to readings."""
+
+import pytest
+
+from swarmlet.model.alerts import AlertReceiver, AlertRule, AlertSilence, Incident
+from swarmlet.model.frozen import Stored, encode
+from swarmlet.model.secrets import Sealed
+from swarmlet.model.state import ClusterState
+from swarmlet.monitoring.alerts.core.deliveries import ATTEMPTS_MAX, DeliverySchedule, delivery_problems
+from swarmlet.monitoring.alerts.core.incidents import RESOLVED_MAX, AlertCondition, AlertKey, IncidentTracker
+from swarmlet.monitoring.alerts.core.readings import DiskTrend, clock_ahead_s, near_limit
+
+LOST = AlertCondition(AlertKey(AlertRule.NODE_LOST, "n1"), "lost", "", 2, is_critical=True)
+SICK = AlertCondition(AlertKey(AlertRule.SERVICE_DEGRADED, "a.b"), "sick", "", 5, stack="a", explained_by=(LOST.key,))
+
+
+class Leader:
+    def __init__(self, **options: bool) -> None:
+        self.state, self.now, self.incidents = ClusterState(), 0.0, dict[str, Incident]()
+        self.outcome: dict[str, object] = {"is_sent": True}
+        sealed = Sealed(by="", text="")
+        self.put(AlertReceiver(name="ops", kind="webhook", server="", address=sealed, **options))
+        self.changes()
+
+    def put(self, value: Stored) -> None:
+        self.state.put(value.key, encode(value), 1)
+
+    def changes(self) -> None:
+        self.tracker, self.schedule = IncidentTracker(), DeliverySchedule()
+
+    def sends(self, seconds: int, *conditions: AlertCondition) -> list[str]:
+        sent, known = [], self.incidents
+        for _ in range(seconds):
+            self.now += 1
+            changes = self.tracker.step(conditions, [*known.values()], self.now, self.now)
+            known |= {each.id: each for each in (*changes.opened, *changes.changed)}
+            for each in changes.forgotten:
+                del known[each.id]
+            holding = {each.key for each in conditions}
+            for id_, to, delivery in self.schedule.due(self.state, known.values(), holding, self.now, self.now):
+                known[id_] = known[id_].model_copy(
+                    update={"deliveries": {to: delivery.model_copy(update=self.outcome)}}
+                )
+                sent.append("over" if delivery.is_resolution else known[id_].summary)
+        return sent
+
+
+def test_a_condition_must_hold_without_a_break_and_in_sight() -> None:
+    leader = Leader()
+    assert leader.sends(4, SICK) + leader.sends(1) + leader.sends(4, SICK) == []
+
+    leader.now += 60
+    assert leader.sends(4, SICK) == []
+    assert leader.sends(500, SICK) + leader.sends(500) == ["sick"]
+
+
+def test_a_new_leader_sends_neither_what_was_sent_nor_what_is_inhibited() -> None:
+    leader = Leader(send_resolved=True)
+    assert leader.sends(10, SICK, LOST) == ["lost"]
+
+    leader.changes()
+
+    assert leader.sends(10, SICK) + leader.sends(100, SICK, LOST) == []
+    assert leader.sends(100) == ["over"]
+
+
+def test_two_leaders_give_an_incident_one_id() -> None:
+    one, other = Leader(), Leader()
+    other.now += 7
+
+    assert one.sends(3, LOST) == other.sends(3, LOST) == ["lost"]
+    assert one.incidents.keys() == other.incidents.keys()
+
+
+def test_an_effect_that_outlasts_its_cause_is_told() -> None:
+    leader = Leader()
+
+    assert leader.sends(10, SICK, LOST) + leader.sends(70, SICK) == ["lost", "sick"]
+
+
+@pytest.mark.parametrize(("well_s", "told"), [(30, 1), (120, 2), (600, 3)])
+def test_what_keeps_flapping_stays_one_incident(well_s: int, told: int) -> None:
+    leader = Leader()
+
+    assert sum(len(leader.sends(5, LOST) + leader.sends(well_s)) for _ in range(10)) == told
+
+
+def test_a_silence_holds_back_its_own_subject_until_it_ends() -> None:
+    leader = Leader()
+    leader.put(AlertSilence(id="1", subject="a", ends_at=50, created_by=""))
+
+    assert leader.sends(20, SICK) + leader.sends(20, SICK, LOST) == ["lost"]
+    assert leader.sends(20, SICK) == ["sick"]
+
+
+def test_under_a_silence_just_what_was_told_is_resolved() -> None:
+    leader = Leader(send_resolved=True)
+    leader.sends(10, SICK)
+    leader.put(AlertSilence(id="1", ends_at=90, created_by=""))
+
+    assert leader.sends(70, LOST) == ["over"]
+    assert leader.sends(100) == []
+
+
+def test_a_pager_gets_no_warnings() -> None:
+    leader = Leader(only_critical=True)
+
+    assert leader.sends(10, SICK) + leader.sends(10, LOST) == ["lost"]
+
+
+def test_retries_end_and_that_is_shown() -> None:
+    leader = Leader()
+    leader.outcome = {"problem": "status 503"}
+
+    assert len(leader.sends(7200, LOST)) == ATTEMPTS_MAX
+    assert "given up after 14 attempts: status 503" in next(delivery_problems(leader.state, leader.incidents.values()))
+
+
+def test_an_attempt_without_an_outcome_is_repeated_late() -> None:
+    leader = Leader()
+    leader.outcome = {}
+    leader.sends(3, LOST)
+    leader.changes()
+
+    assert (leader.sends(25, LOST), leader.sends(10, LOST)) == ([], ["lost"])
+
+
+def test_old_incidents_are_forgotten() -> None:
+    leader = Leader()
+    leader.sends(1, *(AlertCondition(AlertKey(AlertRule.CLOCK_OFF, str(each)), "", "") for each in range(150)))
+    leader.sends(65)
+
+    assert len(leader.incidents) == RESOLVED_MAX
+
+
+@pytest.mark.parametrize(
+    ("free", "found_at"),
+    [
+        (lambda at: 30_000 - 3 * at, 1800),  # in under three hours
+        (lambda at: 30_000 - at, None),  # in eight
+        (lambda at: 30_000 - 600 * at, 6),
+        (lambda at: 30_000 - 100 * min(max(at - 900, 0), 50), None),  # an image is pulled
+        (lambda at: 90_000 - 20 * at, None),  # most of it is free
+        (lambda at: 2_000, 0),
+    ],
+)
+def test_a_disk_fills_by_a_trend_and_not_by_a_burst(free, found_at: int | None) -> None:
+    trend = DiskTrend(4 * 3600)
+
+    found = (at for at in range(0, 2400, 2) if trend.full_in_s(free(at), 100_000, at) is not None)
+
+    assert next(found, None) == found_at
+
+
+def test_memory_has_to_fall_well_below_the_threshold() -> None:
+    assert near_limit({"a": 87, "b": 87, "c": 90}, dict.fromkeys("abcd", 100), {"a"}) == {"a": 87, "c": 90}
+
+
+@pytest.mark.parametrize(("others", "ahead_s"), [([-60, -60], 60), ([3600, 0], 0), ([3600], 0), ([4, 5], 0), ([], 0)])
+def test_a_clock_is_off_only_against_most_voters(others: list[float], ahead_s: int) -> None:
+    assert clock_ahead_s(others, 3) == ahead_s

@@ -1,0 +1,148 @@
+"""The recorder beside a node loop, against the fake runtime."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from swarmlet.model.evidence import EndedBy, EvidenceQuery, TaskEvidence
+from swarmlet.model.objects import Task
+from swarmlet.model.spec import RestartCondition, RestartPolicy
+from swarmlet.monitoring.crashes import recorder
+from swarmlet.monitoring.crashes.archive import DeathArchive
+from swarmlet.monitoring.crashes.recorder import DeathRecorder
+from swarmlet.monitoring.crashes.snapshots import UNSEEN, EvidenceSources
+from swarmlet.node.loop import NodeLoop
+from swarmlet.node.runtime.interface import ContainerId, RunVitals
+from swarmlet.node.settings import Backoff, NodeSettings
+from tests.node.node_builders import NODE, a_task, stopped
+from tests.node.runtime.fake_runtime import FakeRuntime
+
+QUICK = NodeSettings(restart=Backoff(0.01, 0.1), exit_doubt_s=0.0, steady_s=0.0, drain_s=0.0)
+TASK, ONCE = a_task(), a_task(restart=RestartPolicy(condition=RestartCondition.NEVER))
+
+
+async def no_notes(_address: str, _since: float) -> None:
+    return None
+
+
+class RecordedNode:
+    def __init__(self, folder: Path, runtime: FakeRuntime) -> None:
+        self.runtime, self._records = runtime, asyncio.Queue[TaskEvidence]()
+        self.secrets: list[bytes] | None = [b"hunter2\n"]
+        sources = EvidenceSources(runtime, str(folder), lambda _: (), lambda _: self.secrets, no_notes)
+        self.recorder = DeathRecorder(sources, DeathArchive(folder), self._records.put_nowait)
+        self.loop = NodeLoop(NODE, "alpha", runtime, lambda *_: None, settings=QUICK, stepped=self.recorder.stepped)
+
+    async def running(self) -> None:
+        await self.runtime.until(lambda: self.runtime.running(TASK.id) is not None, 20)
+
+    async def crash(self, last_line: str, exit_code: int | None = 1) -> TaskEvidence:
+        await self.running()
+        self.runtime.log(TASK.id, last_line)
+        self.runtime.exit(TASK.id, exit_code)
+        return await self.record()
+
+    async def record(self) -> TaskEvidence:
+        return await asyncio.wait_for(self._records.get(), 20)
+
+
+@asynccontextmanager
+async def a_node(folder: Path, task: Task = TASK, runtime: FakeRuntime | None = None) -> AsyncIterator[RecordedNode]:
+    node = RecordedNode(folder, runtime or FakeRuntime(clock=time.time))
+    node.loop.desired([task])
+    async with asyncio.TaskGroup() as group:
+        parts = group.create_task(node.loop.run()), group.create_task(node.recorder.run())
+        yield node
+        for part in parts:
+            part.cancel()
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "by", "signal"),
+    [(1, "itself", ""), (139, "itself", "SIGSEGV"), (137, "signal", "SIGKILL"), (None, "unknown", "")],
+)
+async def test_a_death_says_who_ended_the_run(tmp_path: Path, exit_code: int | None, by: str, signal: str) -> None:
+    async with a_node(tmp_path) as node:
+        (death,) = (await node.crash("bye", exit_code)).deaths
+        status = node.recorder.with_last_death(TASK.id, node.loop.statuses()[TASK.id])
+
+    assert death.end is not None and (death.end.by, death.end.signal) == (by, signal)
+    assert status is not None and status.last_death is not None and status.last_death.by == by
+
+
+async def test_a_crash_loop_keeps_its_first_and_its_latest_deaths_each_with_its_own_lines(tmp_path: Path) -> None:
+    async with a_node(tmp_path) as node:
+        for run in range(7):
+            kept = await node.crash(str(run))
+
+    assert [[line.text for line in each.lines] for each in kept.deaths] == [["6"], ["5"], ["4"], ["3"], ["0"]]
+
+
+async def test_an_ordinary_stop_is_recorded_and_not_gossiped(tmp_path: Path) -> None:
+    async with a_node(tmp_path) as node:
+        await node.running()
+        node.loop.desired([stopped(TASK)])
+        (death,) = (await node.record()).deaths
+        status = node.loop.statuses()[TASK.id]
+
+        assert node.recorder.with_last_death(TASK.id, status) == status
+    assert death.end is not None and death.end.by is EndedBy.STOP and not death.end.ignored_stop_signal
+
+
+class HangingRuntime(FakeRuntime):
+    async def vitals(self, container_id: ContainerId) -> RunVitals:
+        return await asyncio.Future[RunVitals]()
+
+
+async def test_a_restart_does_not_wait_for_the_record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recorder, "RECORDED_WITHIN_S", 3600)
+    async with a_node(tmp_path, runtime=HangingRuntime()) as node:
+        await node.running()
+
+        node.runtime.exit(TASK.id, 1)
+
+        await node.running()
+
+
+async def test_a_source_that_hangs_costs_its_own_facts_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recorder, "RECORDED_WITHIN_S", 0.1)
+    async with a_node(tmp_path, runtime=HangingRuntime(clock=time.time)) as node:
+        (death,) = (await node.crash("bye")).deaths
+
+    assert death.lines[0].text == "bye" and "memory, processes and files: no answer in time" in death.missing
+
+
+async def test_no_secret_reaches_the_disk_even_where_the_node_has_lost_it(tmp_path: Path) -> None:
+    async with a_node(tmp_path) as node:
+        await node.crash("wrong password hunter2")
+        node.secrets = None
+        second, first = (await node.crash("wrong password hunter2")).deaths
+
+    assert first.lines[0].text == "wrong password ${secret}" and not second.lines
+    assert "hunter2" not in (tmp_path / "t1.json").read_text()
+
+
+async def test_the_next_agent_does_not_record_a_death_again(tmp_path: Path) -> None:
+    async with a_node(tmp_path, ONCE) as node:
+        before = await node.crash("bye")
+
+    async with a_node(tmp_path, ONCE, node.runtime) as node:
+        recalled, met_again = await node.record(), await node.record()
+        (told,) = (await node.recorder.answer(EvidenceQuery(services=("demo.*",)))).tasks
+
+    assert recalled == met_again == before and told.deaths == before.deaths and told.now is not None
+
+
+async def test_a_death_that_no_agent_saw_does_not_get_the_nodes_later_state(tmp_path: Path) -> None:
+    async with a_node(tmp_path, ONCE) as node:
+        await node.running()
+    node.runtime.exit(TASK.id, 2)
+
+    async with a_node(tmp_path, ONCE, node.runtime) as node:
+        (death,) = (await node.record()).deaths
+
+    assert UNSEEN in death.missing and not death.disks

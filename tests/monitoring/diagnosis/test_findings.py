@@ -1,0 +1,186 @@
+"""Chains of services, and the circumstances of a failure."""
+
+import pytest
+
+from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts
+from swarmlet.monitoring.diagnosis.remarks import remarks_of
+from tests.monitoring.diagnosis.diagnosis_builders import (
+    NOW,
+    a_run,
+    a_service,
+    a_task,
+    causes,
+    diagnosed,
+    dying,
+    failed_probe,
+    refused,
+    serving,
+)
+
+FULL_DB = a_service("db", dying("No space left on device"))
+API = a_service("api", dying("connection refused", refused=refused("db")))
+
+
+@pytest.mark.parametrize("ask", ["", "shop.web"])
+def test_a_chain_is_one_finding_at_its_root(ask: str) -> None:
+    web = a_service("web", dying(by="health_check", probes=failed_probe("503"), refused=refused("api")))
+
+    (found,) = diagnosed(web, API, FULL_DB, ask=ask)
+
+    assert found.affects == ("shop.api", "shop.db", "shop.web")
+    assert found.chain == (
+        "shop.db has no space left on a disk",
+        "shop.api can't connect to shop.db and exits",
+        "shop.web can't connect to shop.api and fails its probe",
+    )
+
+
+def test_a_cause_of_its_own_is_not_blamed_on_a_dependency() -> None:
+    api = a_service("api", dying("No module named 'flask'"), depends_on=["shop.db"])
+
+    assert causes(api, FULL_DB) == ["shop.api missing-library", "shop.db disk-full"]
+
+
+def test_a_client_that_repeats_its_servers_error_is_a_victim() -> None:
+    api = a_service("api", dying("could not extend file: No space left on device"), depends_on=["shop.db"])
+
+    assert causes(api, FULL_DB) == ["shop.db disk-full"]
+
+
+def test_a_full_server_is_named_though_only_its_client_says_so() -> None:
+    api = a_service("api", dying('connection to server at "db" failed: sorry, too many clients already'))
+
+    assert causes(api, a_service("db", serving())) == ["shop.db dependency-full"]
+
+
+def test_one_refused_call_leads_from_a_running_client_to_a_server_that_is_still_down() -> None:
+    worker = a_service("worker", serving(refused=[{**refused("db")[0], "count": 1, "at": NOW - 12}]))
+    down = a_service("db", dying("No space left on device"), problem="1 new task of 1 failed")
+
+    assert causes(worker, down, ask="shop.worker") == ["shop.db disk-full"]
+    assert causes(worker, a_service("db", serving()), ask="shop.worker") == []
+
+
+def test_a_service_without_tasks_matters_only_when_it_is_called() -> None:
+    db = a_service("db", replicas=0)
+
+    assert causes(db) == []
+    assert [each.command for each in diagnosed(API, db)] == ["swarmlet scale shop.db 1"]
+
+
+def test_services_that_wait_for_each_other_are_one_finding() -> None:
+    assert len(diagnosed(API, a_service("db", dying("connection refused", refused=refused("api"))))) == 1
+
+
+def test_a_name_in_another_network_is_forbidden_but_that_of_a_stranger_is_wrong() -> None:
+    api = a_service("api", dying("lookup db: no such host"))
+
+    assert causes(api, a_service("db", networks={"back": ()})) == ["shop.api network-rule"]
+    assert causes(api, a_service("db", id="blog.db", networks={"back": ()})) == ["shop.api wrong-name"]
+
+
+def test_a_right_name_that_got_no_answer_is_not_called_wrong() -> None:
+    api = a_service("api", dying("db:5432: Temporary failure in name resolution"))
+
+    assert causes(api, a_service("db", serving())) == ["shop.api unknown"]
+
+
+def test_a_certificate_only_looks_expired_to_a_node_whose_clock_is_ahead() -> None:
+    assert causes(a_service("api", dying("certificate has expired")), clock_ahead_s=1e7) == ["node1 clock-off"]
+
+
+def test_a_failing_revision_is_told_with_its_changes_and_what_else_began() -> None:
+    second = {"number": 2, "revision": "r2", "begun_at": NOW - 30, "healthy_before": 1, "changes": ["command changed"]}
+    web = a_service("web", dying(task={"id": "t2", "revision": "r2"}), serving(), revision="r2", revisions=[second])
+
+    (found,) = diagnosed(web, a_service("db", revisions=[second]))
+
+    assert found.command == "swarmlet rollback shop.web"
+    assert set(found.evidence) >= {
+        "only this revision fails: tasks of another one are healthy",
+        "revision 2 (30 s old) differs from healthy revision 1: command changed",
+        "shortly before: shop.db got revision 2",
+    }
+
+
+def test_changes_are_no_finding_but_are_told_of_a_service_that_no_node_takes() -> None:
+    then = {"number": 1, "policy_changes": ["required none -> limits"]}
+    second = {"number": 2, "revision": "r1", "begun_at": NOW, "healthy_before": 1, "baselines": [then]}
+
+    (found,) = diagnosed(a_service("web", revisions=[second], is_unplaceable=True, problem="no node has room"))
+
+    assert "its security policy changed since revision 1 became healthy: required none -> limits" in found.evidence
+    assert diagnosed(a_service("web", serving(), revisions=[second])) == []
+
+
+def test_a_rollback_whose_tasks_left_no_trace_tells_the_changes_of_the_undone_revision() -> None:
+    second = {"number": 2, "revision": "r2", "begun_at": NOW - 30, "healthy_before": 1, "changes": ["command changed"]}
+    third = {"number": 3, "revision": "r1", "begun_at": NOW, "healthy_before": 1}
+
+    (found,) = diagnosed(a_service("web", serving(), revisions=[third, second], failure="back to revision 1"))
+
+    assert "revision 2 (30 s old) differs from healthy revision 1: command changed" in found.evidence
+
+
+def test_a_failure_on_one_node_says_where_the_service_is_healthy() -> None:
+    (found,) = diagnosed(a_service("web", dying(), serving(task={"id": "t2", "node": "node2"})))
+
+    assert "it fails only on node1: the same revision is healthy on node2" in found.evidence
+
+
+def test_a_revision_that_was_rolled_back_is_explained_but_explains_nothing_else() -> None:
+    undone = dying("exec format error", task={"id": "t2", "is_wanted": False, "is_of_failed_attempt": True})
+
+    first, second = diagnosed(a_service("db", undone, serving(), failure="1 new task failed"), API)
+
+    assert first.subject == "shop.api"
+    assert second.summary.startswith("shop.db was rolled back: its new revision has a program")
+
+
+def test_what_a_node_gossips_cannot_steer_a_terminal() -> None:
+    (found,) = diagnosed(problems=["a\x1b[2J\nb"])
+
+    assert found.evidence == ("a b",)
+
+
+def test_a_throttled_service_is_a_remark_with_the_change_of_its_limit() -> None:
+    change = "deploy.resources.limits.cpus 1.0 -> 0.02"
+    second = {"number": 2, "revision": "r1", "begun_at": NOW, "changes": [change]}
+    db = a_service("db", serving(gauges={"cpu_periods": 100, "cpu_periods_throttled": 90}), revisions=[second])
+    services = {"shop.db": db, "shop.web": a_service("web", serving())}
+
+    remarks = remarks_of(DiagnosisFacts(at=NOW, scope={"services": ["shop.web"]}, services=services))
+
+    assert remarks == [f"shop.db: its CPU limit throttled it 90% of the time; revision 2 changed {change}"]
+    assert causes(db) == []
+
+
+def test_one_line_of_a_server_about_a_shortage_counts_only_when_its_client_fails() -> None:
+    db = a_service("db", serving("No space left on device", "saving failed"))
+
+    assert causes(db) == []
+    assert causes(a_service("api", dying("query failed"), depends_on=["shop.db"]), db) == ["shop.db disk-full"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "line", "cause"),
+    [
+        (["environment.REGION removed"], "panic", "missing-variable"),
+        (["files./etc/app.conf changed"], "aborting", "bad-configuration"),
+        (["files./run/secrets/key removed"], "panic", "missing-secret"),
+        (["environment.REGION removed", "image a -> b"], "panic", "crash-at-start"),
+        (["environment.REGION removed"], "permission denied", "permission-denied"),
+    ],
+)
+def test_what_the_same_program_has_lost_explains_a_bare_crash(changes: list[str], line: str, cause: str) -> None:
+    second = {"number": 2, "revision": "r1", "begun_at": NOW, "healthy_before": 1, "changes": changes}
+
+    assert causes(a_service("web", dying(line), revisions=[second])) == [f"shop.web {cause}"]
+
+
+def test_a_young_task_that_was_ready_and_is_no_longer_does_not_pass_for_starting() -> None:
+    def young(was_ready: bool) -> list[str]:
+        now = a_run(ran_s=3, was_ready=was_ready, probes=failed_probe("GET / answered 500"))
+        return causes(a_service("web", a_task("running", {"health": "healthy", "unready": True}, now=now)))
+
+    assert (young(was_ready=False), young(was_ready=True)) == ([], ["shop.web failing-probe"])

@@ -1,0 +1,143 @@
+"""Each rule, on one service. `last_words.txt` has lines of real programs under the cause that they mean."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from swarmlet.model.objects import Task
+from swarmlet.monitoring.diagnosis.facts import TaskFacts
+from swarmlet.monitoring.diagnosis.hypotheses import RootCause
+from swarmlet.monitoring.diagnosis.rules import verdict_of_death
+from tests.monitoring.diagnosis.diagnosis_builders import (
+    MIB,
+    NOW,
+    a_death,
+    a_run,
+    a_service,
+    a_task,
+    causes,
+    diagnosed,
+    dying,
+    failed_probe,
+    memory,
+    refused,
+    serving,
+)
+
+SECTIONS = [each.splitlines() for each in Path(__file__).with_name("last_words.txt").read_text().split("\n\n")]
+LAST_WORDS = [(title.strip("[]"), line) for title, *lines in SECTIONS for line in lines]
+LIMIT = {"memory_limit_bytes": 64 * MIB}
+FULL = {"path": "/data", "size_bytes": 100 * MIB, "free_bytes": 0}
+CLOSED = failed_probe("port 80: Connection refused")
+AT_80 = {"template": {"probed_port": 80}}
+KILLED = a_death(by="stop", code=137, end={"ignored_stop_signal": True}, was_ready=True)
+TASK = Task(id="t1", service="shop.web", slot=1, node="n", revision="r", template={"image": "web"}, created_at=0)
+
+FAULTS = [
+    ("bad-image", a_task("pending", {"message": "image web can't be had: lookup registry: no such host"})),
+    ("wrong-architecture", a_task("pending", {"message": "image web can't be had: no matching manifest for arm64"})),
+    ("wrong-command", dying(code=127)),
+    ("bad-configuration", dying(code=78)),
+    ("out-of-memory", dying("connection refused", by="out_of_memory", memory_history=memory(20, 20, 20, 60))),
+    ("memory-leak", dying(by="out_of_memory", memory_history=memory(10, 25, 40, 60))),
+    ("memory-leak", serving(gauges=LIMIT, memory_history=memory(10, 25, 40, 60))),
+    ("pids-limit", dying("Out of memory.", gauges={"forks_refused": 1, "pids_limit": 20})),
+    ("pids-limit", serving(gauges={"forks_refused": 90, "pids": 20, "pids_limit": 20})),
+    ("open-files-limit", dying(gauges={"open_files": 1024, "open_files_limit": 1024})),
+    ("disk-full", dying("write failed", disks=[FULL])),
+    ("signal", dying("permission denied", code=139, end={"signal": "SIGSEGV"})),
+    ("out-of-memory", dying("JavaScript heap out of memory", code=134, end={"signal": "SIGABRT"})),
+    ("crash-after-running", dying("connection refused", "connected", "panic", ran_s=30, was_ready=True)),
+    ("crash-after-running", serving(ran_s=9, task={"deaths": [a_death(ran_s=30, was_ready=True)] * 2})),
+    (
+        "out-of-memory",
+        a_task("backoff", deaths=[a_death(by="signal", code=137), a_death(by="out_of_memory", code=137)]),
+    ),
+    ("crash-at-start", a_task("backoff", deaths=[a_death("panic"), a_death("permission denied")])),
+    ("exit-zero-loop", dying(code=0)),
+    ("stop-signal-ignored", a_task("stopped", is_wanted=False, deaths=[KILLED], template={"stop_grace_s": 10})),
+    ("probe-too-early", dying(by="health_check", probes=CLOSED)),
+    ("failing-probe", dying(by="health_check", probes=CLOSED, listening_ports=["127.0.0.1:80"], task=AT_80)),
+    ("failing-probe", dying(by="health_check", probes=CLOSED, was_ready=True)),
+    ("failing-probe", dying("starting", by="health_check", probes=failed_probe("sh: curl: not found"))),
+    ("slow-start", a_task("running", now=a_run(ran_s=40, probes=CLOSED))),
+    ("network-rule", dying("connection reset by peer", refused=refused("db", "not_allowed"))),
+    ("wrong-name", dying("giving up on dbb", lookups=[{"at": NOW, "name": "dbb", "outcome": "NXDOMAIN"}])),
+    ("upstream-timeout", serving(*["upstream timed out"] * 4)),
+    ("unknown", dying(by="unknown")),
+]
+HARMLESS = {
+    "errors that have stopped": serving(*["upstream timed out"] * 9, ago_s=20),
+    "a few errors among much work": serving(*["upstream timed out", "ok", "ok", "ok"] * 9),
+    "mistakes of clients": serving(*["password authentication failed", "permission denied for table t"] * 9),
+    "crashes until the database was up": serving(ran_s=2, task={"deaths": [a_death("connection refused")] * 3}),
+    "one crash long ago": serving(ran_s=700, task={"deaths": [a_death(ran_s=9000, was_ready=True)]}),
+    "a cache that has filled": serving(gauges=LIMIT, memory_history=memory(10, 40, 60, 60, 60, 60)),
+    "a busy processor": serving(gauges={"cpu_periods": 100, "cpu_periods_throttled": 100}, pressure={"cpu": 99}),
+    "a start a moment ago": a_task("running", now=a_run(ran_s=1, probes=CLOSED)),
+    "work that is done": a_task("exited", {"exit_code": 0}, deaths=[a_death(code=0)]),
+    "a revision that was replaced": dying(task={"is_wanted": False}),
+}
+
+
+@pytest.mark.parametrize(("cause", "line"), LAST_WORDS)
+def test_the_last_words_of_a_program_name_the_cause(cause: str, line: str) -> None:
+    assert causes(a_service("web", dying("version 1.2", line, "exiting"))) == [f"shop.web {cause}"]
+
+
+@pytest.mark.parametrize(("cause", "task"), FAULTS)
+def test_what_the_node_saw_names_the_cause(cause: str, task: TaskFacts) -> None:
+    assert causes(a_service("web", task)) == [f"shop.web {cause}"]
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_what_is_harmless_is_no_finding(name: str) -> None:
+    assert causes(a_service("web", HARMLESS[name])) == []
+
+
+@pytest.mark.parametrize(
+    ("cause", "service"),
+    [
+        ("unschedulable", {"is_unplaceable": True}),
+        ("port-clash", {"closed_ports": ["port 80 does not answer on node1"]}),
+        ("dependency-absent", {"depends_on": ["shop.db"], "problem": "waits for db, which does not exist"}),
+        ("unknown", {"failure": "9 % of its requests failed"}),
+    ],
+)
+def test_a_service_has_faults_that_no_task_shows(cause: str, service: dict[str, Any]) -> None:
+    assert causes(a_service("web", **service)) == [f"shop.web {cause}"]
+
+
+@pytest.mark.parametrize(
+    ("cause", "host"),
+    [
+        ("node-down", {"is_alive": False}),
+        ("engine-down", {"problems": ["podman is away: what runs here goes on, but nothing can be started"]}),
+        ("disk-full", {"disk": FULL}),
+        ("clock-off", {"clock_ahead_s": -90}),
+        ("unknown", {"problems": ["something new"]}),
+    ],
+)
+def test_a_fault_of_a_node_is_one_finding(cause: str, host: dict[str, Any]) -> None:
+    assert causes(a_service("web", serving()), a_service("db", serving()), **host) == [f"node1 {cause}"]
+
+
+def test_a_fact_that_agrees_raises_the_confidence() -> None:
+    tasks = dying(disks=[FULL]), dying("disk full"), dying("disk full", disks=[FULL])
+
+    assert [diagnosed(a_service("db", task))[0].confidence for task in tasks] == ["low", "medium", "high"]
+
+
+def test_a_gossiped_verdict_quotes_nothing() -> None:
+    verdicts = {verdict_of_death(TASK, a_death(f"{line} hunter2")) for _, line in LAST_WORDS}
+
+    assert "it needs an environment variable that is not set" in verdicts
+    assert not any("hunter2" in each or "DATABASE_URL" in each for each in verdicts)
+
+
+def test_the_documentation_lists_every_cause() -> None:
+    page = (Path(__file__).parents[3] / "docs/operating/diagnose.md").read_text()
+
+    assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(RootCause)

@@ -1,0 +1,308 @@
+"""A cluster's records, a certificate authority with its limits, and leaders who come and go, in simulated time."""
+
+import asyncio
+import datetime
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
+from itertools import count
+from random import Random
+from typing import Any, TypeVar
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import NameOID
+
+from swarmlet.cluster.pki.host_certificates import key_pem, new_key
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.certificates import CERTIFICATES, ORDERS, Certificate, CertificateOrder, Challenge, Method
+from swarmlet.model.frozen import encode
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Delete, Put, Transaction
+from swarmlet.network.certificates.acme import AuthorityRefuses, AuthorityUnreachable, Renewal, thumbprint_of
+from swarmlet.network.certificates.core.hosts import served
+from swarmlet.network.certificates.core.orders import Offer, OrderStatus, Question
+from swarmlet.network.certificates.core.wishes import Acme
+from swarmlet.network.certificates.dns import DnsRecords
+from swarmlet.network.certificates.ordering import AT_REST_S, Ordering
+from tests.workloads.controllers.certificates_builders import AUTHORITY, DAY_S, NOW, a_service
+
+HOUR_S = 3600.0
+DIRECTORY = AUTHORITY
+FAILURES_AN_HOUR_MAX, ORDERS_IN_3_HOURS_MAX = 5, 300
+"""Let's Encrypt's."""
+T = TypeVar("T")
+ACME = Acme(DIRECTORY)
+RING = KeyRing((ClusterKey(b"k" * 32),))
+
+
+class Killed(BaseException):
+    """The leader is gone, in the middle of what it did."""
+
+
+class World:
+    def __init__(self, seed: int = 0) -> None:
+        self.rng, self.now, self.state = Random(seed), NOW, ClusterState()
+        self.vault = Vault(lambda: RING)
+        self.authority = SimulatedAuthority(self)
+        self.observe: Callable[[], None] = lambda: None
+        """Called whenever time has gone on."""
+
+    def route(self, *hosts: str) -> None:
+        """One service for all."""
+        service = a_service(*hosts)
+        self.state.put(service.key, encode(service), self.state.revision + 1)
+
+    async def commit(self, transaction: Transaction) -> bool:
+        if any(self.state.revision_of(each.key) != each.revision for each in transaction.compares):
+            return False
+        revision = self.state.revision + 1
+        for each in transaction.operations:
+            match each:
+                case Put(key, value):
+                    self.state.put(key, value, revision)
+                case Delete(key):
+                    self.state.delete(key, revision)
+        names = Counter(name for order in self.orders for name in order.names)
+        assert all(number == 1 for number in names.values()), "no name is in two orders"
+        return True
+
+    @property
+    def orders(self) -> list[CertificateOrder]:
+        return [each.value for each in self.state.tables[ORDERS].objects.values()]
+
+    @property
+    def certificates(self) -> list[Certificate]:
+        return [each.value for each in self.state.tables[CERTIFICATES].objects.values()]
+
+    def is_served(self, host: str) -> bool:
+        found = served(self.state, [host], self.now).get(host)
+        return found is not None and found.begins_at <= self.now < found.ends_at
+
+
+class Leader:
+    """What it knows by heart dies with it. `ends_at`: at which half of which effect, counted from 2; never if 0."""
+
+    def __init__(self, world: World, acme: Acme = ACME, ends_at: int = 0) -> None:
+        self._world, self._ends_at, self._moment = world, ends_at, 0
+        self.ordering = Ordering(
+            acme, "ops@example.org", self._connect, DnsRecords(None), self, world.vault, lambda: world.now, world.rng
+        )
+
+    @property
+    def state(self) -> ClusterState:
+        return self._world.state
+
+    async def commit(self, transaction: Transaction) -> bool:
+        return await self.effect(self._world.commit(transaction))
+
+    def _connect(self, key: EllipticCurvePrivateKey, account: str) -> "Client":
+        return Client(self, self._world.authority, key, account)
+
+    async def effect(self, doing: Coroutine[Any, Any, T]) -> T:
+        """It may end just before, or before it hears what came of it."""
+        self._come_to_end(doing.close)
+        done = await doing
+        self._come_to_end(lambda: None)
+        return done
+
+    def _come_to_end(self, last: Callable[[], None]) -> None:
+        self._moment += 1
+        if 0 < self._ends_at <= self._moment:
+            last()
+            raise Killed
+
+    async def lead(self, for_s: float, idle_s: float = 60.0) -> None:
+        """`idle_s`: how far time goes on when there is nothing to do."""
+        until = self._world.now + for_s
+        while self._world.now < until:
+            wait_s = await self.ordering.look()
+            self._world.now += idle_s if wait_s == AT_REST_S else max(wait_s, 0.1)
+            self._world.observe()
+
+
+class Pending:
+    """An order as the authority has it."""
+
+    def __init__(self, url: str, account: str, names: Sequence[str], now: float, tokens: Iterator[str]) -> None:
+        self.url, self.account, self.names, self.made_at = url, account, tuple(names), now
+        self.tokens = {name: next(tokens) for name in names}
+        self.proving: dict[str, float] = {}
+        """Names that the authority looks at, and when it will have done so."""
+        self.proved: dict[str, str] = {}
+        """And then with which problem."""
+        self.pem = b""
+
+    @property
+    def status(self) -> str:
+        if self.pem:
+            return "valid"
+        if any(self.proved.values()):
+            return "invalid"
+        return "ready" if self.proved.keys() == set(self.names) else "pending"
+
+
+class SimulatedAuthority:
+    def __init__(self, world: World) -> None:
+        self._world, self._numbers = world, count(1)
+        self._tokens = (f"token{number}" for number in count(1))
+        self._key, self._name = new_key(), x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Simulated")])
+        self.accounts: dict[bytes, str] = {}
+        self.orders: dict[str, Pending] = {}
+        self.issued: list[tuple[str, ...]] = []
+        self.failures: list[tuple[float, str]] = []
+        self.limited = 0
+        """Orders that were refused for a rate limit."""
+        self.is_down, self.reuses_orders, self.life_s = False, True, 90 * DAY_S
+        self.finds: Callable[[str], bool] = lambda _name: True
+        """Whether a host of the cluster answers when it asks there."""
+        self.window: tuple[float, float] | None = None
+
+    @property
+    def open_orders(self) -> list[Pending]:
+        return [each for each in self.orders.values() if each.status in ("pending", "ready")]
+
+    def reached(self) -> None:
+        self._world.now += 0.2
+        if self.is_down:
+            raise AuthorityUnreachable("no route to host")
+
+    def order(self, account: str, names: Sequence[str]) -> Pending:
+        now = self._world.now
+        recent = [at for at, name in self.failures if name in names and at > now - HOUR_S]
+        made_lately = sum(each.made_at > now - 3 * HOUR_S for each in self.orders.values())
+        if len(recent) >= FAILURES_AN_HOUR_MAX or made_lately >= ORDERS_IN_3_HOURS_MAX:
+            self.limited += 1
+            raise AuthorityRefuses("rateLimited", "too many failures or new orders", {}, HOUR_S)
+        same = (each for each in self.open_orders if each.names == tuple(names) and each.account == account)
+        if self.reuses_orders and (found := next(same, None)):
+            return found
+        made = Pending(f"order{next(self._numbers)}", account, names, now, self._tokens)
+        self.orders[made.url] = made
+        return made
+
+    def look(self, order: Pending, thumbprint: str) -> None:
+        """Decide what is to be decided by now."""
+        for name, at in list(order.proving.items()):
+            if at <= self._world.now:
+                del order.proving[name]
+                token = order.tokens[name]
+                answers = {each.token: each.answer for each in self._answered()}
+                is_proved = answers.get(token) == f"{token}.{thumbprint}" and self.finds(name)
+                order.proved[name] = "" if is_proved else "the answer is wrong"
+                if not is_proved:
+                    self.failures.append((self._world.now, name))
+
+    def _answered(self) -> list[Challenge]:
+        return [challenge for order in self._world.orders for challenge in order.challenges]
+
+    def issue(self, order: Pending, signing_request: bytes) -> None:
+        request = x509.load_der_x509_csr(signing_request)
+        named = request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        assert tuple(named.get_values_for_type(x509.DNSName)) == order.names
+        begins = datetime.datetime.fromtimestamp(self._world.now, datetime.UTC)
+        certificate = (
+            x509.CertificateBuilder()
+            .subject_name(x509.Name([]))
+            .issuer_name(self._name)
+            .public_key(request.public_key())
+            .serial_number(x509.random_serial_number())
+            .not_valid_before(begins)
+            .not_valid_after(begins + datetime.timedelta(seconds=self.life_s))
+            .add_extension(named, True)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), False)
+            .sign(self._key, SHA256())
+        )
+        order.pem = certificate.public_bytes(Encoding.PEM)
+        self.issued.append(order.names)
+
+
+class Client:
+    """As `AcmeClient` is to a leader."""
+
+    def __init__(
+        self, leader: Leader, authority: SimulatedAuthority, key: EllipticCurvePrivateKey, account: str
+    ) -> None:
+        self._leader, self._authority, self._key, self._account = leader, authority, key, account
+
+    async def register(self, email: str) -> str:
+        return await self._leader.effect(self._register())
+
+    async def order(self, names: Sequence[str], replaces: str) -> OrderStatus:
+        return await self._leader.effect(self._order(names))
+
+    async def look(self, url: str) -> OrderStatus:
+        return await self._leader.effect(self._look(url))
+
+    async def prove(self, url: str) -> None:
+        return await self._leader.effect(self._prove(url))
+
+    async def finish(self, url: str, signing_request: bytes) -> None:
+        return await self._leader.effect(self._finish(url, signing_request))
+
+    async def take(self, url: str) -> bytes:
+        return await self._leader.effect(self._take(url))
+
+    async def renewal(self, certificate: str) -> Renewal | None:
+        self._authority.reached()
+        return Renewal(self._authority.window, HOUR_S) if self._authority.window else None
+
+    async def close(self) -> None:
+        return
+
+    async def _register(self) -> str:
+        self._authority.reached()
+        made = f"account{len(self._authority.accounts)}"
+        self._account = self._authority.accounts.setdefault(key_pem(self._key), made)
+        return self._account
+
+    async def _order(self, names: Sequence[str]) -> OrderStatus:
+        self._authority.reached()
+        if self._account not in self._authority.accounts.values():
+            raise AuthorityRefuses("accountDoesNotExist", "who is that", {}, 0.0)
+        return OrderStatus(self._authority.order(self._account, names).url, "pending")
+
+    async def _look(self, url: str) -> OrderStatus:
+        self._authority.reached()
+        order = self._authority.orders[url]
+        self._authority.look(order, thumbprint_of(self._key))
+        return OrderStatus(
+            url, order.status, tuple(self._question(order, name) for name in order.names), url, url, look_again_s=1.0
+        )
+
+    def _question(self, order: Pending, name: str) -> Question:
+        problem = order.proved.get(name)
+        status = "pending" if problem is None else "invalid" if problem else "valid"
+        offers = tuple(
+            Offer(method, f"{order.url} {name}", order.tokens[name], status == "pending") for method in Method
+        )
+        return Question(name, status, offers, problem or "")
+
+    async def _prove(self, url: str) -> None:
+        self._authority.reached()
+        order, _, name = url.partition(" ")
+        self._authority.orders[order].proving.setdefault(name, self._authority._world.now + 3.0)
+
+    async def _finish(self, url: str, signing_request: bytes) -> None:
+        self._authority.reached()
+        assert self._authority.orders[url].status == "ready"
+        self._authority.issue(self._authority.orders[url], signing_request)
+
+    async def _take(self, url: str) -> bytes:
+        self._authority.reached()
+        return self._authority.orders[url].pem
+
+
+def run(world: World, *lives: int, for_s: float = DAY_S, idle_s: float = 60.0, acme: Acme = ACME) -> None:
+    """Leaders one after the other, each until its end; the last one has none."""
+
+    async def reign() -> None:
+        for ends_at in lives:
+            with suppress(Killed):
+                await Leader(world, acme, ends_at).lead(for_s, idle_s)
+        await Leader(world, acme).lead(for_s, idle_s)
+
+    asyncio.run(reign())

@@ -1,0 +1,176 @@
+"""A real authority (Pebble) gives certificates, whichever way a name is proved."""
+
+import asyncio
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from random import Random
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from lab.pebble import CertificateAuthority, certificate_authority, why_no_authority
+from lab.ports import a_free_port
+from swarmlet.cluster.pki.host_certificates import new_key
+from swarmlet.network.certificates.acme import AcmeClient, AuthorityRefuses, AuthorityUnreachable, Renewal
+from swarmlet.network.certificates.core.problems import problems_of_certificates
+from swarmlet.network.certificates.core.wishes import Acme
+from swarmlet.network.certificates.dns import DnsRecords
+from swarmlet.network.certificates.host import HostCertificates
+from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+from swarmlet.network.certificates.ordering import Ordering
+from swarmlet.network.ingress.certificates import Certificates
+from swarmlet.network.protocol.messages import ControlKind
+from tests.network.certificates.certificates_world import World
+
+HTTP_PORT, HTTPS_PORT = a_free_port(), a_free_port()
+AUTHORITY, KEY = new_authority("test")
+SHOP, WILDCARD = "shop.example.org", "*.example.org"
+DNS_PROGRAM = """#!{python}
+import json, sys, urllib.request
+action, name, value = sys.argv[1:]
+path, said = ("set-txt", {{"value": value}}) if action == "present" else ("clear-txt", {{}})
+urllib.request.urlopen("{management}/" + path, json.dumps({{"host": name, **said}}).encode())
+"""
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CertificateAuthority]:
+    if (missing := why_no_authority()) is not None:
+        pytest.skip(missing)
+    pem = HostAuthority(AUTHORITY, KEY).sign(["localhost"], time.time())
+    with certificate_authority(tmp_path_factory.mktemp("pebble"), pem, AUTHORITY, HTTP_PORT, HTTPS_PORT) as made:
+        yield made
+
+
+@asynccontextmanager
+async def a_host(world: World, *, has_http: bool = True) -> AsyncIterator[None]:
+    """It answers authorities by what is on record."""
+    told, certificates = HostCertificates(world.vault, ()), Certificates()
+
+    def learn() -> None:
+        for kind, *what in told.news(world.state, [SHOP], True):
+            (certificates.learn if kind == ControlKind.HOST_CERTIFICATES else certificates.learn_challenges)(*what)
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        learn()
+        path = (await reader.readline()).split()[1]
+        body = certificates.challenges.answer(path) or b""
+        writer.write(b"HTTP/1.0 %d -\r\n\r\n%s" % (200 if body else 404, body))
+        writer.close()
+
+    async def greet(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.close()
+
+    def meet() -> asyncio.BaseProtocol:
+        learn()
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), greet)
+
+    plain = await asyncio.start_server(answer, "127.0.0.1", HTTP_PORT if has_http else 0)
+    world.observe = learn
+    secure = await asyncio.get_running_loop().create_server(meet, "127.0.0.1", HTTPS_PORT, ssl=certificates.context)
+    async with plain, secure:
+        yield
+
+
+def an_ordering(world: World, authority: CertificateAuthority, program: Path | None = None) -> Ordering:
+    return Ordering(
+        Acme(authority.url, program is not None),
+        "ops@example.org",
+        lambda key, account: AcmeClient(authority.url, key, account, authority.ca_file),
+        DnsRecords(program),
+        world,
+        world.vault,
+        time.time,
+        Random(1),
+    )
+
+
+async def work(ordering: Ordering, world: World) -> None:
+    """Until there is a certificate, or a problem."""
+    async with asyncio.timeout(60):
+        while not world.certificates and not any(each.problem for each in world.orders):
+            wait_s = await ordering.look()
+            world.observe()
+            await asyncio.sleep(min(wait_s, 0.05))
+    await ordering.close()
+
+
+async def test_a_certificate_is_got_by_http(authority: CertificateAuthority) -> None:
+    world = World()
+    world.route(SHOP)
+
+    async with a_host(world):
+        await work(an_ordering(world, authority), world)
+
+    (found,) = world.certificates
+    assert found.names == (SHOP,) and found.issuer.startswith("Pebble")
+    assert found.begins_at < time.time() < found.renew_at < found.ends_at
+    assert found.chain.count("BEGIN CERTIFICATE") == 2
+
+
+async def test_where_port_80_is_closed_the_next_attempt_is_by_tls(authority: CertificateAuthority) -> None:
+    world = World()
+    world.route(SHOP)
+    ordering = an_ordering(world, authority)
+
+    async with a_host(world, has_http=False):
+        await work(ordering, world)
+        assert "no new certificate" in problems_of_certificates(world.state, time.time())[0]
+        (order,) = world.state.tables["certificate_orders/"].objects.values()
+        await world.commit(order.changed(wait_until=0.0, problem=""))
+        await work(ordering, world)
+
+    assert [each.names for each in world.certificates] == [(SHOP,)]
+
+
+async def test_a_wildcard_is_got_by_dns(authority: CertificateAuthority, tmp_path: Path) -> None:
+    world, program = World(), tmp_path / "dns"
+    program.write_text(DNS_PROGRAM.format(python=sys.executable, management=authority.management))
+    program.chmod(0o700)
+    world.route(WILDCARD, SHOP)
+
+    await work(an_ordering(world, authority, program), world)
+
+    assert [each.names for each in world.certificates] == [(WILDCARD,)]
+
+
+async def test_what_an_authority_refuses_and_that_it_is_away_are_two_things(authority: CertificateAuthority) -> None:
+    client = AcmeClient(authority.url, new_key(), "", authority.ca_file)
+    with pytest.raises(AuthorityRefuses) as refused:
+        await client.register("no address at all")
+    assert refused.value.kind == "invalidContact"
+    await client.close()
+
+    for url, ca_file in ((authority.url, None), (f"https://localhost:{a_free_port()}/dir", authority.ca_file)):
+        away = AcmeClient(url, new_key(), "", ca_file)
+        with pytest.raises(AuthorityUnreachable):
+            await away.register("")
+        await away.close()
+
+
+async def test_an_authority_says_when_to_renew_if_it_says_anything_of_that() -> None:
+    # RFC 9773, 4.2; Debian's Pebble is from before it.
+    window = {"start": "2026-01-03T00:00:00Z", "end": "2026-01-07T00:00:00.123456789Z"}
+
+    async def tell(request: web.Request) -> web.Response:
+        if request.path == "/directory":
+            paths = dict.fromkeys(("newNonce", "newAccount", "newOrder"), "")
+            return web.json_response({**paths, "renewalInfo": str(request.url.with_path("/renewal-info"))})
+        if request.match_info["what"] != "renewal-info/known":
+            return web.Response(status=404)
+        return web.json_response({"suggestedWindow": window}, headers={"Retry-After": "21600"})
+
+    app = web.Application()
+    app.router.add_get("/{what:.*}", tell)
+    async with TestServer(app) as server:
+        client = AcmeClient(str(server.make_url("/directory")), new_key(), "")
+        found = await client.renewal("known")
+        with pytest.raises(AuthorityRefuses, match="it answers with status 404"):
+            await client.renewal("unknown")
+        await client.close()
+
+    assert found == Renewal((1_767_398_400.0, 1_767_744_000.123457), 21_600.0)

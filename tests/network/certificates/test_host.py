@@ -1,0 +1,143 @@
+"""A traffic process is told once what it needs, and again what has changed."""
+
+from typing import Any
+
+from cryptography import x509
+
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.certificates import AcmeAccount, Certificate, Challenge, Method, Source
+from swarmlet.model.frozen import Stored, encode
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Put
+from swarmlet.network.certificates.host import SIGNED_AGAIN_S, HostCertificates
+from swarmlet.network.certificates.host_authority import new_authority
+from swarmlet.network.ingress.challenges import PATH, Challenges
+from swarmlet.network.protocol.messages import ControlKind
+from tests.network.certificates.certificates_world import RING
+from tests.workloads.controllers.certificates_builders import (
+    AUTHORITY,
+    DAY_S,
+    NOW,
+    SEALED,
+    a_certificate,
+    a_service,
+    an_order,
+)
+
+SHOP = "shop.example.org"
+
+
+class Host:
+    def __init__(self) -> None:
+        self.state, self.now, self.ring = ClusterState(), NOW, RING
+        self.vault = Vault(lambda: self.ring)
+        self.certificates = HostCertificates(self.vault, ("node1", "192.0.2.1"), lambda: self.now)
+        first = self.vault.needs(self.state)
+        assert first is not None
+        for each in first.operations:
+            assert isinstance(each, Put)
+            self.state.put(each.key, each.value, 1)
+        pem, key = new_authority("test")
+        own = a_certificate("own", source=Source.AUTHORITY, names=(), chain=pem)
+        self.write(a_service(SHOP), own.model_copy(update={"private_key": self.vault.seal(self.state, key)}))
+
+    def write(self, *objects: Stored) -> None:
+        for each in objects:
+            self.state.put(each.key, encode(each), self.state.revision + 1)
+
+    def certificate(self, *names: str, **others: Any) -> Certificate:
+        return a_certificate(*names, private_key=self.vault.seal(self.state, b"KEY"), chain="CHAIN", **others)
+
+    def told(self, *hosts: str) -> dict[str, tuple[Any, ...]]:
+        return {kind: what for kind, *what in self.certificates.news(self.state, hosts or (SHOP,), True)}
+
+
+def names_in(pem: bytes) -> list[str]:
+    named = x509.load_pem_x509_certificate(pem).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return [*named.get_values_for_type(x509.DNSName), *map(str, named.get_values_for_type(x509.IPAddress))]
+
+
+def test_hosts_without_a_certificate_get_the_clusters_own_and_whoever_names_none_that_of_the_host() -> None:
+    host = Host()
+
+    changes, is_whole = host.told()[ControlKind.HOST_CERTIFICATES]
+
+    assert is_whole and not any(is_trusted for _, is_trusted in changes.values())
+    assert {name: names_in(pem) for name, (pem, _) in changes.items()} == {
+        SHOP: [SHOP],
+        "*": ["localhost", "node1", "127.0.0.1", "::1", "192.0.2.1"],
+    }
+
+
+def test_only_what_changes_is_told_and_all_of_it_to_another_process() -> None:
+    host = Host()
+    host.told()
+    assert host.told() == {}
+
+    host.write(host.certificate(SHOP))
+    assert host.told() == {ControlKind.HOST_CERTIFICATES: [{SHOP: (b"CHAINKEY", True)}, False]}
+    host.state.delete(host.certificate(SHOP).key, host.state.revision + 1)
+    assert not host.told()[ControlKind.HOST_CERTIFICATES][0][SHOP][1]
+
+    host.certificates.begin()
+    assert host.told()[ControlKind.HOST_CERTIFICATES][0].keys() == {SHOP, "*"}
+    assert host.told("b.example.org")[ControlKind.HOST_CERTIFICATES][0][SHOP] is None
+
+
+def test_a_certificate_that_ends_is_no_longer_trusted_and_own_ones_are_signed_again() -> None:
+    host = Host()
+    host.write(host.certificate(SHOP))
+    host.told()
+
+    host.now += 61 * DAY_S
+    assert host.told()[ControlKind.HOST_CERTIFICATES] == [{SHOP: (b"CHAINKEY", False)}, False]
+    host.now += SIGNED_AGAIN_S
+    assert host.told()[ControlKind.HOST_CERTIFICATES][0].keys() == {"*"}
+
+
+def test_a_certificate_whose_key_is_lost_is_none() -> None:
+    host = Host()
+    host.write(host.certificate(SHOP))
+    elsewhere = HostCertificates(Vault(lambda: KeyRing((ClusterKey(b"x" * 32),))), (), lambda: NOW)
+
+    assert ControlKind.HOST_CERTIFICATES not in [kind for kind, *_ in elsewhere.news(host.state, (SHOP,), True)]
+    assert elsewhere.problems(host.state) == []
+    host.write(host.certificate(SHOP, source=Source.IMPORTED))
+    assert elsewhere.problems(host.state) == [
+        f"{SHOP}: its certificate's key is sealed with a cluster key that is not here: import it again"
+    ]
+
+
+def test_open_challenges_are_told_to_every_host() -> None:
+    host = Host()
+    host.told()
+    by_http, by_tls, by_dns = (
+        Challenge(name=f"{method}.example.org", method=method, token=method, answer=f"{method}.key")
+        for method in (Method.HTTP, Method.TLS, Method.DNS)
+    )
+
+    host.write(an_order(SHOP, challenges=(by_http, by_tls, by_dns)))
+    texts, certificates, _ = host.told()[ControlKind.CHALLENGES]
+    assert texts == {"http-01": "http-01.key"}
+    assert names_in(certificates[by_tls.name]) == [by_tls.name]
+    assert host.told() == {}
+
+    host.state.delete(an_order(SHOP).key, host.state.revision + 1)
+    assert host.told() == {ControlKind.CHALLENGES: [{}, {}, {}]}
+
+
+def test_a_host_whose_agent_dies_before_the_token_is_known_answers_the_challenge() -> None:
+    host, token = Host(), b"t" * 43
+    account = AcmeAccount(directory=AUTHORITY, private_key=SEALED, thumbprint="print")
+    host.write(account, an_order(SHOP), an_order("later.example.org", wait_until=NOW + 1))
+
+    challenges = Challenges(*host.told()[ControlKind.CHALLENGES])
+
+    assert challenges.answer(PATH + token, SHOP.encode()) == token + b".print"
+    assert challenges.answer(PATH + token + b"<script>", SHOP.encode()) is None
+    assert challenges.answer(PATH + token, b"later.example.org") is None
+
+
+def test_a_new_agent_takes_back_the_challenges_of_the_agent_before() -> None:
+    assert Host().told()[ControlKind.CHALLENGES] == [{}, {}, {}]

@@ -1,0 +1,184 @@
+"""Certificates are got once and renewed in time, whatever becomes of leaders, of names and of the authority."""
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.certificates import ACCOUNTS
+from swarmlet.network.certificates.core.problems import problems_of_certificates
+from tests.network.certificates.certificates_world import DAY_S, DIRECTORY, FAILURES_AN_HOUR_MAX, HOUR_S, World, run
+from tests.workloads.controllers.certificates_builders import NOW
+
+EFFECTS = 40
+"""Halves of them; getting a certificate takes fewer."""
+
+
+def told(world: World) -> str:
+    return "\n".join(problems_of_certificates(world.state, world.now))
+
+
+def test_a_leader_that_ends_between_any_two_steps_leaves_one_order_and_one_certificate() -> None:
+    for ends_at in range(1, EFFECTS):
+        world = World()
+        world.route("shop.example.org")
+
+        run(world, ends_at, for_s=120.0)
+
+        assert len(world.authority.orders) == 1, ends_at
+        assert world.authority.issued == [("shop.example.org",)], ends_at
+        assert len(world.authority.accounts) == 1, ends_at
+        assert world.is_served("shop.example.org") and not world.orders
+
+
+@given(st.lists(st.integers(1, EFFECTS), max_size=8), st.booleans())
+@settings(max_examples=50)
+def test_any_number_of_leaders_get_one_certificate_a_host(lives: list[int], reuses_orders: bool) -> None:
+    world = World()
+    world.authority.reuses_orders = reuses_orders
+    world.route("a.example.org", "b.example.org")
+
+    run(world, *lives, for_s=120.0)
+
+    assert sorted(world.authority.issued) == [("a.example.org",), ("b.example.org",)]
+
+
+def test_a_hundred_renewals_with_a_fifth_of_the_challenges_failing_let_no_certificate_end() -> None:
+    hosts = [f"h{number}.example.org" for number in range(10)]
+    world = World(seed=7)
+    world.route(*hosts)
+    world.authority.reuses_orders = False  # it would hide a second order
+    world.authority.finds = lambda _name: world.rng.random() > 0.2
+    run(world, for_s=DAY_S)
+
+    def all_are_served() -> None:
+        assert all(map(world.is_served, hosts))
+        names = [name for order in world.authority.open_orders for name in order.names]
+        assert len(names) == len(set(names)), "no name has two open orders at the authority"
+
+    world.observe = all_are_served
+    while len(world.authority.issued) < 110:
+        run(world, for_s=100 * DAY_S, idle_s=6 * HOUR_S)
+
+    assert world.authority.failures and not world.authority.limited
+    assert world.now < NOW + 11 * 70 * DAY_S, "none is renewed much too early"
+
+
+def test_an_authority_that_is_away_for_a_week_costs_nothing_but_words() -> None:
+    world = World()
+    world.route("shop.example.org")
+    run(world, for_s=DAY_S)
+    world.observe = lambda: assert_served(world)
+    run(world, for_s=56 * DAY_S, idle_s=HOUR_S)
+    assert not told(world)
+
+    world.authority.is_down = True
+    run(world, for_s=7 * DAY_S, idle_s=600.0)
+    assert f"{DIRECTORY} can't be asked since 2026-04-" in told(world)
+    assert len(world.authority.issued) == 1
+
+    world.authority.is_down = False
+    run(world, for_s=2 * HOUR_S)
+    assert not told(world)
+    assert len(world.authority.issued) == 2
+
+
+def assert_served(world: World) -> None:
+    assert world.is_served("shop.example.org")
+
+
+def test_a_name_that_leads_elsewhere_is_asked_for_less_and_less_and_told() -> None:
+    world = World()
+    world.route("shop.example.org", "other.example.org")
+    world.authority.finds = lambda name: name == "shop.example.org"
+
+    run(world, for_s=DAY_S)
+    run(world, for_s=364 * DAY_S, idle_s=6 * HOUR_S)
+
+    assert world.is_served("shop.example.org")
+    assert 6 <= sum(at < NOW + DAY_S for at, _ in world.authority.failures) <= 10
+    assert 20 <= len(world.authority.failures) <= 30
+    assert "other.example.org: no new certificate (the answer is wrong); the present one is not trusted" in told(world)
+
+
+def test_a_name_is_tried_twice_a_day_as_long_as_it_has_a_certificate_to_lose() -> None:
+    world = World()
+    world.route("shop.example.org")
+    run(world, for_s=DAY_S)
+    world.authority.finds = lambda _name: False
+    world.observe = lambda: assert_served(world)
+    run(world, for_s=87 * DAY_S, idle_s=HOUR_S)
+
+    world.authority.finds = lambda _name: True
+    run(world, for_s=DAY_S)
+
+    assert len(world.authority.issued) == 2
+
+
+def test_an_authority_that_says_when_to_come_again_is_not_asked_sooner() -> None:
+    world = World()
+    world.route("shop.example.org")
+    world.authority.failures += [(NOW, "shop.example.org")] * FAILURES_AN_HOUR_MAX
+
+    run(world, for_s=HOUR_S + 300.0)
+
+    assert world.authority.limited == 1
+    assert world.is_served("shop.example.org")
+
+
+def test_an_account_that_the_authority_has_forgotten_is_registered_again() -> None:
+    world = World()
+    world.route("a.example.org")
+    run(world, for_s=60.0)
+    world.authority.accounts.clear()
+
+    world.route("a.example.org", "b.example.org")
+    run(world, for_s=60.0)
+
+    assert world.is_served("b.example.org")
+    assert len(world.state.tables[ACCOUNTS].objects) == 1
+
+
+def test_a_certificate_whose_key_is_lost_is_got_again() -> None:
+    world = World()
+    world.route("shop.example.org")
+    run(world, for_s=60.0)
+
+    world.vault = Vault(lambda: KeyRing((ClusterKey(b"n" * 32),)))
+    run(world, for_s=60.0)
+
+    (found,) = world.certificates
+    assert len(world.authority.issued) == 2 and world.vault.open(world.state, found.private_key)
+    assert len(world.state.tables[ACCOUNTS].objects) == 1
+
+
+def test_a_certificate_is_renewed_when_its_authority_wants_it() -> None:
+    world = World()
+    world.route("shop.example.org")
+    run(world, for_s=DAY_S)
+
+    world.authority.window = world.now, world.now + HOUR_S
+    run(world, for_s=DAY_S)
+
+    assert len(world.authority.issued) >= 2
+
+
+def test_many_new_names_of_a_domain_share_certificates() -> None:
+    world = World()
+    world.route(*(f"h{number}.example.org" for number in range(60)), "example.net")
+
+    run(world, for_s=300.0)
+
+    assert sorted(map(len, world.authority.issued)) == [1, 10, 50]
+    assert all(world.is_served(f"h{number}.example.org") for number in range(60))
+
+
+def test_one_bad_name_keeps_no_other_from_a_shared_certificate() -> None:
+    world = World()
+    hosts = [f"h{number}.example.org" for number in range(20)]
+    world.route(*hosts)
+    world.authority.finds = lambda name: name != "h7.example.org"
+
+    run(world, for_s=300.0)
+
+    assert [each for each in hosts if not world.is_served(each)] == ["h7.example.org"]

@@ -1,0 +1,116 @@
+"""A traffic process with helping ones: who serves whom, and what is left when one of them ends."""
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+
+from lab.ports import a_free_port
+from swarmlet.model.ids import Address
+from swarmlet.network.protocol.messages import ControlKind, write
+from swarmlet.network.protocol.shown import ShownPort, shown_ports
+from swarmlet.network.protocol.table import Stamp, Update
+from tests.network.traffic_builders import DEADLINE_S, a_backend, a_table, an_endpoint, until
+from tests.network.traffic_host import Host, Said, heard
+
+CLIENTS = 8
+
+
+class Client:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer = reader, writer
+
+    @classmethod
+    async def of(cls, port: int) -> "Client":
+        return cls(*await asyncio.open_connection("127.0.0.1", port))
+
+    async def is_served(self) -> bool:
+        """By a backend that says one letter first, and then what it hears."""
+        self._writer.write(b"x")
+        async with asyncio.timeout(DEADLINE_S):
+            try:
+                while (said := await self._reader.read(1)) != b"x":
+                    if not said:
+                        return False
+            except ConnectionError:
+                return False
+        return True
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+
+def is_running(process: int) -> bool:
+    """Not so once only its parent has not heard of its end yet."""
+    try:
+        return bool(Path(f"/proc/{process}/cmdline").read_bytes())
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+def publish(agent: asyncio.StreamWriter, revision: int, backend: Address, *ports: int) -> None:
+    table = {port: route for number in ports for port, route in a_table(number, an_endpoint("a", backend)).items()}
+    write(agent, ControlKind.UPDATE, Update(Stamp(("log", 1, ""), revision), True, True, table).pack())
+
+
+async def helped(said: Said) -> int:
+    """The process of the next helper that is ready."""
+    _, _, fields = await heard(said, ControlKind.LOG, "traffic_helper_started")
+    return int(fields["pid"])
+
+
+async def shown_with(agent: asyncio.StreamWriter, said: Said, clients: int) -> ShownPort:
+    """The only port, once it has so many: of a helper that answers late, what it said before is shown."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            write(agent, ControlKind.SHOW)
+            (shown,) = shown_ports((await heard(said, ControlKind.SHOWN))[0])
+            if shown.active >= clients:
+                return shown
+
+
+async def test_clients_are_served_in_turn_and_a_lost_helper_costs_its_own_alone(host: Host) -> None:
+    host.setup = host.setup._replace(cores=2)
+    host.start()
+    port = a_free_port()
+    async with a_backend("1") as backend, host.agent() as (agent, said):
+        helper = await helped(said)
+        write(agent, "of a later release", 1)  # passed over by both
+        publish(agent, 1, backend.address, port)
+        await heard(said, ControlKind.REPORT, "'ports': 1")
+        clients = [await Client.of(port) for _ in range(CLIENTS)]
+        assert all([await client.is_served() for client in clients])
+        shown = await shown_with(agent, said, CLIENTS)
+        assert (shown.active, shown.endpoints[0].connected) == (CLIENTS, CLIENTS), "of both processes"
+
+        os.kill(helper, signal.SIGKILL)
+
+        await heard(said, ControlKind.LOG, "traffic_helper_gone")
+        assert sum([await client.is_served() for client in clients]) == CLIENTS // 2
+        late = await Client.of(port)
+        assert await late.is_served()
+        assert await helped(said) != helper
+        for client in (*clients, late):
+            client.close()
+
+
+async def test_what_a_helper_serves_outlives_the_first_process(host: Host) -> None:
+    host.setup = host.setup._replace(cores=2)
+    first = host.start()
+    port, late_port = a_free_port(), a_free_port()
+    async with a_backend("1") as backend, host.agent() as (agent, said):
+        helper = await helped(said)
+        publish(agent, 1, backend.address, port)
+        publish(agent, 2, backend.address, port, late_port)  # the helper hears of it, too
+        await heard(said, ControlKind.REPORT, "'ports': 2")
+        clients = [await Client.of(late_port) for _ in range(CLIENTS)]
+        assert all([await client.is_served() for client in clients])
+
+        first.kill()
+        await asyncio.to_thread(first.wait)
+
+        served = [client for client in clients if await client.is_served()]
+        assert len(served) == CLIENTS // 2
+        for client in clients:
+            client.close()
+        await until(lambda: not is_running(helper))

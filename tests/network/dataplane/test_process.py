@@ -1,0 +1,180 @@
+"""Real traffic processes, told by a test what an agent would tell them."""
+
+import asyncio
+import signal
+import socket
+
+import pytest
+
+from lab.ports import a_free_port
+from lab.stolen import hold_relay
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.peer_gate import PeerGate
+from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable
+from swarmlet.model.ids import Address, NodeId
+from swarmlet.network.dataplane.launch import KEPT_SUFFIX, OUTPUT_NAME
+from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, write
+from swarmlet.network.protocol.shown import shown_ports
+from swarmlet.network.protocol.table import HERE, UDP, PublishedAddress, Route, Stamp, Update
+from tests.network.traffic_builders import DEADLINE_S, WEB, a_backend, a_table, an_endpoint, ask, until
+from tests.network.traffic_host import RING, Host, heard
+
+
+async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None:
+    first = host.start()
+    async with host.agent() as (_, said):
+        await heard(said, ControlKind.SETUP)
+
+        second = host.start()
+        await until(lambda: second.poll() is not None)
+
+        assert (first.poll(), second.returncode) == (None, 0)
+
+
+async def test_where_a_process_crashed_can_be_read_after_the_next_one_has_started(host: Host) -> None:
+    first = host.start()
+    async with host.agent() as (_, said):
+        await heard(said, ControlKind.SETUP)
+    first.send_signal(signal.SIGABRT)
+    await until(lambda: first.poll() is not None)
+
+    host.start()
+
+    assert "__main__.py" in (host.directory / f"{OUTPUT_NAME}{KEPT_SUFFIX}").read_text()
+
+
+async def test_a_successor_that_does_not_start_costs_nothing(host: Host) -> None:
+    host.start()
+    port = a_free_port()
+    async with a_backend("1") as one, host.agent() as (agent, said):
+        table = Update(Stamp(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", one.address)))
+        write(agent, ControlKind.UPDATE, table.pack())
+        write(
+            agent, ControlKind.SUCCEED, (*host.setup, "added by the next release"), ["false"], {"PATH": "/bin:/usr/bin"}
+        )
+
+        await heard(said, ControlKind.LOG, "traffic_successor_failed")
+
+        assert await ask(port, b"x") == b"1x"
+
+
+async def test_it_shows_what_it_carries(host: Host) -> None:
+    host.start()
+    port, nobody = a_free_port(), PublishedAddress("", a_free_port())
+    async with a_backend("1") as one, host.agent() as (agent, said):
+        routes = a_table(port, an_endpoint("a", one.address), an_endpoint("b", Address("127.0.0.1", a_free_port())))
+        routes[nobody] = Route(WEB, ())
+        write(agent, ControlKind.UPDATE, Update(Stamp(("log", 1, ""), 1), True, True, routes).pack())
+        await heard(said, ControlKind.REPORT, "'ports': 2")
+        for _ in range(3):
+            assert await ask(port, b"x") == b"1x"
+
+        write(agent, ControlKind.SHOW)
+        (told,) = await heard(said, ControlKind.SHOWN)
+
+    served, empty = sorted(shown_ports(told), key=lambda each: not each.endpoints)
+    assert (empty.port, empty.service, empty.endpoints) == (nobody.port, WEB, ())
+    found = {each.task: each for each in served.endpoints}
+    assert (found["a"].connected, found["a"].failed, found["a"].state) == (3, 0, "")
+    assert found["a"].connect_ms > 0
+    assert (found["b"].connected, found["b"].failed, found["b"].state) == (0, 1, "passed over")
+
+
+async def test_a_client_of_a_service_that_sleeps_waits_for_its_first_task(host: Host) -> None:
+    host.start()
+    published, stamp = PublishedAddress("", a_free_port()), Stamp(("log", 1, ""), 1)
+    async with a_backend("1") as one, host.agent() as (agent, said):
+        write(agent, ControlKind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
+        await heard(said, ControlKind.REPORT, "'ports': 1")
+        asking = asyncio.create_task(ask(published.port, b"x"))
+        assert await heard(said, ControlKind.USED) == (WEB,)
+
+        awake = Route(WEB, (an_endpoint("a", one.address),), sleeps=True)
+        write(agent, ControlKind.UPDATE, Update(stamp, True, False, {published: awake}).pack())
+
+        assert await asking == b"1x"
+
+
+async def test_a_datagram_that_finds_nobody_awake_is_kept(host: Host) -> None:
+    host.start()
+    published, stamp = PublishedAddress("", a_free_port(), UDP), Stamp(("log", 1, ""), 1)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as task, socket.socket(type=socket.SOCK_DGRAM) as client:
+        task.bind(("127.0.0.1", 0))
+        task.setblocking(False)
+        async with host.agent() as (agent, said):
+            write(agent, ControlKind.UPDATE, Update(stamp, True, True, {published: Route(WEB, (), sleeps=True)}).pack())
+            await heard(said, ControlKind.REPORT, "'ports': 1")
+            for _ in range(3):
+                client.sendto(b"wake up", ("127.0.0.1", published.port))
+            assert await heard(said, ControlKind.USED) == (WEB,)
+
+            awake = Route(WEB, (an_endpoint("a", Address(*task.getsockname())),), sleeps=True)
+            write(agent, ControlKind.UPDATE, Update(stamp, True, False, {published: awake}).pack())
+
+            async with asyncio.timeout(DEADLINE_S):
+                assert await asyncio.get_running_loop().sock_recv(task, 100) == b"wake up"
+            write(agent, ControlKind.SHOW)
+            await heard(said, ControlKind.SHOWN)
+            with pytest.raises(BlockingIOError):
+                task.recv(100)
+
+
+async def test_what_an_agent_says_that_is_no_sense_ends_that_agents_connection_alone(host: Host) -> None:
+    process = host.start()
+    async with host.agent() as (agent, said):
+        write(agent, ControlKind.UPDATE, b"rubbish")
+        async with asyncio.timeout(DEADLINE_S):
+            assert ControlKind.SETUP in [kind async for kind, _ in said]
+
+    async with host.agent() as (_, said):
+        await heard(said, ControlKind.SETUP)
+        assert process.poll() is None
+
+
+async def test_a_relay_port_that_was_taken_is_had_as_soon_as_it_is_free(host: Host) -> None:
+    with socket.create_server(host.setup.relays):
+        host.start()
+        async with host.agent() as (_, said):
+            await heard(said, ControlKind.REPORT, "relays from other nodes go through the agent")
+
+    async with host.agent() as (_, said):
+        while "relays from other nodes" in str(await heard(said, ControlKind.REPORT)):
+            pass
+        with socket.create_connection(host.setup.relays):
+            pass
+
+
+async def test_a_process_whose_directory_is_gone_ends(host: Host) -> None:
+    process = host.start()
+    async with host.agent() as (_, said):
+        await heard(said, ControlKind.SETUP)
+        (host.directory / SOCKET_NAME).resolve().unlink()
+
+    await until(lambda: process.poll() is not None)
+
+
+@pytest.mark.parametrize("drains", [False, True])
+async def test_t2_8_a_removed_nodes_relay_ends_also_in_a_process_that_drains(host: Host, drains: bool) -> None:
+    first, stolen = host.start(), NodeId("stolen")
+    credentials = PeerCredentials(RING, stolen)
+    thief = PeerNetwork(stolen, credentials, Address("127.0.0.1", 0), lambda _: host.setup.relays)
+    async with a_backend("1") as one, thief, asyncio.timeout(DEADLINE_S):
+        async with host.agent() as (agent, said):
+            task = an_endpoint("a", one.address)
+            table = Update(Stamp(("log", 1, ""), 1), True, True, {HERE: Route(WEB, (task,))})
+            write(agent, ControlKind.UPDATE, table.pack())
+            write(agent, ControlKind.SHOW)
+            await heard(said, ControlKind.SHOWN)
+            relay = await hold_relay(thief, host.setup.node, task.task, task.target_port)
+            if drains:
+                first.terminate()
+                await heard(said, ControlKind.LOG, "traffic_process_drains")
+                host.start()
+
+        async with host.agent() as (agent, _):
+            assert not relay.ended.done()
+            write(agent, ControlKind.GATE, *PeerGate(removed=(stolen,)))
+
+            await relay.ended
+            with pytest.raises(PeerUnavailable):
+                await hold_relay(thief, host.setup.node, task.task, task.target_port)

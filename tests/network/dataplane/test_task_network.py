@@ -1,0 +1,113 @@
+"""What the process that answers names remembers of this node's tasks, and when it says so."""
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.network.dataplane.task_network import HostNames
+from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.protocol.egress import EgressPolicy
+from swarmlet.network.protocol.table import ReceivedTable, Stamp
+from tests.network.own_network import said_in_own_network
+
+WEB = NamedService(ServiceId("shop.web"), "10.211.0.5", {"shop_default": ()})
+
+
+async def test_nobody_is_forgotten_for_an_agent_that_has_just_started() -> None:
+    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
+    names.learn_services(Stamp(("log", 1, ""), 1), True, (tuple(WEB),))
+    names.learn_clients({"10.88.0.5": WEB.id})
+
+    names.learn_clients({"10.88.0.6": WEB.id}, False)
+    assert names.told[1] == ({"10.88.0.5": WEB.id, "10.88.0.6": WEB.id},)
+
+    names.learn_clients({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
+    assert names.told[1] == ({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
+
+
+async def test_an_agent_that_has_just_started_does_not_replace_the_egress_policy() -> None:
+    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
+    names.learn_services(Stamp(("log", 1, ""), 1), True, (tuple(WEB),))
+    assert names.told[3:] == (), "a successor would enforce an empty policy, and close published ports"
+    policy = EgressPolicy(nodes=("192.0.2.1",))
+    names.learn_egress(policy, True)
+
+    names.learn_egress(EgressPolicy(), False)
+
+    assert names.told[3] == (policy, True)
+
+
+ASKS_AT_ONCE = """
+import socket, time
+names = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+names.connect(("10.211.0.1", 53))
+names.send(bytes((0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0)) + b"\\5tasks\\2db\\0\\0\\1\\0\\1")
+print("asked", flush=True)
+address = socket.inet_ntoa(names.recv(512)[-4:])
+began = time.monotonic()
+socket.create_connection((address, 80), 9).close()
+print(address, time.monotonic() - began)
+"""
+HOST = """
+import asyncio, subprocess, sys
+from lab.bridge import inside, join
+from lab.cluster import eventually
+from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
+from swarmlet.network.dataplane.task_network import HostNames
+from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint, Stamp, ReceivedTable, Update
+
+DB, AT, STAMP = ServiceId("shop.db"), "10.210.7.3", Stamp(("log", 1, ""), 1)
+
+async def main(client):
+    table = ReceivedTable()
+    task = RoutedEndpoint(NodeId("a"), TaskId("t"), ANY_PORT, Address(AT, ANY_PORT), own_address=AT, slot=1)
+    table.take(Update(STAMP, True, True, {PublishedAddress("10.211.0.5", ANY_PORT): Route(DB, (task,))}))
+    names = HostNames(
+        "10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, table, containers="10.210.0.0/16", shared=()
+    )
+    names.learn_services(STAMP, True, [(DB, "10.211.0.5", {"shop": ()}), ("shop.web", "10.211.0.6", {"shop": ()})])
+    names.learn_clients({AT: DB}, True, "10.210.7.0/24")
+    await names.open(None)
+    asks = await asyncio.create_subprocess_exec(*inside(2), sys.executable, "-c", client, stdout=subprocess.PIPE)
+    assert await asks.stdout.readline() == b"asked\\n"
+    names.learn_clients({AT: DB, "10.210.7.2": "shop.web"}, True, "10.210.7.0/24")
+    print((await asks.communicate())[0].decode())
+    await names.close()
+
+join("10.210.7", 24, (2, 3))
+server = subprocess.Popen([*inside(3), "busybox", "httpd", "-f", "-p", "80"])
+try:
+    call = [*inside(3), "busybox", "nc", "-w", "1", "127.0.0.1", "80"]
+    eventually("it listens", lambda: not subprocess.run(call, input=b"", capture_output=True).returncode)
+    asyncio.run(main(CLIENT))
+finally:
+    server.kill()
+"""
+
+
+def test_a_task_that_is_told_where_another_one_is_reaches_it_at_once() -> None:
+    """A packet that the kernel drops is sent again after a second."""
+    address, took_s = said_in_own_network(f"CLIENT = {ASKS_AT_ONCE!r}\n{HOST}").split()
+    assert address == "10.210.7.3"
+    assert float(took_s) < 0.9
+
+
+SUCCEEDS = """
+import asyncio
+from swarmlet.network.dataplane.task_network import HostNames
+from swarmlet.network.protocol.table import Stamp, ReceivedTable
+
+async def main():
+    names = HostNames("10.211.0.0/16", 8423, lambda *_: None, lambda *_: None, ReceivedTable(), shared=())
+    names.learn_services(Stamp(("log", 1, ""), 1), False, [("shop.web", "10.211.0.5", {"shop": ()})])
+    names.learn_clients({"10.210.7.2": "shop.web"}, True, "10.210.7.0/24")
+    opening = asyncio.create_task(names.open(None))
+    await asyncio.sleep(0)  # its ports are open, and the kernel has yet to answer
+    print(not opening.done() and names.client_at("10.210.7.2").id)
+    await opening
+    await names.close()
+
+asyncio.run(main())
+"""
+
+
+def test_a_process_knows_all_that_the_one_before_it_did_before_it_takes_connections() -> None:
+    """Else it refuses whoever comes while the kernel's rules are looked at."""
+    assert said_in_own_network(SUCCEEDS) == "shop.web\n"

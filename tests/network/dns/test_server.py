@@ -1,0 +1,331 @@
+"""The name server and what stands behind it, over real sockets."""
+
+import asyncio
+import shutil
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from dnslib import RCODE, RR, A, DNSRecord
+
+from lab.ports import a_free_port
+from swarmlet.cluster.transport.accepting import Acceptor
+from swarmlet.cluster.transport.sockets import open_listener
+from swarmlet.model.ids import Address
+from swarmlet.network.dns import server as name_server
+from swarmlet.network.dns import upstream
+from swarmlet.network.dns.server import STREAMS_OF_A_TASK_MAX, Known, NameServer
+from swarmlet.network.dns.upstream import LENGTH, UpstreamResolver, servers_of
+from swarmlet.network.protocol.directory import Directory
+from swarmlet.network.protocol.egress import EgressPolicy, ServiceEgress
+from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, ReceivedTable, Route, Stamp, Update
+from tests.network.dns.test_answers import TASKS
+from tests.network.protocol.test_directory import DB, WEB
+from tests.network.traffic_builders import until
+
+HOME = "127.0.0.1"
+HERE = Directory((WEB, DB), {HOME: WEB.id})
+"""Whoever asks from loopback is a task of `shop.web`."""
+
+
+class Elsewhere(asyncio.DatagramProtocol):
+    """Somebody's name server: it knows every name, or is silent."""
+
+    def __init__(self) -> None:
+        self.asked = 0
+        self.is_silent = False
+        self.code = RCODE.NOERROR
+        self.ids: set[bytes] = set()
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+
+    def datagram_received(self, data: bytes, source: tuple[str, int]) -> None:
+        self.asked += 1
+        self.ids.add(data[:2])
+        if not self.is_silent:
+            self.transport.sendto(answered(data, self.code), source)
+
+
+def answered(query: bytes, code: int = RCODE.NOERROR) -> bytes:
+    reply = DNSRecord.parse(query).reply()
+    reply.header.rcode = code
+    count = 0 if code else 100 if reply.q.qname == "many.example.org" else 1
+    reply.add_answer(*(RR(reply.q.qname, rdata=A(f"192.0.2.{1 + number}"), ttl=60) for number in range(count)))
+    return bytes(reply.pack())
+
+
+class Bench:
+    def __init__(self, names: NameServer, known: Known, elsewhere: Elsewhere, port: int, table: ReceivedTable) -> None:
+        self.names, self.known, self.elsewhere, self.port = names, known, elsewhere, port
+        self._table = table
+        self.woken: list[str] = []
+        names.wake = self.woken.append
+
+    def route_db(self, route: Route) -> None:
+        self._table.take(Update(Stamp(("log", 1, ""), 1), True, True, {PublishedAddress(DB.address, ANY_PORT): route}))
+        self.known.note_change()
+
+    async def ask(self, name: str, source: str = HOME) -> DNSRecord:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+            client.setblocking(False)
+            client.bind((source, 0))
+            loop = asyncio.get_running_loop()
+            await loop.sock_connect(client, (HOME, self.port))
+            await loop.sock_sendall(client, bytes(DNSRecord.question(name).pack()))
+            async with asyncio.timeout(10):
+                return DNSRecord.parse(await loop.sock_recv(client, 4096))
+
+
+@asynccontextmanager
+async def a_bench(tmp_path: Path, directory: Directory = HERE) -> AsyncIterator[Bench]:
+    loop = asyncio.get_running_loop()
+    elsewhere, port, listens = Elsewhere(), a_free_port(), a_free_port()
+    transport, _ = await loop.create_datagram_endpoint(lambda: elsewhere, local_addr=(HOME, port))
+
+    async def by_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        (length,) = LENGTH.unpack(await reader.readexactly(2))
+        found = answered(await reader.readexactly(length))
+        writer.write(LENGTH.pack(len(found)) + found)
+        writer.close()
+
+    streams = await asyncio.start_server(by_stream, HOME, port)
+    config = tmp_path / "resolv.conf"
+    config.write_text(f"# ours\nsearch example.org\nnameserver {HOME}\n")
+    known = Known(table := ReceivedTable())
+    known.learn(directory)
+    names = NameServer(known, UpstreamResolver(config, port))
+    names.open(HOME, listens)
+    try:
+        yield Bench(names, known, elsewhere, listens, table)
+    finally:
+        await names.close()
+        transport.close()
+        streams.close()
+        await asyncio.sleep(0)
+
+
+async def test_services_are_answered_here_and_all_else_elsewhere(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        assert str((await bench.ask("db")).rr[0].rdata) == DB.address
+        assert bench.elsewhere.asked == 0
+
+        assert str((await bench.ask("example.org")).rr[0].rdata) == "192.0.2.1"
+        await asyncio.gather(*(bench.ask("example.org") for _ in range(20)))
+        assert bench.elsewhere.asked == 1, "one answer serves all who ask the same at once"
+
+
+async def test_a_services_own_name_servers_are_asked_instead_of_the_nodes(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        await bench.ask("example.org")
+        (tmp_path / "resolv.conf").write_text("")
+        bench.known.egress = EgressPolicy(services={WEB.id: ServiceEgress(name_servers=(HOME,))})
+
+        assert str((await bench.ask("db")).rr[0].rdata) == DB.address
+        assert str((await bench.ask("example.org")).rr[0].rdata) == "192.0.2.1"
+        assert bench.elsewhere.asked == 2, "what one server said is not taken for another one's answer"
+
+
+def test_own_name_servers_are_those_that_the_task_itself_would_reach() -> None:
+    known, stranger = Known(ReceivedTable()), DB._replace(networks={"elsewhere": ()})
+    written = ("172.20.0.2", "127.0.0.1", "127.0.0.11", "192.0.2.53")
+    known.egress = EgressPolicy(services={WEB.id: ServiceEgress((), {"172.20.0.2": DB.address}, written)})
+
+    known.learn(Directory((WEB, DB)))
+    assert known.name_servers(WEB, "10.210.7.2") == [DB.address, "10.210.7.2", "192.0.2.53"]
+
+    known.learn(Directory((WEB, stranger)))
+    assert known.name_servers(WEB, "10.210.7.2") == ["10.210.7.2", "192.0.2.53"]
+
+    known.egress = EgressPolicy(services={WEB.id: ServiceEgress(name_servers=("0.0.0.0", "::", "::1%1"))})
+    assert set(known.name_servers(WEB, "10.210.7.2")) == {"10.210.7.2"}
+
+
+async def test_a_task_that_is_not_known_yet_is_waited_for(tmp_path: Path) -> None:
+    async with a_bench(tmp_path, Directory((WEB, DB))) as bench:
+        asking = asyncio.create_task(bench.ask("db"))
+        await asyncio.sleep(0.05)
+        assert not asking.done()
+
+        bench.known.learn(HERE)
+
+        assert str((await asking).rr[0].rdata) == DB.address
+
+
+async def test_in_a_cluster_without_names_tasks_still_find_all_others(tmp_path: Path) -> None:
+    async with a_bench(tmp_path, Directory(())) as bench:
+        assert str((await bench.ask("example.org")).rr[0].rdata) == "192.0.2.1"
+
+
+async def test_strangers_get_no_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(name_server, "INTRODUCED_WITHIN_S", 0.05)
+    async with a_bench(tmp_path, Directory((WEB, DB))) as bench:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.3):
+                await bench.ask("example.org")
+        await until(lambda: bench.names.refused == 1)
+        assert bench.elsewhere.asked == 0
+
+
+async def test_a_changed_directory_is_answered_from_at_once(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        assert (await bench.ask("db")).rr
+        bench.known.learn(Directory((WEB,), {HOME: WEB.id}))
+
+        assert str((await bench.ask("db")).rr[0].rdata) == "192.0.2.1", "it is a name like any other now"
+
+
+async def test_silent_servers_are_told_as_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upstream, "ANSWER_WITHIN_S", 1.0)
+    async with a_bench(tmp_path) as bench:
+        bench.elsewhere.is_silent = True
+        assert (await bench.ask("example.org")).header.rcode == RCODE.SERVFAIL
+        assert bench.elsewhere.asked == upstream.ROUNDS
+
+
+async def test_a_server_that_fails_is_passed_over_and_no_failure_is_kept(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        bench.elsewhere.code = RCODE.REFUSED
+        assert (await bench.ask("example.org")).header.rcode == RCODE.REFUSED
+
+        at = "127.0.0.2", bench.elsewhere.transport.get_extra_info("sockname")[1]
+        second, _ = await asyncio.get_running_loop().create_datagram_endpoint(Elsewhere, local_addr=at)
+        (tmp_path / "resolv.conf").write_text(f"nameserver {HOME}\nnameserver {at[0]}\n")
+
+        assert (await bench.ask("example.org")).rr
+        second.close()
+
+
+async def test_a_task_neither_chooses_ids_nor_takes_the_open_questions_of_all_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(name_server, "WAITING_OF_A_TASK_MAX", 5)
+    async with a_bench(tmp_path, Directory((WEB, DB), {HOME: WEB.id, "127.0.0.2": DB.id})) as bench:
+        bench.elsewhere.is_silent = True
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as greedy:
+            for number in range(8):
+                greedy.sendto(b"id" + DNSRecord.question(f"{number}.example.org").pack()[2:], (HOME, bench.port))
+        await until(lambda: bench.names.refused == 3 and len(bench.elsewhere.ids) > 1)
+        bench.elsewhere.is_silent = False
+
+        assert (await bench.ask("example.org", "127.0.0.2")).rr
+
+
+async def test_each_look_up_wakes_a_service_while_it_sleeps(tmp_path: Path) -> None:
+    asleep = Route(DB.id, (), sleeps=True)
+    async with a_bench(tmp_path) as bench:
+        for route, woken in (asleep._replace(endpoints=TASKS), 0), (asleep, 2):
+            bench.route_db(route)
+            for _ in range(2):
+                assert str((await bench.ask("db")).rr[0].rdata) == DB.address
+            assert bench.woken == [DB.id] * woken
+
+
+async def test_a_question_for_tasks_waits_for_the_one_that_it_woke(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        bench.route_db(Route(DB.id, (), sleeps=True))
+        asking = asyncio.create_task(bench.ask("tasks.db"))
+        await until(lambda: bool(bench.woken))
+
+        bench.route_db(Route(DB.id, TASKS[:1], sleeps=True))
+
+        assert str((await asking).rr[0].rdata) == TASKS[0].own_address
+
+
+@pytest.mark.skipif(not shutil.which("dig"), reason="dig is missing: apt-get install bind9-dnsutils")
+@pytest.mark.parametrize("name", ["many.example.org", "tasks.db"])
+async def test_dig_gets_as_much_as_it_takes_and_the_rest_by_a_stream(tmp_path: Path, name: str) -> None:
+    async with a_bench(tmp_path) as bench, asyncio.TaskGroup() as streams:
+
+        async def dig(*options: str) -> str:
+            words = "dig", f"@{HOME}", "-p", str(bench.port), name, *options
+            process = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
+            said = (await process.communicate())[0].decode()
+            assert "NOERROR" in said and "warning" not in said.lower(), said
+            return said
+
+        many = (TASKS[0]._replace(task=f"t{number}", own_address=f"10.210.1.{number}") for number in range(100))
+        bench.route_db(Route(DB.id, tuple(many)))
+        listener = open_listener(Address(HOME, bench.port))
+        with closing(Acceptor(listener, lambda client, _: streams.create_task(bench.names.serve(client, WEB, HOME)))):
+            for option, most in ("+noedns", 512), ("+bufsize=1232", 1232):
+                said = await dig(option, "+ignore")
+                assert " tc " in said and int(said.split()[-1]) <= most
+                assert ("EDNS: version: 0" in said) == (option != "+noedns")
+            assert "ANSWER: 100," in await dig("+bufsize=4096", "+ignore")
+            assert "ANSWER: 100," in await dig("+noedns")
+
+
+async def test_long_answers_are_had_by_a_stream(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        ours, theirs = socket.socketpair()
+        serving = asyncio.create_task(bench.names.serve(theirs, WEB, HOME))
+        reader, writer = await asyncio.open_connection(sock=ours)
+        for name, address in (("example.org", "192.0.2.1"), ("db", DB.address)):
+            question = bytes(DNSRecord.question(name).pack())
+            writer.write(LENGTH.pack(len(question)) + question)
+            (length,) = LENGTH.unpack(await reader.readexactly(2))
+            assert str(DNSRecord.parse(await reader.readexactly(length)).rr[0].rdata) == address
+        writer.close()
+        await serving
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_a_client_that_reads_no_answers_loses_its_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_ended: bool
+) -> None:
+    monkeypatch.setattr(name_server, "STREAM_IDLE_S", 0.1)
+    ours, theirs = socket.socketpair()
+    theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
+    question = bytes(DNSRecord.question("db").pack())
+    async with a_bench(tmp_path) as bench:
+        with ours:
+            ours.sendall((LENGTH.pack(len(question)) + question) * 1000)
+            if has_ended:
+                ours.shutdown(socket.SHUT_WR)
+
+            await bench.names.serve(theirs, WEB, HOME)
+
+            await until(lambda: theirs.fileno() < 0)
+
+
+async def test_no_task_takes_the_connections_of_all_others(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        pairs = [socket.socketpair() for _ in range(STREAMS_OF_A_TASK_MAX)]
+        held = [asyncio.create_task(bench.names.serve(theirs, WEB, HOME)) for _, theirs in pairs]
+        question = bytes(DNSRecord.question("db").pack())
+
+        async def is_answered(source: str) -> bool:
+            ours, theirs = socket.socketpair()
+            serving = asyncio.create_task(bench.names.serve(theirs, WEB, source))
+            reader, writer = await asyncio.open_connection(sock=ours)
+            writer.write(LENGTH.pack(len(question)) + question)
+            try:
+                return bool(await reader.read(1))
+            except ConnectionError:
+                return False
+            finally:
+                writer.close()
+                await serving
+
+        assert not await is_answered(HOME)
+        assert await is_answered("10.88.0.7")
+
+        for ours, _ in pairs:
+            ours.close()
+        await asyncio.gather(*held)
+        assert await is_answered(HOME)
+
+
+@pytest.mark.parametrize(
+    ("text", "servers"),
+    [
+        ("nameserver 10.0.0.1\nnameserver  fe80::1 # second\n", ["10.0.0.1", "fe80::1"]),
+        ("; nameserver 10.0.0.1\n#nameserver 10.0.0.2\noptions ndots:2\nnameserver\nnameserver here\n", []),
+    ],
+)
+def test_name_servers_are_those_of_the_host(text: str, servers: list[str]) -> None:
+    assert servers_of(text) == servers

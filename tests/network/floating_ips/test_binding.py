@@ -1,0 +1,105 @@
+"""A floating address in a real kernel, as a neighbour sees it."""
+
+from textwrap import dedent
+
+import pytest
+
+from tests.network.own_network import said_in_own_network
+
+pytestmark = pytest.mark.parametrize("subnet", ["192.0.2.", "2001:db8::"])
+
+HOST = """
+import socket, subprocess, sys
+from lab.bridge import inside, join
+from lab.cluster import eventually
+from lab.workspace import run
+from swarmlet.network.floating_ips import interfaces
+from swarmlet.network.floating_ips.binding import CannotHold, KernelBinding
+
+OWN, NEIGHBOUR, VIP = (SUBNET + last for last in "123")
+WRONG_MAC = "02:00:00:00:00:99"
+join("192.0.2", 24, [2])
+run("ip", "address", "add", "2001:db8::1/64", "dev", "sw-tasks", "nodad")
+run(*inside(2), "ip", "address", "add", "2001:db8::2/64", "dev", "eth0", "nodad")
+listener = socket.create_server(("::", 80), family=socket.AF_INET6, dualstack_ipv6=True)
+interfaces.LIFETIME_S = 600
+binding = KernelBinding(VIP)
+
+def problem(binding):
+    try:
+        binding.check()
+    except CannotHold as error:
+        return str(error)
+    return ""
+
+def hold(lease_s=600):
+    binding.start_timer(lease_s)
+    binding.bind()
+
+def answers():
+    connect = f"import socket; socket.create_connection(({VIP!r}, 80), 0.3)"
+    return not subprocess.run([*inside(2), sys.executable, "-Sc", connect], capture_output=True).returncode
+
+def cache(*words):
+    return run(*inside(2), "ip", "neighbour", *words, "dev", "eth0")
+
+eventually("the link is up", lambda: not problem(binding))
+"""
+
+
+def on_a_host(subnet: str, program: str) -> None:
+    said_in_own_network(f"SUBNET = {subnet!r}{HOST}{dedent(program)}")
+
+
+def test_the_kernel_ends_a_lease_and_only_a_timely_grant_begins_the_next(subnet: str) -> None:
+    program = """
+        hold()
+        eventually("it answers", answers)
+
+        hold(0.05)
+        binding.start_timer(600)
+        eventually("the lease ends", lambda: not answers())
+        cache("flush")
+        assert not answers() and "lladdr" not in cache("show", VIP)
+
+        binding.start_timer(0.05)
+        eventually("the timer ends before the grant", lambda: "expires" not in run("nft", "list", "ruleset"))
+        binding.bind()
+        assert not answers()
+
+        hold()
+        eventually("it answers again", answers)
+    """
+    on_a_host(subnet, program)
+
+
+def test_the_address_is_announced_repaired_never_a_source_and_removed_without_a_trace(subnet: str) -> None:
+    program = """
+        hold()
+        run("nft", "flush", "ruleset")
+        run("ip", "address", "flush", "dev", "sw-tasks", "to", VIP)
+        cache("replace", VIP, "lladdr", WRONG_MAC, "nud", "stale")
+
+        hold()
+        eventually("the neighbour learns", lambda: binding.announce() or WRONG_MAC not in cache("show", VIP))
+        eventually("it answers", answers)
+        assert "drop" in run("nft", "list", "ruleset")
+        assert f"src {OWN} " in run("ip", "route", "get", NEIGHBOUR)
+
+        KernelBinding(VIP).unbind()
+        assert VIP not in run("ip", "address") and not run("nft", "list", "ruleset")
+    """
+    on_a_host(subnet, program)
+
+
+def test_a_host_says_why_it_cannot_hold_an_address_and_keeps_its_own(subnet: str) -> None:
+    program = """
+        run("ip", "address", "add", VIP, "dev", "sw-tasks")
+        binding.unbind()
+        assert "something else has given" in problem(binding)
+        assert "no interface" in problem(KernelBinding("198.51.100.1"))
+
+        run(*inside(2), "ip", "link", "set", "eth0", "down")
+        eventually("the carrier is missed", lambda: "is down" in problem(KernelBinding(SUBNET + "4")))
+    """
+    on_a_host(subnet, program)

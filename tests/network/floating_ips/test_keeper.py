@@ -1,0 +1,167 @@
+"""Keepers on nodes with real consensus, and a kernel that only keeps time."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from swarmlet.cluster.raft.voter_clocks import CLOCK
+from swarmlet.model import objects
+from swarmlet.model.frozen import encode
+from swarmlet.model.observed import ObservedState
+from swarmlet.model.releases.features import FeatureLevel
+from swarmlet.model.state import ClusterState
+from swarmlet.network.floating_ips.binding import Binding, KernelBinding
+from swarmlet.network.floating_ips.calls import VipCalls, keep_voters_connected
+from swarmlet.network.floating_ips.keeper import DRAINED, VipKeeper, why_ineligible
+from swarmlet.network.floating_ips.lease import LeaseRequest, Verb
+from swarmlet.node.runtime.lease_files import boot_clock_s
+from tests.cluster.drivers_builders import Node, nodes, until
+from tests.network.floating_ips.vip_world import ADDRESS
+from tests.workloads.controllers.controllers_builders import an_observed_node
+
+
+class Host:
+    def __init__(self, node: Node, link: list["Host"], binding: Binding | None = None) -> None:
+        self.problem, self.is_broken, self._link = "", False, link
+        self._timer = self._until = 0.0
+        calls = VipCalls(node.consensus, node.network)
+        self.keeper = VipKeeper(ADDRESS, binding or self, calls, lambda _: self.problem, lambda *_: None)
+        link.append(self)
+
+    def holds(self) -> bool:
+        return boot_clock_s() < self._until
+
+    def check(self) -> None:
+        pass
+
+    def start_timer(self, lease_s: float) -> None:
+        self._timer = boot_clock_s() + lease_s
+
+    def bind(self) -> None:
+        if self.is_broken:
+            raise OSError("the kernel refuses")
+        self._until = self._timer
+        assert sum(each.holds() for each in self._link) <= 1
+
+    def announce(self) -> None:
+        raise BlockingIOError
+
+    def unbind(self) -> None:
+        self._until = 0.0
+
+
+@asynccontextmanager
+async def running(link: list[Host]) -> AsyncIterator[None]:
+    async with asyncio.TaskGroup() as group:
+        for each in link:
+            group.create_task(each.keeper.run())
+        yield
+        await asyncio.gather(*(each.keeper.stop() for each in link))
+
+
+async def test_the_address_leaves_a_node_that_is_unhealthy_or_cannot_bind_or_stops(tmp_path: Path) -> None:
+    link: list[Host] = []
+    async with nodes(tmp_path) as made:
+        a, b, c = (Host(node, link) for node in made)
+        b.problem = c.problem = "ill"
+        async with running(link):
+            await until(a.holds)
+
+            a.problem, b.problem = "ill", ""
+            await until(b.holds)
+            assert a.keeper.problems() == [f"this node can't hold the floating address {ADDRESS}: ill"]
+
+            b.is_broken, c.problem = True, ""
+            await until(c.holds)
+
+        assert not c.holds()
+
+
+async def test_a_leader_without_a_quorum_renews_nothing(tmp_path: Path) -> None:
+    async with nodes(tmp_path) as made:
+        leader = await made.led()
+        calls = VipCalls(leader.consensus, leader.network)
+
+        for node in [each for each in made if each is not leader]:
+            await made.stop(made.name_of(node))
+
+        assert await calls.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) is None
+
+
+async def test_t2_7_nobody_releases_or_renews_the_lease_of_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarmlet.network.floating_ips.lease.LEASE_S", 600.0)
+    monkeypatch.setattr("swarmlet.network.floating_ips.calls.CALL_TIMEOUT_S", 20.0)
+    async with nodes(tmp_path) as made:
+        await made.led()
+        holder, thief, _ = (VipCalls(each.consensus, each.network) for each in made)
+        assert await holder.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) == 0
+
+        await thief.ask(LeaseRequest(Verb.RELEASE, ADDRESS, "a"))
+
+        assert await thief.ask(LeaseRequest(Verb.RENEW, ADDRESS, "a")) > 0
+
+
+async def test_a_leader_that_freezes_judges_as_of_the_arrival(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its successor may have renewed meanwhile what looks expired."""
+    frozen_s = [0.0]
+
+    async def confirm_and_freeze(_timeout_s: float) -> None:
+        frozen_s.append(60)
+
+    async with nodes(tmp_path, 1) as made:
+        leader = await made.led()
+        monkeypatch.setattr(
+            "swarmlet.network.floating_ips.calls.time", SimpleNamespace(monotonic=lambda: sum(frozen_s))
+        )
+        monkeypatch.setattr(leader.consensus, "barrier", confirm_and_freeze)
+
+        assert await VipCalls(leader.consensus, leader.network).ask(LeaseRequest(Verb.ACQUIRE, ADDRESS, "a")) != 0
+
+
+async def test_a_follower_connects_to_the_other_before_any_election(tmp_path: Path) -> None:
+    callers: list[str] = []
+
+    async def note(caller: str, _body: bytes) -> bytes:
+        callers.append(caller)
+        return b""
+
+    async with nodes(tmp_path) as made, asyncio.TaskGroup() as group:
+        leader = await made.led()
+        one, other = (each for each in made if each is not leader)
+        other.network.on_call(CLOCK, note)
+
+        connecting = group.create_task(keep_voters_connected(one.consensus, one.network))
+
+        await until(lambda: one.id in callers)
+        connecting.cancel()
+
+
+async def test_an_agent_without_root_says_so_and_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with nodes(tmp_path, 1) as made:
+        monkeypatch.setattr(os, "geteuid", lambda: 1000)
+        host = Host(await made.led(), [], KernelBinding(ADDRESS))
+
+        async with running([host]):
+            await until(lambda: "does not run as root" in "".join(host.keeper.problems()))
+
+
+def test_a_node_is_eligible_as_an_undrained_member_of_an_upgraded_cluster() -> None:
+    seen, state = an_observed_node("a"), ClusterState()
+    node = objects.Node(id=seen.id, name="a", status=objects.NodeStatus.UP, status_since=0)
+
+    def why(stored: objects.Node | FeatureLevel, address: str = ADDRESS) -> str:
+        state.put(stored.key, encode(stored), state.revision + 1)
+        return why_ineligible(address, seen.id, state, ObservedState({seen.id: seen}))
+
+    assert "not joined" in why(FeatureLevel(level=5))
+    assert "upgraded" in why(node)
+    assert why(FeatureLevel(level=6)) == ""
+    assert "address of a" in why(node, seen.address.host)
+    assert why(node.model_copy(update={"drain": objects.Drain(since=0)})) == DRAINED

@@ -1,0 +1,31 @@
+"""What the kernel says of datagrams that it has sent elsewhere, in a network of the test's own."""
+
+from tests.network.own_network import said_in_own_network
+
+IN_A_NETWORK_OF_ITS_OWN = """
+import socket, subprocess
+from swarmlet.model.ids import Address
+from swarmlet.network.host.conntrack import Conntrack
+from swarmlet._util.nftables import quickest_nftables
+from swarmlet.network.service_ips.kernel import KernelTable, rules
+
+for words in ("link set lo up", "route add default dev lo"):
+    subprocess.run(["ip", *words.split()], check=True)
+KernelTable(quickest_nftables(), "ip", "swarmlet_8423").hold(rules("10.211.0.0/16", 8423, 8424))
+at = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+at.bind(("127.0.0.1", 8424))
+at.settimeout(5)
+client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+client.bind(("127.0.0.1", 5555))
+with Conntrack() as conntrack:
+    for asked in (("10.211.0.5", 53), ("10.211.7.7", 8125)):
+        client.sendto(b"?", asked)
+        _, source = at.recvfrom(10)
+        assert conntrack.meant(Address(*source), Address("127.0.0.1", 8424)) == asked
+    assert conntrack.meant(Address("127.0.0.1", 5556), Address("127.0.0.1", 8424)) is None
+print("known")
+"""
+
+
+def test_the_kernel_knows_where_a_datagram_was_meant_to_go() -> None:
+    assert said_in_own_network(IN_A_NETWORK_OF_ITS_OWN) == "known\n"

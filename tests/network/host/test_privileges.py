@@ -1,0 +1,92 @@
+"""Somebody runs code in the traffic process. Here that code is started as its successor, with all its rights."""
+
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lab.workspace import Workspace
+from swarmlet.network.dataplane.launch import OUTPUT_NAME
+from swarmlet.network.host.privileges import DIRECTORY_NAME, USER, _is_installed_for_all
+from swarmlet.network.protocol.messages import ControlKind, write
+from tests.network.traffic_host import Host, heard
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, who alone can become another user")
+
+INTRUDER = """
+import os, socket, sys
+for attempt in sys.argv[1:]:
+    try:
+        exec(attempt)
+    except PermissionError:
+        print(attempt)
+"""
+
+
+@pytest.fixture
+def host() -> Iterator[Host]:
+    """Its directory is open to all, so that each file has to protect itself."""
+    workspace = Workspace.create()
+    made = Host(workspace.path)
+    yield made
+    for process in made.started:
+        process.kill()
+        process.wait()
+    workspace.close()
+
+
+async def refused(host: Host, attempts: list[str]) -> list[str]:
+    host.start()
+    async with host.agent() as (agent, said):
+        write(agent, ControlKind.SUCCEED, host.setup, [sys.executable, "-uc", INTRUDER, "os.listdir()", *attempts], {})
+        await heard(said, ControlKind.LOG, "traffic_successor_failed")
+    return (host.directory / DIRECTORY_NAME / OUTPUT_NAME).read_text().splitlines()
+
+
+def of_process(pid: int, name: str) -> str:
+    return " ".join(Path(f"/proc/{pid}/{name}").read_text().split())
+
+
+@pytest.mark.skipif(not _is_installed_for_all(), reason="only root can read this checkout or its Python")
+async def test_t9_6_an_intruder_reads_no_key_and_no_log(host: Host) -> None:
+    (host.directory / "node.key").touch(mode=0o600)
+    attempts = ["open('../node.key')", "os.listdir('..')", "open('/etc/shadow')", f"open('/proc/{os.getpid()}/mem')"]
+
+    assert await refused(host, attempts) == attempts
+
+
+async def test_t9_7_an_intruder_reaches_no_socket_and_does_not_become_root(host: Host) -> None:
+    attempts = [
+        "socket.socket(socket.AF_UNIX).connect('../podman.sock')",
+        "os.setuid(0)",
+        "os.setgid(0)",
+        "os.chroot('.')",
+        f"os.kill({os.getpid()}, 0)",
+        f"os.listdir('/proc/{os.getpid()}/root')",
+        "open(f'/proc/{os.getppid()}/mem')",
+        "open('../planted', 'w')",
+        "open(os.__file__, 'a')",
+        "socket.socket(socket.AF_PACKET, socket.SOCK_RAW)",
+    ]
+    with socket.create_server(str(host.directory / "podman.sock"), family=socket.AF_UNIX):
+        (host.directory / "podman.sock").chmod(0o660)
+
+        assert await refused(host, attempts) == attempts
+
+
+async def test_t9_8_it_has_no_credentials_of_the_agent_and_dumps_no_core(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DNS_API_TOKEN", "planted")
+    pid = host.start().pid
+    async with host.agent() as (_, said):
+        await heard(said, ControlKind.SETUP)
+
+    status = of_process(pid, "status")
+    assert f"Uid: {USER} {USER} {USER} {USER}" in status and "NoNewPrivs: 1" in status
+    assert f"CapBnd: {0x1400 if _is_installed_for_all() else 0x1404:016x}" in status
+    assert "planted" not in of_process(pid, "environ")
+    assert "Max core file size 0 " in of_process(pid, "limits")

@@ -1,0 +1,11 @@
+"""What clients and services see of the ingress is tested with both of its engines."""
+
+import pytest
+
+from tests.network.ingress import ingress_builders
+
+
+@pytest.fixture(params=["embedded", "envoy"])
+def engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setattr(ingress_builders, "has_envoy", request.param == "envoy")
+    return str(request.param)

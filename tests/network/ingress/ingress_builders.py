@@ -1,0 +1,180 @@
+"""An ingress over loopback, and services behind it that say what a test wants them to say."""
+
+import asyncio
+import socket
+import ssl
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from types import MappingProxyType
+
+import pytest
+
+from lab.ports import a_free_port
+from swarmlet._util.connection_budget import Account
+from swarmlet.model.ids import Address
+from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
+from swarmlet.network.ingress.engine import Ingress
+from swarmlet.network.ingress.rules import Backend, Rule
+from swarmlet.network.protocol.messages import Setup
+from swarmlet.network.protocol.table import Route, Stamp, backend, trimmed
+from swarmlet.network.proxy.proxy import Proxy
+from tests.network.traffic_builders import ALICE, ANY_PORT, DEADLINE_S, WEB, an_endpoint, no_relay
+
+HOST = "shop.example.org"
+PORT = 80
+"""Of the service's tasks."""
+TO_WEB = (Backend(WEB, PORT),)
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+AUTHORITY, KEY = new_authority("test")
+PEM = HostAuthority(AUTHORITY, KEY).sign([HOST], time.time())
+OWN_CERTIFICATE = MappingProxyType({HOST: (PEM, False)})
+has_envoy = False
+"""Set by the fixture `engine`."""
+both_engines = pytest.mark.usefixtures("engine")
+embedded_alone = pytest.mark.parametrize("engine", ["embedded"])
+"""The test looks inside that engine, or docs/ingress.md says that Envoy differs."""
+
+
+def trusting(*protocols: str) -> ssl.SSLContext:
+    context = ssl.create_default_context(cadata=AUTHORITY)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.set_alpn_protocols(protocols)
+    return context
+
+
+def a_rule(path: str = "/", host: str = HOST, **asked: object) -> Rule:
+    return Rule(host, path, **{"backends": TO_WEB, **asked})  # type: ignore[arg-type]
+
+
+@dataclass
+class Service:
+    """Answers each request, of which it keeps the bytes, with the same bytes; without any, it says nothing."""
+
+    answer: bytes = OK
+    address: Address = ANY_PORT
+    asked: list[bytes] = field(default_factory=list)
+    connections: list[asyncio.StreamWriter] = field(default_factory=list)
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.connections.append(writer)
+        while True:
+            head = await reader.readuntil(b"\r\n\r\n")
+            self.asked.append(head + await self._body(head, reader))
+            writer.write(self.answer)
+
+    async def _body(self, head: bytes, reader: asyncio.StreamReader) -> bytes:
+        if b"\r\ntransfer-encoding: chunked" in head.lower():
+            return await reader.readuntil(b"0\r\n\r\n")
+        _, found, length = head.lower().partition(b"content-length: ")
+        return await reader.readexactly(int(length.split(b"\r\n")[0])) if found else b""
+
+
+@asynccontextmanager
+async def a_service(answer: bytes = OK) -> AsyncIterator[Service]:
+    service = Service(answer)
+    async with a_server(service.serve) as service.address:
+        yield service
+
+
+@asynccontextmanager
+async def a_server(
+    serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
+) -> AsyncIterator[Address]:
+    writers = []
+
+    async def served(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        with suppress(asyncio.IncompleteReadError, ConnectionError):
+            await serve(reader, writer)
+
+    server = await asyncio.start_server(served, "127.0.0.1", 0, limit=8 << 20)
+    try:
+        yield Address(*server.sockets[0].getsockname())
+    finally:
+        server.close()
+        for writer in writers:
+            writer.transport.abort()
+        await asyncio.sleep(0)
+
+
+@dataclass
+class Served:
+    """An ingress that listens, and the ways into it."""
+
+    ingress: Ingress
+    proxy: Proxy
+    port: int
+    https_port: int
+    revision: int = 0
+
+    def learn(self, *rules: Rule) -> None:
+        self.revision += 1
+        self.ingress.learn(Stamp(("log", 1, ""), self.revision), True, [told(each) for each in rules])
+
+    def route(self, *tasks: Address, service: str = WEB, **others: object) -> None:
+        """The service's tasks are there from now on."""
+        endpoints = tuple(an_endpoint(str(number), at) for number, at in enumerate(tasks))
+        route = Route(WEB, endpoints)._replace(service=service, **others)  # type: ignore[arg-type]
+        self.ingress.follow({**self.ingress._routes, backend(route.service, PORT): route})
+
+    async def settled(self) -> None:
+        """Until the engine follows all that it was told."""
+        if (front := self.ingress.front) is not None:
+            await front.wait_until_it_serves()
+            assert not front.problem, front.problem
+
+    async def ask(self, request: bytes, until: bytes = b"", *, ends: bool = False) -> bytes:
+        """What is answered: all of it where the connection ends then, or up to these bytes."""
+        await self.settled()
+        async with asyncio.timeout(DEADLINE_S):
+            reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+            try:
+                writer.write(request)
+                return await reader.read(-1) if not until else await reader.readuntil(until)
+            finally:
+                writer.transport.abort()
+                await asyncio.sleep(0)
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
+
+
+def told(rule: Rule) -> tuple[object, ...]:
+    return trimmed(rule._replace(backends=tuple(tuple(each) for each in rule.backends)))  # type: ignore[arg-type]
+
+
+@asynccontextmanager
+async def an_ingress(
+    *rules: Rule,
+    to: tuple[Address, ...] | list[Address] = (),
+    certificates: Mapping[str, tuple[bytes, bool]] = MappingProxyType({}),
+    trusted: tuple[str, ...] = (),
+    descriptors: int = 1_024,
+    proxy: Proxy | None = None,
+) -> AsyncIterator[Served]:
+    http, https = a_free_port(), a_free_port() if certificates else 0
+    setup = Setup("1", ALICE, "127.0.0.1", Address("127.0.0.1", 1), 60.0, 1_024)
+    setup = setup._replace(http_port=http, https_port=https, trusted_proxies=trusted, has_envoy=has_envoy)
+    account = Account("published ports", descriptors)
+    proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account)
+    ingress = Ingress(setup, proxy, account)
+    ingress.certificates.learn(certificates)
+    served = Served(ingress, proxy, http, https)
+    served.learn(*(rules or (a_rule(),)))
+    served.route(*to)
+    try:
+        await served.settled()
+        yield served
+    finally:
+        await proxy.close()
+        await ingress.close()
+        await asyncio.sleep(0)
+
+
+def a_request(path: str = "/", method: str = "GET", host: str = HOST, *fields: str) -> bytes:
+    lines = [f"{method} {path} HTTP/1.1", f"Host: {host}", *fields]
+    return "".join(f"{line}\r\n" for line in [*lines, ""]).encode("latin-1")

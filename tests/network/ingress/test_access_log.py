@@ -1,0 +1,43 @@
+"""Which requests the log tells of, and what it says of them."""
+
+import time
+
+import pytest
+from structlog.testing import capture_logs
+
+from swarmlet.network.ingress.access_log import A_SECOND_MAX, AccessLog
+from tests.network.ingress.ingress_builders import a_request, a_service, an_ingress, both_engines
+from tests.network.traffic_builders import until
+
+
+def test_a_part_of_all_requests_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("random.random", iter(number / 100 for number in range(100)).__next__)
+    log = AccessLog(0.1)
+
+    assert sum(log.wants() for _ in range(100)) == 10
+
+
+def test_what_is_too_much_for_a_second_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = AccessLog(1.0)
+    monkeypatch.setattr(time, "monotonic", lambda: 1.0)
+    assert sum(log.wants() for _ in range(A_SECOND_MAX + 7)) == A_SECOND_MAX
+
+    monkeypatch.setattr(time, "monotonic", lambda: 2.0)
+    with capture_logs() as told:
+        assert log.wants()
+
+    assert [(each["event"], each["count"]) for each in told] == [("requests_not_logged", 7)]
+
+
+@both_engines
+async def test_a_request_is_told_without_its_query() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        served.ingress.access_log = AccessLog(1.0)
+        with capture_logs() as told:
+            await served.ask(a_request("/cart?token=secret"), b"ok")
+            await until(lambda: any(each.get("path") == "/cart" for each in told))
+
+    (request,) = (each for each in told if each.get("path") == "/cart")
+    assert (request["method"], request["status"], request["sent_bytes"]) == ("GET", 200, 2)
+    assert (request["service"], request["client"]) == ("shop.web", "127.0.0.1")
+    assert "secret" not in str(told)

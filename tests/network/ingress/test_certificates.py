@@ -1,0 +1,141 @@
+"""Clients get the certificate of the host that they name, from the next connection on; authorities get their proof."""
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+import pytest
+from cryptography import x509
+
+from swarmlet.network.certificates.host_authority import (
+    ACME_IDENTIFIER,
+    HostAuthority,
+    challenge_certificate,
+    new_authority,
+)
+from swarmlet.network.ingress.certificates import CONTEXTS_MAX, PROTOCOLS, Certificates
+from swarmlet.network.ingress.challenges import ALPN, PATH, Challenges
+
+NOW = 1_772_323_200.0
+AUTHORITY, KEY = new_authority("test")
+SIGNER = HostAuthority(AUTHORITY, KEY)
+
+
+class Seen(NamedTuple):
+    certificate: x509.Certificate
+    protocol: str | None
+
+    @property
+    def host(self) -> str:
+        named = self.certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return str(named.get_values_for_type(x509.DNSName)[0])
+
+
+class Server:
+    def __init__(self, port: int) -> None:
+        self._port = port
+
+    async def ask(self, host: str, *protocols: str) -> Seen:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.set_alpn_protocols(list(protocols))
+        _, writer = await asyncio.open_connection("127.0.0.1", self._port, ssl=context, server_hostname=host)
+        connection = writer.get_extra_info("ssl_object")
+        seen = Seen(x509.load_der_x509_certificate(connection.getpeercert(True)), connection.selected_alpn_protocol())
+        writer.close()
+        return seen
+
+
+@asynccontextmanager
+async def serving(certificates: Certificates) -> AsyncIterator[Server]:
+    async def end(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.close()
+
+    server = await asyncio.start_server(end, "127.0.0.1", 0, ssl=certificates.context)
+    async with server:
+        yield Server(server.sockets[0].getsockname()[1])
+
+
+def signed(*hosts: str) -> tuple[bytes, bool]:
+    return SIGNER.sign(hosts, NOW), False
+
+
+async def test_the_hosts_own_comes_before_its_parents_and_that_before_any() -> None:
+    certificates = Certificates()
+    certificates.learn({each: signed(each.replace("*", "any")) for each in ("a.example.org", "*.example.org", "*")})
+
+    async with serving(certificates) as server:
+        found = [(await server.ask(host, "http/1.1")).host for host in ("a.example.org", "B.example.org", "x.y", "")]
+
+    assert found == ["a.example.org", "any.example.org", "any", "any"]
+
+
+async def test_a_renewed_certificate_is_shown_at_the_next_connection_and_one_that_is_gone_never() -> None:
+    certificates = Certificates()
+    certificates.learn({"a.example.org": signed("a.example.org", "old.example.org")})
+
+    async with serving(certificates) as server:
+        before = await server.ask("a.example.org", "h2", "http/1.1")
+        certificates.learn({"a.example.org": signed("a.example.org")})
+        after = await server.ask("a.example.org", "h2", "http/1.1")
+        certificates.learn({"a.example.org": None})
+        with pytest.raises(OSError):
+            await server.ask("a.example.org")
+
+    assert before.certificate != after.certificate
+    assert before.protocol == after.protocol == PROTOCOLS[0]
+
+
+async def test_an_authority_is_shown_its_proof_while_all_others_get_the_certificate() -> None:
+    certificates = Certificates()
+    certificates.learn({"a.example.org": signed("a.example.org")})
+    certificates.learn_challenges({}, {"a.example.org": challenge_certificate("a.example.org", "token.key")})
+
+    async with serving(certificates) as server:
+        proved, other = await server.ask("a.example.org", ALPN), await server.ask("a.example.org", "h2")
+        with pytest.raises(OSError):
+            await server.ask("b.example.org", ALPN)
+
+    assert proved.protocol == ALPN
+    assert proved.certificate.extensions.get_extension_for_oid(ACME_IDENTIFIER).critical
+    assert other.protocol != ALPN and other.certificate.issuer != other.certificate.subject
+
+
+async def test_a_certificate_that_cant_be_used_ends_its_own_connections_only() -> None:
+    certificates = Certificates()
+    certificates.learn({"a.example.org": (b"no certificate", True), "b.example.org": signed("b.example.org")})
+
+    async with serving(certificates) as server:
+        with pytest.raises(OSError):
+            await server.ask("a.example.org")
+
+        assert (await server.ask("b.example.org")).host == "b.example.org"
+
+
+def test_contexts_are_made_when_they_are_needed_and_few_are_kept() -> None:
+    certificates, one = Certificates(), signed("a.example.org")
+    certificates.learn({f"h{number}": one for number in range(CONTEXTS_MAX + 10)})
+    assert not certificates._contexts
+
+    for number in range(CONTEXTS_MAX + 10):
+        certificates.for_host(f"h{number}")
+
+    assert len(certificates._contexts) == CONTEXTS_MAX
+
+
+def test_a_challenge_is_answered_at_its_own_path_alone() -> None:
+    challenges = Challenges({"token": "token.key"}, {})
+
+    assert challenges.answer(PATH + b"token") == b"token.key"
+    assert (
+        challenges.answer(PATH + b"other") is challenges.answer(b"/token") is challenges.answer(PATH + b"\xff") is None
+    )
+
+
+def test_hosts_are_trusted_by_their_own_certificate() -> None:
+    certificates = Certificates()
+    certificates.learn({"a.example.org": (b"", True), "*": (b"", False)})
+
+    assert [certificates.is_trusted(each) for each in ("a.example.org", "b.example.org", "")] == [True, False, False]

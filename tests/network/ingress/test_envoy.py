@@ -1,0 +1,269 @@
+"""What is Envoy's alone: which requests it takes itself, HTTP/3, and its life beside the traffic process."""
+
+import asyncio
+import datetime
+import os
+import signal
+import ssl
+import time
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+from aioquic.asyncio import QuicConnectionProtocol, connect
+from aioquic.h3.connection import H3Connection
+from aioquic.quic.configuration import QuicConfiguration
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from structlog.testing import capture_logs
+
+from lab.ports import a_free_port
+from swarmlet.network.certificates.host_authority import HostAuthority, challenge_certificate
+from swarmlet.network.dataplane.launch import command, environment
+from swarmlet.network.ingress.matching import RuleIndex
+from swarmlet.network.ingress.targets import host_of, judged
+from swarmlet.network.protocol.messages import ControlKind, write
+from swarmlet.network.protocol.table import Route, backend
+from tests.network.ingress.http2_client import a_block
+from tests.network.ingress.ingress_builders import (
+    AUTHORITY,
+    HOST,
+    KEY,
+    OK,
+    OWN_CERTIFICATE,
+    Served,
+    a_request,
+    a_rule,
+    a_service,
+    an_ingress,
+    is_listening,
+    trusting,
+)
+from tests.network.ingress.test_process import ask, tell
+from tests.network.traffic_builders import BOB, DEADLINE_S, WEB, an_endpoint, until
+from tests.network.traffic_host import Host, heard
+from tests.network.traffic_nodes import two_nodes
+
+pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.parametrize("engine", ["envoy"], indirect=True)]
+HEAD_ENDS = b"\r\n\r\n"
+
+
+async def shown(served: Served, host: str, protocol: str = "http/1.1") -> x509.Certificate:
+    context = trusting(protocol)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    _, writer = await asyncio.open_connection("127.0.0.1", served.https_port, ssl=context, server_hostname=host)
+    found = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+    writer.transport.abort()
+    return x509.load_der_x509_certificate(found)
+
+
+async def test_a_plain_request_goes_past_the_traffic_process_and_is_counted_there() -> None:
+    rule = a_rule(request_headers=(("X-Home", "%ENVIRONMENT(HOME)%"),))
+    async with a_service() as web, an_ingress(rule, to=[web.address]) as served:
+        served.ingress.canaries.poll({"0": 0.0})
+        lies = "X-Forwarded-For: 6.6.6.6", "X_Real_IP: 6.6.6.6", "X-Request-Id: 6.6.6.6", "Forwarded: for=6.6.6.6"
+        await served.ask(a_request("/a.css?v=1", "GET", HOST, *lies, "X-Forwarded-Proto: https"), b"ok")
+
+        assert served.proxy.counters.accepted == 0
+        assert b"6.6.6.6" not in web.asked[0] and b"\r\nX-Forwarded-For: 127.0.0.1\r\n" in web.asked[0]
+        assert b"\r\nX-Forwarded-Proto: http\r\n" in web.asked[0]
+        assert b": %ENVIRONMENT(HOME)%\r\n" in web.asked[0]
+        await until(lambda: [each.by_status for each in served.ingress.measured()] == [(0, 1, 0, 0, 0)])
+        assert served.ingress.canaries.poll({}) == {"0": (1, 0, 0)}
+
+
+async def test_a_client_can_not_name_another_address_to_the_embedded_engine() -> None:
+    async with a_service() as web, an_ingress(a_rule(allow_from=("192.0.2.0/24",)), to=[web.address]) as served:
+        lies = "X-Swarmlet-Client: 192.0.2.1 http 80", "X-Forwarded-For: 192.0.2.1"
+        for more in ((), ("Connection: x-swarmlet-client",)):
+            assert b" 403 " in await served.ask(a_request("/", "GET", HOST, *lies, *more), b"\r\n")
+
+
+async def test_it_finds_the_same_rule_as_the_embedded_engine() -> None:
+    rng, paths = Random(1), ("/", "/a", "/a/b", "/ab", "/a.b", "/%62", "/a/")
+    hosts = "a.org", "x.a.org", "y.x.a.org", "A.org", "a.org.", "a.org:80", "z.a.org", "b.org", "x_y.a.org"
+    places = [(host, path, exact) for host in ("*", "*.a.org", *hosts[:2]) for path in paths for exact in (False, True)]
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        for _ in range(5):
+            chosen = enumerate(rng.sample([each for each in places if each[1:] != ("/a/", False)], 14))
+            served.learn(*(a_rule(p, h, is_exact=e, response_headers=(("Rule", f"<{n}>"),)) for n, (h, p, e) in chosen))
+            index = RuleIndex(served.ingress.served_rules())
+            for _ in range(150):
+                host, path = rng.choice(hosts), rng.choice((*paths, "/b", "/aXb")) + rng.choice(("", "", "/b", ";x"))
+                answer = await served.ask(a_request(path + rng.choice(("", "?/b")), "GET", host), HEAD_ENDS)
+
+                found = index.find(host_of(host.encode()), judged(path.encode()))
+                assert (found.rule.response_headers[0][1] if found else " 404 ") in answer.decode(), (host, path)
+        assert sum(b'for="127.0.0.1:' in each for each in web.asked) > 50, "Envoy took these itself"
+
+
+async def test_a_post_goes_to_another_task_where_one_on_another_node_is_gone() -> None:
+    async with two_nodes() as nodes, a_service() as web, an_ingress(proxy=nodes.proxy) as served:
+        nodes.serving["t2", 80] = web.address
+        served.ingress.follow({backend(WEB, 80): Route(WEB, tuple(an_endpoint(t, node=BOB) for t in ("t1", "t2")))})
+        for _ in range(12):
+            assert b" 200 " in await served.ask(a_request("/", "POST", HOST, "Content-Length: 0"), HEAD_ENDS)
+
+
+async def test_it_speaks_http_3() -> None:
+    answered: asyncio.Queue[bytes] = asyncio.Queue()
+
+    class Client(QuicConnectionProtocol):
+        def __init__(self, *given: object, **named: object) -> None:
+            super().__init__(*given, **named)
+            self.http = H3Connection(self._quic)
+
+        def quic_event_received(self, event: object) -> None:
+            for each in self.http.handle_event(event):
+                if data := getattr(each, "data", b""):
+                    answered.put_nowait(data)
+
+    quic = QuicConfiguration(alpn_protocols=["h3"], server_name=HOST, cadata=AUTHORITY.encode())
+    async with (
+        a_service() as web,
+        an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served,
+        asyncio.timeout(DEADLINE_S),
+        connect("127.0.0.1", served.https_port, configuration=quic, create_protocol=Client) as client,
+    ):
+        client.http.send_headers(0, [(name.encode(), value.encode()) for name, value in a_block(scheme="https")], True)
+        client.transmit()
+
+        assert await answered.get() == b"ok"
+
+
+async def test_an_authority_is_shown_its_challenge_and_all_others_the_wildcard() -> None:
+    wildcard, proof = (
+        HostAuthority(AUTHORITY, KEY).sign(["*.example.org"], time.time()),
+        challenge_certificate(HOST, "x"),
+    )
+    async with an_ingress(certificates={"*.example.org": (wildcard, False)}) as served:
+        served.ingress.certificates.learn_challenges({}, {HOST: proof})
+        await served.settled()
+
+        assert await shown(served, HOST, "acme-tls/1") == x509.load_pem_x509_certificate(proof)
+        assert await shown(served, HOST) == x509.load_pem_x509_certificate(wildcard)
+
+
+async def test_a_certificate_that_it_can_not_show_is_shown_by_the_embedded_engine() -> None:
+    def certified(host: str, key: ec.EllipticCurvePrivateKey) -> bytes:
+        name, now = x509.Name.from_rfc4514_string(f"CN={host}"), datetime.datetime.now(datetime.UTC)
+        made = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now).sign(keys["rsa"], SHA256())
+        return made.public_bytes(Encoding.PEM) + key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+    keys = {"rsa": rsa.generate_private_key(65537, 2048), "odd": ed25519.Ed25519PrivateKey.generate()}
+    keys |= {curve.name: ec.generate_private_key(curve()) for curve in (ec.SECP384R1, ec.SECP521R1)}
+    async with an_ingress(certificates=OWN_CERTIFICATE) as served:
+        served.ingress.certificates.learn({host: (certified(host, key), True) for host, key in keys.items()})
+        await served.ingress.front.settled.wait()
+
+        assert not served.ingress.front.problem
+        for host in ("rsa", "secp384r1", "odd"):
+            assert (await shown(served, host)).public_key() == keys[host].public_key()
+
+
+async def test_routes_that_it_refuses_do_not_leave_the_old_ones_in_force() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        served.learn(a_rule(allow_from=("192.0.2.0/24",)), a_rule("/x", response_headers=((":status", "1"),)))
+
+        assert b" 403 " in await served.ask(a_request(), b"\r\n")
+
+
+async def test_a_port_that_is_taken_is_a_problem_until_it_is_free() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        served.learn()
+        await until(lambda: not is_listening(served.port))
+        async with await asyncio.start_server(lambda *_: None, "127.0.0.1", served.port):
+            served.learn(a_rule())
+            await until(lambda: "already in use" in served.ingress.front.problem)
+
+        await until(lambda: not served.ingress.front.problem)
+        await served.ask(a_request(), b"ok")
+
+
+async def test_it_is_started_again_and_its_keys_are_removed() -> None:
+    with capture_logs() as told:
+        async with a_service() as web, an_ingress(to=[web.address]) as served:
+            (pid,) = (each["pid"] for each in told if each["event"] == "envoy_started")
+            directory = await asyncio.to_thread(Path(f"/proc/{pid}/cwd").readlink)
+            os.kill(pid, signal.SIGKILL)
+
+            await until(served.ingress.front.port_problems)
+            await until(lambda: not served.ingress.front.problem)
+            await served.ask(a_request(), b"ok")
+            assert not directory.exists()
+
+
+async def test_a_successor_whose_envoy_does_not_start_takes_nothing_over(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port())
+    host.start()
+    async with a_service() as web, host.agent() as (agent, said):
+        tell(agent, an_endpoint("a", web.address))
+        setup, broken = host.setup._replace(has_envoy=True), environment() | {"PATH": "/nowhere"}
+        write(agent, ControlKind.SUCCEED, (*setup,), command(host.directory), broken)
+
+        await heard(said, ControlKind.LOG, "traffic_successor_failed")
+        assert (await ask(setup.http_port)).endswith(b"ok")
+
+
+async def test_an_envoy_without_root_takes_over_from_one_that_ran_as_root(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port(), has_envoy=True)
+    first = host.start(stays_root=True)
+    async with a_service() as web, asyncio.timeout(6 * DEADLINE_S):
+        async with host.agent() as (agent, said):
+            tell(agent, an_endpoint("a", web.address))
+            await until(lambda: is_listening(host.setup.http_port))
+            write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+            await heard(said, ControlKind.LOG, "traffic_process_drains")
+        await until(lambda: first.poll() is not None)
+
+        assert (await ask(host.setup.http_port)).endswith(b"ok")
+        async with host.agent() as (_, said):
+            _, successor = await heard(said, ControlKind.SETUP)
+            os.kill(successor, signal.SIGTERM)
+
+
+async def test_the_engine_can_be_changed_there_and_back(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port())
+    host.start()
+    async with a_service() as web, asyncio.timeout(6 * DEADLINE_S):
+        for has_envoy in (True, False):
+            setup = host.setup._replace(has_envoy=has_envoy)
+            async with host.agent() as (agent, said):
+                tell(agent, an_endpoint("a", web.address))
+                write(agent, ControlKind.SUCCEED, (*setup,), command(host.directory), environment())
+                await heard(said, ControlKind.LOG, "traffic_process_drains")
+
+            while not web.asked or (b"Envoy" in web.asked[-1]) != has_envoy:
+                with suppress(ConnectionError):
+                    await ask(setup.http_port)
+        async with host.agent() as (_, said):
+            os.kill((await heard(said, ControlKind.SETUP))[1], signal.SIGKILL)
+
+
+async def test_it_finishes_requests_beside_a_successor_and_ends_with_its_traffic_process(host: Host) -> None:
+    port = a_free_port()
+    host.setup = host.setup._replace(http_port=port, has_envoy=True)
+    first = host.start()
+    async with a_service(b"") as web, asyncio.timeout(6 * DEADLINE_S):
+        async with host.agent() as (agent, said):
+            tell(agent, an_endpoint("a", web.address))
+            await until(lambda: is_listening(port))
+            under_way = asyncio.create_task(ask(port))
+            await until(lambda: web.asked)
+            write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+            await heard(said, ControlKind.LOG, "traffic_process_drains")
+        async with host.agent() as (_, said):
+            _, successor = await heard(said, ControlKind.SETUP)
+            await heard(said, ControlKind.ALIVE)
+
+            web.answer = OK
+            web.connections[0].write(OK)
+            assert (await under_way).endswith(b"ok")
+            await until(lambda: first.poll() is not None)
+            assert (await ask(port)).endswith(b"ok")
+
+        os.kill(successor, signal.SIGKILL)
+        await until(lambda: not is_listening(port))

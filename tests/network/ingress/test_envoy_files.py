@@ -1,0 +1,234 @@
+"""A change holds before Envoy has read its large files, and it reads them by itself in the end."""
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import product
+from random import Random
+
+import pytest
+from cryptography import x509
+
+from swarmlet.network.certificates.host_authority import HostAuthority
+from swarmlet.network.ingress import limits
+from swarmlet.network.ingress.envoy import files, xds
+from swarmlet.network.ingress.envoy.clusters import embedded_clusters
+from swarmlet.network.ingress.envoy.files import Gathering
+from swarmlet.network.ingress.envoy.process import EnvoyProcess
+from swarmlet.network.ingress.envoy.routes import outdated
+from swarmlet.network.ingress.matching import RuleIndex
+from tests.network.ingress.ingress_builders import (
+    AUTHORITY,
+    HOST,
+    KEY,
+    OK,
+    OWN_CERTIFICATE,
+    Served,
+    a_request,
+    a_rule,
+    a_service,
+    an_ingress,
+    trusting,
+)
+from tests.network.ingress.test_envoy import shown
+from tests.network.traffic_builders import DEADLINE_S, until
+
+pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.parametrize("engine", ["envoy"], indirect=True)]
+NEW = "new.example.org"
+NEW_CERTIFICATE = {NEW: (HostAuthority(AUTHORITY, KEY).sign([NEW], time.time()), False)}
+BY_ENVOY = b'for="127.0.0.1:'
+"""Only Envoy names the client's port."""
+
+
+@pytest.fixture
+def gathers_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Envoy reads a large file again only when the test waits for it to settle."""
+    monkeypatch.setattr(files, "GATHER_FACTOR", 1e9)
+    monkeypatch.setattr(files, "GATHER_MAX_S", 1e9)
+
+
+@asynccontextmanager
+async def asking(served: Served, host: str, path: str = "/", *, by_https: bool) -> AsyncIterator[asyncio.StreamReader]:
+    how = {"ssl": trusting(), "server_hostname": host, "local_addr": ("127.0.0.9", 0)} if by_https else {}
+    reader, writer = await asyncio.open_connection("127.0.0.1", served.https_port if by_https else served.port, **how)
+    try:
+        writer.write(a_request(path, "GET", host))
+        yield reader
+    finally:
+        writer.transport.abort()
+        await asyncio.sleep(0)
+
+
+async def head(served: Served, host: str, path: str = "/", *, by_https: bool = False) -> str:
+    async with asyncio.timeout(DEADLINE_S), asking(served, host, path, by_https=by_https) as reader:
+        return (await reader.readuntil(b"\r\n\r\n")).decode()
+
+
+async def soon(is_so: Callable[[], Awaitable[bool]]) -> None:
+    async with asyncio.timeout(3 * DEADLINE_S):
+        while not await is_so():  # noqa: ASYNC110 - what is waited for has no event
+            await asyncio.sleep(0.005)
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_a_new_name_is_answered_by_https_at_once_and_its_client_is_known() -> None:
+    as_agents_tell = {**OWN_CERTIFICATE, "*": OWN_CERTIFICATE[HOST]}
+    async with a_service() as web, an_ingress(to=[web.address], certificates=as_agents_tell) as served:
+        served.learn(a_rule(), a_rule(host=NEW))
+        served.ingress.certificates.learn(NEW_CERTIFICATE)
+
+        assert "alt-svc" not in (await head(served, NEW, by_https=True)).lower()
+        await served.settled()
+        assert "alt-svc" in (await head(served, NEW, by_https=True)).lower()
+
+    assert len(web.asked) == 2
+    for each in web.asked:
+        assert b"\r\nX-Forwarded-For: 127.0.0.9\r\n" in each and b"\r\nX-Forwarded-Proto: https\r\n" in each
+        assert b"\r\nX-Forwarded-Port: %d\r\n" % served.https_port in each
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_a_client_that_is_passed_through_can_not_name_another_address() -> None:
+    async with a_service() as web, an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        served.learn(a_rule(host=NEW, allow_from=("192.0.2.0/24",)))
+        served.ingress.certificates.learn(NEW_CERTIFICATE)
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", served.https_port, ssl=trusting(), server_hostname=NEW
+        )
+        writer.write(a_request("/", "GET", NEW, "X-Swarmlet-Client: 192.0.2.1 https 443", "X-Forwarded-For: 192.0.2.1"))
+
+        assert b" 403 " in await reader.readline()
+        writer.transport.abort()
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+@pytest.mark.parametrize("by_https", [False, True])
+async def test_a_new_condition_holds_at_once_and_other_hosts_stay_with_envoy(by_https: bool) -> None:
+    rules = a_rule(), a_rule(host=NEW)
+    async with a_service() as web, an_ingress(*rules, to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        served.learn(a_rule(allow_from=("192.0.2.0/24",)), rules[1])
+
+        async def is_refused() -> bool:
+            return " 403 " in await head(served, HOST, by_https=by_https)
+
+        await soon(is_refused)
+        assert " 200 " in await head(served, NEW) and BY_ENVOY in web.asked[-1]
+        assert not served.ingress.front.settled.is_set()
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_whatever_it_has_read_a_request_finds_the_rule_of_now() -> None:
+    rng, paths = Random(1), ("/", "/a", "/a/b")
+    places = list(product(("*", "*.a.org", "*.x.a.org", "a.org", "x.a.org", "y.x.a.org"), paths))
+    rules = [a_rule(path, host, response_headers=(("Rule", f"<{host}{path}>"),)) for host, path in places]
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+
+        async def all_agree() -> bool:
+            index = RuleIndex(served.ingress.served_rules())
+            for host, path in product(("a.org", "x.a.org", "y.x.a.org", "z.a.org", "b.org"), paths):
+                found = index.find(host.encode(), path.encode())
+                if (found.rule.response_headers[0][1] if found else " 404 ") not in await head(served, host, path):
+                    return False
+            return True
+
+        for _ in range(6):
+            read = set(rng.sample(rules, 5))
+            served.learn(*sorted(read))
+            await served.settled()
+            for changed in rng.sample(rules, 6):
+                served.learn(*sorted(read ^ {changed}))
+                await soon(all_agree)
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+@pytest.mark.parametrize("before", [HOST, "*.example.org", "*.org", "*"])
+async def test_a_certificate_in_place_of_one_that_envoy_shows_does_not_wait(before: str) -> None:
+    old, new = (HostAuthority(AUTHORITY, KEY).sign([name], time.time()) for name in ("old.org", HOST))
+    async with an_ingress(a_rule(host=before), certificates={before: (old, False)}) as served:
+
+        async def is_shown(pem: bytes) -> bool:
+            return await shown(served, HOST) == x509.load_pem_x509_certificate(pem)
+
+        served.ingress.certificates.learn({HOST: (new, True)})
+        await soon(partial(is_shown, new))
+        served.ingress.certificates.learn({HOST: None, before: (old, False)})
+        await soon(partial(is_shown, old))
+
+
+async def test_it_takes_a_changed_route_back_by_itself() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        served.learn(a_rule(response_headers=(("Edition", "2"),)))
+
+        async def is_envoys() -> bool:
+            return "edition: 2" in (await head(served, HOST)).lower() and BY_ENVOY in web.asked[-1]
+
+        await soon(is_envoys)
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_a_request_that_was_passed_through_is_finished_when_envoy_drains() -> None:
+    async with a_service(b"") as web, an_ingress(to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        served.learn(a_rule(host=NEW))
+        served.ingress.certificates.learn(NEW_CERTIFICATE)
+        front = served.ingress.front
+        async with asyncio.timeout(3 * DEADLINE_S), asking(served, NEW, by_https=True) as reader:
+            await until(lambda: web.asked)
+            front.stop_accepting()
+            front.connections = -1
+            await until(lambda: front.connections >= 0)
+            assert front.connections == 1
+
+            web.connections[0].write(OK)
+            assert b"\r\nConnection: close\r\n" in await reader.readuntil(b"ok")
+        await until(lambda: front.connections == served.proxy.counters.active == 0)
+
+
+async def test_who_speaks_no_tls_and_then_stays_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "IDLE_MAX_S", 1.0)
+    monkeypatch.setattr(limits, "HANDSHAKE_WITHIN_S", 1.0)
+    async with an_ingress(certificates=OWN_CERTIFICATE) as served:
+        _, writer = await asyncio.open_connection("127.0.0.1", served.https_port)
+        writer.write(a_request())
+        await until(lambda: served.proxy.counters.failed == 1 and served.proxy.counters.active == 0)
+
+        served.ingress.front.stop_accepting()
+        await until(lambda: served.ingress.front.connections == 0)
+        writer.transport.abort()
+
+
+@pytest.mark.usefixtures("gathers_for_ever")
+async def test_a_route_that_is_outdated_while_clusters_are_read_stays_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    apply, applied = EnvoyProcess.apply, list[xds.Subscription]()
+
+    async def with_a_change(envoy: EnvoyProcess, subscription: xds.Subscription, resources: list[xds.Message]) -> None:
+        if subscription == xds.CLUSTERS and not applied:
+            served.learn(a_rule(allow_from=("192.0.2.0/24",)))
+        await apply(envoy, subscription, resources)
+        if subscription == xds.CLUSTERS or applied:
+            assert " 403 " in await head(served, HOST), subscription
+            applied.append(subscription)
+
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        served.route()
+        await until(lambda: len(served.ingress.front._files._clusters) == len(embedded_clusters()))
+        monkeypatch.setattr(EnvoyProcess, "apply", with_a_change)
+        served.route(web.address)
+        await served.settled()
+
+    assert xds.routes_of("http") in applied
+
+
+def test_routes_that_are_being_read_arrive_turned_off() -> None:
+    wanted = {a_rule(): True, a_rule(host=NEW): True}
+
+    assert len(outdated("http", {a_rule(): True}, wanted)) == 1 and not outdated("http", wanted, wanted)
+
+
+def test_changes_that_go_on_do_not_put_a_reading_off() -> None:
+    gathering = Gathering(took_s=0.5)
+
+    assert gathering.due_at(100.0) == gathering.due_at(104.0) == 105.0
+    assert Gathering(took_s=math.inf).due_at(100.0) == 100.0 + files.GATHER_MAX_S

@@ -1,0 +1,195 @@
+"""What becomes of a request when tasks fail, and what its client reads then."""
+
+import asyncio
+import json
+import socket
+
+import pytest
+
+from lab.ports import a_free_port
+from swarmlet.cluster.transport.sockets import borrowed
+from swarmlet.model.ids import Address
+from swarmlet.network.ingress import limits
+from swarmlet.network.proxy import endpoints
+from tests.network.ingress.ingress_builders import (
+    HOST,
+    OK,
+    a_request,
+    a_rule,
+    a_server,
+    a_service,
+    an_ingress,
+    both_engines,
+    embedded_alone,
+)
+from tests.network.traffic_builders import DEADLINE_S, until
+
+pytestmark = both_engines
+CLOSE = "Connection: close"
+
+
+@pytest.fixture
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_S", 0.3)
+
+
+async def fails(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    await reader.readuntil(b"\r\n\r\n")
+    writer.close()
+
+
+async def test_a_request_whose_task_fails_goes_to_another_one() -> None:
+    async with a_service() as web, a_server(fails) as bad, an_ingress(to=[bad, bad, web.address]) as served:
+        for _ in range(6):
+            assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok")
+
+
+async def test_a_request_that_may_not_be_repeated_is_not() -> None:
+    async with a_service() as web, a_server(fails) as bad, an_ingress(to=[bad, web.address]) as served:
+        asked = a_request("/", "POST", HOST, CLOSE, "Content-Length: 0")
+        served_well = 0
+        async with asyncio.timeout(DEADLINE_S):  # Envoy chooses among idle tasks by chance
+            while (answer := await served.ask(asked)).endswith(b"ok"):
+                served_well += 1
+
+        assert answer.startswith(b"HTTP/1.1 502 ") and b"shop.web ended the connection without a response" in answer
+        assert len(web.asked) == served_well
+
+
+async def test_any_request_goes_elsewhere_when_a_task_takes_no_connections() -> None:
+    nobody = Address("127.0.0.1", a_free_port())
+    async with a_service() as web, an_ingress(to=[nobody, web.address]) as served:
+        for _ in range(4):
+            asked = a_request("/", "POST", HOST, CLOSE, "Content-Length: 4") + b"body"
+            assert (await served.ask(asked)).endswith(b"ok")
+        assert all(each.endswith(b"\r\n\r\nbody") for each in web.asked)
+
+
+async def test_a_kept_connection_that_has_ended_costs_a_request_nothing() -> None:
+    """Some servers say nothing of it before, and end it in the very moment in which they are asked again."""
+    asked = 0
+
+    async def once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal asked
+        await reader.readuntil(b"\r\n\r\n")
+        asked += 1
+        writer.write(OK)
+        await reader.readuntil(b"\r\n\r\n")
+        writer.transport.abort()
+
+    async with a_server(once) as web, an_ingress(to=[web]) as served:
+        for number in range(1, 4):
+            assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok")
+            assert asked == number
+
+
+async def test_a_page_says_why_and_tells_no_address(patience: None) -> None:
+    nobody = Address("127.0.0.1", a_free_port())
+    async with an_ingress(a_rule("/shop")) as served:
+        none = await served.ask(a_request("/shop/x", "GET", HOST, CLOSE))
+        served.route(nobody)
+        deaf = await served.ask(a_request("/shop/x", "GET", HOST, CLOSE, "Accept: application/json"))
+        unknown = await served.ask(a_request("/", "GET", "other.example.org", CLOSE))
+
+    assert none.startswith(b"HTTP/1.1 503 Service Unavailable\r\n") and b"\r\nRetry-After: 5\r\n" in none
+    assert b"no healthy task of shop.web\nroute: shop.example.org/shop\nrequest: " in none
+    told = json.loads(deaf.partition(b"\r\n\r\n")[2])
+    assert (told["status"], told["reason"]) == (502, "no task of shop.web takes connections")
+    assert unknown.startswith(b"HTTP/1.1 404 Not Found\r\n")
+    assert b"127.0.0.1" not in none + deaf + unknown
+
+
+async def test_a_service_that_does_not_answer_in_time_is_given_up() -> None:
+    async def hangs(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(-1)
+
+    async with a_server(hangs) as web, an_ingress(a_rule(answer_within_s=0.5), to=[web]) as served:
+        answer = await served.ask(a_request("/", "GET", HOST, CLOSE))
+
+        assert answer.startswith(b"HTTP/1.1 504 ")
+        assert b"shop.web did not answer within 0.5 s" in answer
+        await until(lambda: not served.ingress.upstreams)
+
+
+async def test_a_request_waits_for_a_task_to_come() -> None:
+    async with a_service() as web, an_ingress() as served:
+        asking = asyncio.create_task(served.ask(a_request("/", "GET", HOST, CLOSE)))
+        await until(lambda: served.proxy.counters.active == 1)
+
+        served.route(web.address)
+
+        assert (await asking).endswith(b"ok")
+
+
+async def test_a_head_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "HEAD_WITHIN_S", 0.2)
+    monkeypatch.setattr(limits, "IDLE_MAX_S", 1.0)
+    async with an_ingress() as served:
+        silent, slow = await asyncio.gather(served.ask(b""), served.ask(a_request()[:-2]))
+
+        assert silent == b""
+        assert slow.startswith(b"HTTP/1.1 408 ")
+        await until(lambda: served.proxy.counters.active == 0)
+
+
+async def test_a_body_that_does_not_come_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "STILL_MAX_S", 0.2)
+    async with a_service() as web, an_ingress(a_rule(answer_within_s=0.2), to=[web.address]) as served:
+        answer = await served.ask(a_request("/", "POST", HOST, "Content-Length: 4") + b"bo")
+
+        assert answer.startswith(b"HTTP/1.1 408 ")
+        await until(lambda: not served.ingress.upstreams)
+
+
+@embedded_alone
+async def test_clients_beyond_the_budget_are_refused_and_others_served() -> None:
+    async with a_service() as web, an_ingress(to=[web.address], descriptors=16) as served, asyncio.timeout(DEADLINE_S):
+        reader, early = await asyncio.open_connection("127.0.0.1", served.port)
+        slow = [socket.create_connection(("127.0.0.1", served.port)) for _ in range(30)]
+        await until(lambda: served.proxy.counters.over_limit == 30 - served.proxy.counters.active + 1)
+
+        early.write(a_request())
+        await reader.readuntil(b"ok")
+
+        for each in (early, *slow):
+            each.close()
+        await until(lambda: served.proxy.counters.active == 0)
+        assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok")
+        await until(lambda: served.ingress.account.used == 1 + len(served.ingress.upstreams))
+
+
+async def test_a_task_that_fails_at_once_does_not_draw_all_requests() -> None:
+    """It always has the fewest under way."""
+    async with a_service() as web, a_server(fails) as bad, an_ingress(to=[bad, web.address]) as served:
+        asked = a_request("/", "POST", HOST, CLOSE, "Content-Length: 0")
+        answers = [await served.ask(asked) for _ in range(20)]
+
+        assert sum(answer.endswith(b"ok") for answer in answers) >= 17
+
+
+async def test_a_connection_that_a_task_has_ended_is_not_used_again() -> None:
+    async def once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(OK)
+        writer.close()
+
+    async with a_server(once) as web, an_ingress(to=[web]) as served:
+        for _ in range(10):
+            answer = await served.ask(a_request("/", "POST", HOST, CLOSE, "Content-Length: 0"))
+            assert answer.endswith(b"ok")
+            await until(lambda: all(not each.is_open for each in served.ingress.upstreams))
+
+
+@embedded_alone
+async def test_what_can_not_be_repeated_is_not_sent_to_a_task_that_has_just_ended_the_connection() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(a_request())
+        await reader.readuntil(b"ok")
+        writer.write(a_request("/buy", "POST", HOST, "Content-Length: 0"))
+        with borrowed(web.connections[0].get_extra_info("socket")) as connection:
+            connection.shutdown(socket.SHUT_WR)  # both are there when the ingress looks, the request first
+        answer = await reader.readuntil(b"\r\n\r\n")
+        writer.close()
+
+    assert answer.startswith(b"HTTP/1.1 200 ")

@@ -1,0 +1,363 @@
+"""What clients of HTTP/1 see, and what services hear of them."""
+
+import asyncio
+import re
+
+import pytest
+
+from tests.network.ingress.ingress_builders import (
+    HOST,
+    OK,
+    a_request,
+    a_rule,
+    a_server,
+    a_service,
+    an_ingress,
+    both_engines,
+    embedded_alone,
+)
+from tests.network.traffic_builders import DEADLINE_S, until
+
+pytestmark = both_engines
+BIG = bytes(range(256)) * (8 << 10)
+NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
+CLOSE = "Connection: close"
+
+
+async def test_a_request_reaches_the_service_and_its_answer_the_client() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        answer = await served.ask(a_request("/cart?id=1", "GET", HOST, "Cookie: a=b"), until=b"ok")
+
+    assert answer.startswith(b"HTTP/1.1 200 OK\r\n")
+    assert web.asked[0].startswith(b"GET /cart?id=1 HTTP/1.1\r\nHost: shop.example.org\r\nCookie: a=b\r\n")
+
+
+async def test_both_connections_are_kept() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        for _ in range(5):
+            writer.write(a_request())
+            await reader.readuntil(b"ok")
+        writer.close()
+
+        assert (len(web.asked), len(web.connections)) == (5, 1)
+
+
+async def test_requests_sent_at_once_are_answered_in_turn() -> None:
+    async def echo_path(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while True:
+            _, path, _ = (await reader.readuntil(b"\r\n\r\n")).split(b" ", 2)
+            await asyncio.sleep(0.02 / int(path[1:]))  # those that come later would be answered sooner
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(path), path))
+
+    async with a_server(echo_path) as web, an_ingress(to=[web]) as served:
+        asked = b"".join(a_request(f"/{number}") for number in range(1, 9)) + a_request("/9", "GET", HOST, CLOSE)
+        answer = await served.ask(asked)
+
+        assert re.findall(rb"\r\n\r\n/(\d)", answer) == [b"%d" % number for number in range(1, 10)]
+
+
+async def test_a_client_of_http_1_0_gets_what_it_understands() -> None:
+    chunks = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n"
+    async with a_service(chunks) as web, an_ingress(to=[web.address]) as served:
+        answer = await served.ask(f"GET / HTTP/1.0\r\nHost: {HOST}\r\nConnection: keep-alive\r\n\r\n".encode())
+
+    assert answer.endswith(b"\r\n\r\nabc")
+    assert b"chunked" not in answer and b"Connection: close" in answer
+
+
+async def test_a_client_of_http_1_0_may_keep_its_connection() -> None:
+    asked = f"GET / HTTP/1.0\r\nHost: {HOST}\r\nConnection: keep-alive\r\n\r\n".encode()
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        answer = await served.ask(asked + asked.replace(b"keep-alive", b"close"))
+
+    assert answer.count(b"\r\n\r\nok") == 2
+    assert b"Connection: keep-alive" in answer
+
+
+@pytest.mark.parametrize(
+    ("method", "answer", "told"),
+    [
+        ("HEAD", b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n", b"Content-Length: 1000"),
+        ("HEAD", b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", b"200 OK"),
+        ("GET", NO_CONTENT, b"204 No Content"),
+        ("GET", b"HTTP/1.1 304 Not Modified\r\nContent-Length: 1000\r\nETag: x\r\n\r\n", b"ETag: x"),
+    ],
+)
+async def test_an_answer_without_a_body_ends_with_its_head(method: str, answer: bytes, told: bytes) -> None:
+    async with a_service(answer) as web, an_ingress(to=[web.address]) as served:
+        twice = await served.ask(a_request("/", method) + a_request("/", method, HOST, CLOSE))
+
+        assert twice.count(told) == 2
+        assert twice.endswith(b"\r\n\r\n") and twice.count(b"\r\n\r\n") == 2
+        assert len(web.connections) == 1
+
+
+async def test_answers_before_the_last_one_are_passed_on() -> None:
+    early = b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n"
+    async with a_service(early + OK) as web, an_ingress(to=[web.address]) as served:
+        answer = await served.ask(a_request("/", "GET", HOST, CLOSE))
+
+    assert answer.startswith(b"HTTP/1.1 103 ") and b"\r\nLink: </a.css>\r\n" in answer
+    assert b"\r\n\r\nHTTP/1.1 200 OK\r\n" in answer and answer.endswith(b"ok")
+
+
+async def test_a_body_that_the_client_waits_to_send_is_asked_for() -> None:
+    async def careful(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        assert b"\r\nExpect: 100-continue\r\n" in await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n" + await reader.readexactly(4))
+
+    async with a_server(careful) as web, an_ingress(to=[web]) as served, asyncio.timeout(DEADLINE_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(a_request("/", "POST", HOST, "Content-Length: 4", "Expect: 100-continue"))
+        assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
+        writer.write(b"body")
+        assert (await reader.readuntil(b"body")).startswith(b"HTTP/1.1 200 OK\r\n")
+        writer.close()
+
+
+async def test_chunks_and_trailers_are_passed_on_both_ways() -> None:
+    body = b"4\r\nbody\r\n0\r\nsum: 1\r\n\r\n"
+    heard = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        heard.append(await reader.readuntil(b"sum: 1\r\n\r\n"))
+        writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: Sum\r\n\r\n" + body)
+
+    async with a_server(serve) as web, an_ingress(to=[web]) as served:
+        fields = "Transfer-Encoding: chunked", "TE: trailers", "Connection: TE, close"
+        answer = await served.ask(a_request("/", "POST", HOST, *fields) + body)
+
+    assert heard[0].endswith(b"\r\n\r\n" + body) and b"TE: trailers\r\n" in heard[0]
+    assert answer.endswith(b"\r\n\r\n" + body) and b"Trailer: Sum\r\n" in answer
+
+
+async def test_what_concerns_one_connection_is_not_passed_on(engine: str) -> None:
+    answer = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nKeep-Alive: timeout=5\r\nConnection: X-Own\r\nX-Own: 1\r\n\r\n"
+    async with a_service(answer) as web, an_ingress(to=[web.address]) as served:
+        fields = (
+            "Connection: close, X-Secret",
+            "X-Secret: 1",
+            "Keep-Alive: 5",
+            "Proxy: evil",
+            "Proxy-Connection: x",
+            "A: b",
+        )
+        told = await served.ask(a_request("/", "GET", HOST, *fields))
+
+    asked = web.asked[0].lower()
+    assert not [name for name in (b"connection", b"secret", b"keep-alive", b"proxy") if name in asked]
+    assert b"\r\na: b\r\n" in asked
+    assert (b"X-Own" not in told or engine == "envoy") and b"Keep-Alive" not in told
+
+
+async def test_an_answer_that_ends_with_its_connection_is_complete() -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\nall of it")
+        writer.close()
+
+    async with a_server(serve) as web, an_ingress(to=[web]) as served:
+        answer = await served.ask(a_request(), until=b"0\r\n\r\n")
+
+    assert answer.endswith(b"9\r\nall of it\r\n0\r\n\r\n")
+
+
+async def test_a_client_sees_that_an_answer_is_cut_off() -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n")
+        await writer.drain()
+        writer.close()
+
+    async with a_server(serve) as web, an_ingress(to=[web]) as served:
+        with pytest.raises((ConnectionResetError, asyncio.IncompleteReadError)):
+            await served.ask(a_request(), until=b"\r\n0\r\n\r\n")
+
+
+async def test_a_body_of_a_request_that_could_be_an_upgrade_is_its_body() -> None:
+    """Java's client begins so (RFC 7540, 3.2): llhttp would take the body for the next request."""
+    fields = "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAAA"
+    for length, body in (("Content-Length: 4", b"body"), ("Transfer-Encoding: chunked", b"4\r\nbody\r\n0\r\n\r\n")):
+        async with a_service() as web, an_ingress(to=[web.address]) as served:
+            first = a_request("/", "POST", HOST, *fields, length) + body
+            answer = await served.ask(first + a_request("/", "GET", HOST, *fields) + a_request("/", "GET", HOST, CLOSE))
+
+            assert answer.count(b"\r\n\r\nok") == 3
+            assert web.asked[0].endswith(b"\r\n\r\n" + body)
+            assert b"pgrade" not in b"".join(web.asked)
+
+
+async def test_large_bodies_pass_in_both_directions_at_the_pace_of_the_slower_end() -> None:
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = await reader.readuntil(b"\r\n\r\n")
+        assert b"Content-Length: %d" % len(BIG) in head
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(BIG))
+        for _ in range(len(BIG) // 4096):
+            writer.write(await reader.readexactly(4096))
+            await writer.drain()
+
+    async with a_server(echo) as web, an_ingress(to=[web]) as served:
+        request = a_request("/", "PUT", HOST, f"Content-Length: {len(BIG)}", CLOSE)
+        answer = await served.ask(request + BIG)
+
+    assert answer.partition(b"\r\n\r\n")[2] == BIG
+
+
+async def test_a_service_that_reads_nothing_holds_up_its_client_and_fills_no_memory() -> None:
+    stop = asyncio.Event()
+
+    async def deaf(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.transport.pause_reading()  # type: ignore[attr-defined]
+        await stop.wait()
+
+    async with a_server(deaf) as web, an_ingress(to=[web]) as served:
+        _, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(a_request("/", "POST", HOST, "Transfer-Encoding: chunked"))
+        chunk, sent = b"10000\r\n" + bytes(1 << 16) + b"\r\n", 0
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(1.0):
+                while sent < 1 << 30:
+                    writer.write(chunk)
+                    await writer.drain()
+                    sent += len(chunk)
+        assert sent < 1 << 30
+        stop.set()
+        writer.transport.abort()
+
+
+async def test_an_early_answer_ends_the_connection_and_is_read_in_full() -> None:
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 2\r\n\r\nno")
+
+    async with a_server(refuse) as web, an_ingress(to=[web]) as served:
+        request = a_request("/", "POST", HOST, f"Content-Length: {len(BIG)}")
+        answer = await served.ask(request + BIG[:100_000])
+
+    assert answer.startswith(b"HTTP/1.1 403") and answer.endswith(b"no") and b"Connection: close" in answer
+
+
+async def test_a_client_that_goes_ends_what_it_asked_for() -> None:
+    asked, lost = asyncio.Event(), asyncio.Event()
+
+    async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        asked.set()
+        try:
+            await reader.read(1)
+        finally:
+            lost.set()
+
+    async with a_server(slow) as web, an_ingress(to=[web]) as served, asyncio.timeout(DEADLINE_S):
+        _, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(a_request())
+        await asked.wait()
+        writer.close()
+        await lost.wait()
+        await until(lambda: not served.ingress.upstreams and served.proxy.counters.active == 0)
+
+
+async def test_a_service_whose_answer_is_no_http_is_a_bad_gateway(engine: str) -> None:
+    for answer in (
+        b"SSH-2.0-OpenSSH\r\n",
+        b"HTTP/1.1 101 Switching\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\n",
+    ):
+        async with a_service(answer) as web, an_ingress(to=[web.address]) as served:
+            told = await served.ask(a_request("/", "GET", HOST, CLOSE))
+            status = 101 if engine == "envoy" and b" 101 " in answer else 502
+            assert told.startswith(b"HTTP/1.1 %d " % status), answer
+
+
+async def test_what_a_service_says_beyond_its_answer_reaches_nobody() -> None:
+    async with a_service(OK + OK.replace(b"ok", b"no")) as web, an_ingress(to=[web.address]) as served:
+        twice = await served.ask(a_request() + a_request("/", "GET", HOST, CLOSE))
+
+        assert twice.count(b"ok") == 2 and b"no\r\n" not in twice and not twice.endswith(b"no")
+        assert len(web.connections) == 2
+
+
+async def test_events_arrive_when_they_happen() -> None:
+    more = asyncio.Event()
+
+    async def events(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+        writer.write(b"data: 1\n\n")
+        await more.wait()
+        writer.write(b"data: 2\n\n")
+
+    async with a_server(events) as web, an_ingress(to=[web]) as served, asyncio.timeout(DEADLINE_S):
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(a_request())
+        await reader.readuntil(b"data: 1\n\n")
+        more.set()
+        await reader.readuntil(b"data: 2\n\n")
+        writer.close()
+
+
+async def test_a_client_that_asks_for_much_and_reads_nothing_fills_no_memory() -> None:
+    """Each answer has come before it is too much: the next request has to wait."""
+    answer = b"HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n" + bytes(100_000)
+    async with a_service(answer) as web, an_ingress(to=[web.address]) as served:
+        _, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.transport.pause_reading()  # type: ignore[attr-defined]
+        with pytest.raises(TimeoutError):
+            for asked in range(25, 300, 25):
+                writer.write(a_request() * 25)
+                await until(lambda wanted=asked: len(web.asked) == wanted, 1.0)  # type: ignore[misc]
+        writer.transport.abort()
+
+
+async def test_own_answers_to_head_have_no_body() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        answer = await served.ask(a_request("/", "HEAD", "other.example.org") + a_request("/", "GET", HOST, CLOSE))
+
+    assert re.findall(rb"HTTP/1.1 (\d+)", answer) == [b"404", b"200"]
+    assert answer.partition(b"\r\n\r\n")[2].startswith(b"HTTP/1.1 200")
+
+
+async def test_the_host_of_a_whole_uri_counts_and_not_the_fields() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        answer = await served.ask(a_request(f"http://{HOST}/cart?id=1", "GET", "other.example.org", CLOSE))
+
+    assert answer.endswith(b"ok")
+    assert web.asked[0].startswith(b"GET /cart?id=1 HTTP/1.1\r\nHost: shop.example.org\r\n")
+    assert b"other" not in web.asked[0]
+
+
+async def test_trailers_say_nothing_of_the_next_message() -> None:
+    chunked = b"Transfer-Encoding: chunked\r\n\r\n0\r\nDate: never\r\nsum: 1\r\n\r\n"
+    async with a_service(b"HTTP/1.1 200 OK\r\n" + chunked) as web, an_ingress(to=[web.address]) as served:
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        for _ in range(2):
+            writer.write(a_request())
+            answer = await reader.readuntil(b"sum: 1\r\n\r\n")
+            assert answer.startswith(b"HTTP/1.1 200 OK\r\n") and b"never" not in answer.partition(b"\r\n\r\n")[0]
+        writer.close()
+
+        assert len(web.connections) == 1
+
+
+async def test_a_status_that_nobody_knows_is_passed_on() -> None:
+    async with a_service(OK.replace(b"200 OK", b"999 Denied")) as web, an_ingress(to=[web.address]) as served:
+        assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).startswith(b"HTTP/1.1 999 ")
+
+
+@embedded_alone
+async def test_nothing_is_asked_after_an_answer_that_ends_the_connection() -> None:
+    """The client has to repeat it elsewhere, and it is to happen once."""
+    async with a_service() as web, an_ingress(a_rule(body_bytes_max=3), to=[web.address]) as served:
+        reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
+        writer.write(a_request("/", "POST", HOST, "Transfer-Encoding: chunked"))
+        await until(lambda: len(web.connections) == 1)
+        writer.write(b"4\r\nbody\r\n0\r\n\r\n" + a_request("/buy", "POST", HOST, "Content-Length: 0"))
+        async with asyncio.timeout(DEADLINE_S):
+            answer = await reader.read(-1)
+        writer.close()
+        await served.ask(a_request("/last"), until=b"ok")
+
+        assert answer.startswith(b"HTTP/1.1 413 ") and answer.count(b"HTTP/1.1 ") == 1
+        assert [head.split(b" ")[1] for head in web.asked] == [b"/last"]

@@ -1,0 +1,305 @@
+"""HTTP/2 frame by frame: what RFC 9113 demands of a server, and attacks that others have suffered."""
+
+import asyncio
+
+import pytest
+from h2.errors import ErrorCodes
+from hpack import Encoder
+
+from swarmlet.network.ingress import limits
+from tests.network.ingress.http2_client import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    GOAWAY,
+    HEADERS,
+    PING,
+    PRIORITY,
+    PUSH_PROMISE,
+    RST_STREAM,
+    SETTINGS,
+    WINDOW_UPDATE,
+    Answer,
+    Http2Client,
+    a_block,
+    a_client,
+    frame,
+    headers,
+    setting,
+)
+from tests.network.ingress.ingress_builders import (
+    HOST,
+    OK,
+    a_request,
+    a_rule,
+    a_server,
+    a_service,
+    an_ingress,
+    both_engines,
+)
+from tests.network.traffic_builders import until
+
+GET, CANCEL, INITIAL_WINDOW = headers(a_block()), ErrorCodes.CANCEL.to_bytes(4), 4
+
+
+def post(*fields: tuple[str, str], stream: int = 1) -> bytes:
+    return headers(a_block(*fields, method="POST"), stream, END_HEADERS)
+
+
+def in_frames(block: bytes) -> bytes:
+    first, *others = (block[at : at + 16_000] for at in range(0, len(block), 16_000))
+    continued = b"".join(frame(CONTINUATION, 1, each) for each in others)
+    return frame(HEADERS, 1, first, END_STREAM) + continued + frame(CONTINUATION, 1, b"", END_HEADERS)
+
+
+LAST_INDEXED = bytes([0x80 | 62])
+TOO_LARGE = {
+    "a long field": in_frames(Encoder().encode(a_block(("x", "a" * limits.HEAD_BYTES_MAX)))),
+    "many fields": in_frames(Encoder().encode(a_block(*((f"x-{n}", "a") for n in range(limits.FIELDS_MAX + 1))))),
+    "a bomb in the table (CVE-2016-6581)": in_frames(
+        Encoder().encode(a_block(("x", "a" * 3_000))) + LAST_INDEXED * 10_000
+    ),
+}
+MALFORMED = {
+    "a name in capitals": headers(a_block(("X-A", "b"))),
+    "a line end in a value": headers(a_block(("x", "a\r\ntransfer-encoding: chunked"))),
+    "a line end in a name": headers(a_block(("x: a\r\ny", "b"))),
+    "a zero byte": headers(a_block(("x", "a\0"))),
+    "a request in the method": headers(a_block(method="GET /admin HTTP/1.1")),
+    "a space in the path": headers(a_block(path="/ HTTP/1.1")),
+    "a path in the host": headers(a_block(authority="shop.example.org/admin")),
+    "an empty path": headers(a_block(path="")),
+    "no path": headers(a_block(path=None)),
+    "no method": headers(a_block(method=None)),
+    "no scheme": headers(a_block(scheme=None)),
+    "no host": headers(a_block(authority=None)),
+    "two paths": headers(a_block((":path", "/admin"))),
+    "a status": headers(a_block(status="200")),
+    "an unknown pseudo-header": headers(a_block(other="x")),
+    "a late pseudo-header": headers(a_block(("x", "y"), (":path", "/"), path=None)),
+    "chunks": post(("transfer-encoding", "chunked")) + frame(DATA, 1, b"0\r\n\r\n", END_STREAM),
+    "a field of a connection": headers(a_block(("connection", "keep-alive"))),
+    "another TE than trailers": headers(a_block(("te", "gzip"))),
+    "a length without a body": headers(a_block(("content-length", "5"), method="POST")),
+    "a length that is none": post(("content-length", "+5")),
+    "a request beyond the length": post(("content-length", "0")) + frame(DATA, 1, a_request("/admin"), END_STREAM),
+    "a short body": post(("content-length", "5")) + frame(DATA, 1, b"a", END_STREAM),
+    "a short body before trailers": post(("content-length", "5")) + frame(DATA, 1, b"a") + headers([("x", "y")]),
+    "a line end in a trailer": post() + headers([("x", "y\r\n\r\nGET /admin HTTP/1.1")]),
+    "a pseudo-header among trailers": post() + headers([(":path", "/")]),
+}
+ENDS_THE_CONNECTION = {
+    "data without a stream": frame(DATA, 0, b"a"),
+    "data on an idle stream": frame(DATA, 1, b"a"),
+    "a stream of the server's": headers(a_block(), 2),
+    "a frame that is too large": post() + frame(HEADERS, 3, bytes(20_000)),
+    "a frame without an end": frame(HEADERS, 1, bytes((1 << 24) - 1))[: 1 << 20],
+    "more padding than data": post() + frame(DATA, 1, b"\x09a", 8),
+    "a block that can't be decoded": frame(HEADERS, 1, b"\x80", END_HEADERS),
+    "a block that is interrupted": headers(a_block(), flags=0) + frame(PING, 0, bytes(8)),
+    "a continuation of nothing": frame(CONTINUATION, 1, b"", END_HEADERS),
+    "a short ping": frame(PING, 0, bytes(6)),
+    "a ping on a stream": frame(PING, 1, bytes(8)),
+    "half a setting": frame(SETTINGS, 0, bytes(3)),
+    "a window beyond all numbers": setting(INITIAL_WINDOW, 1 << 31),
+    "frames of one byte": setting(5, 1),
+    "a window that grows by nothing": frame(WINDOW_UPDATE, 0, bytes(4)),
+    "a window that overflows": frame(WINDOW_UPDATE, 0, ((1 << 31) - 1).to_bytes(4)),
+    "a push by the client": post() + frame(PUSH_PROMISE, 1, (2).to_bytes(4), END_HEADERS),
+    "rapid reset": b"".join(post(stream=n) + frame(RST_STREAM, n, CANCEL) for n in range(1, 4_000, 2)),
+    "a flood of pings": frame(PING, 0, bytes(8)) * 50_000,
+    "a flood of settings": frame(SETTINGS) * 50_000,
+    "a flood of priorities": frame(PRIORITY, 1, bytes(5)) * 50_000,
+    "a flood of window updates": frame(WINDOW_UPDATE, 0, (1).to_bytes(4)) * 50_000,
+    "a flood of empty data": post() + frame(DATA, 1) * 50_000,
+    "a flood of continuations": headers(a_block(), flags=0) + frame(CONTINUATION, 1) * 50_000,
+}
+MORE_EXACT_CODES = {
+    **{what: [ErrorCodes.ENHANCE_YOUR_CALM] for what in ENDS_THE_CONNECTION if what.startswith(("a flood", "rapid"))},
+    **{what: [ErrorCodes.FRAME_SIZE_ERROR] for what in ("a frame that is too large", "a short ping", "half a setting")},
+    **{what: [ErrorCodes.FLOW_CONTROL_ERROR] for what in ("a window beyond all numbers", "a window that overflows")},
+    "a frame without an end": [ErrorCodes.FRAME_SIZE_ERROR, ErrorCodes.ENHANCE_YOUR_CALM],
+    "a block that can't be decoded": [ErrorCodes.COMPRESSION_ERROR],
+}
+
+
+async def reaching_no_task(frames: bytes) -> tuple[Http2Client, Answer]:
+    """Sends them, and asserts that the next request is the first one that a task hears of."""
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(frames)
+        answer = await client.answer()
+
+        await served.ask(a_request("/next"), b"ok")
+        assert [each.split()[1] for each in web.asked] == [b"/next"]
+    return client, answer
+
+
+@both_engines
+@pytest.mark.parametrize("what", MALFORMED)
+async def test_a_malformed_request_is_refused_and_reaches_no_task(what: str) -> None:
+    client, answer = await reaching_no_task(MALFORMED[what])
+
+    code = client.go_away.error_code if client.go_away else answer.reset
+    assert code == ErrorCodes.PROTOCOL_ERROR or answer.fields.get(":status") == "400", answer
+
+
+@pytest.mark.parametrize("what", ENDS_THE_CONNECTION)
+async def test_a_broken_rule_of_framing_ends_the_connection(what: str, engine: str) -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(ENDS_THE_CONNECTION[what])
+
+        await client.until(lambda: client.is_closed)
+
+        # RFC 9113, 5.4: the general code may stand for any other one, and Envoy often closes without a word.
+        codes = {ErrorCodes.PROTOCOL_ERROR, *MORE_EXACT_CODES.get(what, ()), *([None] if engine == "envoy" else [])}
+        assert (client.go_away and client.go_away.error_code) in codes
+        await served.ask(a_request(), b"ok")
+
+
+@both_engines
+@pytest.mark.parametrize("what", TOO_LARGE)
+async def test_a_head_that_is_too_large_is_refused_and_reaches_no_task(what: str) -> None:
+    client, answer = await reaching_no_task(TOO_LARGE[what])
+
+    assert answer.fields.get(":status") == "431" or answer.reset or client.go_away.error_code, answer
+
+
+@both_engines
+async def test_a_hundred_requests_share_a_connection_and_unknown_frames_are_passed_over() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(frame(0xEE, 0, b"?") + setting(0xFF, 1) + frame(PING, 0, b"12345678"))
+        client.send(b"".join(headers(a_block(("cookie", "a=1"), ("cookie", "b=2")), n) for n in range(1, 200, 2)))
+
+        assert [(await client.answer(n)).body for n in range(1, 200, 2)] == [b"ok"] * 100
+        assert client.pongs == [b"12345678"]
+        assert b"\r\ncookie: a=1; b=2\r\n" in web.asked[0].lower()
+
+
+@both_engines
+async def test_an_empty_frame_does_not_end_a_body() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(post() + frame(DATA, 1) + frame(DATA, 1, b"body", END_STREAM))
+
+        assert (await client.answer()).body == b"ok"
+        assert web.asked[0].endswith(b"\r\n\r\n4\r\nbody\r\n0\r\n\r\n")
+
+
+@both_engines
+async def test_a_shut_window_holds_up_its_own_stream_alone() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(setting(INITIAL_WINDOW, 1) + GET)
+        await client.until(lambda: client.answers[1].body)
+        client.send(headers(a_block(), 3) + frame(WINDOW_UPDATE, 3, (9).to_bytes(4)))
+        assert ((await client.answer(3)).body, client.answers[1].body) == (b"ok", b"o")
+
+        client.send(setting(INITIAL_WINDOW, 9))
+
+        assert (await client.answer()).body == b"ok"
+
+
+@both_engines
+async def test_a_response_that_is_cut_off_resets_its_stream() -> None:
+    async with a_service(OK[:-1]) as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(GET)
+        await client.until(lambda: client.answers[1].body)
+        web.connections[0].close()
+
+        assert (await client.answer()).reset is not None and not client.answers[1].has_ended
+
+
+@both_engines
+async def test_a_client_that_says_goodbye_still_gets_its_answer() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(GET + frame(GOAWAY, 0, bytes(8)))
+
+        assert (await client.answer()).body == b"ok"
+
+
+@both_engines
+async def test_a_task_that_speaks_no_http_2_is_a_bad_gateway() -> None:
+    async with a_service() as web, an_ingress(a_rule(is_http2=True), to=[web.address]) as served:
+        assert (await served.ask(a_request(), b"\r\n")).startswith(b"HTTP/1.1 502 ")
+
+
+async def test_a_port_that_drains_finishes_its_streams_and_refuses_new_ones() -> None:
+    async with a_service(b"") as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(GET)
+        await until(lambda: web.asked)
+        served.proxy.stop_accepting()
+        client.send(headers(a_block(), 3))
+        web.connections[0].write(OK)
+
+        await client.until(lambda: client.is_closed)
+        assert (client.go_away.error_code, client.go_away.last_stream_id) == (ErrorCodes.NO_ERROR, 1)
+        assert (client.answers[1].body, client.answers[3].reset) == (b"ok", ErrorCodes.REFUSED_STREAM)
+
+
+async def test_streams_that_stand_still_fill_no_memory_and_are_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "STILL_MAX_S", 0.5)
+    endless = b"HTTP/1.1 200 OK\r\n\r\n" + bytes(32 << 20)
+    async with a_service(endless) as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        ended = []
+        monkeypatch.setattr(served.ingress, "ended", ended.append)
+        client.send(GET + post(stream=3))
+
+        assert (await client.answer(1)).reset is not None
+        assert (await client.answer(3)).fields[":status"] == "408"
+        assert max(each.sent_bytes for each in ended) < 1 << 20
+        await until(lambda: served.ingress.account.used == 2)  # the port and the client
+
+
+async def test_streams_beyond_the_budget_are_refused_and_all_is_paid_back() -> None:
+    async with a_service(b"") as web, an_ingress(to=[web.address], descriptors=32) as served:
+        async with a_client(served) as client:
+            client.send(b"".join(headers(a_block(), n) for n in range(1, 100, 2)))
+            assert (await client.answer(99)).reset == ErrorCodes.REFUSED_STREAM
+            await until(lambda: web.asked)
+
+        await until(lambda: served.ingress.account.used == 1)
+
+
+async def test_one_clients_streams_leave_room_for_other_clients() -> None:
+    async with an_ingress(a_rule("/other"), descriptors=64) as served, a_client(served) as client:
+        client.send(setting(INITIAL_WINDOW, 0) + b"".join(headers(a_block(), n) for n in range(1, 200, 2)))
+        await client.answer(199)
+
+        assert b" 404 " in await served.ask(a_request(), b"\r\n")
+
+
+@both_engines
+async def test_a_stream_too_many_or_a_short_body_costs_no_other_stream_anything() -> None:
+    last = 2 * limits.STREAMS_MAX + 1
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(b"".join(post(("content-length", "2"), stream=n) for n in range(1, last + 1, 2)))
+        client.send(frame(DATA, 1, b"a", END_STREAM) + frame(DATA, 3, b"ab", END_STREAM))
+
+        assert (await client.answer(3)).body == b"ok"
+        assert [client.answers[n].reset for n in (1, last)] == [ErrorCodes.PROTOCOL_ERROR, ErrorCodes.REFUSED_STREAM]
+
+
+@both_engines
+async def test_a_huge_table_is_not_used_and_tiny_frames_arrive_in_order() -> None:
+    body = bytes(range(256)) * 40
+    async with a_service() as web, an_ingress(to=[web.address]) as served, a_client(served) as client:
+        client.send(setting(1, (1 << 32) - 1) + post(("content-length", str(len(body)))))  # its decoder allows 4,096
+        client.send(b"".join(frame(DATA, 1, bytes([each])) for each in body) + frame(DATA, 1, b"", END_STREAM))
+
+        assert (await client.answer()).body == b"ok" and web.asked[0].endswith(body)
+
+
+@both_engines
+@pytest.mark.parametrize("refusal", [frame(RST_STREAM, 1, (7).to_bytes(4)), frame(GOAWAY, 0, bytes(8))], ids=len)
+async def test_a_post_that_a_task_has_not_begun_with_is_sent_again(refusal: bytes) -> None:
+    answers = [refusal, headers([(":status", "204")])]
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"the body")
+        writer.write(frame(SETTINGS) + answers.pop(0))
+
+    async with (
+        a_server(serve) as one,
+        a_server(serve) as two,
+        an_ingress(a_rule(is_http2=True), to=[one, two]) as served,
+    ):
+        assert b" 204 " in await served.ask(a_request("/", "POST", HOST, "Content-Length: 8") + b"the body", b"\r\n")

@@ -1,0 +1,61 @@
+"""HTTPS by the certificate of the host, and what authorities are answered who ask for one."""
+
+import asyncio
+
+import pytest
+
+from tests.network.ingress.ingress_builders import (
+    HOST,
+    PEM,
+    Served,
+    a_request,
+    a_rule,
+    a_service,
+    an_ingress,
+    both_engines,
+    trusting,
+)
+from tests.network.traffic_builders import until
+
+pytestmark = both_engines
+
+
+async def connected(served: Served) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    return await asyncio.open_connection("127.0.0.1", served.https_port, ssl=trusting(), server_hostname=HOST)
+
+
+async def test_a_service_answers_by_https_and_plain_http_is_sent_there_where_clients_trust_the_host() -> None:
+    async with a_service() as web, an_ingress(to=[web.address], certificates={HOST: (PEM, True)}) as served:
+        reader, writer = await connected(served)
+        writer.write(a_request())
+        assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
+        writer.close()
+
+        plain = await served.ask(a_request("/cart"), b"\r\n\r\n")
+
+    assert b"308" in plain and b"Location: https://" + HOST.encode() in plain
+    assert len(web.asked) == 1
+
+
+async def test_an_end_of_another_protocol_by_tls_is_nothing_to_log(caplog: pytest.LogCaptureFixture) -> None:
+    switched = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n"
+    async with a_service(switched) as web, an_ingress(to=[web.address], certificates={HOST: (PEM, True)}) as served:
+        reader, writer = await connected(served)
+        writer.write(a_request("/", "GET", HOST, "Connection: Upgrade", "Upgrade: websocket"))
+        await reader.readuntil(b"\r\n\r\n")
+        writer.close()
+        await until(lambda: served.proxy.counters.active == 0 and not served.ingress.upstreams)
+
+    assert not caplog.records
+
+
+async def test_an_authority_is_answered_whatever_rules_say() -> None:
+    rule = a_rule(plain="redirect", allow_from=("192.0.2.0/24",))
+    async with an_ingress(rule, certificates={HOST: (PEM, True)}) as served:
+        served.ingress.certificates.learn_challenges({"token": "token.key"}, {})
+
+        answer = await served.ask(a_request("/.well-known/acme-challenge/token"), b"token.key")
+        other = await served.ask(a_request("/.well-known/acme-challenge/other"), b"\r\n\r\n")
+
+    assert answer.startswith(b"HTTP/1.1 200") and answer.endswith(b"\r\n\r\ntoken.key")
+    assert b"308" in other

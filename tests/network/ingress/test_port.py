@@ -1,0 +1,84 @@
+"""The ingress' ports among the proxy's others, and tasks on other nodes."""
+
+import asyncio
+from contextlib import closing
+
+from swarmlet.model.ids import TaskId
+from swarmlet.network.protocol.table import Route, backend
+from tests.network.ingress.ingress_builders import (
+    HOST,
+    a_request,
+    a_rule,
+    a_service,
+    an_ingress,
+    both_engines,
+    embedded_alone,
+)
+from tests.network.traffic_builders import BOB, DEADLINE_S, a_backend, a_table, an_endpoint, ask, until
+from tests.network.traffic_nodes import two_nodes
+
+pytestmark = both_engines
+CLOSE = "Connection: close"
+BIG = bytes(range(256)) * (8 << 10)
+
+
+async def test_a_task_on_another_node_is_asked_by_a_relay_that_is_kept() -> None:
+    body = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(BIG), BIG)
+    async with two_nodes() as nodes, a_service(body) as web, an_ingress(proxy=nodes.proxy) as served:
+        nodes.serving[TaskId("t1"), 80] = web.address
+        served.ingress.follow({backend("shop.web", 80): Route("shop.web", (an_endpoint("t1", node=BOB),))})
+
+        for method in ("GET", "PUT", "GET"):
+            fields = (f"Content-Length: {len(BIG)}",) if method == "PUT" else ()
+            asked = a_request("/", method, HOST, CLOSE, *fields)
+            answer = await served.ask(asked + (BIG if method == "PUT" else b""))
+            assert answer.endswith(BIG)
+
+        assert web.asked[1].endswith(BIG)
+        assert len(web.connections) == 1
+
+
+@embedded_alone
+async def test_a_port_that_a_service_publishes_is_its_own_until_it_lets_go() -> None:
+    async with a_service() as web, a_backend("tcp:") as other, an_ingress(to=[web.address]) as served:
+        served.proxy.update(a_table(served.port, an_endpoint("a", other.address)))
+
+        assert await ask(served.port, b"x") == b"tcp:x"
+        (problem,) = served.proxy.problems()
+        assert problem.reason == "shop.web publishes it, and has it instead of the ingress"
+
+        served.proxy.update({})
+
+        assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok")
+        assert not served.proxy.problems()
+
+
+@embedded_alone
+async def test_a_port_that_is_taken_is_a_problem_until_it_is_free() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served:
+        served.learn()
+        taking = await asyncio.start_server(lambda *_: None, "127.0.0.1", served.port)
+        served.learn(a_rule())
+        assert "ddress already in use" in str(served.proxy.problems())
+
+        taking.close()
+        await taking.wait_closed()
+
+        await until(lambda: not served.proxy.problems())
+        assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok")
+
+
+@embedded_alone
+async def test_a_port_that_drains_closes_kept_connections_and_answers_the_first_request_of_a_new_one() -> None:
+    async with a_service() as web, an_ingress(to=[web.address]) as served, asyncio.timeout(DEADLINE_S):
+        from_new, new = await asyncio.open_connection("127.0.0.1", served.port)
+        from_kept, kept = await asyncio.open_connection("127.0.0.1", served.port)
+        with closing(new), closing(kept):
+            kept.write(a_request())
+            await from_kept.readuntil(b"ok")
+
+            served.proxy.stop_accepting()
+
+            assert await from_kept.read() == b""
+            new.write(a_request())
+            assert (await from_new.read()).endswith(b"ok")

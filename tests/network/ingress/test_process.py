@@ -1,0 +1,152 @@
+"""The ingress in real traffic processes, told by a test what an agent would tell them."""
+
+import asyncio
+from pathlib import Path
+
+from lab.ports import a_free_port
+from swarmlet.network.dataplane.launch import command, environment
+from swarmlet.network.ingress.measures import Measured
+from swarmlet.network.protocol.messages import ControlKind, write
+from swarmlet.network.protocol.table import Route, Stamp, Update, backend
+from tests.network.ingress.ingress_builders import HOST, OK, a_request, a_rule, a_server, a_service, told
+from tests.network.traffic_builders import DEADLINE_S, WEB, an_endpoint, until
+from tests.network.traffic_host import Host, heard
+
+STAMP = Stamp(("log", 1, ""), 1)
+
+
+def modules_of(process: int) -> str:
+    """Shared libraries that it has loaded."""
+    return Path(f"/proc/{process}/maps").read_text()
+
+
+def tell(agent: asyncio.StreamWriter, *endpoints: object) -> None:
+    routes = {backend(WEB, 80): Route(WEB, endpoints)}  # type: ignore[arg-type]
+    write(agent, ControlKind.UPDATE, Update(STAMP, True, True, routes).pack())
+    write(agent, ControlKind.INGRESS, STAMP, True, [told(a_rule())])
+
+
+async def ask(port: int, path: str = "/") -> bytes:
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(a_request(path, "GET", HOST, "Connection: close"))
+    answer = await reader.read(-1)
+    writer.close()
+    return answer
+
+
+async def test_nothing_of_it_is_loaded_before_there_is_a_rule(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port())
+    process = host.start()
+    async with a_service() as web, host.agent() as (agent, said):
+        write(agent, ControlKind.INGRESS, STAMP, True, [])
+        await heard(said, ControlKind.REPORT)
+        assert "httptools" not in modules_of(process.pid)
+
+        tell(agent, an_endpoint("a", web.address))
+
+        await heard(said, ControlKind.REPORT, "'ports': 1")
+        assert (await ask(host.setup.http_port)).endswith(b"ok")
+
+
+async def test_a_successor_goes_on_at_the_same_port_and_counts_are_told(host: Host) -> None:
+    port = a_free_port()
+    host.setup = host.setup._replace(http_port=port)
+    host.start()
+    async with a_service(OK) as web:
+        async with host.agent() as (agent, said):
+            tell(agent, an_endpoint("a", web.address))
+            await heard(said, ControlKind.REPORT, "'ports': 1")
+            assert (await ask(port)).endswith(b"ok")
+            (served,) = await heard(said, ControlKind.SERVED)
+            assert Measured(*served[0]).by_status == (0, 1, 0, 0, 0)
+
+            write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+            await heard(said, ControlKind.LOG, "traffic_process_drains")
+
+        assert (await ask(port)).endswith(b"ok"), "by the successor, which nobody has told anything"
+
+
+async def test_requests_are_told_to_the_log_without_what_they_ask(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port(), access_log=1.0)
+    host.start()
+    async with a_service() as web, host.agent() as (agent, said):
+        tell(agent, an_endpoint("a", web.address))
+        await heard(said, ControlKind.REPORT, "'ports': 1")
+        await ask(host.setup.http_port, "/cart?token=secret")
+
+        _, _, fields = await heard(said, ControlKind.LOG, "'GET'")
+
+    assert {name: fields[name] for name in ("path", "status", "sent_bytes", "service", "client")} == {
+        "path": "/cart",
+        "status": "200",
+        "sent_bytes": "2",
+        "service": "shop.web",
+        "client": "127.0.0.1",
+    }
+    assert "secret" not in str(fields)
+
+
+async def test_a_kept_connection_ends_after_its_next_answer_when_there_is_a_successor(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port())
+    first = host.start()
+    done, asked = asyncio.Event(), list[bytes]()
+
+    async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while True:
+            asked.append(await reader.readuntil(b"\r\n\r\n"))
+            await done.wait()
+            writer.write(OK)
+
+    async with a_server(slow) as web, host.agent() as (agent, said), asyncio.timeout(3 * DEADLINE_S):
+        tell(agent, an_endpoint("a", web))
+        await heard(said, ControlKind.REPORT, "'ports': 1")
+        idle, quiet = await asyncio.open_connection("127.0.0.1", host.setup.http_port)
+        reader, busy = await asyncio.open_connection("127.0.0.1", host.setup.http_port)
+        busy.write(a_request())
+        await until(lambda: asked)
+        write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
+        await heard(said, ControlKind.LOG, "traffic_process_drains")
+
+        assert await idle.read(-1) == b""
+        done.set()
+        assert b"\r\nConnection: close\r\n" in await reader.read(-1)
+        quiet.close()
+        busy.close()
+        await until(lambda: first.poll() is not None)
+
+
+async def test_helping_processes_serve_clients_too_and_all_are_counted(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port(), cores=2)
+    host.start()
+    async with a_service() as web, host.agent() as (agent, said), asyncio.timeout(3 * DEADLINE_S):
+        await heard(said, ControlKind.LOG, "traffic_helper_started")
+        tell(agent, an_endpoint("a", web.address))
+        await heard(said, ControlKind.REPORT, "'ports': 1")
+        for _ in range(8):
+            assert (await ask(host.setup.http_port)).endswith(b"ok")
+
+        assert len(web.connections) == 2, "each process keeps one"
+        counted = 0
+        while counted < 8:
+            (served,) = await heard(said, ControlKind.SERVED)
+            counted = Measured(*served[0]).by_status[1]
+        assert counted == 8
+
+
+async def test_each_process_reports_its_requests_to_a_canary(host: Host) -> None:
+    host.setup = host.setup._replace(http_port=a_free_port(), cores=2)
+    host.start()
+    async with a_service() as web, host.agent() as (agent, said):
+        await heard(said, ControlKind.LOG, "traffic_helper_started")
+        canary = an_endpoint("a", web.address)
+        tell(agent, canary)
+
+        async def poll() -> list[object]:
+            write(agent, ControlKind.CANARIES, {canary.task: 0.0})
+            return [(await heard(said, ControlKind.COUNTED))[0] for _ in range(2)]
+
+        await poll()
+        for _ in range(4):
+            await ask(host.setup.http_port)
+
+        assert await poll() == [{canary.task: (2, 0, 0)}] * 2

@@ -1,0 +1,17 @@
+"""The kernel path on a real bridge. Several scenes are faults that kube-proxy has had (kubernetes/kubernetes#48370,
+#101607, #122740, #139628)."""
+
+from collections.abc import Callable
+
+import pytest
+
+from tests.network.kernel_path.kernel_scenes import SCENES
+from tests.network.own_network import said_in_own_network
+
+
+@pytest.mark.parametrize("filters_bridges", [False, True], ids=["plain", "br_netfilter"])
+@pytest.mark.parametrize("scene", SCENES)
+def test_on_a_real_bridge(scene: Callable[..., object], filters_bridges: bool) -> None:
+    said_in_own_network(
+        f"from tests.traffic.kernel_path.kernel_scenes import *; play({scene.__name__}, {filters_bridges})"
+    )

@@ -1,0 +1,68 @@
+"""Which ways a pair of nodes may use, and what people are told of them."""
+
+import pytest
+
+from swarmlet.api.schema.cluster import LinkView
+from swarmlet.cli.commands.status import link_lines
+from swarmlet.model.ids import Address, NodeId
+from swarmlet.model.observed import LinkOffer, Liveness, NodeFacts, ObservedNode, ObservedState
+from swarmlet.network.links.choice import LinkEnd, LinkNode, LinkRoster, kinds_between
+from swarmlet.network.links.offers import way_to
+
+A, B = NodeId("a"), NodeId("b")
+LAN = ("10.1.0.0/16",)
+OWN, PEER = LinkEnd("10.1.0.1", 8421, True, LAN), LinkEnd("10.1.0.2", 8421, True, LAN)
+
+
+@pytest.mark.parametrize(
+    ("peer", "is_neighbour", "kinds"),
+    [
+        (PEER, True, ("route", "vxlan")),
+        (PEER, False, ("vxlan",)),
+        (PEER._replace(trusted=()), True, ("wireguard",)),
+        (PEER._replace(host="10.2.0.2"), True, ("wireguard",)),
+        (PEER._replace(is_direct=False), True, ()),
+        (PEER._replace(host="fd00::2"), True, ()),
+        (OWN._replace(agent_port=9421), True, ()),
+    ],
+)
+def test_both_ends_choose_alike(peer: LinkEnd, is_neighbour: bool, kinds: tuple[str, ...]) -> None:
+    assert kinds_between(OWN, peer, is_neighbour=is_neighbour) == kinds
+    assert kinds_between(peer, OWN, is_neighbour=is_neighbour) == kinds
+
+
+def a_roster(**ends: LinkEnd | None) -> LinkRoster:
+    return LinkRoster({NodeId(id_): LinkNode("10.210.1.0/24", end, "") for id_, end in ends.items()})
+
+
+def test_a_peer_that_is_not_heard_of_keeps_its_offer_and_one_that_is_gone_does_not() -> None:
+    assert a_roster(a=OWN, b=PEER).followed_by(a_roster(a=None), is_certain=True) == a_roster(a=OWN)
+
+
+def test_an_agent_that_is_behind_changes_offers_but_no_members() -> None:
+    wary = PEER._replace(trusted=())
+
+    assert a_roster(a=OWN, b=PEER).followed_by(a_roster(b=wary, c=PEER), is_certain=False) == a_roster(a=OWN, b=wary)
+
+
+@pytest.mark.parametrize(
+    ("own", "peer", "way"),
+    [(LAN, LAN, "unencrypted relay"), (LAN, (), "tls"), ((), LAN, "tls"), ((), None, "tls"), (LAN, None, "relay")],
+)
+def test_a_relay_is_called_encrypted_only_where_it_is(own: tuple[str], peer: tuple[str] | None, way: str) -> None:
+    nodes = {}
+    for id_, end, trusted in ((A, OWN, own), (B, PEER, peer)):
+        offer = None if trusted is None else LinkOffer(unencrypted_networks=trusted)
+        facts = NodeFacts(name=id_, version="", runtime="", cpus=1, memory_bytes=1, link=offer)
+        nodes[id_] = ObservedNode(id_, id_, Address(*end[:2]), Liveness.ALIVE, facts)
+
+    assert way_to(ObservedState(nodes), A, B, {}) == (way, None, "")
+
+
+def test_status_has_one_line_for_all_nodes_that_are_reached_alike() -> None:
+    links = [LinkView(node=f"n{number}", way="route", mtu=1500) for number in range(99)]
+
+    assert list(link_lines([*links, LinkView(node="far", way="tls", why_not_direct="proxy.direct is off there")])) == [
+        "n0, n1, n2, n3, n4 and 94 more: route, in clear, MTU 1500",
+        "far: tls, proxy.direct is off there",
+    ]

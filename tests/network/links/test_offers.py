@@ -1,0 +1,63 @@
+"""The keys of links in a cluster with certificates. See the threats in docs/security/gossip.md."""
+
+from base64 import b64decode, b64encode
+
+import msgpack
+import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from swarmlet.model.frozen import Stored, encode
+from swarmlet.model.identity import Trust, TrustStage
+from swarmlet.model.ids import NodeId
+from swarmlet.model.objects import Node, NodeStatus, Subnet
+from swarmlet.model.observed import ObservedState
+from swarmlet.model.state import ClusterState
+from swarmlet.network.links.choice import LinkRoster
+from swarmlet.network.links.offers import roster_of
+from tests.cluster.gossip.encryption.certified_nodes import certified_nodes
+
+NODES = certified_nodes("a", "bc")
+A, B, C = (f"10.210.{number}.0" for number in range(3))
+
+
+def roster_at(name: str, **of_c: object) -> LinkRoster:
+    """As its traffic process gets it. `of_c`: changes to the identity of the last node."""
+    objects: list[Stored] = [Trust(stage=TrustStage.CERTIFICATES)]
+    for each, address in zip(NODES.values(), (A, B, C), strict=True):
+        identity = each.identity.model_copy(update=of_c if address == C else {})
+        objects += [
+            identity,
+            Node(id=identity.node, name=identity.name, status=NodeStatus.UP, status_since=0),
+            Subnet(node=identity.node, subnet=address),
+        ]
+    state = ClusterState.of([(each.key, encode(each), number) for number, each in enumerate(objects, 1)], len(objects))
+    own = NODES[name]
+    roster = roster_of(own.identity.node, "10.210.0.0/16", own.key, pytest.fail, state, ObservedState())
+    return LinkRoster.of(msgpack.unpackb(msgpack.packb(roster), use_list=False))
+
+
+def test_each_node_has_its_own_key_and_each_pair_one_for_probes() -> None:
+    a, b, c = map(roster_at, "abc")
+
+    public = X25519PrivateKey.from_private_bytes(b64decode(a.private_key)).public_key().public_bytes_raw()
+
+    assert b64decode(b.nodes[NodeId("id-a")].public_key) == public != b64decode(NODES["a"].key.public.wrapping)
+    assert a.probe_key_of(B) == b.probe_key_of(A) not in (None, c.probe_key_of(A), c.probe_key_of(B))
+
+
+@pytest.mark.parametrize(
+    "link",
+    [NODES["b"].key.public.link, "no key", b64encode(bytes(32)).decode()],
+    ids=["another's", "text", "low order"],
+)
+def test_t3_13_a_node_without_a_key_of_its_own_gets_no_link(link: str) -> None:
+    roster = roster_at("a", keys=NODES["c"].key.public.model_copy(update={"link": link}))
+
+    assert roster.nodes.keys() == {"id-a", "id-b"}
+
+
+def test_t3_13_a_removed_node_loses_its_link() -> None:
+    roster = roster_at("a", is_removed=True)
+
+    assert roster.nodes.keys() == {"id-a", "id-b"}
+    assert roster.probe_key_of(C) is None

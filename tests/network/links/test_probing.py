@@ -1,0 +1,95 @@
+"""When a link opens and closes, and what its probes look like."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmlet.network.links.choice import LinkKind
+from swarmlet.network.links.packets import ProbePacket
+from swarmlet.network.links.probing import CLOSES_AFTER, LinkProbe, LinkProber
+
+A_PACKET = ProbePacket("10.210.1.0", "10.210.2.0", LinkProbe(7, 1400))
+
+
+def run(prober: LinkProber, rounds: int, **mtus: int) -> list[LinkProbe]:
+    """On a network that carries so much by each kind. All that was sent."""
+    sent = []
+    for _ in range(rounds):
+        for probe in prober.next_round():
+            sent.append(probe)
+            if probe.size_bytes <= mtus.get(probe.kind or prober.path.kind, 0):
+                prober.answered(probe)
+    return sent
+
+
+def an_open_link(**mtus: int) -> LinkProber:
+    prober = LinkProber((LinkKind.ROUTE, LinkKind.VXLAN), 1000)
+    run(prober, 200, **mtus)
+    assert prober.is_open
+    return prober
+
+
+def test_a_link_survives_two_lost_probes_and_closes_after_three() -> None:
+    prober = an_open_link(route=1500)
+
+    run(prober, CLOSES_AFTER)
+    assert prober.is_open, "the third may yet be answered"
+    run(prober, 1)
+    assert not prober.is_open
+
+
+def test_a_silent_peer_keeps_its_path_and_costs_few_probes() -> None:
+    prober = an_open_link(vxlan=1350)
+
+    assert len(run(prober, 1000)) < 2000
+    assert prober.path == ("vxlan", 1350)
+
+
+def test_a_heartbeat_fits_a_route_that_has_not_got_its_larger_mtu_yet() -> None:
+    assert an_open_link(route=1500).next_round(route_mtu=1200)[0].size_bytes == 1200
+
+
+def test_recorded_answers_open_nothing() -> None:
+    prober = an_open_link(route=1500)
+    recorded = run(prober, 10, route=1500)
+    run(prober, 10)
+
+    for probe in recorded:
+        prober.answered(probe)
+
+    assert not prober.is_open
+
+
+def test_an_open_link_does_not_move_because_its_searches_are_lost() -> None:
+    prober = an_open_link(route=1500)
+
+    for probe in (probe for _ in range(200) for probe in prober.next_round()):
+        if probe.kind is not LinkKind.ROUTE:
+            prober.answered(probe)
+
+    assert prober.path == ("route", 1500)
+
+
+@given(st.lists(st.tuples(st.integers(1, 30), st.sampled_from([0, 1300, 1500]), st.sampled_from([0, 1250, 1450]))))
+def test_after_any_history_a_link_comes_to_the_best_path(history: list[tuple[int, int, int]]) -> None:
+    prober = LinkProber((LinkKind.ROUTE, LinkKind.VXLAN), 0)
+    for rounds, route, vxlan in history:
+        run(prober, rounds, route=route, vxlan=vxlan)
+
+    run(prober, 80, route=1410, vxlan=1360)
+
+    assert (prober.is_open, prober.path) == (True, ("route", 1400))
+
+
+def test_only_a_node_can_write_a_probe_or_turn_one_into_an_answer() -> None:
+    packed = A_PACKET.pack(b"key")
+    reflected = packed[:12] + packed[16:20] + packed[12:16] + packed[20:]
+
+    assert (len(packed), ProbePacket.unpack(packed, b"key")) == (1400, A_PACKET)
+    for forged in (reflected, A_PACKET.answer().pack(b"guess"), packed[:30], b""):
+        assert ProbePacket.unpack(forged, b"key") is None
+
+
+def test_each_heartbeat_is_another_flow() -> None:
+    ports = {A_PACKET._replace(probe=LinkProbe(round_, 100)).pack(b"")[20:24] for round_ in range(1000)}
+
+    assert len(ports) == 1000

@@ -1,0 +1,91 @@
+"""The kernel keeps tasks from the ports of nodes, as their egress policy says."""
+
+import json
+
+from swarmlet.model.ids import Address, ServiceId
+from swarmlet.network.protocol.egress import ANY_NODE, OWN_NODE, EgressPolicy, OpenPort, ServiceEgress
+from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP
+from tests.network.own_network import said_in_own_network
+
+GATEWAY, OWN, OTHER, OUTSIDE = "10.210.7.1", "192.0.2.1", "192.0.2.2", "192.0.2.9"
+HOSTS, PORTS = (GATEWAY, OWN, OTHER, OUTSIDE), (22, 8080, 8081, 8420, 9100)
+TASKS = {2: "a.plain", 3: "a.gateway", 4: "a.scraper", 5: "a.neighbour"}
+UNKNOWN = 6
+POLICY = EgressPolicy(
+    nodes=(OWN, OTHER),
+    agent_ports=(8420,),
+    public=(OpenPort(ANY_NODE, 8080, protocol=TCP), OpenPort(OTHER, 8081, protocol=UDP)),
+    services={
+        ServiceId("a.gateway"): ServiceEgress((OpenPort(OWN_NODE, ANY_PORT),)),
+        ServiceId("a.scraper"): ServiceEgress((OpenPort(ANY_NODE, 8420), OpenPort(OTHER, 9100))),
+        ServiceId("a.neighbour"): ServiceEgress((OpenPort(OTHER, ANY_PORT),), {"172.20.0.2": "10.211.0.9"}),
+    },
+)
+PROGRAM = """
+import json, socket, threading
+from pathlib import Path
+from lab.bridge import join, within
+from lab.workspace import run
+from swarmlet.network.protocol.egress import EgressPolicy
+from swarmlet.network.policy.egress import egress_rules
+from swarmlet.network.protocol.directory import NamedService
+from swarmlet._util.nftables import Nftables
+
+def echo(at):
+    while True:
+        at.sendto(*at.recvfrom(9))
+
+def call(number, protocol, host, port, timeout_s):
+    with within(f"/run/netns/c{number}"):
+        at = socket.socket(type=socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM)
+    at.settimeout(timeout_s)
+    try:
+        at.connect((host, port))
+        if protocol == "udp":
+            at.send(b"?")
+            at.recv(9)
+    except ConnectionRefusedError:
+        return "refused"
+    except TimeoutError:
+        return "dropped"
+    return "answered"
+
+policy, tasks, hosts, ports, calls = json.loads(GIVEN)
+join("10.210.7", 24, range(2, 7))
+Path("/proc/sys/net/ipv4/icmp_ratemask").write_text("0")
+for line in (
+    "netns add lan", "link add lan type veth peer name eth0 netns lan", f"address add {hosts[1]}/24 dev lan",
+    "link set lan up", *(f"-n lan address add {host}/24 dev eth0" for host in hosts[2:]), "-n lan link set eth0 up",
+    f"-n lan route add default via {hosts[1]}",
+):
+    run("ip", *line.split())
+listeners = []
+for host in hosts:
+    for port in ports:
+        with within("/run/netns/lan" if host in hosts[2:] else "/proc/self/ns/net"):
+            listeners.append(socket.create_server((host, port)))
+            datagrams = socket.socket(type=socket.SOCK_DGRAM)
+        datagrams.bind((host, port))
+        threading.Thread(target=echo, args=(datagrams,), daemon=True).start()
+known = {f"10.210.7.{number}": NamedService(id_, "", {}) for number, id_ in tasks.items()}
+rules = egress_rules(EgressPolicy.unpack(policy), "10.210.7.0/24", known, 8423, 8424)
+Nftables().run(f"table ip egress {{\\n{rules}\\n}}")
+print(json.dumps([call(*each) for each in calls]))
+"""
+
+
+def expected(number: int, protocol: str, host: str, port: int) -> str:
+    service, is_own = ServiceId(TASKS.get(number, "")), host in (GATEWAY, OWN)
+    if host == OUTSIDE or POLICY.opening(service, Address(host, port), protocol, is_own_node=is_own):
+        return "answered"
+    return "dropped" if number == UNKNOWN else "refused"
+
+
+def test_the_kernel_decides_as_the_policy_does_and_lets_an_unknown_container_try_again() -> None:
+    places = [(protocol, host, port) for protocol in (TCP, UDP) for host in HOSTS for port in PORTS]
+    meant = {(number, *place): expected(number, *place) for number in (*TASKS, UNKNOWN) for place in places}
+    calls = [(*call, 0.02 if outcome == "dropped" else 10) for call, outcome in meant.items()]
+
+    said = said_in_own_network(f"GIVEN = {json.dumps([POLICY, TASKS, HOSTS, PORTS, calls])!r}\n{PROGRAM}")
+
+    assert dict(zip(meant, json.loads(said), strict=True)) == meant

@@ -1,0 +1,142 @@
+"""Which containers of a host may talk to each other: real bridges, in networks of the test's own."""
+
+from swarmlet.network.host.host_networks import network_of
+from tests.network.own_network import said_in_own_network
+
+IN_A_NETWORK_OF_ITS_OWN = """
+import itertools, subprocess
+from ipaddress import IPv4Network
+from lab.bridge import inside, join
+from swarmlet.model.ids import ServiceId
+from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.policy.fences import fences
+from swarmlet._util.nftables import quickest_nftables
+from swarmlet.network.service_ips.kernel import KernelTable
+from swarmlet.network.protocol.table import AllowedCaller
+
+IN = {2: ("front",), 3: ("front", "back"), 4: ("back",), 5: ("other",), 6: None, 7: None, 8: ("front",)}
+join("10.88.0", 16, IN)
+tasks = {
+    f"10.88.0.{number}": NamedService(ServiceId(f"s.{number}"), "", {name: () for name in networks})
+    for number, networks in IN.items()
+    if networks is not None
+}
+callers = {ServiceId("s.8"): (AllowedCaller(service="s.2"), AllowedCaller(network="back", ports=(80, 443)))}
+networks = [IPv4Network("10.88.0.0/16")]
+KernelTable(quickest_nftables(), "bridge", "fences").hold(fences("", networks, tasks, callers, is_bridged=True))
+pings = {
+    pair: subprocess.Popen(
+        [*inside(pair[0]), "busybox", "ping", "-c", "2", "-W", "1", f"10.88.0.{pair[1]}"],
+        stdout=subprocess.DEVNULL,
+    )
+    for pair in itertools.product(IN, [1, *IN])
+    if pair[0] != pair[1]
+}
+for (one, other), ping in pings.items():
+    ours, theirs = IN[one], IN.get(other, ())
+    is_allowed = other == 1 or (bool(set(ours) & set(theirs)) if ours and theirs else ours is theirs is None)
+    if 8 in (one, other):
+        is_allowed = other == 1 or {one, other} == {2, 8}  # an answer to a ping is a call, too
+    assert (ping.wait() == 0) is is_allowed, f"from {one} to {other}: {not is_allowed}"
+places = [(number, port) for number in (2, 3, 8) for port in (80, 81)]
+servers = [
+    subprocess.Popen([*inside(number), "busybox", "httpd", "-f", "-p", str(port)])
+    for number, port in places
+]
+
+def is_connected(one, other, port):
+    words = [*inside(one), "busybox", "nc", "-w", "1", f"10.88.0.{other}", str(port)]
+    return subprocess.run(words, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=False).returncode == 0
+
+try:
+    for number, port in places:
+        assert any(is_connected(number, number, port) for _ in range(100)), "each can always call itself"
+    found = {call for call in itertools.permutations((2, 3, 8), 2) for port in (80, 81) if is_connected(*call, port)}
+    calls = {(one, other, port) for (one, other) in found for port in (80, 81) if is_connected(one, other, port)}
+finally:
+    for server in servers:
+        server.kill()
+wanted = {(one, other, port) for one, other in itertools.permutations((2, 3, 8), 2) for port in (80, 81)}
+assert calls == wanted - {(3, 8, 81)}, calls
+print("kept apart")
+"""
+
+
+def test_tasks_without_a_common_network_do_not_reach_each_other_nor_strangers_them() -> None:
+    said = said_in_own_network(IN_A_NETWORK_OF_ITS_OWN)
+    assert said == "kept apart\n"
+
+
+SHUT_IN = """
+import subprocess
+from lab.bridge import inside, join
+from lab.workspace import run
+from swarmlet.model.ids import ServiceId
+from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.policy.fences import SHUT_IN_LINKS
+from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
+
+OUTSIDE, HOST, BY_NAME = "198.51.100.9:80", "10.210.7.1:80", "10.211.0.5:5432"
+join("10.210.7", 24, (2, 3))
+run("ip", "-n", "c2", "link", "set", "eth0", "address", f"{SHUT_IN_LINKS}:00:00:00:02")
+run("ip", "netns", "add", "outside")
+run("ip", "link", "add", "out", "type", "veth", "peer", "name", "eth0", "netns", "outside")
+for where, address, link in ((), "198.51.100.1/24", "out"), (("-n", "outside"), "198.51.100.9/24", "eth0"):
+    run("ip", *where, "address", "add", address, "dev", link)
+    run("ip", *where, "link", "set", link, "up")
+run("ip", "-n", "outside", "link", "set", "eth0", "address", f"{SHUT_IN_LINKS}:12:34:56:78")
+run("ip", "-n", "outside", "route", "add", "default", "via", "198.51.100.1")
+servers = [
+    subprocess.Popen([*where, "busybox", "httpd", "-f", "-p", port])
+    for where, port in (((), "80"), ((), "8423"), (("ip", "netns", "exec", "outside"), "80"))
+]
+
+def reached(number):
+    calls = {
+        place: subprocess.Popen(
+            [*inside(number), "busybox", "nc", "-w", "1", *place.split(":")], stdin=subprocess.DEVNULL, stderr=-1
+        )
+        for place in (OUTSIDE, HOST, BY_NAME)
+    }
+    return {place for place, call in calls.items() if call.wait() == 0}
+
+rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
+back = NamedService(ServiceId("shop.back"), "", {"back": ()}, isolated=True)
+front = NamedService(ServiceId("shop.front"), "", {"back": (), "front": ()})
+
+def told(**tasks):
+    by_address = {f"10.210.7.{name[1:]}": each for name, each in tasks.items()}
+    rules.hold(DesiredRules(True, 0, "10.210.7.0/24", by_address, {}))
+    assert not rules.problems, rules.problems
+
+try:
+    told()
+    while reached(3) != {OUTSIDE, HOST, BY_NAME}:
+        pass  # they are being started
+    assert reached(2) == {BY_NAME}, "nobody knows it yet"
+    neighbour = ["ip", "netns", "exec", "outside", "busybox", "nc", "-w", "3", "198.51.100.1", "80"]
+    assert subprocess.run(neighbour, stdin=subprocess.DEVNULL).returncode == 0, "its link begins so by chance"
+    told(c2=back, c3=back)
+    assert reached(2) == reached(3) == {BY_NAME}
+    told(c2=front, c3=front)
+    assert reached(2) == reached(3) == {OUTSIDE, HOST, BY_NAME}, "its service has another network by now"
+finally:
+    for server in servers:
+        server.kill()
+print("shut in")
+"""
+
+
+def test_a_task_in_internal_networks_gets_no_word_out_even_before_it_is_known() -> None:
+    assert said_in_own_network(SHUT_IN) == "shut in\n"
+
+
+def test_the_containers_network_is_the_narrowest_that_an_address_is_on() -> None:
+    routes = """Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT
+eth0 00000000 0100000A 0003 0 0 0 00000000 0 0 0
+eth0 0000000A 00000000 0001 0 0 0 000000FF 0 0 0
+podman0 0000580A 00000000 0001 0 0 0 0000FFFF 0 0 0
+"""
+    assert str(network_of("10.88.0.5", routes)) == "10.88.0.0/16"
+    assert str(network_of("10.1.0.5", routes)) == "10.0.0.0/8"
+    assert network_of("192.168.0.5", routes) is None

@@ -1,0 +1,98 @@
+"""The node that is called has its own say, whatever the caller's node allows."""
+
+import asyncio
+import socket
+
+import pytest
+
+from lab.ports import a_free_port
+from swarmlet.model.ids import Address, TaskId
+from swarmlet.network.policy.relay_guard import RelayGuard
+from swarmlet.network.protocol.table import (
+    ANY_PORT,
+    UDP,
+    AllowedCaller,
+    PublishedAddress,
+    ReceivedTable,
+    Route,
+    Stamp,
+    Update,
+)
+from swarmlet.network.proxy.relay import RelayHeader
+from tests.network.protocol.test_directory import BLOG_WEB, DB, WEB
+from tests.network.traffic_builders import BOB, DEADLINE_S, a_backend, a_table, an_endpoint, ask, until
+from tests.network.traffic_nodes import TwoNodes, two_nodes
+
+TASK, STAMP = TaskId("t1"), Stamp(("log", 1, ""), 1)
+PUBLISHED = an_endpoint(TASK, node=BOB)
+NAMED = PUBLISHED._replace(own_address="10.210.2.2")
+
+
+def a_guard(callers: tuple[AllowedCaller, ...] | None = None) -> RelayGuard:
+    table, route = ReceivedTable(), Route(DB.id, (an_endpoint(TASK, Address("10.210.2.2", ANY_PORT)),), callers=callers)
+    table.take(Update(STAMP, True, True, {PublishedAddress(DB.address, ANY_PORT): route}))
+    guard = RelayGuard(table)
+    guard.learn_services(STAMP, True, (WEB, DB, BLOG_WEB))
+    return guard
+
+
+def call_from_another_network(nodes: TwoNodes, task: Address) -> RelayGuard:
+    guard, tasks = a_guard(), nodes.proxy.tasks
+    guard.learn_clients({"127.0.0.1": BLOG_WEB.id}, is_whole=True)
+    tasks.tells_clients = tasks.tells_callers = True
+    nodes.relay_server.admits, tasks.caller_at, nodes.serving[TASK, 80] = guard.admits, guard.caller_at, task
+    return guard
+
+
+def join_networks(guard: RelayGuard) -> None:
+    guard.learn_services(STAMP, True, (DB, BLOG_WEB._replace(networks=DB.networks)))
+
+
+@pytest.mark.parametrize(
+    ("caller", "callers", "is_admitted"),
+    [
+        (WEB.id, None, True),
+        (BLOG_WEB.id, None, False),
+        (WEB.id, (), False),
+        (WEB.id, (AllowedCaller(WEB.id, ports=(80,)),), True),
+        (WEB.id, (AllowedCaller(WEB.id, ports=(81,)),), False),
+        (WEB.id, (AllowedCaller(addresses="10.210.1.0/24"),), True),
+        ("shop.unheard", (), True),
+        ("", (), True),
+    ],
+)
+def test_a_caller_is_judged_by_its_service(
+    caller: str, callers: tuple[AllowedCaller, ...] | None, is_admitted: bool
+) -> None:
+    assert a_guard(callers).admits(RelayHeader(TASK, 80, caller=caller), "10.210.1.9") is is_admitted
+
+
+async def test_a_connection_by_name_waits_until_both_nodes_allow_it() -> None:
+    named, published = a_free_port(), a_free_port()
+    async with a_backend("db") as db, two_nodes() as nodes:
+        guard = call_from_another_network(nodes, db.address)
+        nodes.proxy.update(a_table(named, NAMED) | a_table(published, PUBLISHED))
+        asking = asyncio.create_task(ask(named))
+        await until(lambda: nodes.relay_server.refused > 0)
+        assert db.accepted == 0 and await ask(published) == b"db"
+
+        join_networks(guard)
+
+        assert await asking == b"db"
+
+
+async def test_a_datagram_passes_only_where_both_nodes_allow_it() -> None:
+    port = a_free_port()
+    with socket.socket(type=socket.SOCK_DGRAM) as task, socket.socket(type=socket.SOCK_DGRAM) as client:
+        task.bind(("127.0.0.1", 0))
+        task.settimeout(DEADLINE_S)
+        async with two_nodes() as nodes:
+            guard = call_from_another_network(nodes, Address(*task.getsockname()))
+            nodes.proxy.update({PublishedAddress("", port, UDP): Route(DB.id, (NAMED,))})
+            client.sendto(b"refused", ("127.0.0.1", port))
+            await until(lambda: nodes.proxy.counters.datagrams_dropped == 1)
+
+            join_networks(guard)
+            client.sendto(b"allowed", ("127.0.0.1", port))
+
+            assert await asyncio.to_thread(task.recv, 99) == b"allowed"

@@ -1,0 +1,40 @@
+"""Who may call a service that names its callers."""
+
+import pytest
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.network.protocol.callers import may_call
+from swarmlet.network.protocol.directory import NOBODY, NamedService
+from swarmlet.network.protocol.table import AllowedCaller, callers_at
+
+WEB = NamedService(ServiceId("shop.web"), "10.211.0.5", {"shop_default": (), "edge": ()})
+OFFICE, EDGE = AllowedCaller(addresses="192.0.2.0/24"), AllowedCaller(network="edge", ports=(80, 443))
+
+
+@pytest.mark.parametrize(
+    ("callers", "host", "client", "is_allowed"),
+    [
+        (None, "198.51.100.1", None, True),
+        ((), "10.210.1.2", WEB, False),
+        ((), "127.0.0.1", None, True),
+        ((AllowedCaller("shop.web"),), "10.210.1.2", WEB, True),
+        ((AllowedCaller("shop.web"),), "10.210.1.2", None, False),
+        ((AllowedCaller("shop.db"), EDGE), "10.210.1.2", WEB, True),
+        ((EDGE,), "203.0.113.9", NOBODY, False),
+        ((OFFICE,), "192.0.2.9", None, True),
+        ((OFFICE,), "::ffff:192.0.2.9", None, True),
+        ((OFFICE,), "2001:db8::1%eth0", None, False),
+        ((OFFICE,), "198.51.100.1", WEB, False),
+    ],
+)
+def test_callers_are_told_by_their_service_network_or_address(
+    callers: tuple[AllowedCaller, ...] | None, host: str, client: NamedService | None, is_allowed: bool
+) -> None:
+    assert may_call(callers, host, client) is is_allowed
+
+
+def test_some_are_callers_of_some_ports_alone() -> None:
+    assert callers_at((OFFICE, EDGE), 443) == (OFFICE, AllowedCaller(network="edge"))
+    assert callers_at((OFFICE, EDGE), 22) == (OFFICE,)
+    assert callers_at((), 22) == ()
+    assert callers_at(None, 22) is None

@@ -1,0 +1,222 @@
+"""How a table follows another, and which port of a peer relays are asked at: rules, tried with anything."""
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmlet.model.ids import Address, ServiceId, TaskId
+from swarmlet.network.protocol.table import (
+    ANY_PORT,
+    HERE,
+    UDP,
+    USUAL,
+    AllowedCaller,
+    Choice,
+    PublishedAddress,
+    ReceivedTable,
+    Route,
+    RoutedEndpoint,
+    Stamp,
+    Update,
+)
+from swarmlet.network.proxy.relay_ports import PeerPlace, RelayPorts
+from tests.network.traffic_builders import ALICE, BOB
+
+PORTS = [
+    PublishedAddress("10.211.0.5", ANY_PORT),
+    PublishedAddress("10.211.0.6", ANY_PORT),
+    HERE,
+    PublishedAddress("", 80),
+    PublishedAddress("10.0.0.1", 443),
+    PublishedAddress("", 80, UDP),
+]
+TASKS = [TaskId(name) for name in "abcd"]
+OURS, OTHER = ("log", 1, ""), ("log", 2, "recovered")
+
+endpoints = st.builds(
+    RoutedEndpoint,
+    st.sampled_from([ALICE, BOB]),
+    st.sampled_from(TASKS),
+    st.just(80),
+    st.sampled_from([None, Address("127.0.0.1", 5)]),
+    st.booleans(),
+    st.sampled_from(["", "10.210.1.2", "10.210.1.3"]),
+    st.integers(0, 9),
+    st.booleans(),
+    st.booleans(),
+    st.sampled_from([(), (80, 443)]),
+    st.integers(0, 9),
+    weight=st.sampled_from([1.0, 3.0]),
+)
+callers = st.builds(AllowedCaller, st.just("shop.web"), st.just(""), st.just(""), st.sampled_from([(), (80,)]))
+
+
+@st.composite
+def routes(draw: st.DrawFn) -> Route:
+    """Of each task either an endpoint is known, or nothing was heard, or it has none."""
+    served = draw(st.lists(endpoints, unique_by=lambda each: each.task))
+    silent = draw(st.sets(st.sampled_from(TASKS))) - {each.task for each in served}
+    by_task = tuple(sorted(served, key=lambda each: each.task))
+    named = draw(st.none() | st.lists(callers, max_size=2).map(tuple))
+    choice = draw(st.sampled_from([USUAL, Choice(is_sticky=True, slow_start_s=3.0)]))
+    return Route(ServiceId("shop.web"), by_task, tuple(sorted(silent)), named, draw(st.booleans()), choice)
+
+
+updates = st.builds(
+    Update,
+    st.builds(Stamp, st.sampled_from([OURS, OTHER]), st.integers(0, 5)),
+    st.booleans(),
+    st.booleans(),
+    st.dictionaries(st.sampled_from(PORTS), st.none() | routes()),
+)
+
+
+@given(updates)
+def test_an_update_arrives_as_it_was_sent(update: Update) -> None:
+    assert Update.unpack(update.pack()) == update
+
+
+def test_a_release_before_understands_what_it_can_know() -> None:
+    """It read just these fields, and may be gone back to before the cluster's level rises."""
+    route = Route(ServiceId("shop.web"), (RoutedEndpoint(ALICE, TASKS[0], 80, None),))
+    packed = msgpack.unpackb(Update(Stamp(OURS, 1), True, True, {PORTS[3]: route}).pack())
+
+    assert packed[-1] == [[["", 80, "tcp"], ["shop.web", [[ALICE, "a", 80, None, False]], []]]]
+
+
+def test_a_restarted_task_does_not_keep_its_old_address_until_it_is_healthy() -> None:
+    table, old = ReceivedTable(), RoutedEndpoint(ALICE, TASKS[0], 0, None, own_address="10.210.1.2")
+    new = old._replace(own_address="10.210.1.3", is_unready=True)
+
+    for route in (Route(ServiceId("shop.web"), (old,)), Route(ServiceId("shop.web"), (new,), unheard=(new.task,))):
+        table.take(Update(Stamp(OURS, 1), True, True, {PORTS[0]: route}))
+
+    assert table.routes[PORTS[0]].endpoints == (new,)
+
+
+def test_a_task_on_its_nodes_own_network_owns_no_address() -> None:
+    table, node = ReceivedTable(), "192.0.2.7"
+    route = Route(ServiceId("shop.web"), (RoutedEndpoint(ALICE, TASKS[0], 9100, None, own_address=node),))
+    assert table.take(Update(Stamp(OURS, 1), True, True, {PORTS[0]: route}))
+    assert table.owners == {}
+
+
+@given(st.lists(updates, max_size=8))
+def test_no_endpoint_goes_without_a_word_about_its_task_or_its_port(sent: list[Update]) -> None:
+    table = ReceivedTable()
+    for update in sent:
+        before = dict(table.routes)
+        if not table.take(update):
+            assert table.routes == before
+            continue
+        for published, route in before.items():
+            told = update.routes.get(published) if update.is_whole else update.routes.get(published, route)
+            if told is None:
+                assert published not in table.routes
+                continue
+            served = {each.task for each in route.endpoints if not each.is_unready}
+            left = served - {each.task for each in table.routes[published].endpoints}
+            assert not left & set(told.unheard)
+            assert {each.task for each in told.endpoints} <= {each.task for each in table.routes[published].endpoints}
+
+
+@given(st.lists(updates, max_size=8))
+def test_an_older_table_or_one_of_another_log_is_taken_only_from_who_is_certain(sent: list[Update]) -> None:
+    table = ReceivedTable()
+    for update in sent:
+        before = table.stamp
+        if table.take(update) and before is not None and not update.is_certain:
+            assert update.stamp.lineage == before.lineage and update.stamp.revision >= before.revision
+
+
+@given(st.lists(updates, max_size=8))
+def test_whose_task_has_an_address_follows_from_the_routes(sent: list[Update]) -> None:
+    table = ReceivedTable()
+    for update in sent:
+        table.take(update)
+        for address, owner in table.owners.items():
+            assert address in {each.own_address for each in table.routes[owner].endpoints}
+
+
+def test_a_difference_is_taken_by_whom_knows_what_it_differs_from() -> None:
+    table, route = ReceivedTable(), Route(ServiceId("shop.web"), ())
+    whole, change = (Update(Stamp(OURS, 5), False, is_whole, {PORTS[3]: route}) for is_whole in (True, False))
+    assert not table.take(change)
+    assert table.take(whole) and table.take(change)
+
+    older = change._replace(stamp=Stamp(OURS, 4))
+    assert not table.take(older)
+    assert not table.take(change), "the one before it is missing"
+    assert table.take(whole)
+    table.expect_sender()
+    assert not table.take(change)
+
+
+def test_where_the_proper_port_does_not_answer_the_agent_is_asked_for_a_while() -> None:
+    ports = RelayPorts()
+    assert ports.address(BOB, 0.0) is None
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+    ports.learn(BOB, PeerPlace("10.0.0.2", 0, 8421))
+    assert ports.address(BOB, 0.0) == ("10.0.0.2", 8422), "an agent that has just started has not told it yet"
+
+    ports.failed(BOB, 0.0, 0.0)
+    assert ports.address(BOB, 0.1) == ("10.0.0.2", 8421)
+    ports.failed(BOB, 0.1, 0.2)
+    assert ports.address(BOB, 0.3) == ("10.0.0.2", 8422)
+
+
+@pytest.mark.parametrize("failures", range(1, 12))
+def test_a_second_after_a_host_is_back_no_relay_goes_by_its_agent(failures: int) -> None:
+    ports = RelayPorts()
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+    for number in range(failures):
+        ports.failed(BOB, 2.0 * number, 2.0 * number + 2.0)
+    back_at = 2.0 * failures
+
+    ports.answered(BOB, back_at)
+
+    assert ports.address(BOB, back_at + 1.0) == ("10.0.0.2", 8422)
+
+
+def test_a_port_behind_a_firewall_is_tried_ever_more_seldom_until_it_answers() -> None:
+    ports, tried_at = RelayPorts(), []
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+
+    for now in range(200):
+        if ports.address(BOB, now) == ("10.0.0.2", 8422):
+            tried_at.append(now)
+            ports.failed(BOB, now, now)
+        ports.answered(BOB, now)
+    assert tried_at == [0, 1, 3, 7, 15, 31, 63, 123, 183]
+
+    ports.answered(BOB, 300.0)
+    ports.failed(BOB, 301.0, 301.0)
+    assert ports.address(BOB, 302.0) == ("10.0.0.2", 8422)
+
+
+def test_relays_that_fail_together_change_the_port_once() -> None:
+    ports = RelayPorts()
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+
+    for began_at in (0.0, 0.1, 0.2, 0.3):
+        ports.failed(BOB, began_at, began_at + 2.0)
+
+        assert ports.address(BOB, began_at + 2.0) == ("10.0.0.2", 8421)
+
+
+def test_a_port_that_answers_others_meanwhile_is_busy_and_is_not_left() -> None:
+    ports = RelayPorts()
+    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
+
+    ports.answered(BOB, 1.0)
+    ports.failed(BOB, 0.0, 2.0)
+
+    assert ports.address(BOB, 2.0) == ("10.0.0.2", 8422)
+
+
+def test_an_agent_of_the_release_before_is_asked_itself() -> None:
+    ports = RelayPorts()
+    ports.learn(BOB, PeerPlace("10.0.0.2", 0, 8421))
+
+    assert ports.address(BOB, 0.0) == ("10.0.0.2", 8421)

@@ -1,0 +1,61 @@
+"""What a service says of its TCP connections: how many, and how long they may be idle."""
+
+import asyncio
+import time
+from contextlib import ExitStack, closing
+
+import msgpack
+import pytest
+
+from lab.ports import a_free_port
+from swarmlet.network.protocol.table import Choice, PublishedAddress, Route, RoutesByPort, Stamp, Update
+from tests.network.traffic_builders import DEADLINE_S, WEB, Backend, a_backend, a_proxy, an_endpoint, ask, until
+
+IDLE_S = 0.3
+
+
+def a_table(port: int, backend: Backend, choice: Choice) -> RoutesByPort:
+    return {PublishedAddress("", port): Route(WEB, (an_endpoint("a", backend.address),), choice=choice)}
+
+
+@pytest.mark.usefixtures("is_joined_at_once")
+async def test_a_client_beyond_the_limit_is_reset_until_another_one_leaves() -> None:
+    port = a_free_port()
+    async with a_backend("a") as a, a_proxy(a_table(port, a, Choice(connections_max=2))) as proxy:
+        with ExitStack() as clients:
+            for _ in range(2):
+                reader, writer = await asyncio.open_connection("127.0.0.1", port)
+                clients.callback(writer.close)
+                assert await reader.read(1) == b"a"
+            with pytest.raises(ConnectionResetError):
+                reader, writer = await asyncio.open_connection("127.0.0.1", port)
+                clients.callback(writer.close)
+                await reader.read(1)
+        await until(lambda: proxy.counters.active == 0)
+
+        assert await ask(port) == b"a"
+        assert proxy.counters.over_limit == 1 and proxy.is_limited(PublishedAddress("", port))
+
+
+@pytest.mark.usefixtures("is_joined_at_once")
+async def test_an_idle_connection_is_reset_and_its_time_counts_from_the_last_byte() -> None:
+    port = a_free_port()
+    async with a_backend("a") as a, a_proxy(a_table(port, a, Choice(idle_s=IDLE_S))), asyncio.timeout(DEADLINE_S):
+        began = passed_at = time.monotonic()
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        with closing(writer), pytest.raises(ConnectionError):
+            await reader.read(1)
+            while (now := time.monotonic()) < began + 1.5 * IDLE_S:
+                writer.write(b"?")
+                await reader.read(1)
+                passed_at = now
+            await reader.read(1)
+
+        assert time.monotonic() - passed_at > 0.9 * IDLE_S
+        await until(lambda: all(each.is_closing() for each in a.writers))
+
+
+def test_a_choice_without_anything_new_is_told_as_the_release_before_reads_it() -> None:
+    table = a_table(80, Backend(b"a"), Choice(prefers_near=True))
+    ((_, route),) = msgpack.unpackb(Update(Stamp(("log", 1, ""), 1), True, True, table).pack())[-1]
+    assert route[-1] == [False, 0.0, True]

@@ -1,0 +1,59 @@
+"""Connections that nobody ends."""
+
+import asyncio
+import socket
+
+import pytest
+
+from lab.ports import a_free_port
+from swarmlet.cluster.transport.sockets import end_lost, refuse
+from swarmlet.model.observed import Address
+from swarmlet.network.proxy.pipe import Pipe
+from swarmlet.network.proxy.socket_pipe import SocketPipe
+from tests.network.traffic_builders import a_backend, a_proxy, a_table, an_endpoint, until
+
+pytestmark = pytest.mark.usefixtures("is_joined_at_once")
+
+
+async def test_a_client_that_is_gone_is_found_though_the_endpoint_ignores_its_end() -> None:
+    port, waiting = a_free_port(), b"waiting for more"
+    with socket.create_server(("127.0.0.1", 0)) as deaf:
+        async with a_proxy(a_table(port, an_endpoint("a", Address(*deaf.getsockname())))) as proxy:
+            client = socket.create_connection(("127.0.0.1", port))
+            client.sendall(waiting)
+            client.shutdown(socket.SHUT_WR)
+            endpoint, _ = await asyncio.to_thread(deaf.accept)
+            assert await asyncio.to_thread(endpoint.recv, 100, socket.MSG_WAITALL) == waiting
+            await end_lost(proxy.connections())
+            assert proxy.counters.active == 1
+
+            refuse(client)
+
+            async with asyncio.timeout(10):
+                while proxy.counters.active:
+                    await end_lost(proxy.connections())
+                    await asyncio.sleep(0)
+            endpoint.close()
+
+
+async def test_one_connection_that_can_not_be_looked_at_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    looked = []
+
+    def fail(pipe: Pipe | SocketPipe) -> None:
+        looked.append(pipe)
+        raise RuntimeError("nobody thought of this")
+
+    monkeypatch.setattr(Pipe, "end_if_lost", fail)
+    monkeypatch.setattr(SocketPipe, "end_if_lost", fail)
+    port = a_free_port()
+    async with a_backend("1") as one, a_proxy(a_table(port, an_endpoint("a", one.address))) as proxy:
+        clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
+        await until(lambda: proxy.counters.connected == 2)
+
+        await end_lost(proxy.connections())
+
+        assert len(looked) == len(proxy.connections()) >= 2
+        for reader, writer in clients:
+            assert await reader.readexactly(1) == b"1"
+            writer.close()
+            await writer.wait_closed()

@@ -1,0 +1,110 @@
+"""Two nodes that don't reach each other, and a third one that reaches both."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from random import Random
+
+import pytest
+
+from lab.ports import a_free_port
+from swarmlet._util.backoff import Backoff
+from swarmlet._util.connection_budget import ConnectionBudget
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
+from swarmlet.model.ids import Address, NodeId, TaskId
+from swarmlet.network.proxy import detours
+from swarmlet.network.proxy.detours import AGAIN, Detours
+from swarmlet.network.proxy.relay import RelayHeader, RelayServer, encode_header
+from swarmlet.network.proxy.relay_ports import PeerPlace
+from swarmlet.network.proxy.to_nodes import ToNodes
+from tests.network.traffic_builders import ALICE, BOB, CAROL, a_backend
+
+TASK = TaskId("t1")
+
+
+class Word(asyncio.Protocol):
+    """What a task says first."""
+
+    def __init__(self) -> None:
+        self.said: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    def data_received(self, data: bytes) -> None:
+        self.said.set_result(data)
+
+
+@asynccontextmanager
+async def three_nodes(serving: Address) -> AsyncIterator[ToNodes]:
+    """Alice's ends; a task is on Bob's node."""
+    addresses: dict[NodeId, Address] = {}
+    to_nodes = ToNodes(ALICE, lambda: [BOB, CAROL])
+
+    def network(node: NodeId, resolve: object = None) -> PeerNetwork:
+        credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), node)
+        return PeerNetwork(
+            node,
+            credentials,
+            Address("127.0.0.1", 0),
+            resolve or addresses.get,  # type: ignore[arg-type]
+            unencrypted_networks=("127.0.0.0/8",) if node != BOB else (),
+        )
+
+    alice, bob, carol = network(ALICE, to_nodes.address), network(BOB), network(CAROL)
+    bob.on_relay(RelayServer(lambda task, *_: serving if task == TASK else None, ConnectionBudget.of(1_024)))
+    carol.on_relay(RelayServer(lambda *_: None, ConnectionBudget.of(1_024), open_relay=carol.open_relay))
+    async with alice, bob, carol:
+        addresses.update({BOB: bob.address, CAROL: carol.address})
+        nowhere = a_free_port()
+        to_nodes.ports.learn(BOB, PeerPlace("127.0.0.1", nowhere, nowhere))
+        to_nodes.ports.learn(CAROL, PeerPlace("127.0.0.1", carol.address.port, carol.address.port))
+        to_nodes.open_straight = alice.open_relay
+        yield to_nodes
+
+
+async def test_a_node_that_is_cut_off_is_reached_by_a_third(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with a_backend("bob") as backend, three_nodes(backend.address) as to_nodes:
+        ask = partial(to_nodes.open_relay, BOB)
+        monkeypatch.setattr(detours, "ONE_FAILURE_S", 0.0)
+        monkeypatch.setattr(detours, "AGAIN", Backoff(first_s=60.0, longest_s=60.0))  # this machine may be busy
+        for _ in range(2):
+            with pytest.raises(PeerUnavailable):
+                await ask(encode_header(RelayHeader(TASK, 80)), Word, 3.0)
+
+        word = Word()
+        await ask(encode_header(RelayHeader(TASK, 80)), lambda: word, 3.0)
+        assert await word.said == b"bob"
+        assert to_nodes.unencrypted == {BOB}, "as far as the third"
+        datagrams = Word()
+        await ask(encode_header(RelayHeader(TASK, 80, "udp")), lambda: datagrams, 3.0)
+        with pytest.raises(RemoteError, match="task gone: does not serve port 80"):
+            await ask(encode_header(RelayHeader(TaskId("gone"), 80)), Word, 3.0)
+
+
+def test_the_straight_way_is_tried_again_by_one_client_at_a_time() -> None:
+    found = Detours(ALICE, Random(1))
+    for _ in range(100):
+        found.failed(BOB, 0.0)
+    assert not found.is_needed(BOB, 0.0), "many clients have met one failure, and it has another port"
+    found.failed(BOB, 1.0)
+    assert found.is_needed(BOB, 1.0)
+    again_at = 1.0 + AGAIN.first_s
+    assert not found.is_needed(BOB, again_at)
+    found.try_again(BOB, again_at)
+    assert found.is_needed(BOB, again_at), "the others wait for him"
+
+    found.reached(BOB)
+    assert not found.is_needed(BOB, again_at)
+
+
+def test_who_has_helped_is_asked_first_and_who_is_cut_off_himself_not_at_all() -> None:
+    nodes = [NodeId(letter * 16) for letter in "abcdefg"]
+    found = Detours(ALICE, Random(1))
+    found.reached(BOB, nodes[5])
+    for now in (0.0, 1.0):
+        found.failed(nodes[6], now)
+
+    asked = found.thirds(BOB, nodes, nodes[2:4], 1.0)
+    assert asked[0] == nodes[5], "who has helped"
+    assert {*asked[1:]} == {*nodes[2:4]}, "who lives"

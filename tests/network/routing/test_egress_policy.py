@@ -1,0 +1,101 @@
+"""Which ports of nodes a service's declaration opens, and how a trace explains it."""
+
+from typing import Any
+
+import msgpack
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.model.ids import Address
+from swarmlet.model.objects import Service, Subnet, VirtualAddress
+from swarmlet.model.observed import HostPorts, NodeFacts, ObservedState, VipStatus
+from swarmlet.model.releases.features import FeatureLevel
+from swarmlet.model.service.container import ContainerOptions, NetworkMode
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.network.protocol.egress import EGRESS_SINCE, EgressPolicy
+from swarmlet.network.routing.egress_policy import EgressBuilder
+from swarmlet.network.routing.routes import RouteTable
+from swarmlet.network.routing.tracing import Destination, Step, trace
+from tests.network.traffic_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
+
+HOSTS, FLOATING = {ALICE: "192.0.2.1", BOB: "192.0.2.2"}, "192.0.2.100"
+
+
+def with_options(*ports: tuple[int, int], pod: str = "", **options: Any) -> TaskTemplate:
+    return a_template(*ports).model_copy(update={"options": ContainerOptions(**options), "pod": pod})
+
+
+def declared(name: str, template: TaskTemplate, **keys: Any) -> Service:
+    service = a_service(name, template)
+    return service.model_copy(update={"spec": service.spec.model_copy(update=keys)})
+
+
+SERVICES = [
+    declared("web", with_options((8080, 80)), fixed_addresses={"shop_default": "172.20.0.2"}),
+    declared("exporter", with_options((9100, 9100), network=NetworkMode.HOST)),
+    declared("stranger", with_options(), networks={"back": ()}),
+    declared("gateway", with_options(extra_hosts=("host.docker.internal:host-gateway",))),
+    declared("legacy", with_options(extra_hosts=("db:192.0.2.2",), dns=("192.0.2.1",))),
+    declared("scraper", with_options(pod="watch"), allow_to_nodes=(8420,)),
+    declared("sidecar", with_options(pod="watch")),
+]
+TASKS = {each.spec.name: a_task(each.spec.name, ALICE, each.spec.template, each.id) for each in SERVICES}
+
+
+def a_cluster(level: int = EGRESS_SINCE) -> tuple[ClusterState, ObservedState]:
+    addresses = [VirtualAddress(address=f"10.211.0.{at}", service=each.id) for at, each in enumerate(SERVICES, 5)]
+    subnet = Subnet(subnet="10.210.1.0", node=ALICE)
+    statuses = [a_status(TASKS[name], (at, Address("127.0.0.1", at))) for name, at in (("web", 80), ("exporter", 9100))]
+    facts = NodeFacts(name="", version="", runtime="", cpus=1, memory_bytes=1, vips={FLOATING: VipStatus()})
+    nodes = {
+        id_: replace(node, address=Address(HOSTS[id_], 8421), ports=HostPorts(agent=(8420,)), facts=facts)
+        for id_, node in observed_nodes({ALICE: statuses, BOB: []}).nodes.items()
+    }
+    return a_state(*SERVICES, *TASKS.values(), *addresses, subnet, FeatureLevel(level=level)), ObservedState(nodes)
+
+
+def traced(service: str, to: str, level: int = EGRESS_SINCE) -> list[Step]:
+    return trace(*a_cluster(level), TASKS[service], Destination.of(to), (80, 443))
+
+
+@pytest.mark.parametrize(
+    ("service", "to", "said", "arrives"),
+    [
+        ("web", "a.node:22", "write 'x-swarmlet: {allow_to_nodes: [22]}' in shop.web", False),
+        ("web", "10.210.1.1:22", "is not published", False),
+        ("web", "b.node:8421", "is the agent's", False),
+        ("web", "b.node:443", "is not published", False),
+        ("web", f"{FLOATING}:22", "is not published", False),
+        ("stranger", f"{FLOATING}:8080", "published by shop.web", True),
+        ("web", "a.node:9100", "shop.exporter listens there", True),
+        ("web", "b.node:9100", "is not published", False),
+        ("stranger", "a.node:9100", "is not published", False),
+        ("exporter", "b.node:22", "whatever else listens", True),
+        ("gateway", "host.docker.internal:22", "extra_hosts names the node", True),
+        ("gateway", "host.docker.internal:8420", "is the agent's", False),
+        ("gateway", "b.node:22", "is not published", False),
+        ("legacy", "db:5432", "extra_hosts names the node", True),
+        ("legacy", "a.node:53", "dns names the node", True),
+        ("scraper", "b.node:8420", "allow_to_nodes has it", True),
+        ("sidecar", "b.node:8420", "allow_to_nodes has it", True),
+        ("gateway", "172.20.0.2:80", "is that of shop.web", True),
+        ("stranger", "172.20.0.2:80", "is none of this cluster's", True),
+    ],
+)
+def test_a_port_of_a_node_is_open_only_where_asked(service: str, to: str, said: str, arrives: bool) -> None:
+    steps = traced(service, to)
+
+    assert any(said in step.says for step in steps), steps
+    assert steps[-1].passes is arrives
+
+
+def test_nodes_are_open_until_all_of_them_are_upgraded() -> None:
+    assert traced("web", "a.node:22", EGRESS_SINCE - 1)[-1].passes
+
+
+def test_the_traffic_process_reads_the_policy_that_its_agent_wrote() -> None:
+    state, observed = a_cluster()
+    policy = EgressBuilder(ALICE).update(state, observed, RouteTable.of(state, observed, ALICE), ())
+
+    assert EgressPolicy.unpack(msgpack.unpackb(msgpack.packb(policy), use_list=False)) == policy

@@ -1,0 +1,101 @@
+"""The agent's side of a traffic process: what it is told, and what becomes of one that hangs."""
+
+import asyncio
+import http.client
+import os
+import signal
+from contextlib import suppress
+
+import pytest
+
+from lab.ports import a_free_port
+from swarmlet._util.waiting import Signal
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.model.frozen import encode
+from swarmlet.model.observed import ObservedState
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
+from swarmlet.model.state import ClusterState
+from swarmlet.network.dataplane.launch import launch
+from swarmlet.network.protocol.messages import ControlKind
+from swarmlet.network.routing import feeder
+from tests.network.traffic_builders import ALICE, a_service, a_state, a_template, until
+from tests.network.traffic_host import Host
+
+
+async def test_a_process_that_hangs_is_ended_and_another_one_started(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every published port of the node would be dead until somebody looked."""
+    monkeypatch.setattr(feeder, "ALIVE_EVERY_S", 1.0)
+    monkeypatch.setattr(feeder, "SILENT_CHECKS_MAX", 8)
+    monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
+    contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
+    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: (), lambda: ("log", 1, ""))
+    traffic._has_ports.set()
+    running = asyncio.create_task(traffic.run(ClusterState, ObservedState, dict))
+    try:
+        await until(lambda: traffic._is_expected and traffic._process is not None, 30)
+        hanging = traffic._process_id
+        os.kill(hanging, signal.SIGSTOP)
+
+        await until(lambda: traffic._process is not None and traffic._process_id != hanging, 30)
+        assert traffic.problems() == []
+    finally:
+        running.cancel()
+        with suppress(asyncio.CancelledError):
+            await running
+
+
+async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_there_are_none(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
+    setup = host.setup._replace(http_port=a_free_port())
+    contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
+    traffic = feeder.Traffic(host.directory, setup, contexts, lambda: (), lambda: ("log", 1, ""))
+    away = HttpRoute(host="a.example.org", port=80, policy=HttpPolicy(redirect="https://b.example.org"))
+    service, changed = a_service("web", a_template()), Signal()
+    answering = service.model_copy(update={"spec": service.spec.model_copy(update={"ingress": (away,)})})
+    state = a_state(answering)
+    running = asyncio.create_task(traffic.run(lambda: state, ObservedState, dict, changed))
+    try:
+        await until(lambda: _status(setup.http_port, "a.example.org") == 308, 30)
+        assert _status(setup.http_port, "c.example.org") == 404
+        assert "not caught up" in traffic.why_no_ingress()
+        traffic.be_certain()
+        assert traffic.why_no_ingress() == ""
+
+        state.put(service.key, encode(service), 2)
+        changed.set()
+        await until(lambda: _status(setup.http_port, "a.example.org") is None)
+    finally:
+        running.cancel()
+        with suppress(asyncio.CancelledError):
+            await running
+
+
+async def test_tasks_wait_for_their_rules_but_not_for_ever(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
+    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: (), lambda: ("log", 1, ""))
+    monkeypatch.setattr(feeder, "PATIENCE_S", 0.0)
+    await traffic.wait_for_fences()
+
+    monkeypatch.setattr(feeder, "PATIENCE_S", 3600.0)
+    waiting = asyncio.create_task(traffic.wait_for_fences())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    traffic._on_message(None, ControlKind.FENCED, ())
+    await until(waiting.done)
+
+
+def _status(port: int, name: str) -> int | None:
+    """None: nobody listens."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
+    try:
+        connection.request("GET", "/", headers={"Host": name})
+        return connection.getresponse().status
+    except ConnectionError:
+        return None
+    finally:
+        connection.close()

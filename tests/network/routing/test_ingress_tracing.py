@@ -1,0 +1,111 @@
+"""What is said of a request from outside."""
+
+import pytest
+
+from swarmlet.model.certificates import Source
+from swarmlet.model.ids import Address, ServiceId
+from swarmlet.model.objects import Service
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
+from swarmlet.network.routing.ingress_tracing import TracedRequest, trace_request
+from tests.network.traffic_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
+from tests.workloads.controllers import certificates_builders as certified
+from tests.workloads.controllers.certificates_builders import NOW, a_certificate
+
+TEMPLATE = a_template().model_copy(update={"ingress_ports": (80,)})
+
+
+def answering(name: str, *routes: HttpRoute) -> Service:
+    service = a_service(name, TEMPLATE)
+    return service.model_copy(update={"spec": service.spec.model_copy(update={"ingress": routes})})
+
+
+def a_route(host: str, path: str = "/", **policy: object) -> HttpRoute:
+    return HttpRoute(host=host, path=path, port=80, policy=HttpPolicy.model_validate(policy))
+
+
+SERVICES = [
+    answering("web", a_route("shop.example.org"), a_route("old.example.org", redirect="https://shop.example.org")),
+    answering(
+        "api",
+        a_route(
+            "shop.example.org",
+            "/api",
+            users={"ann": "$2y$…"},
+            rate=RequestRate(requests_per_s=5, burst=9),
+            plain=PlainHttp.REDIRECT,
+            canary=IngressCanary(service="shop.web", percent=10),
+        ),
+    ),
+    answering("idle", a_route("*.example.org")),
+]
+TASKS = [a_task("w1", ALICE, TEMPLATE), a_task("a1", BOB, TEMPLATE, ServiceId("shop.api"))]
+OBSERVED = observed_nodes({each.node: [a_status(each, (80, Address("127.0.0.1", 5001)))] for each in TASKS})
+
+
+def told(url: str) -> list[str]:
+    return [f"{step.what}: {step.says}" for step in steps(url)]
+
+
+def steps(url: str) -> list:  # type: ignore[type-arg]
+    return trace_request(a_state(*SERVICES, *TASKS), OBSERVED, ALICE, TracedRequest.of(url), NOW)
+
+
+def test_the_most_exact_rule_is_named_with_what_it_asks_and_who_answers() -> None:
+    assert told("http://Shop.example.org:80/./api/users?a=b") == [
+        "rule: shop.example.org/api and all below it is for shop.example.org/api/users, before shop.example.org/ and "
+        "all below it",
+        "http: clients are sent to HTTPS",
+        "asks: they are ann, and know the password",
+        "asks: each asks 5 times a second at most, 9 times at once",
+        "service: shop.api is asked at port 80 for 90 % of all clients",
+        "tasks: task a1 on b, reached at 127.0.0.1",
+        "port: whether anything listens at 80 there, the task alone knows",
+        "service: shop.web is asked at port 80 for 10 % of all clients",
+        "tasks: task w1, on the same node",
+        "port: whether anything listens at 80 there, the task alone knows",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("url", "last", "arrives"),
+    [
+        ("old.example.org/a", "redirect: clients are sent to https://shop.example.org", True),
+        ("https://x.example.org", "tasks: no task of shop.idle serves: it is to have none", False),
+        ("https://example.org/api", "hosts are *.example.org, old.example.org, shop.example.org", False),
+    ],
+)
+def test_a_request_is_followed_as_far_as_it_gets(url: str, last: str, arrives: bool) -> None:
+    assert told(url)[-1].endswith(last)
+    assert all(step.passes for step in steps(url)) is arrives
+
+
+@pytest.mark.parametrize(
+    ("host", "begins"),
+    [
+        ("acme.example.org", "for acme.example.org, from CA, valid until 2026-04-30"),
+        ("a.own.example.org", "for *.own.example.org, from CA (imported), valid until"),
+        ("old.example.org", "for old.example.org, from CA, ended on 2026-03-01: browsers warn"),
+        ("new.example.org", "for new.example.org, from CA, not valid before 2026-03-02: browsers warn"),
+        ("wiki.internal", "for wiki.internal, from the cluster's authority: browsers warn"),
+        ("a.lab.internal", "for *.lab.internal, from the cluster's authority"),
+        ("other.example.org", "the node's own, since no route or certificate names other.example.org"),
+    ],
+)
+def test_the_certificate_that_a_client_is_shown_comes_first(host: str, begins: str) -> None:
+    state = certified.a_state(
+        *("acme.example.org", "a.own.example.org", "old.example.org", "wiki.internal", "*.lab.internal"),
+        a_certificate("acme.example.org"),
+        a_certificate("*.own.example.org", source=Source.IMPORTED),
+        a_certificate("old.example.org", ends_at=NOW),
+        a_certificate("new.example.org", begins_at=NOW + certified.DAY_S),
+    )
+
+    first = trace_request(state, observed_nodes({ALICE: []}), ALICE, TracedRequest.of(host), NOW)[0]
+
+    assert (first.what, first.says[: len(begins)]) == ("certificate", begins)
+
+
+@pytest.mark.parametrize("url", ["", "https://", "ftp://a.example.org", "https://a.example.org/%zz"])
+def test_what_is_no_url_is_told(url: str) -> None:
+    with pytest.raises(ValueError, match=r"is no address of a page|is refused"):
+        TracedRequest.of(url)

@@ -1,0 +1,44 @@
+"""From which nodes a service with `allow_from` takes relays, and what it costs to derive that."""
+
+import pytest
+
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.model.frozen import Stored, encode
+from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.objects import Service, Task
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.network.routing.relay_sources import RelaySources
+
+SERVICES = 20
+
+
+def a_state(*callers: dict[str, str]) -> ClusterState:
+    """Each service has a network and a worker of its own."""
+    keys, template = NodeKey.generate().public, TaskTemplate(image="web:1")
+    voter = NodeIdentity(node="voter", name="voter", role=NodeRole.VOTER, keys=keys)
+    objects: list[Stored] = [Trust(stage=TrustStage.CERTIFICATES), voter]
+    for each in range(SERVICES):
+        id_, node = f"shop.s{each}", f"w{each}"
+        spec = ServiceSpec(name=f"s{each}", template=template, networks={f"net{each}": ()}, allow_from=callers)
+        objects += [
+            NodeIdentity(node=node, name=node, role=NodeRole.NODE, keys=keys),
+            Service(id=id_, stack="shop", revision="r", spec=spec),
+            Task(id=f"t{each}", service=id_, slot=1, node=node, revision="r", template=template, created_at=0),
+        ]
+    return ClusterState.of([(each.key, encode(each), 1) for each in objects], 1)
+
+
+def test_voters_may_ask_and_the_workers_of_callers() -> None:
+    state = a_state({"service": "shop.s1"}, {"network": "net2"}, {"service": "shop.gone"}, {"network": "gone"})
+
+    assert {each.nodes for each in RelaySources().of(state)} == {("voter", "w1", "w2")}
+
+
+def test_the_work_is_linear_in_the_number_of_services(monkeypatch: pytest.MonkeyPatch) -> None:
+    state, looks = a_state({"network": "net2"}), []
+    monkeypatch.setattr(Service, "networks", property(lambda service: looks.append(1) or service.spec.networks))
+
+    RelaySources().of(state)
+
+    assert len(looks) <= SERVICES

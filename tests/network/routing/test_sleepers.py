@@ -1,0 +1,33 @@
+"""When a node tells the leader that services are used which sleep otherwise."""
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any, cast
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.observed import NodeUses
+from swarmlet.network.routing.sleepers import Sleepers
+
+SLOW, QUICK = ServiceId("shop.slow"), ServiceId("shop.quick")
+
+
+def a_consensus(**idle_s: float) -> Any:
+    services = {
+        ServiceId(f"shop.{name}"): SimpleNamespace(value=SimpleNamespace(spec=SimpleNamespace(idle_s=each)))
+        for name, each in idle_s.items()
+    }
+    return SimpleNamespace(replica=SimpleNamespace(state=SimpleNamespace(services=services, asleep={})))
+
+
+async def test_a_service_that_soon_sleeps_does_not_wait_for_one_that_does_late() -> None:
+    """The leader would take it for unused, and end its tasks under their clients."""
+    told = asyncio.Queue[NodeUses]()
+    sleepers = Sleepers(cast(Any, a_consensus(slow=1_800.0, quick=0.4)), told.put_nowait)
+    sleepers.used(SLOW)
+    async with asyncio.timeout(5):
+        await told.get()
+
+        sleepers.used(SLOW)
+        sleepers.used(QUICK)
+        assert (await told.get()).counts == {SLOW: 2, QUICK: 1}
+    await sleepers.close()

@@ -1,0 +1,134 @@
+"""What is said of a connection that a task would make."""
+
+import pytest
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.objects import Desired, Service, Subnet, Task, VirtualAddress
+from swarmlet.model.observed import Health, Phase, TaskStatus
+from swarmlet.model.service.callers import Caller
+from swarmlet.network.routing.tracing import Destination, trace
+from tests.network.traffic_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
+
+TEMPLATE = a_template((8080, 80))
+
+
+def in_networks(name: str, *networks: str, allow_from: tuple[Caller, ...] | None = None) -> Service:
+    service = a_service(name, TEMPLATE if name == "web" else a_template())
+    spec = service.spec.model_copy(update={"networks": dict.fromkeys(networks, ()), "allow_from": allow_from})
+    return service.model_copy(update={"spec": spec})
+
+
+SERVICES = [
+    in_networks("web", "front", "back"),
+    in_networks("db", "back", allow_from=(Caller(service="shop.web", ports=(5432,)),)),
+    in_networks("secret", "vault"),
+    in_networks("idle", "back"),
+]
+TASKS = {
+    service.id: a_task(f"{service.spec.name}1", node, service.spec.template, service.id)
+    for service, node in zip(SERVICES, (ALICE, BOB, BOB, ALICE), strict=True)
+}
+
+
+def a_status_at(task: Task, address: str) -> TaskStatus:
+    return a_status(task).model_copy(update={"address": address})
+
+
+STATUSES = {
+    ALICE: [
+        a_status_at(TASKS[ServiceId("shop.web")], "10.210.1.2"),
+        a_status(TASKS[ServiceId("shop.idle")]).model_copy(
+            update={"phase": Phase.STARTING, "message": "pulls its image"}
+        ),
+    ],
+    BOB: [
+        a_status_at(TASKS[ServiceId("shop.db")], "10.210.2.2"),
+        a_status_at(TASKS[ServiceId("shop.secret")], "10.210.2.3"),
+    ],
+}
+ADDRESSES = [VirtualAddress(address=f"10.211.0.{at}", service=each.id) for at, each in enumerate(SERVICES, 5)]
+SUBNETS = [Subnet(subnet="10.210.1.0", node=ALICE), Subnet(subnet="10.210.2.0", node=BOB)]
+STATE = a_state(*SERVICES, *TASKS.values(), *ADDRESSES, *SUBNETS)
+
+
+@pytest.mark.parametrize(
+    ("to", "last", "arrives"),
+    [
+        ("db:5432", "the task alone knows", True),
+        ("db", "task db1 on b, reached at 127.0.0.1", True),
+        ("1.db:5432", "the task alone knows", True),
+        ("db:22", "names nobody for this call, and not shop.web", False),
+        ("secret", "is shop.secret, which is in network vault alone: give both services a network in common", False),
+        (
+            "secret.shop",
+            "is shop.secret, which is in network vault alone: give both services a network in common",
+            False,
+        ),
+        ("idle:80", "idle1 on " + ALICE + " is starting, healthy (pulls its image)", False),
+        ("shop.db:5432", "a name has its stack last: call db.shop", False),
+        ("localhost:80", "is the task itself, not its node", False),
+        ("host.docker.internal:80", "host-gateway]' in shop.web", False),
+        ("web:8080", "tasks listen at 80: by name, call that port", True),
+        ("example.org:443", "the node's own name servers are asked", True),
+        ("10.211.0.6:5432", "the task alone knows", True),
+        ("10.210.2.2:5432", "the task alone knows", True),
+        ("10.210.2.3", "shop.secret is in network vault alone", False),
+        ("127.0.0.1:8080", "is the task itself, not its node", False),
+        ("b.node:8080", "127.0.0.1 is the task itself, not its node", False),
+        ("192.0.2.1", "is none of this cluster's: it is reached as from the node itself", True),
+    ],
+)
+def test_a_connection_is_followed_as_far_as_it_gets(to: str, last: str, arrives: bool) -> None:
+    steps = trace(STATE, observed_nodes(STATUSES), TASKS[ServiceId("shop.web")], Destination.of(to))
+
+    assert steps[-1].says.endswith(last)
+    assert all(step.passes for step in steps) is arrives
+
+
+@pytest.mark.parametrize("to", ["example.org:443", "192.0.2.1", "b.node:22", "127.0.0.1:8080"])
+def test_a_task_in_internal_networks_gets_to_tasks_alone(to: str) -> None:
+    db = next(each for each in SERVICES if each.id == "shop.db")
+    shut_in = db.model_copy(update={"spec": db.spec.model_copy(update={"isolated": True})})
+    state = a_state(*(shut_in if each is db else each for each in SERVICES), *TASKS.values(), *ADDRESSES, *SUBNETS)
+
+    def arrives(at: str) -> bool:
+        return all(step.passes for step in trace(state, observed_nodes(STATUSES), TASKS[db.id], Destination.of(at)))
+
+    assert arrives("web:80")
+    assert not arrives(to)
+
+
+def test_a_task_that_is_not_healthy_is_said_to_be_asked_last() -> None:
+    starting = STATUSES[BOB][0].model_copy(update={"health": Health.UNKNOWN, "message": "joins"})
+
+    steps = trace(
+        STATE, observed_nodes({**STATUSES, BOB: [starting]}), TASKS[ServiceId("shop.web")], Destination.of("db")
+    )
+
+    assert steps[-1].says == f"db1 on {BOB} is running, unknown (joins): it is asked last"
+    assert all(step.passes for step in steps)
+
+
+def test_a_task_that_is_to_stop_is_none_that_is_waited_for() -> None:
+    leaving = TASKS[ServiceId("shop.idle")].model_copy(update={"desired": Desired.STOP})
+    state = a_state(*SERVICES, TASKS[ServiceId("shop.web")], leaving, *ADDRESSES)
+
+    steps = trace(state, observed_nodes(STATUSES), TASKS[ServiceId("shop.web")], Destination.of("idle"))
+
+    assert steps[-1].says == "no task of shop.idle serves: it is to have none"
+
+
+@pytest.mark.parametrize("written", ["", ":80", "db:", "db:x", "db:0", "db:65536"])
+def test_what_is_no_destination_is_told(written: str) -> None:
+    with pytest.raises(ValueError, match="as in db:5432"):
+        Destination.of(written)
+
+
+def test_a_call_to_a_sleeping_service_arrives() -> None:
+    web, _, _, idle = SERVICES
+    asleep = idle.model_copy(update={"spec": idle.spec.model_copy(update={"idle_s": 60})})
+    state = a_state(web, asleep, TASKS[web.id], *ADDRESSES, *SUBNETS)
+
+    steps = trace(state, observed_nodes(STATUSES), TASKS[web.id], Destination.of("idle"))
+
+    assert steps[-1].passes and "wakes" in steps[-1].says

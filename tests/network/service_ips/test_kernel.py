@@ -1,0 +1,180 @@
+"""The kernel's rules, in a network that each test has for itself, and what firewalls do to them."""
+
+import pytest
+
+from swarmlet.network.host.host_networks import network_within
+from swarmlet.network.service_ips.kernel import firewall_problem, is_forwarding_shut, name_server_of
+from tests.network.own_network import said_in_own_network
+
+UFW = """
+table ip filter {
+	chain INPUT {
+		type filter hook input priority filter; policy drop;
+		ip saddr 10.0.0.0/8 tcp dport 22 accept
+	}
+}
+"""
+IN_A_NETWORK_OF_ITS_OWN = """
+import subprocess
+from swarmlet.network.service_ips.kernel import KernelTable, firewall_problem, rules
+from swarmlet._util.nftables import quickest_nftables
+
+nftables = quickest_nftables()
+table = KernelTable(nftables, "ip", "swarmlet_8423")
+wanted = rules("10.211.0.0/16", 8423, 8424, "10.210.0.0/16", "10.210.7.0/24")
+assert not table.hold(wanted)
+assert not table.hold(wanted)
+subprocess.run(["nft", "flush", "ruleset"], check=True)
+assert table.hold(wanted)
+assert not table.hold(wanted)
+subprocess.run(["nft", "flush", "chain", "ip", "swarmlet_8423", "arriving"], check=True)
+assert table.hold(wanted)
+assert not firewall_problem(nftables.run("list ruleset"), 8423, "10.210.0.0/16")
+print("mended")
+"""
+
+
+def test_rules_that_somebody_removes_come_back() -> None:
+    assert said_in_own_network(IN_A_NETWORK_OF_ITS_OWN) == "mended\n"
+
+
+@pytest.mark.parametrize(
+    ("ruleset", "is_in_the_way"),
+    [
+        (UFW, True),
+        (UFW.replace("drop", "accept"), False),
+        (UFW.replace("dport 22", "dport 8423"), True),
+        (UFW.replace("dport 22", "dport 8423-8424"), False),
+        (UFW.replace("dport 22", "dport { 22, 8423, 8424 }"), False),
+        (UFW.replace("10.0.0.0/8 tcp dport 22", "10.88.0.0/16 tcp dport 8423-8424"), True),
+        (UFW.replace("dport 22", "dport { 84230, 84240 }"), True),
+        ("", False),
+    ],
+)
+def test_a_firewall_that_drops_what_tasks_ask_is_told(ruleset: str, is_in_the_way: bool) -> None:
+    assert ("ufw allow" in firewall_problem(ruleset, 8423, "10.210.7.0/24")) is is_in_the_way
+
+
+OWN_FIREWALL = """
+table inet filter {
+	chain forward {
+		type filter hook forward priority filter; policy drop;
+		ct state established accept
+	}
+}
+"""
+DOCKER = """
+table ip filter {
+	chain FORWARD {
+		type filter hook forward priority filter; policy drop;
+		counter packets 0 bytes 0 jump PODMAN
+	}
+	chain PODMAN {
+		ip saddr 10.210.7.0/24 counter packets 0 bytes 0 accept
+	}
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("ruleset", "is_shut"),
+    [
+        (DOCKER, False),
+        (DOCKER.replace("7.0/24", "7.3"), False),
+        (DOCKER.replace("10.210", "10.88"), True),
+        (UFW, False),
+        (DOCKER.replace("jump PODMAN", ""), True),
+        (DOCKER + OWN_FIREWALL, True),
+        (DOCKER + OWN_FIREWALL.replace("inet", "ip6"), False),
+        (DOCKER + OWN_FIREWALL.replace("ct state established", 'iifname "sw-*"'), False),
+    ],
+)
+def test_a_firewall_that_forwards_nothing_between_containers_is_found(ruleset: str, is_shut: bool) -> None:
+    assert is_forwarding_shut(ruleset, "10.210.7.0/24") is is_shut
+
+
+ROUTES = """\
+Iface	Destination	Gateway 	Flags	RefCnt	Use	Metric	Mask		MTU	Window	IRTT
+eth0	00000000	FE004D0A	0003	0	0	0	00000000	0	0	0
+eth0	0000000A	FE004D0A	0003	0	0	0	000000FF	0	0	0
+eth1	0005D30A	00000000	0001	0	0	0	00FFFFFF	0	0	0
+"""
+
+
+@pytest.mark.parametrize(
+    ("virtual", "found"),
+    [("10.211.0.0/16", "10.211.5.0/24"), ("10.211.5.64/26", "10.211.5.0/24"), ("10.212.0.0/16", "")],
+)
+def test_a_range_that_the_host_uses_itself_is_found(virtual: str, found: str) -> None:
+    assert network_within(virtual, ROUTES) == found
+
+
+def test_the_name_server_has_the_first_address() -> None:
+    assert name_server_of("10.211.0.0/16") == "10.211.0.1"
+
+
+RESTARTED = """
+import subprocess
+from swarmlet.network.service_ips import host_rules
+from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
+from swarmlet.network.service_ips.kernel import KernelTable
+
+CONTAINERS, SUBNET = {containers!r}, "10.210.7.0/24"
+rules, flushes, hold = HostRules("10.211.0.0/16", CONTAINERS, 8423), [], KernelTable.hold
+def interrupted(table, *wanted):
+    if flushes and table._name.endswith("_foreign"):
+        flushes.pop()
+        subprocess.run(["nft", "flush", "ruleset"], check=True)
+    return hold(table, *wanted)
+KernelTable.hold = interrupted
+wanted = DesiredRules(True, 8424, SUBNET, dict(), dict())
+for _ in range(2):
+    rules.hold(wanted)
+    assert not rules.problems, rules.problems
+    flushes.append("while all are read")
+    subprocess.run(["nft", "flush", "ruleset"], check=True)
+rules.hold(wanted)
+rules.hold(wanted)
+assert not rules.hold(wanted)
+tables = subprocess.run(["nft", "list", "tables"], check=True, capture_output=True, text=True).stdout
+print(tables.count("table ip "))
+"""
+
+
+@pytest.mark.parametrize("containers", ["10.210.0.0/16", "10.210.7.0/24"])
+def test_a_firewall_that_flushes_twice_while_it_starts_anew_leaves_no_rule_out(containers: str) -> None:
+    assert said_in_own_network(RESTARTED.format(containers=containers)) == "3\n"
+
+
+LEFT_BY_ANOTHER = """
+import subprocess
+from swarmlet.network.service_ips.host_rules import TABLES, remove_rules
+
+for family, name in TABLES[1:]:
+    subprocess.run(["nft", "add", "table", family, f"swarmlet_8423{name}"], check=True)
+subprocess.run(["nft", "add", "table", "ip", "of_somebody_else"], check=True)
+remove_rules(8423)
+print(subprocess.run(["nft", "list", "tables"], check=True, capture_output=True, text=True).stdout, end="")
+"""
+
+
+def test_an_agent_without_names_removes_the_rules_of_the_one_before_it() -> None:
+    assert said_in_own_network(LEFT_BY_ANOTHER) == "table ip of_somebody_else\n"
+
+
+BEFORE_ALL_IS_KNOWN = """
+from swarmlet.network.protocol.directory import NamedService
+from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
+
+for address in ("10.210.7.2", "10.210.7.3"):
+    rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
+    rules.hold(DesiredRules(True, 0, "10.210.7.0/24", {address: NamedService("a.b", "", {})}, {}, knows_all=False))
+    print(address in rules.table("ip", "_tasks").listed("tasks"))
+HostRules("10.211.0.0/16", "10.210.0.0/16", 8423).hold(DesiredRules(True, 0, "", {}, {}, knows_all=False))
+assert rules.table("ip", "_foreign").exists(), "it has not been told its subnet yet"
+"""
+
+
+def test_a_process_that_knows_some_tasks_writes_fences_only_where_there_are_none() -> None:
+    assert said_in_own_network(BEFORE_ALL_IS_KNOWN) == "True\nFalse\n"

@@ -1,0 +1,68 @@
+"""A host's real traffic processes, told by a test what an agent would tell them."""
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from lab.ports import a_free_port
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.model.ids import Address
+from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
+from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path
+from tests.network.traffic_builders import ALICE, DEADLINE_S, until
+
+RING = KeyRing((ClusterKey(b"k" * 32),))
+AS_ROOT = """
+from swarmlet.network.dataplane import __main__
+from swarmlet.network.host import privileges
+privileges.drop_privileges = lambda directory, _: directory
+__main__.main()
+"""
+Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
+
+
+class Host:
+    """One data directory, and the traffic processes that were started for it."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.setup = Setup("1", ALICE, "127.0.0.1", Address("127.0.0.1", a_free_port()), 60.0, 1_024)
+        self.started: list[subprocess.Popen[bytes]] = []
+        self._credentials = PeerCredentials(RING, ALICE)
+
+    def start(self, *, stays_root: bool = False) -> subprocess.Popen[bytes]:
+        """`stays_root`: as in releases before feature level 8."""
+        words = [sys.executable, "-c", AS_ROOT, str(self.directory)] if stays_root else command(self.directory)
+        start = Start(self.setup, self._credentials.pem)
+        process = launch(words, environment(), start, self.directory / OUTPUT_NAME)
+        self.started.append(process)
+        return process
+
+    @asynccontextmanager
+    async def agent(
+        self,
+    ) -> AsyncIterator[tuple[asyncio.StreamWriter, Said]]:
+        """What an agent has of it: where to write, and what is said."""
+        await until((self.directory / SOCKET_NAME).exists)
+        with short_path(self.directory, SOCKET_NAME) as path:
+            reader, writer = await asyncio.open_unix_connection(path)
+        said = read_all(reader)
+        try:
+            yield writer, said
+        finally:
+            await said.aclose()
+            writer.close()
+            await writer.wait_closed()
+
+
+async def heard(said: Said, kind: ControlKind, word: str = "") -> tuple[Any, ...]:
+    async with asyncio.timeout(DEADLINE_S):
+        async for found, what in said:
+            if found == kind and word in str(what):
+                return what
+    raise AssertionError(f"it ended without a {kind}")

@@ -1,0 +1,44 @@
+"""Two nodes' ends of what is relayed between them."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from swarmlet._util.connection_budget import ConnectionBudget
+from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.transport.peers import PeerNetwork
+from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.observed import Address
+from swarmlet.network.proxy.proxy import Proxy
+from swarmlet.network.proxy.relay import RelayServer
+from tests.network.traffic_builders import ALICE, BOB
+
+
+class TwoNodes:
+    """Alice's proxy relays to Bob; `serving` is what Bob's node says it runs."""
+
+    def __init__(self, descriptors: int) -> None:
+        self.serving: dict[tuple[TaskId, int], Address] = {}
+        self.addresses: dict[NodeId, Address] = {}
+        self.budget = ConnectionBudget.of(descriptors)
+        """Of Bob's node."""
+        self.alice, self.bob = self._network(ALICE), self._network(BOB, self.budget)
+        self.relay_server = RelayServer(lambda task, port, _protocol: self.serving.get((task, port)), self.budget)
+        self.bob.on_relay(self.relay_server)
+        self.proxy = Proxy(ALICE, "127.0.0.1", self.alice.open_relay, ConnectionBudget.of(descriptors).published)
+
+    def _network(self, node_id: NodeId, budget: ConnectionBudget | None = None) -> PeerNetwork:
+        credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), node_id)
+        return PeerNetwork(node_id, credentials, Address("127.0.0.1", 0), self.addresses.get, budget)
+
+
+@asynccontextmanager
+async def two_nodes(descriptors: int = 1_024) -> AsyncIterator[TwoNodes]:
+    nodes = TwoNodes(descriptors)
+    async with nodes.alice, nodes.bob:
+        nodes.addresses.update({ALICE: nodes.alice.address, BOB: nodes.bob.address})
+        try:
+            yield nodes
+        finally:
+            await nodes.proxy.close()
+            await nodes.relay_server.close()

@@ -1,0 +1,245 @@
+import json
+import os
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from lab.ports import a_free_address, a_free_port
+from swarmlet.cli.main import app
+from swarmlet.cluster.pki.keyring import generate_key
+from swarmlet.cluster.raft.storage import DataDirectory
+from swarmlet.model.observed import Address
+from swarmlet.node.config import Config, ConfigError, address_now, advertised_address, check_host, load_secrets
+from swarmlet.node.config.checks import check_addresses, check_data_dir, check_engine
+from swarmlet.node.config.reading import ConfigFile
+from tests.node.config.config_builders import a_config
+
+
+def free_ports(count: int) -> list[int]:
+    return [a_free_port() for _ in range(count)]
+
+
+def a_local_text(tmp_path: Path, peer_port: int, api_port: int) -> str:
+    return (
+        f'name = "node1"\naddress = "127.0.0.1:{peer_port}"\ndata_dir = "{tmp_path}/data"\n'
+        f'[api]\nlisten = "127.0.0.1:{api_port}"\nunix = "{tmp_path}/api.sock"\n'
+        '[runtime]\nkind = "process"\n'
+    )
+
+
+def a_local_config(tmp_path: Path, peer_port: int, api_port: int) -> Config:
+    return Config.parse(ConfigFile(tmp_path / "node.toml", a_local_text(tmp_path, peer_port, api_port)))
+
+
+def test_free_addresses_pass_and_nothing_is_written(tmp_path: Path) -> None:
+    config = a_local_config(tmp_path, *free_ports(2))
+
+    check_host(config)
+
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("kind", "protocol"), [(socket.SOCK_STREAM, "TCP"), (socket.SOCK_DGRAM, "UDP")])
+def test_a_peer_port_in_use_is_refused(tmp_path: Path, kind: socket.SocketKind, protocol: str) -> None:
+    with socket.socket(socket.AF_INET, kind) as other:
+        other.bind(a_free_address())
+        if kind == socket.SOCK_STREAM:
+            other.listen()
+        config = a_local_config(tmp_path, other.getsockname()[1], free_ports(1)[0])
+
+        with pytest.raises(ConfigError, match=f"node.toml:2: address = .* is in use on {protocol} by another process"):
+            check_addresses(config)
+
+
+def test_an_api_port_in_use_is_refused(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        config = a_local_config(tmp_path, free_ports(1)[0], other.getsockname()[1])
+
+        with pytest.raises(ConfigError, match=r"node.toml:5: api.listen = .* is in use on TCP.* as root"):
+            check_addresses(config)
+
+
+def test_a_unix_socket_that_somebody_answers_on_is_refused_and_a_left_over_file_is_not(tmp_path: Path) -> None:
+    config = a_local_config(tmp_path, *free_ports(2))
+    with socket.socket(socket.AF_UNIX) as other:
+        other.bind(str(tmp_path / "api.sock"))
+        other.listen()
+        with pytest.raises(ConfigError, match=r"api.unix = .* is in use by another process"):
+            check_addresses(config)
+
+    check_addresses(config)
+
+
+def test_an_address_of_another_host_is_refused(tmp_path: Path) -> None:
+    text = 'name = "node1"\naddress = "192.0.2.7"\nkey_file = "k"\n'
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
+
+    with pytest.raises(ConfigError, match="is not an address of this host") as refused:
+        check_addresses(config)
+    assert refused.value.key == "address"
+
+
+def test_a_data_directory_of_another_node_or_cluster_is_refused_with_what_to_set(tmp_path: Path) -> None:
+    DataDirectory.open(tmp_path / "data", "swarmlet", "node1").close()
+
+    check_data_dir(a_config(f'data_dir = "{tmp_path}/data"\n'))
+    with pytest.raises(ConfigError, match="belongs to cluster 'swarmlet': set cluster = \"swarmlet\"") as refused:
+        check_data_dir(a_config(f'data_dir = "{tmp_path}/data"\ncluster = "other"\n'))
+    assert (refused.value.key, refused.value.line) == ("data_dir", 3)
+    with pytest.raises(ConfigError, match="belongs to name 'node1'"):
+        other = Config(name="node2", address=Address("127.0.0.1", 1), data_dir=tmp_path / "data")
+        check_data_dir(other)
+
+
+def test_a_data_directory_that_is_a_file_or_damaged_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
+    (tmp_path / "identity.json").write_text("{")
+
+    with pytest.raises(ConfigError, match="Not a directory"):
+        check_data_dir(a_config(f'data_dir = "{tmp_path}/file"\n'))
+    with pytest.raises(ConfigError, match="it is no JSON"):
+        check_data_dir(a_config(f'data_dir = "{tmp_path}"\n'))
+
+
+def test_peers_reach_a_node_at_its_address_or_where_it_says(tmp_path: Path) -> None:
+    assert advertised_address(a_config()) == Address("127.0.0.1", 8421)
+    assert advertised_address(a_config('advertise = "10.9.9.9:1"\n')) == Address("10.9.9.9", 1)
+
+
+def test_a_node_that_listens_everywhere_is_reached_at_the_address_of_its_way_to_its_peers(tmp_path: Path) -> None:
+    text = 'name = "a"\naddress = "0.0.0.0:9000"\nkey_file = "k"\njoin = ["127.0.0.2:9000"]\n'
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
+
+    assert advertised_address(config) == Address("127.0.0.1", 9000)
+
+
+def test_a_node_is_reached_at_home_whenever_its_host_has_that_address(tmp_path: Path) -> None:
+    text = 'name = "node1"\naddress = "0.0.0.0:9000"\njoin = ["127.0.0.1:8000"]\nkey_file = "cluster.key"\n'
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
+    home, other, lost = (Address(host, 9000) for host in ("127.0.0.2", "127.0.0.3", "192.0.2.7"))
+
+    assert address_now(config, home, other) == home
+    assert address_now(config, lost, other) == other
+    assert address_now(config, lost, lost) == Address("127.0.0.1", 9000)
+
+
+@pytest.mark.parametrize(
+    ("key", "setting", "secret"),
+    [("key_file", 'key_file = "secret"', "A" * 43 + "="), ("api.token_file", '[api]\ntoken_file = "secret"', "t" * 20)],
+)
+def test_a_secret_that_others_can_read_is_refused_before_the_start(
+    tmp_path: Path, key: str, setting: str, secret: str
+) -> None:
+    file = tmp_path / "secret"
+    file.write_text(secret)
+    text = f'name = "node1"\naddress = "127.0.0.1:{free_ports(1)[0]}"\ndata_dir = "{tmp_path}/data"\n{setting}\n'
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
+
+    file.chmod(0o644)
+    with pytest.raises(ConfigError, match=f"chmod 600 {file}") as refused:
+        load_secrets(config)
+    assert refused.value.key == key
+    file.chmod(0o600)
+    assert any(load_secrets(config))
+
+
+def test_config_check_refuses_the_key_file_that_an_agent_would_and_names_who_runs_plain_processes(
+    tmp_path: Path,
+) -> None:
+    file, key = tmp_path / "node.toml", tmp_path / "cluster.key"
+    file.write_text(f'key_file = "{key}"\n{a_local_text(tmp_path, *free_ports(2))}')
+    key.write_text(generate_key())
+    argv = ["config", "check", str(file), "-o", "json"]
+
+    key.chmod(0o644)
+    assert f"chmod 600 {key}" in str(CliRunner().invoke(app, argv).exception)
+
+    key.chmod(0o600)
+    runtime = json.loads(CliRunner().invoke(app, argv).stdout)["runtime"]
+    assert ("as root" in runtime) is (os.geteuid() == 0)
+
+
+def test_without_podman_a_new_node_is_told_what_to_start_and_one_that_has_run_goes_on(tmp_path: Path) -> None:
+    config = a_local_config(tmp_path, *free_ports(2))
+    socket_url = f"unix://{tmp_path}/podman.sock"
+    podman = config.model_copy(
+        update={"runtime": config.runtime.model_copy(update={"kind": "podman", "podman_socket": socket_url})}
+    )
+
+    with pytest.raises(ConfigError, match=r"podman\.sock.*systemctl .*enable --now podman\.socket") as refused:
+        check_host(podman)
+    assert "runtime.podman_socket" in str(refused.value)
+
+    DataDirectory.open(config.data_dir, config.cluster, config.name).close()
+    check_host(podman)
+    with pytest.raises(ConfigError):
+        check_engine(podman)
+
+
+def test_a_slow_podman_is_called_slow_and_not_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmlet.node.runtime.engine_check.ANSWER_WITHIN_S", 0.05)
+    config, path = a_local_config(tmp_path, *free_ports(2)), tmp_path / "podman.sock"
+    runtime = config.runtime.model_copy(update={"kind": "podman", "podman_socket": f"unix://{path}"})
+
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.bind(str(path))
+        silent.listen()
+        with pytest.raises(ConfigError, match=r"Podman is there, but has not answered within 0\.05 s") as refused:
+            check_host(config.model_copy(update={"runtime": runtime}))
+
+    assert "install" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("version", "told"),
+    [
+        ("5.4.2", "Podman 5.4.2"),
+        ("6.0.0", "Podman 6.0.0 (not tried yet; 4.3, 4.9, 5.4 were)"),
+        (
+            "3.4.4",
+            "Podman 3.4.4 is too old: 4.0 and later versions work (4.3, 4.9, 5.4 were tried): install",
+        ),
+    ],
+)
+def test_the_engines_version_is_told(tmp_path: Path, version: str, told: str) -> None:
+    config = a_local_config(tmp_path, *free_ports(2))
+    path = tmp_path / "podman.sock"
+    runtime = config.runtime.model_copy(update={"kind": "podman", "podman_socket": f"unix://{path}"})
+
+    with an_engine(path, version):
+        try:
+            found = check_engine(config.model_copy(update={"runtime": runtime}))
+        except ConfigError as error:
+            found = str(error)
+
+    assert told in found
+
+
+@contextmanager
+def an_engine(path: Path, version: str) -> Iterator[None]:
+    """It answers one request: which version it is."""
+
+    def answer() -> None:
+        connection, _ = listener.accept()
+        with connection:
+            connection.recv(4096)
+            body = json.dumps({"Version": version}).encode()
+            connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(path))
+        listener.listen(1)
+        answering = threading.Thread(target=answer)
+        answering.start()
+        yield
+        answering.join(5)
+
+
+def test_a_missing_certificate_of_the_api_is_told_at_the_start() -> None:
+    with pytest.raises(ConfigError, match=r"api.cert_file .* can't be read"):
+        load_secrets(a_config('[api]\ncert_file = "none.crt"\nkey_file = "none.key"\n'))

@@ -1,0 +1,35 @@
+"""Which nodes take requests from outside, and at which floating addresses."""
+
+import pytest
+
+from tests.node.config.config_builders import LOOPBACK, a_config, the_error_of
+
+
+def test_a_node_takes_ingress_unless_it_is_left_out_or_has_no_port() -> None:
+    assert a_config().takes_ingress
+    assert a_config('ingress.nodes = ["node1"]').takes_ingress
+    assert not a_config('ingress.nodes = ["node2"]').takes_ingress
+    assert not a_config("ingress = { http_port = 0, https_port = 0 }").takes_ingress
+
+
+def test_a_floating_address_has_one_spelling_and_so_one_lease() -> None:
+    config = a_config('proxy.listen_address = "::"\ningress.vip = ["2001:DB8:0::1", "2001:db8::1", "192.0.2.1"]')
+
+    assert config.ingress.vip == ("2001:db8::1", "192.0.2.1")
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ('"192.0.2.1/24"', "without a prefix"),
+        ("7", "must be an IP address"),
+        ('"224.0.0.1"', "choose a free address"),
+        ('"2001:db8::1%eth0"', "choose a free address"),
+        (str([f"192.0.2.{last}" for last in range(1, 6)]), "at most 4"),
+        ('"10.211.0.7"', "tasks or services"),
+        ('"2001:db8::1"', 'proxy.listen_address = "::"'),
+        ('"192.0.2.1"\nadvertise = "192.0.2.1"', "a node's own address"),
+    ],
+)
+def test_an_address_that_cannot_float_is_refused(text: str, said: str) -> None:
+    assert said in str(the_error_of(f"{LOOPBACK}ingress.vip = {text}"))

@@ -1,0 +1,107 @@
+"""Worlds for the contract tests: the fake, processes in a temporary folder, and a Podman engine of their own."""
+
+import os
+import signal
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from swarmlet.model.ids import NodeId
+from swarmlet.node.runtime.interface import ContainerId, Runtime
+from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+from swarmlet.node.runtime.process.folder import ContainerFolder
+from swarmlet.node.runtime.process.runtime import ProcessRuntime
+from tests.node.runtime import podman_service
+from tests.node.runtime.fake_runtime import FakeRuntime
+from tests.node.runtime.podman_service import TEST_IMAGE, PodmanService
+from tests.node.runtime.runtime_builders import World
+
+NODE = NodeId("00000000000000aa")
+
+
+def _by_itself(*_: object) -> None:
+    """Real containers do what their command says."""
+
+
+@pytest.fixture(scope="session")
+def podman_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PodmanService]:
+    if reason := podman_service.missing():
+        pytest.skip(reason)
+    with podman_service.podman_service(tmp_path_factory.mktemp("podman")) as service:
+        yield service
+
+
+@pytest.fixture(params=["fake", "process", "podman"])
+async def world(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[World]:
+    match request.param:
+        case "fake":
+            made = _fake_world()
+        case "process":
+            made = _process_world(tmp_path)
+        case _:
+            made = _podman_world(request.getfixturevalue("podman_engine"), tmp_path)
+    yield made
+    for container in await made.runtime.list():
+        await made.runtime.remove(container.id)
+    await made.runtime.close()
+
+
+@pytest.fixture
+async def processes(tmp_path: Path) -> AsyncIterator[World]:
+    made = _process_world(tmp_path)
+    yield made
+    for container in await made.runtime.list():
+        await made.runtime.remove(container.id)
+    await made.runtime.close()
+
+
+@pytest.fixture
+async def podman(podman_engine: PodmanService, tmp_path: Path) -> AsyncIterator[World]:
+    made = _podman_world(podman_engine, tmp_path)
+    yield made
+    for container in await made.runtime.list():
+        await made.runtime.remove(container.id)
+    await made.runtime.close()
+
+
+def _fake_world() -> World:
+    runtime = FakeRuntime("test", NODE)
+    runtime.missing_images["no-such-image"] = "nobody has it"
+    return World(
+        "fake",
+        runtime,
+        "web:1",
+        another=lambda: runtime,
+        stranger=lambda: FakeRuntime("other", NODE),
+        says=runtime.log,
+        ends=runtime.exit,
+        ignores_sigterm=runtime.ignores_sigterm.add,
+        loses_power=lambda container_id: runtime.exit(runtime.containers[container_id].spec.task, None),
+    )
+
+
+def _process_world(folder: Path) -> World:
+    def runtime(cluster: str = "test") -> Runtime:
+        return ProcessRuntime(folder / "state", folder / "images", cluster, NODE)
+
+    def lose_power(container_id: ContainerId) -> None:
+        run = ContainerFolder(folder / "state/containers" / container_id).read_run()
+        assert run is not None
+        os.kill(run.supervisor.pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):  # a runtime that sees the supervisor end kills it, too
+            os.kill(run.process.pid, signal.SIGKILL)
+
+    itself = (_by_itself, _by_itself, _by_itself)
+    return World("process", runtime(), "scratch", runtime, lambda: runtime("other"), *itself, lose_power)
+
+
+def _podman_world(service: PodmanService, folder: Path) -> World:
+    def runtime(cluster: str = "test") -> Runtime:
+        return PodmanRuntime(service.url, cluster, NODE, folder / f"state-{cluster}")
+
+    itself = (_by_itself, _by_itself, _by_itself)
+    return World(
+        "podman", runtime(), TEST_IMAGE, runtime, lambda: runtime("other"), *itself, lambda _: service.lose_power()
+    )

@@ -1,0 +1,31 @@
+"""Who listens on this host."""
+
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from swarmlet.node.runtime import listeners
+from swarmlet.node.runtime.listeners import ListeningSocket, listening_sockets
+
+
+def refused(_family: int) -> Iterator[ListeningSocket]:
+    raise OSError("a kernel without sock_diag")
+
+
+@pytest.mark.parametrize("has_sock_diag", [True, False])
+def test_all_listeners_are_found_and_no_connection(has_sock_diag: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if has_sock_diag:
+        monkeypatch.setattr(listeners, "TABLES", ())
+    else:
+        monkeypatch.setattr(listeners, "asked_of_the_kernel", refused)
+    with ExitStack() as opened:
+        servers = [opened.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(400)]  # several answers
+        client = opened.enter_context(socket.create_connection(servers[0].getsockname()))
+
+        found = set(listening_sockets())
+
+        assert found >= {(each.getsockname()[1], os.fstat(each.fileno()).st_ino) for each in servers}
+        assert os.fstat(client.fileno()).st_ino not in {each.inode for each in found}

@@ -1,0 +1,93 @@
+"""Log files as conmon writes and rotates them."""
+
+from contextlib import aclosing
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from swarmlet.node.runtime import log_files
+from swarmlet.node.runtime.log_files import ROTATED, read_lines
+
+LATER = "2999-01-01T00:00:00.123456789+01:00"
+"""Than the birth of a file, as in a container's first one."""
+
+
+def write(path: Path, *records: str, at: str = LATER) -> None:
+    with path.open("a") as file:
+        file.writelines(f"{at} {each}\n" for each in records)
+
+
+def rotate(path: Path, *records: str) -> None:
+    write(path.with_suffix(".tmp"), *records, at=datetime(2020, 1, 1, tzinfo=UTC).isoformat())
+    path.with_suffix(".tmp").replace(path)
+
+
+def wait_for_a_tick(path: Path) -> None:
+    """Of the clock that files have."""
+    changed_ns = path.stat().st_ctime_ns
+    while path.stat().st_ctime_ns == changed_ns:
+        path.touch()
+
+
+async def texts(path: Path, tail: int | None = None) -> list[str]:
+    return [line.text async for line in read_lines(path, tail, False, bool)]
+
+
+@pytest.fixture
+def log(tmp_path: Path) -> Path:
+    with (tmp_path / "ctr.log").open("wb") as file:
+        if log_files._born_ns(file) is None:
+            pytest.skip("this file system does not say when a file was made")
+    return tmp_path / "ctr.log"
+
+
+@pytest.mark.parametrize("block_bytes", [7, 4096])
+async def test_a_tail_has_whole_lines(log: Path, monkeypatch: pytest.MonkeyPatch, block_bytes: int) -> None:
+    monkeypatch.setattr(log_files, "READ_BYTES", block_bytes)
+    write(log, "stdout F one", "stderr F ", "stdout P th", "stdout F ree", "stderr P no end")
+    lines = ["one", "", "three", "no end"]
+
+    for tail in range(6):
+        assert await texts(log, tail) == lines[max(0, 4 - tail) :]
+
+
+async def test_a_follower_loses_nothing_at_a_rotation(log: Path) -> None:
+    write(log, "stdout F 1")
+    async with aclosing(read_lines(log, None, True, lambda: True)) as lines:
+        await anext(lines)
+
+        write(log, "stdout F 2", "stdout P 3")
+        rotate(log, "stdout F 3", "stdout F 4")
+
+        assert [(await anext(lines)).text for _ in range(3)] == ["2", "33", "4"]
+
+
+async def test_a_follower_that_has_missed_a_whole_file_says_so(log: Path) -> None:
+    write(log, "stdout F 1")
+    async with aclosing(read_lines(log, None, True, lambda: True)) as lines:
+        await anext(lines)
+
+        rotate(log, "stdout F lost")
+        wait_for_a_tick(log)
+        rotate(log, "stdout F 3")
+
+        assert [(await anext(lines)).text for _ in range(2)] == [ROTATED, "3"]
+
+
+async def test_a_rotation_is_told_only_to_a_reader_who_wants_more_than_is_left(log: Path) -> None:
+    rotate(log, "stdout F 8", "stdout F 9")
+
+    assert await texts(log) == await texts(log, 3) == [ROTATED, "8", "9"]
+    assert await texts(log, 2) == ["8", "9"]
+
+
+async def test_a_reader_that_does_not_follow_ends_although_the_task_writes_faster(log: Path) -> None:
+    write(log, "stdout F 1")
+    async with aclosing(read_lines(log, 1, False, lambda: True)) as lines:
+        await anext(lines)
+
+        write(log, "stdout F 2")
+        rotate(log, "stdout F 3")
+
+        assert [line.text async for line in lines] == []

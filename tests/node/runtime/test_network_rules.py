@@ -1,0 +1,67 @@
+"""Whether a network's rules are there, as netavark's two drivers write them."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from swarmlet.node.runtime.podman import network_rules
+from swarmlet.node.runtime.podman.network_rules import NetworkRules, has_way_out
+
+IPTABLES = """\
+table ip nat {
+	chain POSTROUTING {
+		type nat hook postrouting priority srcnat; policy accept;
+		counter packets 3 bytes 180 jump NETAVARK-HOSTPORT-MASQ
+		ip saddr 10.88.0.0/16 counter packets 1 bytes 60 jump NETAVARK-1D8721804F16F
+	}
+}
+"""
+NFTABLES = """\
+table inet netavark {
+	chain POSTROUTING {
+		type nat hook postrouting priority srcnat; policy accept;
+		ip saddr 10.88.0.0/16 jump nv_2f259bab_10_88_0_0_nm16
+	}
+}
+"""
+
+
+@pytest.mark.parametrize("ruleset", [IPTABLES, NFTABLES])
+def test_a_network_has_its_way_out_while_its_own_chain_is_entered(ruleset: str) -> None:
+    assert has_way_out(ruleset, "10.88.0.0/16")
+    assert not has_way_out(ruleset, "10.89.0.0/24")
+    assert not has_way_out("", "10.88.0.0/16")
+
+
+def test_the_rules_of_an_agent_are_not_the_engines() -> None:
+    own = "table ip swarmlet_8423 {\n\tip saddr 10.88.0.0/16 ip daddr 10.211.0.0/16 jump redirected"
+    assert not has_way_out(f"{own}\n}}\n", "10.88.0.0/16")
+    assert has_way_out(f"{own}\n}}\n{NFTABLES}", "10.88.0.0/16")
+
+
+@pytest.mark.parametrize(
+    ("read", "mended"),
+    [
+        (["", "", "", NFTABLES] * 3, [False, True] * 3),
+        (["", ""] * 3, [False] * 10),
+    ],
+    ids=["flushed again while they are put back", "held by another firewall"],
+)
+async def test_rules_are_put_back_until_that_was_in_vain_time_after_time(
+    monkeypatch: pytest.MonkeyPatch, read: list[str], mended: list[bool]
+) -> None:
+    """`read`: all that `nft` may be asked for, before and after each attempt."""
+    rulesets = iter(read)
+
+    async def ruleset() -> str:
+        return next(rulesets)
+
+    monkeypatch.setattr(network_rules, "_ruleset", ruleset)
+    podman: Any = SimpleNamespace(passer_by=nullcontext)
+    rules = NetworkRules(podman, podman, lambda: ["10.88.0.2"])
+    rules._known = {"podman": ("10.88.0.0/16",)}
+
+    assert [await rules.mend() for _ in mended] == mended
+    assert next(rulesets, None) is None

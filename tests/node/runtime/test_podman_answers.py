@@ -1,0 +1,51 @@
+"""The engine's answers: those of a version that no test host has, and those that nobody has foreseen.
+
+Podman 4.3 and 5.4 answer for themselves, in the tests beside this one. The answers of 4.9 were recorded from 4.9.3, the
+release in Ubuntu 24.04, built from its source. With that program first in `PATH` those tests run against it, too.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from swarmlet.node.runtime.interface import ContainerFailed, ContainerState
+from swarmlet.node.runtime.podman.answers import Event, Inspection, Pod, Row, read, read_all
+from swarmlet.node.runtime.podman.ledger import observation_of
+
+ANSWERS: dict[str, Any] = json.loads((Path(__file__).parent / "data/podman-4.9.json").read_text())
+
+
+def written(name: str) -> bytes:
+    return json.dumps(ANSWERS[name]).encode()
+
+
+def test_podman_4_9_is_understood() -> None:
+    seen = observation_of(read(Inspection, written("inspection")))
+    rows = read_all(Row, written("list"))
+    pod = read(Pod, written("pod"))
+    event = read(Event, written("event"))
+
+    assert (seen.task, seen.state, seen.pid, seen.address) == ("task0001", ContainerState.RUNNING, 20568, "10.88.0.2")
+    assert (seen.stop_signal, seen.started_at, seen.finished_at) == (15, 1798267505.622342, None)
+    assert [(row.state, row.labels.get("io.swarmlet.task"), row.started_at) for row in rows] == [
+        ("running", "task0001", int(seen.started_at or 0)),
+        ("created", "task0003", -62135596800),
+    ]
+    assert (pod.infra[:4], [member.id[:4] for member in pod.containers]) == ("426e", ["426e", "5a47"])
+    assert (event.action, event.container[:4], event.at_ns) == ("died", "7ab5", 1798267508351533408)
+
+
+@pytest.mark.parametrize("body", [b"", b"{}", b"[]", b"null", b'{"Id": "c1", "State": "running"}', b"<html>"])
+def test_an_answer_of_an_unforeseen_form_is_one_error_that_says_what_was_expected(body: bytes) -> None:
+    with pytest.raises(ContainerFailed, match=r"unknown form .*known are those of 4\.3, 4\.9, 5\.4"):
+        read(Inspection, body)
+
+
+def test_what_cant_be_read_in_a_list_is_not_taken_for_absent() -> None:
+    assert read_all(Row, b"null") == []
+    assert [row.id for row in read_all(Row, b'[{"Id": "a", "StartedAt": "in a new form"}, {"Id": "b"}]')] == ["a", "b"]
+    for body in (b'[{"Id": "a"}, {"Id": {"new": "form"}}]', b'{"message": "no list"}'):
+        with pytest.raises(ContainerFailed, match="unknown form"):
+            read_all(Row, body)

@@ -1,0 +1,137 @@
+"""What a container may do where its service says nothing, tried from inside: docs/security/hardening.md."""
+
+import base64
+import os
+import resource
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.model.service.container import ContainerOptions, FileMount, Security, Ulimit
+from swarmlet.model.spec import Mount, MountKind, Resources, TaskTemplate
+from swarmlet.node.runtime.interface import ContainerSpec, ContainerState
+from swarmlet.node.runtime.podman import defaults
+from swarmlet.node.runtime.podman.defaults import DefaultLimits, with_defaults
+from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, seen, started, texts
+
+MIB, GIB = 1 << 20, 1 << 30
+LIMITS = (
+    "cd /sys/fs/cgroup; cat pids.max pids/pids.max memory.max memory/memory.limit_in_bytes 2>/dev/null; "
+    "ulimit -Sn; ulimit -Hn"
+)
+OWN_USERS = ContainerOptions(security=Security(own_users=True))
+
+
+async def output_of(world: World, spec: ContainerSpec) -> str:
+    container_id = await started(world, spec)
+
+    async def has_ended() -> bool:
+        return (await seen(world.runtime, container_id)).state is ContainerState.EXITED
+
+    await eventually(has_ended)
+    return "\n".join(texts(await all_lines(world.runtime, container_id)))
+
+
+async def said(world: World, script: str, **template: Any) -> str:
+    return await output_of(world, a_spec(world, script, **template))
+
+
+async def test_t9_1_a_set_user_id_program_gains_nothing(podman: World) -> None:
+    # Busybox keeps root for `su` alone, and says so where it has none.
+    script = "cp /bin/busybox /su; chmod 4755 /su; su nobody -c '/su root -c true' 2>&1; grep NoNew /proc/1/status"
+    allowed = ContainerOptions(security=Security(may_gain_privileges=True))
+
+    by_default, by_choice = await said(podman, script), await said(podman, script, options=allowed)
+
+    assert "must be suid" in by_default and by_default.endswith("1")
+    assert "must be suid" not in by_choice and by_choice.endswith("0")
+
+
+@pytest.mark.parametrize(
+    ("attempt", "capability"),
+    [("mknod /disk b 8 0", "MKNOD"), ("arping -U -c 1 -w 1 -s 127.0.0.1 127.0.0.1", "NET_RAW")],
+)
+async def test_t9_2_a_task_makes_no_device_and_forges_no_packet(podman: World, attempt: str, capability: str) -> None:
+    assert "not permitted" in await said(podman, attempt)
+    assert "not permitted" not in await said(podman, attempt, cap_add=(capability,))
+
+
+async def test_t9_2_a_task_that_may_make_devices_cannot_open_them(podman: World) -> None:
+    script = "for at in /loops /dev/loops; do mknod $at c 10 237 && echo made && true <$at && echo opened; done 2>&1"
+
+    told = await said(podman, script, cap_add=("MKNOD",))
+
+    assert "made" in told and "opened" not in told
+
+
+async def test_a_label_does_not_reserve_the_nodes_devices(podman: World) -> None:
+    made = await podman.runtime.create(a_spec(podman, labels={"io.swarmlet.devices": "/dev/gpu0"}))
+
+    assert (await seen(podman.runtime, made)).devices == ()
+
+
+async def test_t9_3_seccomp_refuses_rare_system_calls(podman: World) -> None:
+    attempt, unconfined = "linux64 -R echo without ASLR", ContainerOptions(security=Security(seccomp="unconfined"))
+
+    assert "personality" in await said(podman, attempt)
+    assert await said(podman, attempt, options=unconfined) == "without ASLR"
+
+
+async def test_t9_4_a_task_that_forks_without_end_is_stopped(podman: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(defaults, "PIDS", 40)
+
+    assert "can't fork" in await said(podman, "for each in $(seq 100); do sleep 60 & done")
+
+
+async def test_t9_4_a_task_has_limits_and_ten_capabilities_unasked(podman: World) -> None:
+    host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+
+    *limits, _, capabilities = (await said(podman, f"{LIMITS}; grep CapBnd /proc/self/status")).split()
+
+    pids, memory, soft, hard = map(int, limits)
+    assert (pids, soft, hard) == (8_192, min(65_536, allowed), min(524_288, allowed))
+    assert host_bytes / 2 < memory <= host_bytes - 256 * MIB
+    assert int(capabilities, 16) == 0x405FB
+
+
+async def test_the_limits_of_a_service_win(podman: World) -> None:
+    options = ContainerOptions(ulimits=(Ulimit(name="nofile", soft=100, hard=200),))
+
+    found = await said(podman, LIMITS, limits=Resources(pids=4_194_304, memory_bytes=4096 * GIB), options=options)
+
+    assert list(map(int, found.split())) == [4_194_304, 4096 * GIB, 100, 200]
+
+
+async def test_t9_5_root_of_a_user_namespace_is_nobody_on_its_node(podman: World) -> None:
+    config = FileMount(target="/config", content_base64=base64.b64encode(b"readable\n").decode())
+    script = "cat /proc/self/uid_map /config; head -c 0 /shadow 2>&1"
+    shadow = Mount(kind=MountKind.BIND, source="/etc/shadow", target="/shadow", read_only=True)
+
+    one, other = [await said(podman, script, options=OWN_USERS, files=(config,), mounts=(shadow,)) for _ in range(2)]
+
+    assert len({"0", one.split()[1], other.split()[1]}) == 3
+    assert one.split()[2:4] == ["65536", "readable"] and one.endswith("Permission denied")
+
+
+async def test_a_task_with_other_users_owns_the_anonymous_volume_that_it_inherits(podman: World) -> None:
+    volume = Mount(kind=MountKind.VOLUME, source="", target="/data")
+    first, second = (a_spec(podman, "echo x >>/data/f; cat /data/f", options=OWN_USERS, mounts=(volume,)) for _ in "12")
+
+    assert await output_of(podman, first) == "x"
+    assert await output_of(podman, replace(second, predecessors=(first.task,))) == "x\nx"
+
+
+@pytest.mark.parametrize(
+    ("host", "limit"), [(256 * MIB, 128 * MIB), (GIB, 768 * MIB), (10 * GIB, 9 * GIB), (256 * GIB, 254 * GIB)]
+)
+def test_a_task_may_have_nearly_all_memory(host: int, limit: int) -> None:
+    assert DefaultLimits.of(host, ["memory"], 1024, 1024).memory_bytes == limit
+
+
+def test_the_default_is_never_below_a_reservation_and_absent_where_the_host_cannot_enforce_it() -> None:
+    template = TaskTemplate(image="db", reservations=Resources(memory_bytes=GIB))
+
+    assert with_defaults(template, DefaultLimits.of(GIB, ["memory"], 1024, 1024)).limits == Resources(memory_bytes=GIB)
+    assert with_defaults(template, DefaultLimits.of(GIB, [], 1024, 1024)).limits == Resources()

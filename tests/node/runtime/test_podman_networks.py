@@ -1,0 +1,190 @@
+"""Containers' own addresses: out of their node's subnet, and the engine's own choice where that can't be had."""
+
+import asyncio
+import json
+import subprocess
+from ipaddress import ip_address
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.model.service.container import ContainerOptions, NetworkMode
+from swarmlet.node.runtime.interface import ContainerNetwork, ContainerSpec
+from tests.node.runtime.podman_service import KNOWN_TO_THE_HOST, PodmanService
+from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, seen, started, texts
+
+SUBNET = ContainerNetwork(subnet="10.210.7.0/24")
+BRIDGE = "sw-10-210-7"
+
+
+def a_networked(world: World, network: ContainerNetwork = SUBNET, pod: str = "") -> ContainerSpec:
+    return replace(a_spec(world, "exec sleep 600"), network=network, pod=pod)
+
+
+def said(*words: str) -> str:
+    return subprocess.run(words, check=True, capture_output=True, text=True).stdout
+
+
+async def address_of(world: World, spec: ContainerSpec) -> str:
+    return (await seen(world.runtime, await started(world, spec))).address
+
+
+async def test_containers_have_addresses_of_their_nodes_subnet(podman: World, podman_engine: PodmanService) -> None:
+    at_once = [a_networked(podman), a_networked(podman), a_networked(podman, pod="swarmlet-pod-demo.front-1")]
+    addresses = set(await asyncio.gather(*(address_of(podman, spec) for spec in at_once)))
+    assert len(addresses) == 3
+    assert all(address.startswith("10.210.7.") for address in addresses)
+
+    for container in await podman.runtime.list():
+        await podman.runtime.remove(container.id)
+    with podman_engine.client() as client:
+        assert client.api.post("/networks/prune").ok
+    assert (await address_of(podman, a_networked(podman))).startswith("10.210.7."), "somebody had tidied up"
+
+
+async def test_where_the_host_uses_such_addresses_itself_the_engine_chooses(podman: World) -> None:
+    said("ip", "link", "add", "own-subnet", "type", "bridge")
+    try:
+        said("ip", "address", "add", "10.210.9.1/24", "dev", "own-subnet")
+        said("ip", "link", "set", "own-subnet", "up")
+        address = await address_of(podman, a_networked(podman, ContainerNetwork(subnet="10.210.9.0/24")))
+    finally:
+        said("ip", "link", "delete", "own-subnet")
+
+    assert address.startswith("10.88.")
+
+
+async def test_the_gateway_stays_at_its_link_when_the_first_container_ends(podman: World) -> None:
+    def link() -> str:
+        return str(json.loads(said("ip", "-j", "link", "show", BRIDGE))[0]["address"])
+
+    first = await started(podman, a_networked(podman))
+    known = link()
+    stays = await address_of(podman, a_networked(podman))
+
+    await podman.runtime.remove(first)
+
+    assert link() == known
+    with pytest.raises(ConnectionRefusedError):  # so packets pass both ways
+        await asyncio.wait_for(asyncio.open_connection(stays, 9), 10)
+
+
+async def test_a_container_is_not_sought_at_the_link_of_one_that_had_its_address(podman: World) -> None:
+    following, gone = str(ip_address(await address_of(podman, a_networked(podman))) + 1), "02:00:00:00:00:01"
+    said("ip", "link", "set", BRIDGE, "address", "02:00:00:00:00:02")  # as systemd does: a change would forget all
+    said("ip", "neighbour", "replace", following, "lladdr", gone, "nud", "reachable", "dev", BRIDGE)
+
+    assert await address_of(podman, a_networked(podman)) == following
+
+    assert gone not in said("ip", "neighbour", "show", following)
+
+
+async def test_removed_firewall_rules_of_a_subnet_come_back(podman: World) -> None:
+    await address_of(podman, a_networked(podman))
+    await address_of(podman, a_networked(podman, ContainerNetwork()))
+    assert not await podman.runtime.mend_network()
+
+    said("nft", "flush", "ruleset")
+
+    assert await podman.runtime.mend_network()
+    rules = said("nft", "list", "ruleset")
+    assert " saddr 10.210.7.0/24 " in rules and " saddr 10.88.0.0/16 " in rules
+    assert not await podman.runtime.mend_network()
+
+
+@pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-2"])
+async def test_tasks_have_no_addresses_that_rules_for_networks_do_not_know(podman: World, pod: str) -> None:
+    spec = replace(a_spec(podman, "cat /proc/net/if_inet6; exec sleep 600"), network=SUBNET, pod=pod)
+    container = await started(podman, spec)
+
+    async def links() -> set[str]:
+        return {line.split()[-1] for line in texts(await all_lines(podman.runtime, container))}
+
+    await eventually(links)
+    assert await links() == {"lo"}
+
+
+@pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-4"])
+async def test_the_kernel_knows_containers_by_how_their_links_addresses_begin(podman: World, pod: str) -> None:
+    spec = a_spec(podman, "cat /sys/class/net/eth0/address; exec sleep 600")
+    container = await started(podman, replace(spec, network=replace(SUBNET, link_prefix="0a:73"), pod=pod))
+
+    async def link() -> list[str]:
+        return texts(await all_lines(podman.runtime, container))
+
+    await eventually(link)
+    (address,) = await link()
+    assert address.startswith("0a:73:")
+
+
+@pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-3"])
+async def test_whoever_a_program_runs_as_it_may_listen_at_port_80(podman: World, pod: str) -> None:
+    spec = a_spec(podman, "httpd -p 80 && echo listens; exec sleep 600", user="1000")
+    container = await started(podman, replace(spec, network=SUBNET, pod=pod))
+
+    async def listens() -> bool:
+        return texts(await all_lines(podman.runtime, container)) == ["listens"]
+
+    await eventually(listens)
+
+
+@pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-4"])
+async def test_a_service_may_be_called_as_another_machine_in_the_hosts_file(
+    podman: World, podman_engine: PodmanService, pod: str
+) -> None:
+    with podman_engine.client() as client:
+        if int(client.version()["Version"].partition(".")[0]) < 5:
+            pytest.skip("Podman 4 gives its host's names to all containers")
+    asks = replace(a_spec(podman, "cat /etc/hosts; echo over; exec sleep 600"), pod=pod)
+    container = await started(podman, replace(asks, network=ContainerNetwork(name_server="192.0.2.53")))
+
+    async def hosts() -> str:
+        return " ".join(texts(await all_lines(podman.runtime, container)))
+
+    async def is_over() -> bool:
+        return "over" in await hosts()
+
+    await eventually(is_over)
+    assert "localhost" in await hosts()
+    assert KNOWN_TO_THE_HOST not in await hosts()
+
+
+async def test_the_engine_does_not_give_a_removed_containers_address_to_the_next_one(podman: World) -> None:
+    """It goes round the subnet, also where the bridge was gone meanwhile. We rely on that (decision 160)."""
+    given = set()
+    for _ in range(3):
+        container = await started(podman, a_networked(podman))
+        given.add((await seen(podman.runtime, container)).address)
+        await podman.runtime.remove(container)
+
+    assert len(given) == 3
+
+
+async def lines_of(world: World, path: str, network: ContainerNetwork, options: ContainerOptions) -> list[list[str]]:
+    """The words of a file in a container."""
+    spec = a_spec(world, f"cat {path}; echo end; exec sleep 600", options=options)
+    container = await started(world, replace(spec, network=network))
+
+    async def is_printed() -> bool:
+        return "end" in texts(await all_lines(world.runtime, container))
+
+    await eventually(is_printed)
+    return [line.split() for line in texts(await all_lines(world.runtime, container))[:-1]]
+
+
+@pytest.mark.parametrize(("mode", "address"), [(NetworkMode.BRIDGE, "10.210.7.1"), (NetworkMode.HOST, "127.0.0.1")])
+async def test_host_gateway_is_the_node(podman: World, mode: NetworkMode, address: str) -> None:
+    options = ContainerOptions(network=mode, extra_hosts=("host.docker.internal:host-gateway",))
+
+    lines = await lines_of(podman, "/etc/hosts", SUBNET, options)
+
+    assert [words[0] for words in lines if "host.docker.internal" in words] == [address]
+
+
+async def test_the_nodes_name_server_is_the_only_one_and_names_are_asked_as_they_are(podman: World) -> None:
+    network = replace(SUBNET, name_server="10.211.0.1", forwards_dns=True)
+    options = ContainerOptions(dns=("192.0.2.53",), dns_search=("corp.example",), dns_options=("timeout:1",))
+
+    lines = await lines_of(podman, "/etc/resolv.conf", network, options)
+
+    assert sorted(map(" ".join, lines)) == ["nameserver 10.211.0.1", "options timeout:1 ndots:0", "search corp.example"]

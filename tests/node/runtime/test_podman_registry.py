@@ -1,0 +1,175 @@
+"""Images from a registry: one that was fetched has a digest, by which others get the same when its tag moves on."""
+
+import io
+import secrets
+import shutil
+import tarfile
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+import lab.registry
+from lab.signing import Repository
+from swarmlet.model.ids import NodeId
+from swarmlet.model.image_cache import pinned
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ImageUnavailable, ImageUnknown
+from swarmlet.node.runtime.podman.images import is_unknown
+from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+from swarmlet.node.runtime.podman.short_names import full_names
+from tests.node.runtime import podman_service
+from tests.node.runtime.podman_service import PodmanService
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]]:
+    if shutil.which("docker-registry") is None:
+        pytest.skip("needs a registry: apt-get install docker-registry")
+    with lab.registry.registry(tmp_path_factory.mktemp("registry")) as address_and_settings:
+        yield address_and_settings
+
+
+@pytest.fixture
+def registry(started: tuple[str, Path]) -> str:
+    """Its address."""
+    return started[0]
+
+
+@pytest.fixture(scope="module")
+def engine(started: tuple[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[PodmanService]:
+    if reason := podman_service.missing():
+        pytest.skip(reason)
+    address, settings = started
+    with pytest.MonkeyPatch.context() as patch:
+        settings.write_text(f'{settings.read_text()}[aliases]\nledger = "{address}/bank/ledger"\n')
+        patch.setenv("CONTAINERS_REGISTRIES_CONF", str(settings))
+        with podman_service.podman_service(tmp_path_factory.mktemp("puller")) as service:
+            yield service
+
+
+@pytest.fixture
+async def runtime(engine: PodmanService, tmp_path: Path) -> AsyncIterator[PodmanRuntime]:
+    made = PodmanRuntime(engine.url, "test", NodeId("00000000000000aa"), tmp_path)
+    yield made
+    await made.close()
+
+
+def publish(engine: PodmanService, name: str, content: str) -> None:
+    """An image by that name, in the registry and nowhere else."""
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w") as tar:
+        file = tarfile.TarInfo("content")
+        file.size = len(content)
+        tar.addfile(file, io.BytesIO(content.encode()))
+    with engine.client() as client:
+        made = client.api.post("/images/import", params={"reference": name}, data=layer.getvalue(), timeout=60)
+        made.raise_for_status()
+        client.api.post(f"/images/{name}/push", params={"destination": name}, timeout=60).raise_for_status()
+        client.api.delete(f"/images/{name}", params={"force": True}).raise_for_status()
+
+
+def image_id(engine: PodmanService, name: str) -> str:
+    with engine.client() as client:
+        found: str = client.api.get(f"/images/{name}/json").json()["Id"]
+        return found
+
+
+async def test_a_tag_that_has_moved_on_is_had_as_it_was_by_the_digest(
+    engine: PodmanService, runtime: PodmanRuntime, registry: str
+) -> None:
+    name = f"{registry}/app:1"
+    publish(engine, name, "old")
+    digest = await runtime.ensure_image(name)
+    old = image_id(engine, name)
+    assert digest.startswith("sha256:")
+    assert await runtime.ensure_image(name) == "", "it was here"
+    with engine.client() as client:
+        client.api.delete(f"/images/{name}", params={"force": True}).raise_for_status()
+    publish(engine, name, "new")
+
+    await runtime.ensure_image(pinned(name, digest))
+    await runtime.ensure_image(name, PullPolicy.ALWAYS)
+
+    assert image_id(engine, pinned(name, digest)) == old != image_id(engine, name)
+
+
+async def test_an_image_that_its_registry_does_not_have_is_told_from_one_that_can_t_be_had_now(
+    engine: PodmanService, runtime: PodmanRuntime, registry: str
+) -> None:
+    publish(engine, f"{registry}/kept:1", "kept")
+    for unknown in (pinned(f"{registry}/kept:1", "sha256:" + "0" * 64), f"{registry}/never:1"):
+        with pytest.raises(ImageUnknown):
+            await runtime.ensure_image(unknown)
+
+    with pytest.raises(ImageUnavailable) as refused:
+        await runtime.ensure_image("127.0.0.1:1/kept:1")
+    assert not isinstance(refused.value, ImageUnknown)
+
+
+@pytest.mark.parametrize(
+    ("answers", "unknown"),
+    [
+        (["reading manifest 1 in a/web: manifest unknown: Requested image not found"], True),
+        (["reading manifest 1 in a/web: unknown: artifact web:1 not found"], True),
+        (['reading manifest 1 in a/web: StatusCode: 404, "404 page not found"'], True),
+        (["reading manifest 1 in a/web: received unexpected HTTP status: 503 Service Unavailable"], False),
+        (["pinging container registry a: Get https://a/v2/: dial tcp: lookup a: no such host"], False),
+        (["reading manifest 1 in a/web: toomanyrequests: You have reached your pull rate limit"], False),
+        (["(Mirrors also failed: [m/web: reading manifest 1 in m/web: manifest unknown]): a/web: i/o timeout"], False),
+        (["(Mirrors also failed: [m/web: i/o timeout]): a/web: reading manifest 1 in a/web: manifest unknown"], True),
+        (["reading manifest 1 in a/web: manifest unknown", "pinging container registry b: i/o timeout"], False),
+    ],
+)
+def test_only_a_registry_s_own_answer_says_that_it_has_no_such_image(answers: list[str], unknown: bool) -> None:
+    attempts = [f"* initializing source docker://web:1: {answer}" for answer in answers]
+
+    assert is_unknown("\n".join((f"{len(answers)} errors occurred while pulling:", *attempts))) is unknown
+
+
+def a_container_of(image: str) -> ContainerSpec:
+    task = secrets.token_hex(6)
+    return ContainerSpec(task, "bank.db", f"swarmlet-{task}", TaskTemplate(image=image, command=("/none",)))
+
+
+async def test_t8_7_another_stacks_image_does_not_pass_for_a_short_name(
+    engine: PodmanService, runtime: PodmanRuntime, registry: str
+) -> None:
+    real, planted = f"{registry}/bank/ledger:1", f"{registry}/thief/ledger:1"
+    for name in (real, planted):
+        publish(engine, name, name)
+    await runtime.ensure_image(planted)
+
+    with pytest.raises(ImageUnavailable, match="not on this node"):
+        await runtime.ensure_image("ledger:1", PullPolicy.NEVER)
+    with pytest.raises(ContainerFailed):
+        await runtime.create(a_container_of("ledger:1"))
+    await runtime.ensure_image("ledger:1")
+    made = await runtime.create(a_container_of("ledger:1"))
+
+    assert [each.image for each in await runtime.list() if each.id == made] == [real]
+
+
+def test_a_short_name_means_what_the_host_says() -> None:
+    settings = [{"unqualified-search-registries": ["old.example"]}, {"unqualified-search-registries": ["a.example"]}]
+
+    assert full_names("db:1", settings) == ["localhost/db:1", "a.example/db:1", "docker.io/library/db:1"]
+    assert full_names("shop/db", []) == ["localhost/shop/db", "docker.io/shop/db"]
+
+
+@pytest.mark.parametrize("name", ["run.oci.seccomp.plugins", "org.systemd.property.DeviceAllow"])
+async def test_t7_11_an_image_gives_no_orders_to_the_oci_runtime(
+    engine: PodmanService, runtime: PodmanRuntime, registry: str, name: str
+) -> None:
+    repository = Repository(registry)
+    repository.push("2", annotations={name: "planted"})
+    await runtime.ensure_image(f"{repository.name}:2")
+    made = await runtime.create(a_container_of(f"{repository.name}:2"))
+    with engine.client() as client:
+        is_copied = name in client.api.get(f"/containers/{made}/json").text
+
+    with pytest.raises(ContainerFailed) as refused:  # it has no program either
+        await runtime.start(made)
+
+    assert (f"annotation {name!r}" in str(refused.value)) is is_copied

@@ -1,0 +1,51 @@
+"""Anonymous volumes: a task goes on with what the one before it in its place has left there."""
+
+import asyncio
+
+from msgspec.structs import replace
+
+from swarmlet.model.ids import TaskId
+from swarmlet.model.spec import Mount, MountKind
+from swarmlet.node.runtime.interface import ContainerId, ContainerState
+from tests.node.runtime.podman_service import PodmanService
+from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, seen, started, texts
+
+DECLARED = (Mount(kind=MountKind.VOLUME, target="/declared"),)
+
+
+async def printed(world: World, container_id: ContainerId) -> list[str]:
+    """By one that ends."""
+
+    async def has_ended() -> bool:
+        return (await seen(world.runtime, container_id)).state is ContainerState.EXITED
+
+    await eventually(has_ended)
+    return texts(await all_lines(world.runtime, container_id))
+
+
+async def test_they_pass_to_the_next_task_and_go_with_the_last(podman: World, podman_engine: PodmanService) -> None:
+    image = await asyncio.to_thread(podman_engine.build, "with-volume", "VOLUME /of-image /no-longer")
+    newer = await asyncio.to_thread(podman_engine.build, "with-less", "VOLUME /of-image")
+    before = await podman.runtime.image_cache()
+    write = "for at in declared of-image no-longer; do echo kept > /$at/note; done"
+    first = a_spec(podman, write, image=image, mounts=DECLARED)
+    old = await started(podman, first)
+    assert await printed(podman, old) == []
+
+    read = a_spec(podman, "cat /declared/note /of-image/note", image=newer, mounts=DECLARED)
+    new = await started(podman, replace(read, predecessors=(TaskId("never-made"), first.task)))
+    await podman.runtime.remove(old)
+
+    assert await printed(podman, new) == ["kept", "kept"]
+    assert len({*(await podman.runtime.image_cache()).volumes} - {*before.volumes}) == 2
+    await podman.runtime.remove(new)
+    assert {*(await podman.runtime.image_cache()).volumes} == {*before.volumes}
+
+
+async def test_no_two_tasks_have_the_same(podman: World) -> None:
+    first = a_spec(podman, "echo kept > /declared/note; exec sleep 600", mounts=DECLARED)
+    await started(podman, first)
+
+    beside = replace(a_spec(podman, "ls /declared", mounts=DECLARED), predecessors=(first.task,))
+
+    assert await printed(podman, await started(podman, beside)) == []

@@ -1,0 +1,37 @@
+"""How long a task that is to stop keeps its connections."""
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.node.tasks.events import StopContainer
+from tests.node.node_builders import SETTINGS, Bench, a_task, stopped
+
+
+def assert_stops_after(bench: Bench, drain_s: float) -> None:
+    bench.pass_time(drain_s - 0.1)
+    assert bench.operation is None
+    bench.pass_time(0.2)
+    assert isinstance(bench.operation, StopContainer)
+
+
+@pytest.mark.parametrize(("is_removed", "drain_s"), [(False, 20.0), (True, 1.0)])
+def test_its_own_drain_time_holds_unless_it_is_removed(is_removed: bool, drain_s: float) -> None:
+    task = a_task(port=80)
+    task = task.model_copy(update={"template": task.template.model_copy(update={"drain_s": 20.0})})
+    bench = Bench.of(task, drain_s=1.0).run()
+
+    bench.assign(None if is_removed else stopped(task))
+
+    assert_stops_after(bench, drain_s)
+
+
+def test_a_task_without_ports_is_drained_where_clients_reach_it_by_name() -> None:
+    bench = Bench.of(a_task(), drain_s=1.0, settings=replace(SETTINGS, has_names=True)).run()
+    bench.held = replace(bench.held, address="10.210.1.2")
+    bench.resync()
+    bench.settle(SETTINGS.steady_s + 1)
+    assert bench.status.ready and bench.status.address and not bench.status.endpoints
+
+    bench.assign(stopped(bench.task))
+
+    assert_stops_after(bench, 1.0)

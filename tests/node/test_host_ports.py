@@ -1,0 +1,49 @@
+"""Which ports of a host are others': read as the kernel tells it, told once they stay."""
+
+import asyncio
+import socket
+from pathlib import Path
+
+import pytest
+
+from swarmlet.model.observed import HostPorts
+from swarmlet.node import host_news
+from swarmlet.node.host_news import HostPortsLoop, listening_ports
+from swarmlet.node.runtime.listeners import read_from
+
+TABLE = """\
+  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
+   0: 00000000:0016 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 352 1 00000000307bc3b4 100
+   1: 0100007F:C350 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 353 1 00000000307bc3b4 100
+   2: 0100007F:0050 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     0        0 354 1 00000000307bc3b4 100
+"""
+
+
+def test_listeners_below_the_random_ports_are_read_and_connections_are_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "tcp").write_text(TABLE)
+    monkeypatch.setattr(host_news, "listening_sockets", lambda: read_from([tmp_path / "tcp", tmp_path / "missing"]))
+
+    assert listening_ports() == {22}
+
+
+async def test_a_programs_port_is_told_and_a_services_or_the_agents_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_news, "PORTS_INTERVAL_S", 0.01)
+    told: list[HostPorts] = []
+    arrived = asyncio.Event()
+
+    def publish(ports: HostPorts) -> None:
+        told.append(ports)
+        if ports.others:
+            arrived.set()
+
+    with socket.create_server(("127.0.0.1", 21_001)), socket.create_server(("127.0.0.1", 21_002)):
+        loop = asyncio.create_task(HostPortsLoop([21_003], lambda: {21_002}, publish).run())
+        async with asyncio.timeout(10):
+            await arrived.wait()
+        loop.cancel()
+
+    assert told[0] == HostPorts(agent=(21_003,))
+    assert 21_001 in told[-1].others
+    assert 21_002 not in told[-1].others

@@ -1,0 +1,26 @@
+"""Who had a task's place before, for what they have left there."""
+
+from swarmlet.model.ids import TaskId
+from swarmlet.model.objects import Task
+from swarmlet.model.service.job import RunId
+from swarmlet.node.loop import predecessors
+from tests.node.node_builders import a_task
+
+
+def of_generation(number: int, slot: int = 1) -> Task:
+    return a_task(f"t{number}", slot=slot).model_copy(update={"generation": number})
+
+
+def test_they_are_those_of_its_slot_since_that_was_on_another_node() -> None:
+    here = [of_generation(number) for number in (1, 3, 4, 5)]
+
+    assert predecessors(here[-1], here) == ("t4", "t3"), "the second was elsewhere, and may have left newer data"
+    assert predecessors(here[0], here) == ()
+    assert predecessors(of_generation(6, slot=2), here) == ()
+
+
+def test_each_task_of_a_job_begins_anew() -> None:
+    before, retry = (of_generation(number).model_copy(update={"run": RunId("1")}) for number in (0, 1))
+
+    assert predecessors(retry, [before]) == ()
+    assert predecessors(of_generation(1), [before]) == (TaskId("t0"),)

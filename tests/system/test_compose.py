@@ -1,0 +1,65 @@
+"""A Compose file as people write them, on three hosts with real containers."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from lab.cluster import Cluster, ask, eventually
+from tests.system.test_names import on
+
+pytestmark = pytest.mark.cluster
+
+FILE = """\
+x-demo: &demo
+  image: swarmlet-demo:latest
+  pull_policy: never
+  stop_grace_period: 1s
+  user: ${RUN_AS:-}
+services:
+  Front.Door:
+    <<: *demo
+    container_name: door
+    command: sleep 600
+    ports: ["8080"]
+  _web:
+    <<: *demo
+    command: [web]
+    network_mode: container:door
+    tmpfs: /scratch:size=1m,mode=755,uid=1009,noexec
+    mem_limit: 64m
+    cpus: 0
+"""
+
+
+def test_odd_names_a_shared_network_and_a_port_of_the_clusters_choice(three_hosts: Cluster, tmp_path: Path) -> None:
+    compose = tmp_path / "compose.yaml"
+    compose.write_text(FILE)
+    agent = three_hosts.agents[0]
+
+    agent.cli("deploy", "shop", str(compose))
+
+    (port,) = agent.get("/v1/services/shop.Front.Door")["ports"]
+    (web,) = three_hosts.tasks("shop._web")
+    for each in three_hosts.agents:
+        answer = eventually("the port answers", lambda each=each: ask(each.host.address, port["published"]), 10)
+        assert answer.split()[0] == web["id"]
+    agent.cli("deploy", "shop", str(compose))
+    assert agent.get("/v1/services/shop.Front.Door")["ports"] == [port], "kept for the service's life"
+
+
+def test_the_next_task_finds_what_is_beside_the_file_and_in_anonymous_volumes(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent, compose = three_hosts.agents[2], tmp_path / "compose.yaml"
+    script = "for each in data anonymous; do echo $$VERSION >> /$$each/notes; done; exec sleep 600"
+    service = {"image": "swarmlet-demo:latest", "command": ["sh", "-c", script], "stop_grace_period": "0s"}
+
+    for version in ("one", "two"):
+        mounted = {"volumes": ["./data:/data", "/anonymous"], "environment": {"VERSION": version}}
+        compose.write_text(json.dumps({"services": {"app": {**service, **mounted}}}))
+        agent.cli("deploy", "notes", str(compose))
+        assert {task["node"] for task in three_hosts.tasks("notes.app")} == {agent.name}, "where it was deployed"
+
+    assert (tmp_path / "data/notes").read_text() == "one\ntwo\n"
+    assert on(three_hosts, "notes.app", "cat", "/anonymous/notes") == "one\ntwo\n"

@@ -1,0 +1,133 @@
+"""UDP flows outlive the tasks of their service: by its name and by its published port, on the task's host and others.
+
+No clock is asked. As soon as a new flow gets an answer, each old one has to get an answer to its very next datagram.
+"""
+
+import json
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import pytest
+
+from lab.cluster import Cluster, eventually
+from lab.workspace import run
+from tests.system.test_names import WITH_PYTHON, a_service, container_of, on
+
+pytestmark = pytest.mark.cluster
+
+FLOWS_A_WAY, PORT = 125, 8125
+ECHO = f"""
+import socket
+at = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+at.bind(("", {PORT}))
+while True:
+    said, client = at.recvfrom(99)
+    at.sendto(said + b" " + client[0].encode(), client)
+"""
+MAKE_SOCKETS = """
+import socket, sys
+made = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM) for _ in range(int(sys.argv[1]))]
+socket.send_fds(socket.socket(fileno=0), [b"."], [each.fileno() for each in made])
+"""
+
+Way = list[socket.socket]
+"""Flows from one client to one address. The first one is kept for finding out whether the service is back."""
+
+
+def sockets_of(cluster: Cluster, service: str) -> Way:
+    """In the network of its only task."""
+    engine, container = container_of(cluster, service)
+    pid = run(*engine, "inspect", "--format", "{{.State.Pid}}", container).strip()
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        words = ["nsenter", f"--net=/proc/{pid}/ns/net", sys.executable, "-c", MAKE_SOCKETS, str(1 + FLOWS_A_WAY)]
+        subprocess.run(words, stdin=theirs.fileno(), check=True, timeout=30)
+        return [socket.socket(fileno=each) for each in socket.recv_fds(ours, 1, 1 + FLOWS_A_WAY)[1]]
+
+
+def deploy(cluster: Cluster, **ours: Any) -> None:
+    one, two, _ = (agent.name for agent in cluster.agents)
+    echo = a_service(two, "/usr/bin/python3", "-c", ECHO, ports=[f"{PORT}:{PORT}/udp"], **WITH_PYTHON)
+    clients = {"far": a_service(one, "sleep", "86400"), "near": a_service(two, "sleep", "86400")}
+    cluster.deploy("flows", json.dumps({"services": {"echo": echo | {"x-swarmlet": ours}, **clients}}))
+
+
+@contextmanager
+def answered_flows(cluster: Cluster, **ours: Any) -> Iterator[list[Way]]:
+    """By name from another host and from the task's, then the same by the published port."""
+    deploy(cluster, **ours)
+    cluster.wait_converged("flows", 60)
+    networks = cluster.agents[0].get("/v1/networks")["items"]
+    (named,) = (each["address"] for each in networks if each["service"] == "flows.echo")
+    ways = [sockets_of(cluster, "flows.far"), sockets_of(cluster, "flows.near")]
+    ways += [[socket.socket(type=socket.SOCK_DGRAM) for _ in range(1 + FLOWS_A_WAY)] for _ in range(2)]
+    with ExitStack() as opened:
+        for way, host in zip(ways, (named, named, *cluster.addresses[:2]), strict=True):
+            for flow in way:
+                opened.enter_context(flow).connect((host, PORT))
+        assert_all_are_answered(ways, b"before")
+        yield ways
+
+
+def seen_as(flow: socket.socket, word: bytes, within_s: float = 10.0) -> str:
+    """Sends one datagram. Returns the client's address as the task saw it; empty where no answer comes."""
+    flow.settimeout(within_s)
+    flow.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # forgets that an earlier one was refused
+    with suppress(TimeoutError, ConnectionRefusedError):
+        flow.send(word)
+        while True:
+            said, client = flow.recv(99).split()
+            if said == word:
+                return client.decode()
+    return ""
+
+
+def assert_all_are_answered(ways: list[Way], word: bytes) -> None:
+    for probe, *flows in ways:
+        eventually("the service answers", lambda probe=probe: seen_as(probe, word, 0.2), 60)
+        for flow in flows:
+            assert seen_as(flow, word), flow
+
+
+def send_into_the_void(ways: list[Way]) -> None:
+    for _, *flows in ways:
+        for flow in flows:
+            flow.send(b"meanwhile")
+
+
+def has_no_task(cluster: Cluster) -> bool:
+    return not cluster.tasks("flows.echo")
+
+
+def test_no_flow_is_black_holed_after_a_service_slept_and_a_look_up_wakes_it_too(three_hosts: Cluster) -> None:
+    with answered_flows(three_hosts, connections={"udp_idle": "2s"}) as ways:
+        deploy(three_hosts, scale_to_zero={"idle": "5s"}, connections={"udp_idle": "2s"})
+        eventually("it sleeps", lambda: has_no_task(three_hosts), 60)
+
+        send_into_the_void(ways)
+
+        assert_all_are_answered(ways, b"after")
+    eventually("it sleeps again", lambda: has_no_task(three_hosts), 60)
+    on(three_hosts, "flows.far", "busybox", "nslookup", "echo.flows")
+    eventually("it wakes", lambda: not has_no_task(three_hosts), 30)
+
+
+def test_no_flow_is_black_holed_after_a_scale_to_zero_and_back(three_hosts: Cluster) -> None:
+    with answered_flows(three_hosts) as ways:
+        three_hosts.agents[0].cli("scale", "flows.echo", "0")
+        eventually("it has no task", lambda: has_no_task(three_hosts), 30)
+        send_into_the_void(ways)
+
+        three_hosts.agents[0].cli("scale", "flows.echo", "1")
+
+        assert_all_are_answered(ways, b"after")
+
+
+def test_a_task_sees_clients_that_come_by_another_node(three_hosts: Cluster) -> None:
+    with answered_flows(three_hosts) as (by_name, _, by_port, _):
+        for flow in by_name[-1], by_port[-1]:
+            assert seen_as(flow, b"who") == flow.getsockname()[0]

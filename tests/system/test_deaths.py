@@ -1,0 +1,246 @@
+"""Records of deaths, and logs, of real containers on three hosts."""
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from lab.cluster import Cluster, eventually
+from lab.hosts import NamespaceHost
+from lab.workspace import run
+from swarmlet.api.schema.deaths import DeathsView, SnapshotView
+from swarmlet.model.evidence import EndedBy, RefusalReason, TaskSnapshot
+from swarmlet.monitoring.crashes.signal_trace import HOST_PID_NAMESPACE, INSTANCE
+
+pytestmark = pytest.mark.cluster
+
+PATIENCE_S = 90
+PASSWORD = "correct-horse-battery"
+
+
+def a_service(script: str, **others: object) -> dict[str, object]:
+    command = ["sh", "-c", script.replace("$", "$$")]
+    plain = {"image": "swarmlet-demo:latest", "pull_policy": "never", "restart": "no", "stop_grace_period": "1s"}
+    return {**plain, "command": command, **others}
+
+
+WAIT = "until [ -e /tmp/go ]; do sleep 0.2; done"
+SEEN = {"test": "echo > /tmp/go", "interval": "60s"}
+"""Together: the program goes on once its agent has seen it run."""
+SERVICES = {
+    "hog": a_service(
+        f"{WAIT}; exec dd if=/dev/zero of=/dev/null bs=64M", mem_limit="16m", healthcheck=SEEN, tmpfs=["/tmp"]
+    ),
+    "db": a_service(
+        "dd if=/dev/zero of=/data/all; exec httpd -f -p 127.0.0.1:81",
+        tmpfs=["/data:size=1m"],
+        pids_limit=20,
+        init=False,
+        ulimits={"nofile": 64},
+    ),
+    "empty": a_service("sleep 600", deploy={"replicas": 0}),
+    "guarded": a_service("sleep 600", deploy={"replicas": 0}, **{"x-swarmlet": {"allow_from": ["db"]}}),
+    "web": a_service(
+        "until nslookup -type=a db; do sleep 1; done; nslookup -type=a dbb.swarmlet.internal;"
+        "for to in empty guarded db; do timeout 3 wget -q http://$to:81 & done; wait;"
+        "seq 200; printf '\\033[31mlogin with %s\\n' $DB_PASSWORD; exit 3",
+        environment={"DB_PASSWORD": PASSWORD},
+        depends_on=["db"],
+    ),
+    "sick": a_service(
+        "sleep 600",
+        restart="on-failure:1",
+        healthcheck={"test": "echo pool: 0 of 5; echo giving up; false", "interval": "1s", "retries": 2},
+    ),
+    "shot": a_service("exec sleep 600"),
+    "child": a_service("exec sleep 600", init=True, restart="always"),
+    "absent": a_service("true", image="swarmlet-none:1"),
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def tracefs() -> Iterator[None]:
+    """Mounted before the agents start, as systemd would have it."""
+    with ExitStack() as undo:
+        if not INSTANCE.parent.exists():
+            run("mount", "-t", "tracefs", "tracefs", str(INSTANCE.parents[1]), check=False)
+            undo.callback(run, "umount", str(INSTANCE.parents[1]), check=False)
+        if not INSTANCE.exists():
+            undo.callback(run, "rmdir", str(INSTANCE), check=False)
+        yield
+
+
+@pytest.fixture(scope="module")
+def shop(three_hosts: Cluster) -> Cluster:
+    three_hosts.deploy("shop", json.dumps({"services": SERVICES}))
+    return three_hosts
+
+
+def first_death(cluster: Cluster, service: str) -> SnapshotView:
+    def found() -> list[SnapshotView]:
+        return DeathsView.model_validate(cluster.agents[0].get(f"/v1/deaths?all=1&service=shop.{service}")).items
+
+    death: SnapshotView = eventually(f"{service} has died", found, PATIENCE_S, 0.3)[-1]
+    return death
+
+
+def test_a_crash_is_recorded_with_its_last_lines_names_and_refused_connections(shop: Cluster) -> None:
+    death = first_death(shop, "web").record
+
+    assert death.end is not None and (death.end.by, death.end.exit_code) == (EndedBy.ITSELF, 3)
+    assert [line.text for line in death.lines] == [*map(str, range(102, 201)), "login with ${DB_PASSWORD}"]
+    assert death.command[:2] == ("sh", "-c") and death.image_id
+    assert [(each.service, each.ready, each.wanted) for each in death.dependencies] == [("shop.db", 1, 1)]
+    outcomes = {each.name: each.outcome for each in death.lookups if each.type == "A"}
+    assert (outcomes["db"], outcomes["dbb.swarmlet.internal"]) == ("NOERROR", "NXDOMAIN")
+    refused = {each.to: each.reason for each in death.refused if each.port == 81}
+    assert (refused["shop.empty"], refused["shop.guarded"]) == (RefusalReason.NO_TASKS, RefusalReason.NOT_ALLOWED)
+    assert {"", "/"} <= {each.path for each in death.disks}
+
+
+def test_the_kernels_kill_is_recorded_with_the_peak_against_the_limit(shop: Cluster) -> None:
+    death = first_death(shop, "hog").record
+
+    assert death.end is not None and (death.end.signal, death.gauges.memory_limit_bytes) == ("SIGKILL", 16 << 20)
+    if not any("last figures" in each for each in death.missing):  # a starved agent comes after the engine's clean-up
+        assert death.end.by is EndedBy.OUT_OF_MEMORY and death.gauges.memory_events["oom_kill"] >= 1
+        assert (death.gauges.memory_peak_bytes or 0) > 15 << 20
+
+
+@pytest.mark.parametrize("service", ["shot", "child"])
+def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str) -> None:
+    if not INSTANCE.parent.exists() or Path("/proc/self/ns/pid").stat().st_ino != HOST_PID_NAMESPACE:
+        pytest.skip("needs tracefs and the host's pid namespace")
+    name = f"shop.{service}"
+    eventually("it is ready", lambda: any(each["ready"] for each in shop.tasks(name)), PATIENCE_S)
+    engines = [each.host.podman() for each in shop.agents if isinstance(each.host, NamespaceHost)]
+    pid = "".join(run(*each, "ps", "--filter", f"name={name}", "--format", "{{.Pid}}") for each in engines).strip()
+    if service == "child":
+        pid = Path(f"/proc/{pid}/task/{pid}/children").read_text()
+
+    killer = run("sh", "-c", f"printf 'grim\\nreaper' >/proc/self/comm; echo $$; kill -9 {int(pid)}").strip()
+
+    task, sender = first_death(shop, service).task, f"'grim\\nreaper' (host pid {killer})"
+    assert f"a signal from {sender}" in shop.agents[0].cli("deaths", task).stdout
+    assert f"SIGKILL from {sender}" in shop.agents[0].cli("deaths", name).stdout
+    if service == "shot":
+        assert f"{sender} sent it" in shop.agents[0].cli("diagnose", name, check=False).stdout
+
+
+def test_a_failed_health_check_is_quoted_word_for_word(shop: Cluster) -> None:
+    death = first_death(shop, "sick").record
+
+    assert death.end is not None and death.end.by is EndedBy.HEALTH_CHECK and not death.was_ready
+    assert "pool: 0 of 5\ngiving up" in [each.output for each in death.probes]
+
+
+def test_a_task_that_never_started_has_a_record(shop: Cluster) -> None:
+    death = first_death(shop, "absent").record
+
+    assert death.end is not None and death.end.by is EndedBy.NOT_STARTED and "swarmlet-none:1" in death.end.reason
+
+
+def test_a_living_task_gives_the_same_facts(shop: Cluster) -> None:
+    (task,) = eventually("db is placed", lambda: shop.tasks("shop.db"), PATIENCE_S)
+
+    def listening() -> TaskSnapshot | None:
+        now = SnapshotView.model_validate(shop.agents[1].get(f"/v1/tasks/{task['id']}/snapshot")).record
+        return now if now.listening_ports and not now.missing else None
+
+    now = eventually("db listens", listening, PATIENCE_S)
+
+    assert now.end is None and now.listening_ports == ("127.0.0.1:81",)
+    assert (now.gauges.pids, now.gauges.pids_limit, now.gauges.open_files_limit) == (1, 20, 64)
+    assert [each.free_bytes for each in now.disks if each.path == "/data"] == [0]
+    assert now.memory_history and any("No space left" in each.text for each in now.lines)
+
+
+def test_the_commands_show_the_record_and_the_whole_previous_run(shop: Cluster) -> None:
+    agent, task = shop.agents[2], first_death(shop, "web").task
+
+    shown, previous = agent.cli("deaths", task).stdout, agent.cli("logs", task, "--previous").stdout
+
+    assert "to shop.empty:81: no tasks" in shown and PASSWORD not in shown
+    assert "\n1\n2\n3\n" in previous
+    assert task in agent.cli("deaths", "shop").stdout
+    assert eventually("it is gossiped", lambda: agent.get(f"/v1/tasks/{task}")["last_death"])["exit_code"] == 3
+
+
+def test_records_outlast_their_containers_and_their_agent(shop: Cluster) -> None:
+    before = first_death(shop, "web")
+    keeper = next(each for each in shop.agents if each.name == before.node)
+
+    shop.agents[0].cli("remove", "shop")
+    stopped = first_death(shop, "db").record.end
+    keeper.kill()
+    keeper.start(shop.addresses)
+    shop.wait_formed(PATIENCE_S)
+
+    assert first_death(shop, "web") == before
+    assert stopped is not None and stopped.by is EndedBy.STOP and stopped.ignored_stop_signal
+    previous = keeper.cli("logs", "shop.web", "--previous")
+    assert len(previous.stdout.splitlines()) == 100 and "only the last lines of this run" in previous.stderr
+
+
+REPLICAS, ROLLOUTS = 4, 5
+COUNTER = (
+    "n=0; say() { seq $((n + 1)) $1; n=$1; }; trap 'say 210' USR1; trap 'say 450; exit' TERM; say 200;"
+    "while :; do sleep 600 & wait; done"
+)
+"""Its last 250 lines are one write, in the midst of which a log of 16 KiB is rotated."""
+
+
+def test_a_followed_log_has_each_line_once_through_20_replacements_and_rotations_and_a_lost_peer(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    entry, output = three_hosts.agents[0], tmp_path / "output"
+
+    def deploy(number: int) -> None:
+        service = a_service(
+            f"{COUNTER} # {number}",
+            stop_grace_period="60s",
+            logging={"options": {"max-size": "16k"}},
+            deploy={"replicas": REPLICAS, "update_config": {"parallelism": REPLICAS, "monitor": "0s"}},
+        )
+        three_hosts.deploy("count", json.dumps({"services": {"er": service}}))
+
+    def printed() -> dict[str, list[int]]:
+        found: dict[str, list[int]] = {}
+        for line in map(json.loads, output.read_text().split("\n")[:-1]):
+            if line["stream"] == "stdout":
+                found.setdefault(line["task"], []).append(int(line["text"]))
+        return found
+
+    def wait_for(line: int, tasks: int) -> None:
+        what = f"{tasks} tasks have counted to {line}"
+        eventually(what, lambda: sum(line in each for each in printed().values()) >= tasks, PATIENCE_S, 0.2)
+
+    deploy(0)
+    command = [str(entry.release.program), "logs", "-f", "-o", "json", "count.er"]
+    peers = {**os.environ, "SWARMLET_ADDR": ",".join(f"unix://{each.socket}" for each in three_hosts.agents)}
+    with output.open("w") as file, subprocess.Popen(command, stdout=file, env=peers) as follower:
+        try:
+            wait_for(200, REPLICAS)
+            for number in range(1, ROLLOUTS + 1):
+                deploy(number)
+                wait_for(200, REPLICAS * (number + 1))
+                wait_for(450, REPLICAS * number)
+            rotated = entry.cli("logs", "--all", "count.er").stderr
+            entry.kill()
+            for agent in three_hosts.agents:
+                assert isinstance(agent.host, NamespaceHost)
+                for container in run(*agent.host.podman(), "ps", "-q", "--filter", "name=count.er").split():
+                    run(*agent.host.podman(), "kill", "--signal", "USR1", container, check=False)
+            wait_for(210, REPLICAS * ROLLOUTS + 1)
+            entry.start(three_hosts.addresses)
+            wait_for(210, REPLICAS * (ROLLOUTS + 1))
+        finally:
+            follower.kill()
+
+    assert all(lines == list(range(1, len(lines) + 1)) for lines in printed().values())
+    assert "was rotated" not in output.read_text()
+    assert "was rotated" in rotated, "whoever comes late is told"

@@ -1,0 +1,57 @@
+"""On three real hosts: causes are found, and stand where people look. `scripts/bench diagnose` plants many more."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.cluster import Cluster, NotYet, eventually
+from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts
+from swarmlet.monitoring.diagnosis.findings import findings_of
+
+pytestmark = pytest.mark.cluster
+
+WITHIN_S = 90.0
+UNSET = "needs an environment variable that is not set"
+
+
+def a_service(script: str, **keys: Any) -> dict[str, Any]:
+    program = {"entrypoint": ["/bin/busybox", "sh", "-c"], "command": [script]}
+    return {"image": "swarmlet-demo:latest", "pull_policy": "never", "stop_grace_period": "0s", **program, **keys}
+
+
+def test_a_chain_is_followed_to_its_root_from_any_peer(three_hosts: Cluster, tmp_path: Path) -> None:
+    db = a_service("cat /dev/zero > /data/wal", tmpfs=["/data:size=1m"], environment={"MOTTO": "hunter2"})
+    three_hosts.deploy("shop", json.dumps({"services": {"db": db, "web": a_service("wget -O- http://db/")}}))
+    file = tmp_path / "bundle.json"
+
+    def is_found() -> bool:
+        said = three_hosts.agents[1].cli("diagnose", "shop.web", "--bundle", str(file)).stdout
+        if not said.startswith("shop.db has no space left on a disk") or "so shop.web" not in said:
+            raise NotYet(said)
+        return True
+
+    def is_listed(command: str) -> bool:
+        return "it has no space left on a disk" in three_hosts.agents[2].cli(command, "shop").stdout
+
+    eventually("the cause is found", is_found, WITHIN_S, 1.0)
+    eventually("listings show it", lambda: is_listed("services") and is_listed("tasks"), WITHIN_S, 1.0)
+
+    assert "hunter2" not in file.read_text()
+    assert findings_of(DiagnosisFacts.model_validate(json.loads(file.read_text())["facts"]))[0].cause == "disk-full"
+
+
+def test_a_failed_deploy_and_its_rollback_say_the_cause(three_hosts: Cluster, tmp_path: Path) -> None:
+    agent, file = three_hosts.agents[0], tmp_path / "compose.yaml"
+    api = a_service('set -u; echo "$$DB_HOST" > /tmp/up; sleep 600', healthcheck={"test": "cat /tmp/up"})
+    file.write_text(json.dumps({"services": {"api": {**api, "environment": {"DB_HOST": "db"}}}}))
+    agent.cli("deploy", "blog", str(file))
+    assert agent.get("/v1/diagnose?target=blog")["findings"] == []
+
+    file.write_text(json.dumps({"services": {"api": api}}))
+    failed = agent.cli("deploy", "blog", str(file), check=False)
+
+    assert UNSET in failed.stderr
+    assert UNSET in agent.get("/v1/services/blog.api")["rollout"]["reason"]
+    eventually("the change is told", lambda: "DB_HOST removed" in agent.cli("diagnose", "blog").stdout, WITHIN_S, 1.0)

@@ -1,0 +1,250 @@
+"""A host's own loop as things go wrong beside it: its engine, its rules, its disk, its power, and tasks' own checks."""
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lab.cluster import Agent, Cluster, ask, eventually
+from lab.workspace import run
+from swarmlet.node.runtime.podman.engine import CALL_TIMEOUT_S
+from tests.system.one_service import (
+    APP,
+    PORT,
+    container_of,
+    deploy,
+    host_of,
+    in_container,
+    inspected,
+    pinned,
+    restore,
+    the_task,
+)
+
+pytestmark = pytest.mark.cluster
+
+ENGINE_STOPPED_S = 90
+
+
+@pytest.fixture(autouse=True)
+def restored(three_hosts: Cluster) -> Iterator[None]:
+    yield
+    restore(three_hosts)
+
+
+def test_a_check_that_hangs_leaves_no_process_behind_and_one_without_its_program_says_so(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent = three_hosts.agents[0]
+    hangs = "echo >>/tmp/checks; sleep 771 & (sleep 771 &); setsid sleep 771 & sleep 771"
+    check = {"test": ["CMD", "sh", "-c", hangs], "interval": "1s", "timeout": "1s", "retries": 100}
+    deploy(agent, tmp_path, detach=True, command=["sleep", "600"], healthcheck=check, deploy=pinned(agent))
+    eventually("the check has failed", lambda: "did not end within 1 s" in the_task(three_hosts)["message"], 20)
+    task = the_task(three_hosts)["id"]
+    eventually("it was made often", lambda: len(in_container(agent, task, "cat", "/tmp/checks")) > 4, 20)
+
+    processes = in_container(agent, task, "sh", "-c", "for each in /proc/[0-9]*; do cat $each/cmdline; echo; done")
+    assert sum("771" in line for line in processes.splitlines()) <= 5, "one check's at most"
+    assert len(sessions_after_some_checks(agent, container_of(agent, task))) <= 3, "the last one's, and the next one's"
+
+    check |= {"test": ["CMD", "curl", "localhost"]}
+    deploy(agent, tmp_path, detach=True, command=["sleep", "600"], healthcheck=check, deploy=pinned(agent))
+    missing = "a program that it needs is missing: "
+    eventually("it says so", lambda: any(missing in each["message"] for each in three_hosts.tasks(APP)), 20)
+
+
+def sessions_after_some_checks(agent: Agent, container: str) -> set[str]:
+    """But for those that were there before: the engine keeps this test's own for minutes."""
+    before, seen = set(inspected(agent, container)["ExecIDs"]), set[str]()
+
+    def sessions() -> set[str]:
+        found = set(inspected(agent, container)["ExecIDs"]) - before
+        seen.update(found)
+        return found
+
+    eventually("six more were made", lambda: sessions() and len(seen) >= 6, 60, pause_s=0.3)
+    return sessions()
+
+
+def test_an_engine_that_hangs_is_told_at_once_and_what_waits_for_it_follows(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    asked, other = three_hosts.agents[0], three_hosts.agents[1]
+    deploy(asked, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(other))
+    before, until = the_task(three_hosts)["id"], time.monotonic() + ENGINE_STOPPED_S
+
+    with host_of(other).engine_stopped():
+        eventually("every peer tells it", lambda: _problem_of(other, asked).startswith("podman does not answer"), 15)
+        assert any(line.startswith(f"{other.name}: podman does not") for line in asked.get("/v1/status")["problems"])
+        asked.cli("scale", "--detach", APP, "2")
+        assert other.name in ask(asked.host.address, PORT)
+        eventually("the second one is assigned", lambda: len(three_hosts.tasks(APP)) == 2)
+
+        def has_served_all_along() -> bool:
+            if before not in ask(asked.host.address, PORT):
+                pytest.fail("another task has answered")
+            return time.monotonic() > until
+
+        eventually("every call to the engine has timed out", has_served_all_along, ENGINE_STOPPED_S + 10, pause_s=1.0)
+
+    eventually("both serve", lambda: [task["ready"] for task in three_hosts.tasks(APP)] == [True, True], 20)
+    eventually("nothing is said any more", lambda: _problem_of(other, asked) == "", 10)
+    assert [task["message"] for task in three_hosts.tasks(APP)] == ["", ""]
+    assert (before, 0) in [(task["id"], task["restarts"]) for task in three_hosts.tasks(APP)]
+
+
+def _problem_of(agent: Agent, asked: Agent) -> str:
+    return "; ".join(asked.get(f"/v1/nodes/{agent.name}")["problems"])
+
+
+def test_an_engine_that_is_killed_and_has_another_socket_afterwards_costs_no_task_anything(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent = three_hosts.agents[1]
+    deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
+    before = the_task(three_hosts)
+
+    host_of(agent).kill_engine()
+    eventually("it is told", lambda: _problem_of(agent, agent).startswith("podman can't be reached"), 10)
+    assert before["id"] in ask(agent.host.address, PORT)
+    host_of(agent).start_engine()
+
+    agent.cli("scale", APP, "2")
+    tasks = {task["id"]: task for task in three_hosts.tasks(APP, asked=agent)}
+    assert len(tasks) == 2 and tasks[before["id"]]["restarts"] == 0
+
+
+def test_an_engine_whose_socket_is_replaced_under_open_connections_is_found_again(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent = three_hosts.agents[1]
+    deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
+    before = the_task(three_hosts)["id"]
+
+    with host_of(agent).engine_replaced():
+        agent.cli("scale", APP, "2")
+        run(*host_of(agent).podman(), "kill", container_of(agent, before))
+
+        def states() -> list[tuple[int, bool]]:
+            return sorted((task["restarts"], task["ready"]) for task in three_hosts.tasks(APP))
+
+        eventually("the end is seen and mended", lambda: states() == [(0, True), (1, True)], 30)
+
+    agent.cli("scale", APP, "3")
+
+
+def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent, other = three_hosts.agents[0], three_hosts.agents[1]
+    deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
+    task = the_task(three_hosts)["id"]
+    request = r"printf 'GET / HTTP/1.0\r\n\r\n'"
+    fetch = ("sh", "-c", f"{request} | nc -w 2 {other.host.address} {PORT}")
+    eventually("it reaches another host", lambda: task in in_container(agent, task, *fetch), 20)
+
+    run(*agent.host.enter(), "nft", "flush", "ruleset")
+    answer = in_container(agent, task, *fetch)
+    # The agent's regular look at the rules may fall into this very moment.
+    assert answer == "" or "netavark" in run(*agent.host.enter(), "nft", "list", "ruleset").lower()
+
+    eventually("it reaches other hosts again", lambda: task in in_container(agent, task, *fetch), 40)
+    counted = 'swarmlet_events_total{name="networks_mended",part="node"} 1.0'
+    eventually("it is counted", lambda: counted in agent.get("/metrics"))
+
+
+@pytest.mark.parametrize("command", ["deploy", "retry-by-id", "retry-by-name"])
+def test_a_parked_task_runs_as_soon_as_somebody_says_so(three_hosts: Cluster, tmp_path: Path, command: str) -> None:
+    agent, missing = three_hosts.agents[0], tmp_path / "missing.conf"
+    service = {"command": ["sleep", "600"], "volumes": [f"{missing}:/etc/app.conf"], "deploy": pinned(agent)}
+    deploy(agent, tmp_path, detach=True, **service)
+    eventually("it is parked", lambda: the_task(three_hosts)["parked"], 30)
+    told = the_task(three_hosts)
+    assert "does not exist on this node: put it there; parked after 6 failures" in told["message"]
+    assert told["restarts"] == 0
+
+    missing.touch()
+    if command == "deploy":
+        deploy(agent, tmp_path, **service)
+    else:
+        task = told["id"] if command == "retry-by-id" else f"{told['service']}.{told['slot']}"
+        three_hosts.agents[1].cli("retry", task)
+        eventually("it runs", lambda: the_task(three_hosts)["ready"], 20)
+
+    assert the_task(three_hosts)["id"] == told["id"]
+
+
+def test_a_container_that_was_restarted_by_hand_is_found_at_its_new_address(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent, asked = three_hosts.agents[1], three_hosts.agents[0]
+    deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
+    task, podman = the_task(three_hosts), host_of(agent).podman()
+    container = container_of(agent, task["id"])
+    before = address_of(agent, container)
+
+    # Podman reports a failure where the agent starts the container anew before the command has cleaned up.
+    run(*podman, "stop", "-t", "1", container, check=False)
+    run(*podman, "run", "-d", "--name", "squatter", "--network", "podman", "swarmlet-demo:latest", "sleep", "60")
+
+    eventually("it answers again", lambda: task["id"] in ask(asked.host.address, PORT), 20)
+    run(*podman, "rm", "-f", "-t", "0", "squatter")
+    assert address_of(agent, container_of(agent, task["id"])) != before
+
+
+def address_of(agent: Agent, container: str) -> str:
+    (network,) = inspected(agent, container)["NetworkSettings"]["Networks"].values()
+    return str(network["IPAddress"])
+
+
+def test_a_task_has_all_of_its_grace_though_calls_to_the_engine_have_less(three_hosts: Cluster, tmp_path: Path) -> None:
+    agent, notes = three_hosts.agents[2], tmp_path / "notes"
+    notes.mkdir(mode=0o777)
+    notes.chmod(0o777)
+    slow = f"trap 'sleep {CALL_TIMEOUT_S + 5:.0f}; echo done >/notes/end; exit 0' TERM; while :; do sleep 0.1; done"
+    command = ["sh", "-c", slow.replace("$", "$$")]
+    service = {"command": command, "volumes": [f"{notes}:/notes"], "stop_grace_period": "2m"}
+    deploy(agent, tmp_path, **service, deploy=pinned(agent))
+
+    agent.cli("remove", "shop")
+
+    assert (notes / "end").read_text() == "done\n"
+
+
+def test_a_host_that_is_back_within_two_seconds_does_its_half_done_job_again(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent = three_hosts.agents[2]
+    asked = three_hosts.agents[0]
+    notes = tmp_path / "notes"
+    notes.mkdir(mode=0o777)
+    notes.chmod(0o777)
+    work = "echo begun >>/notes/$$SWARMLET_TASK; sleep 6; echo done >>/notes/$$SWARMLET_TASK"
+    service = {"command": ["sh", "-c", work], "volumes": [f"{notes}:/notes"], "deploy": pinned(agent)}
+    deploy(asked, tmp_path, detach=True, **service, **{"x-swarmlet": {"job": {"retries": 0}}})
+    eventually("the job has begun", lambda: list(notes.iterdir()), 20)
+
+    agent.kill()
+    agent.host.power_off()
+    agent.host.power_on()
+    agent.start(three_hosts.addresses)
+
+    eventually("it has succeeded", lambda: asked.get(f"/v1/jobs/{APP}")["runs"][0]["state"] == "succeeded", 60)
+    assert sorted(line for each in notes.iterdir() for line in each.read_text().split()) == ["begun", "begun", "done"]
+
+
+def test_after_a_power_cut_a_container_starts_at_the_first_try(three_hosts: Cluster, tmp_path: Path) -> None:
+    """The other agents end, too, so that nobody replaces the task meanwhile."""
+    agent = three_hosts.leader()
+    deploy(agent, tmp_path, command=["sleep", "600"], deploy=pinned(agent))
+    logged_bytes = agent.log_file.stat().st_size
+
+    for each in three_hosts.agents:
+        each.kill()
+    agent.host.power_off()
+    agent.host.power_on()
+    three_hosts.start()
+
+    eventually("it runs again", lambda: the_task(three_hosts, agent)["phase"] == "running", 60)
+    assert b"OCI runtime error" not in agent.log_file.read_bytes()[logged_bytes:]

@@ -1,0 +1,384 @@
+"""Who reaches whom: tasks of several stacks and networks on three hosts, and the hosts themselves, call all there is.
+
+What is to pass is what docs/names.md and docs/ports.md say (`may_answer`). Tasks stay the same from round to round,
+their networks and who may call them don't. In the last one the first host's kernel takes connections itself
+(`proxy.direct`).
+"""
+
+import json
+import os
+import random
+import ssl
+import subprocess
+import sys
+import time
+from collections.abc import Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+import pytest
+
+from lab.cluster import Agent, Cluster, eventually
+from lab.hosts import NamespaceHost
+from lab.workspace import run
+from tests.system.test_names import WITH_PYTHON
+
+pytestmark = pytest.mark.cluster
+
+ROUNDS = 3
+STACKS, PORTS, PROTOCOLS = ("one", "two"), (80, 443), ("tcp", "udp")
+PLACES = {"a": "", "b": "", "c": "node1", "d": "node2", "e": "node3"}
+"""Of each stack's services; those without a place are on all hosts."""
+PUBLISHED, OWN_PROGRAM, AGENTS_PORTS = {"a": 9100, "d": 9101}, 7000, (8421, 8422, 8423, 8424)
+ANSWERED_BY_TLS, AN_AGENT = (8421, 8422), "an agent"
+NETWORKS: dict[str, dict[str, Any]] = {
+    "front": {},
+    "back": {},
+    "common": {"name": "matrix-common"},
+    "vault": {"internal": True},
+    "cellar": {"name": "matrix-cellar", "internal": True},
+}
+AT_ONCE, SETTLES_WITHIN_S = 6, 60.0
+
+SERVE = """
+import os, socketserver, sys, threading
+class Answer(socketserver.BaseRequestHandler):
+    def handle(self):
+        print(self.client_address[0], flush=True)
+        name = os.environ["SWARMLET_SERVICE"].encode()
+        if isinstance(self.request, tuple):
+            self.request[1].sendto(name, self.client_address)
+        else:
+            self.request.recv(999)
+            self.request.sendall(name)
+class Streams(socketserver.ThreadingTCPServer):
+    allow_reuse_address, request_queue_size = True, 500
+for port in sys.argv[1:]:
+    for kind in (Streams, socketserver.UDPServer):
+        threading.Thread(target=kind((os.environ.get("AT", ""), int(port)), Answer).serve_forever).start()
+"""
+CALL = """
+import json, select, socket, sys
+question, calls = json.load(sys.stdin)
+poll, said, under_way = select.poll(), [""] * len(calls), {}
+for number, (protocol, host, port) in enumerate(calls):
+    at = socket.socket(socket.AF_INET, socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM)
+    at.setblocking(False)
+    at.connect_ex((host, port))
+    under_way[at.fileno()] = at, number
+    poll.register(at, select.POLLOUT)
+while under_way and (found := poll.poll(900)):
+    for descriptor, event in found:
+        at, number = under_way[descriptor]
+        try:
+            if event == select.POLLOUT:
+                at.send(bytes.fromhex(question))
+                poll.modify(at, select.POLLIN)
+                continue
+            said[number] = at.recv(99).decode("latin-1")
+        except OSError:
+            pass
+        poll.unregister(at)
+        at.close()
+        del under_way[descriptor]
+print(json.dumps(said))
+"""
+
+
+class Caller(NamedTuple):
+    """Of `allow_from`."""
+
+    kind: str
+    who: str
+    ports: tuple[int, ...]
+
+
+class Service(NamedTuple):
+    id: str
+    networks: frozenset[str]
+    """By their full names."""
+    is_internal: bool
+    callers: tuple[Caller, ...] | None
+
+
+class Client(NamedTuple):
+    """A task, or a host, whose service is empty."""
+
+    service: str
+    host: str
+    address: str
+    enter: tuple[str, ...]
+    """The words before a command that runs there."""
+
+
+class Call(NamedTuple):
+    protocol: str
+    host: str
+    port: int
+
+
+class Places(NamedTuple):
+    services: Mapping[str, Service]
+    named: Mapping[str, str]
+    """Services, by their virtual addresses."""
+    tasks: Mapping[str, Client]
+    """By their own addresses."""
+    hosts: Mapping[str, Client]
+    outside: str
+
+
+def may_answer(client: Client, call: Call, places: Places) -> str:
+    """Empty: nobody."""
+    _, host, port = call
+    asks = places.services.get(client.service)
+    if (task := places.tasks.get(host)) is not None or host in places.named:
+        service = places.services[task.service if task else places.named[host]]
+        if port not in PORTS:
+            return ""
+        if asks is None:
+            is_allowed = task is None or task.host == client.host
+        else:
+            is_allowed = task == client or (
+                not asks.networks.isdisjoint(service.networks) and lets_in(service, port, client.address, asks)
+            )
+        return service.id if is_allowed else ""
+    if asks is not None and asks.is_internal:
+        return ""
+    if port == OWN_PROGRAM:
+        return host if asks is None or host == places.outside else ""
+    if host in places.hosts and call.protocol == "tcp" and port in ANSWERED_BY_TLS:
+        return AN_AGENT if asks is None else ""
+    for name, first in PUBLISHED.items():
+        if host in places.hosts and first <= port < first + 10 * len(STACKS) and (port - first) % 10 == 0:
+            service = places.services[f"{STACKS[(port - first) // 10]}.{name}"]
+            is_near = host == client.host
+            at = client.address if is_near else client.host
+            is_allowed = (is_near and asks is None) or lets_in(service, PORTS[0], at, asks if is_near else None)
+            return service.id if is_allowed else ""
+    return ""
+
+
+def lets_in(service: Service, port: int, address: str, asks: Service | None) -> bool:
+    known = {("addresses", address)}
+    if asks is not None:
+        known |= {("service", asks.id), *(("network", each) for each in asks.networks)}
+    return service.callers is None or any(
+        (each.kind, each.who) in known and (not each.ports or port in each.ports) for each in service.callers
+    )
+
+
+def written(rng: random.Random, stack: str, hosts: Collection[str]) -> tuple[str, list[Service]]:
+    """A Compose file, and what it says."""
+    services, found = {}, []
+    for name, place in PLACES.items():
+        joined = rng.sample([*NETWORKS], rng.randrange(1, 4))
+        callers = None if rng.random() < 0.6 else tuple(a_caller(rng, stack, hosts) for _ in range(rng.randrange(4)))
+        deploy = {"placement": {"constraints": [f"node.hostname == {place}"]}} if place else {"mode": "global"}
+        port = PUBLISHED.get(name, 0) + 10 * STACKS.index(stack)
+        services[name] = {
+            "image": "swarmlet-demo:latest",
+            "command": ["/usr/bin/python3", "-c", SERVE, *map(str, PORTS)],
+            "stop_grace_period": "0s",
+            "networks": joined,
+            "deploy": deploy,
+            **({"ports": [f"{port}:80", f"{port}:80/udp"]} if name in PUBLISHED else {}),
+            **({} if callers is None else {"x-swarmlet": {"allow_from": [told(each, stack) for each in callers]}}),
+            **WITH_PYTHON,
+        }
+        networks = frozenset(full_name(each, stack) for each in joined)
+        is_internal = all(NETWORKS[each].get("internal") for each in joined)
+        found.append(Service(f"{stack}.{name}", networks, is_internal, callers))
+    return json.dumps({"services": services, "networks": NETWORKS}), found
+
+
+def a_caller(rng: random.Random, stack: str, hosts: Collection[str]) -> Caller:
+    ports = tuple(rng.sample(PORTS, rng.randrange(len(PORTS))))
+    kind = rng.choice(("service", "network", "addresses"))
+    who = {
+        "service": f"{rng.choice(STACKS)}.{rng.choice([*PLACES])}",
+        "network": full_name(rng.choice([*NETWORKS]), stack),
+        "addresses": rng.choice([*hosts]),
+    }
+    return Caller(kind, who[kind], ports)
+
+
+def told(caller: Caller, stack: str) -> dict[str, Any]:
+    names = {full_name(each, stack): each for each in NETWORKS}
+    return {caller.kind: names.get(caller.who, caller.who), "ports": list(caller.ports)}
+
+
+def full_name(network: str, stack: str) -> str:
+    return str(NETWORKS[network].get("name", f"{stack}_{network}"))
+
+
+def tasks_on(agent: Agent) -> Iterator[Client]:
+    assert isinstance(agent.host, NamespaceHost)
+    engine = agent.host.podman()
+    shown = '{{.Id}} {{index .Config.Labels "io.swarmlet.service"}} {{range .NetworkSettings.Networks}}{{.IPAddress}}'
+    for line in run(*engine, "inspect", "--format", shown + "{{end}}", *run(*engine, "ps", "-q").split()).splitlines():
+        container, service, address = line.split()
+        yield Client(service, agent.host.address, address, (*engine, "exec", "-i", container))
+
+
+def question() -> str:
+    """The first words of TLS: agents' ports answer them, and all others anything."""
+    context, said = ssl.create_default_context(), ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), said, server_hostname="matrix").do_handshake()
+    return said.read().hex()
+
+
+def answered(client: Client, calls: Collection[Call]) -> list[str]:
+    words = [*client.enter, "/usr/bin/python3", "-c", CALL]
+    done = subprocess.run(words, input=json.dumps([question(), [*calls]]), check=True, capture_output=True, text=True)
+    return [AN_AGENT if each[:1] in ("\x15", "\x16") else each for each in json.loads(done.stdout)]
+
+
+def disagreeing(client: Client, calls: Collection[Call], places: Places) -> dict[Call, tuple[str, str]]:
+    """What was said, and what should have been."""
+    found = zip(calls, answered(client, calls), strict=True)
+    both = {call: (said, may_answer(client, call, places)) for call, said in found}
+    return {call: (said, meant) for call, (said, meant) in both.items() if said != meant}
+
+
+def outside(cluster: Cluster) -> str:
+    """The address of whatever is on the hosts' network and no host."""
+    return f"{cluster.addresses[0].rpartition('.')[0]}.254"
+
+
+@contextmanager
+def answering(cluster: Cluster) -> Iterator[dict[str, str]]:
+    """Programs that are no tasks: on each host, and outside. By their addresses: whom they have heard, in the end."""
+    heard, programs = dict[str, str](), dict[str, subprocess.Popen[str]]()
+    for address, enter in {outside(cluster): [], **{host.address: host.enter() for host in cluster.hosts}}.items():
+        words = [*enter, sys.executable, "-c", SERVE, str(OWN_PROGRAM)]
+        env = {**os.environ, "SWARMLET_SERVICE": address, "AT": address}
+        programs[address] = subprocess.Popen(words, env=env, stdout=subprocess.PIPE, text=True)
+    try:
+        yield heard
+    finally:
+        for address, program in programs.items():
+            program.kill()
+            heard[address] = program.communicate()[0]
+
+
+def test_the_same_calls_pass_on_one_host_and_between_hosts_as_the_documentation_says(three_hosts: Cluster) -> None:
+    hosts = {each.address: Client("", each.address, each.address, (*each.enter(),)) for each in three_hosts.hosts}
+    deploy(three_hosts, 0)
+    tasks = {task.address: task for agent in three_hosts.agents for task in tasks_on(agent)}
+    asked = 0
+    with answering(three_hosts), routes_to_tasks(hosts, tasks.values()):
+        for number in range(ROUNDS):
+            services = deploy(three_hosts, number)
+            if number == ROUNDS - 1:
+                first = three_hosts.agents[0]
+                first.stop()
+                first.start(three_hosts.addresses, "--set", "proxy.direct=true")
+                three_hosts.wait_formed()
+            networks = three_hosts.agents[0].get("/v1/networks")["items"]
+            named = {each["address"]: each["service"] for each in networks if each["service"] in services}
+            asked += assert_agreement(Places(services, named, tasks, hosts, outside(three_hosts)))
+    assert asked > 10_000
+
+
+def deploy(cluster: Cluster, number: int) -> dict[str, Service]:
+    rng, services = random.Random(number), dict[str, Service]()
+    for stack in STACKS:
+        compose, found = written(rng, stack, cluster.addresses)
+        cluster.deploy(stack, compose)
+        services |= {each.id: each for each in found}
+    for stack in STACKS:
+        cluster.wait_converged(stack, 90)
+    return services
+
+
+@contextmanager
+def routes_to_tasks(hosts: Mapping[str, Client], tasks: Collection[Client]) -> Iterator[None]:
+    """Anybody on the hosts' network could have them. The first host has none: its agent, which is started anew, would
+    take them for the host's own use of these addresses."""
+    ways = [
+        (host.enter, f"{subnet}.0/24", via)
+        for host in [*hosts.values()][1:]
+        for subnet, via in {(task.address.rpartition(".")[0], task.host) for task in tasks if task.host != host.host}
+    ]
+    for enter, subnet, via in ways:
+        run(*enter, "ip", "route", "add", subnet, "via", via)
+    try:
+        yield
+    finally:
+        for enter, subnet, _ in ways:
+            run(*enter, "ip", "route", "delete", subnet)
+
+
+def assert_agreement(places: Places) -> int:
+    """How many calls were made."""
+    everywhere = [
+        *((host, port) for host in (*places.named, *places.tasks) for port in PORTS),
+        *((host, port) for host in places.hosts for port in AGENTS_PORTS),
+        *((host, port + 10 * at) for host in places.hosts for port in PUBLISHED.values() for at in range(len(STACKS))),
+        *((host, OWN_PROGRAM) for host in (*places.hosts, places.outside)),
+    ]
+    calls = [Call(protocol, *place) for protocol in PROTOCOLS for place in everywhere]
+    clients = [*places.tasks.values(), *places.hosts.values()]
+    wrong: Mapping[Client, Collection[Call]] = dict.fromkeys(clients, calls)
+    until = time.monotonic() + SETTLES_WITHIN_S
+    while wrong:
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            asked = {client: pool.submit(disagreeing, client, each, places) for client, each in wrong.items()}
+        wrong = {client: found for client, each in asked.items() if (found := each.result())}
+        if wrong and time.monotonic() > until:
+            shown = [f"{client.service or 'the host'} on {client.host}: {found}" for client, found in wrong.items()]
+            pytest.fail("\n".join(["Said and meant are two things:", *shown]))
+    return len(clients) * len(calls)
+
+
+def test_no_first_packet_passes_of_a_task_that_may_not_call(three_hosts: Cluster) -> None:
+    """200 tasks call as soon as their processes begin, when their nodes can't know yet whose addresses these are."""
+    server = {
+        "image": "swarmlet-demo:latest",
+        "command": ["/usr/bin/python3", "-c", SERVE, "80"],
+        "stop_grace_period": "0s",
+        "deploy": {"mode": "global"},
+        **WITH_PYTHON,
+    }
+    networks = {"met": {"name": "first-met"}, "vault": {"name": "first-vault", "internal": True}}
+    choosy = {**server, "networks": ["vault"], "x-swarmlet": {"allow_from": []}}
+    servers = {"met": {**server, "networks": ["met"]}, "choosy": choosy}
+    three_hosts.deploy("hears", json.dumps({"services": servers, "networks": networks}))
+    three_hosts.wait_converged("hears")
+    found = [task for agent in three_hosts.agents for task in tasks_on(agent) if task.service.startswith("hears.")]
+    met = [task for task in found if task.service == "hears.met"]
+
+    def start(stack: str, **services: tuple[dict[str, Any], str, list[tuple[str, int]]]) -> None:
+        """Each with how many tasks it has, its network, and whom they call."""
+        written = {
+            name: {
+                "image": server["image"],
+                "command": ["sh", "-c", "".join(f"nc -w 5 {host} {port} & " for host, port in called) + "sleep 86400"],
+                "stop_grace_period": "0s",
+                "networks": [network],
+                "deploy": tasks,
+            }
+            for name, (tasks, network, called) in services.items()
+        }
+        three_hosts.deploy(stack, json.dumps({"services": written, "networks": networks}))
+        three_hosts.wait_converged(stack, 300)
+
+    at_tasks, others = [(task.address, 80) for task in found], [outside(three_hosts), *three_hosts.addresses]
+    with answering(three_hosts) as heard:
+        start(
+            "strange",
+            stranger=({"replicas": 100}, "default", [*((host, OWN_PROGRAM) for host in others[1:]), *at_tasks]),
+            shut_in=({"replicas": 100}, "vault", [*((host, OWN_PROGRAM) for host in others), *at_tasks]),
+        )
+        assert [task for task in found if heard_by(task)] == []
+        start("known", friend=({"mode": "global"}, "met", at_tasks))
+        for task in met:
+            eventually("whoever may call is heard", lambda task=task: len(heard_by(task)) == len(met))
+    assert not any(heard.values()), heard
+
+
+def heard_by(task: Client) -> set[str]:
+    *engine, _, _, container = task.enter
+    return set(run(*engine, "logs", container).split())

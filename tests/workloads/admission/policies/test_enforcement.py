@@ -1,0 +1,136 @@
+"""Which changes a policy stops, and which it never does; exceptions; clusters from before there were policies."""
+
+import msgpack
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.model.observed import Liveness
+from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES_SINCE, CelRule, PolicyException, SecurityLevel
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.admission.policies import commands, notices
+from swarmlet.workloads.controllers.jobs import begin as jobs
+from swarmlet.workloads.controllers.nodes.feature_level import raised
+from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.workloads.controllers.controllers_builders import APP, FakeCluster, refused
+from tests.workloads.controllers.job_builders import WORK, a_job
+from tests.workloads.controllers.policy_builders import a_cluster_under, refusals_of, written
+from tests.workloads.controllers.scaling_builders import ScaledCluster, by_cpu
+
+PRIVILEGED = ("privileged: true", "scale: 2")
+
+
+def set_level(cluster: FakeCluster, level: SecurityLevel | None, scope: str = CLUSTER_SCOPE) -> None:
+    assert cluster.commit(commands.configure(cluster.state, scope, level=level))
+
+
+@pytest.fixture
+def tightened() -> FakeCluster:
+    """A privileged service runs under `baseline`."""
+    cluster = a_cluster_under(level=SecurityLevel.PRIVILEGED)
+    cluster.deploy(written(*PRIVILEGED).spec)
+    cluster.settle()
+    set_level(cluster, None)
+    return cluster
+
+
+def test_what_runs_is_restarted_rescheduled_redeployed_and_scaled_down(tightened: FakeCluster) -> None:
+    assert tightened.commit(stacks.restart(tightened.state, APP, "salt"))
+    tightened.settle()
+    tightened.add_node("n2")
+    tightened.set_liveness("n1", Liveness.DEAD)
+    tightened.settle()
+
+    assert [task.node for task in tightened.ready()] == ["n2", "n2"]
+    assert stacks.deploy(tightened.state, written(*PRIVILEGED).spec, tightened.now).operations == ()
+    assert tightened.commit(stacks.scale(tightened.state, APP, 1))
+    assert tightened.commit(stacks.remove(tightened.state, "web"))
+
+
+def test_a_job_goes_on_running() -> None:
+    cluster = a_cluster_under()
+    cluster.deploy(a_job(concurrency="allow"))
+    set_level(cluster, SecurityLevel.RESTRICTED)
+
+    assert cluster.commit(jobs.run_now(cluster.state, WORK, "token", [], cluster.now))
+
+
+@pytest.mark.parametrize("line", ["image: example.org/other:1", "command: [sh]", "scale: 3"])
+def test_t7_5_old_privileges_do_not_pass_to_a_changed_service(tightened: FakeCluster, line: str) -> None:
+    assert [*refusals_of(tightened, written(line, *PRIVILEGED))] == ["privileged"]
+
+
+def test_t7_5_nor_to_more_replicas_or_a_rollback(tightened: FakeCluster) -> None:
+    with refused("policy:privileged"):
+        stacks.scale(tightened.state, APP, 3, tightened.now)
+    tightened.deploy(written().spec)
+    tightened.settle()
+    with refused("policy:privileged"):
+        revision_history.rollback(tightened.state, APP, 1, tightened.now)
+
+
+def test_t7_5_the_autoscaler_is_refused_until_there_is_an_exception() -> None:
+    cluster = ScaledCluster.with_service(by_cpu())
+    cluster.commit(commands.add_rule(cluster.state, "web", CelRule(name="one", expression="service.replicas <= 1")))
+
+    cluster.live(60, load_milli=300)
+    assert cluster.replicas == 1 and "breaks the policy rule one" in cluster.record.changes[-1].why
+
+    exception = PolicyException(rule="one", owner="ann", ends_at=cluster.now + 600)
+    cluster.commit(commands.allow(cluster.state, "web", exception))
+    cluster.live(60, load_milli=300)
+    assert cluster.replicas > 1
+
+
+def test_t7_6_an_exception_is_for_its_rule_its_service_and_its_time() -> None:
+    cluster = a_cluster_under()
+    for rule, service in (("privileged", "app"), ("host-namespaces", "other")):
+        exception = PolicyException(rule=rule, service=service, owner="ann", ends_at=cluster.now + 60)
+        cluster.commit(commands.allow(cluster.state, "web", exception))
+
+    cluster.deploy(written(*PRIVILEGED).spec)
+    assert cluster.commit(stacks.scale(cluster.state, APP, 3, cluster.now))
+    assert [*refusals_of(cluster, written("pid: host", *PRIVILEGED))] == ["host-namespaces"]
+    assert [*refusals_of(cluster, written(*PRIVILEGED, stack="web2"))] == ["privileged"]
+    with refused("policy:privileged", match="The exception of ann has ended"):
+        stacks.scale(cluster.state, APP, 4, cluster.now + 60)
+
+
+@pytest.mark.parametrize("scope", [CLUSTER_SCOPE, "web"])
+def test_t7_7_a_deploy_that_was_judged_by_an_older_policy_is_not_written(scope: str) -> None:
+    cluster = a_cluster_under()
+    judged = stacks.deploy(cluster.state, written().spec, cluster.now)
+
+    set_level(cluster, SecurityLevel.RESTRICTED, scope)
+
+    assert not cluster.commit(judged)
+
+
+def test_t7_7_baseline_holds_before_the_first_leader() -> None:
+    with refused("policy:privileged"):
+        stacks.deploy(ClusterState(), written(*PRIVILEGED).spec, 0.0)
+
+
+def test_t7_7_a_node_that_cannot_read_the_policy_admits_nothing() -> None:
+    state = a_cluster_under().state
+    state.put("policies/web", msgpack.packb({"scope": "web", "level": "stricter"}), 9)
+
+    with refused("needs-upgrade"):
+        stacks.deploy(state, written().spec, 0.0)
+
+
+def test_an_upgrade_locks_no_stack_out_and_says_so() -> None:
+    cluster = FakeCluster(is_privileged=False, level=POLICIES_SINCE - 1)
+    cluster.add_node("n1")
+    cluster.deploy(written(*PRIVILEGED).spec)
+    cluster.deploy(written(stack="plain").spec)
+    assert "no policy is enforced" in next(notices.gaps(cluster.state, cluster.observed))
+
+    cluster.nodes["n1"] = replace(cluster.nodes["n1"], level=POLICIES_SINCE)
+    assert cluster.commit(raised(cluster.state, cluster.observed, ()))
+
+    cluster.deploy(written("command: [new]", *PRIVILEGED).spec)
+    assert "'web' is privileged" in next(notices.legacy(cluster.state, "web"))
+    assert [*refusals_of(cluster, written(*PRIVILEGED, stack="plain"))] == ["privileged"]
+    set_level(cluster, None, "web")
+    assert [*refusals_of(cluster, written(*PRIVILEGED))] == ["privileged"]

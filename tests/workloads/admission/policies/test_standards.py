@@ -1,0 +1,204 @@
+"""Every line of `baseline` and `restricted`, and the further requirements, from the Compose file to the refusal."""
+
+from pathlib import Path
+
+import pytest
+
+from swarmlet.model.policy import PolicyRequirement, SecurityLevel
+from swarmlet.model.service.container import ContainerOptions, Security
+from swarmlet.workloads.admission import AdmissionContext, Refused
+from swarmlet.workloads.admission.policies import commands
+from swarmlet.workloads.admission.policies.cel_fields import FIELDS
+from swarmlet.workloads.admission.policies.enforcement import BUILT_IN_RULES
+from swarmlet.workloads.admission.policies.standards import BASELINE, RESTRICTED
+from swarmlet.workloads.compose import ComposeError, ParsedStack
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.workloads.controllers.controllers_builders import FakeCluster
+from tests.workloads.controllers.policy_builders import a_cluster_under, refusals_of, written
+
+DIGEST = "sha256:" + "a" * 64
+BEYOND_BASELINE = {
+    "privileged: true": "privileged",
+    "network_mode: host": "host-network",
+    **{f"{key}: host": "host-namespaces" for key in ("pid", "ipc", "uts", "cgroup", "userns_mode")},
+    "x-swarmlet: {allow_to_nodes: [22]}": "host-ports",
+    "extra_hosts: ['node:host-gateway']": "host-ports",
+    **{f"cap_add: [{name}]": "capabilities" for name in ("SYS_ADMIN", "cap_net_raw", "all")},
+    "volumes: ['/etc:/host:ro']": "host-paths",
+    "volumes: [{type: bind, source: /srv, target: /srv}]": "host-paths",
+    **{
+        f"volumes: ['{path}:/host']": "host-paths engine-socket"
+        for path in ("/run/podman/podman.sock", "/var/run/docker.sock", "/", "//run/./podman/", "/srv/../run")
+    },
+    "devices: [/dev/sda]": "devices",
+    "devices: [nvidia.com/gpu=all]": "devices",
+    "tmpfs: ['/mnt:dev']": "devices",
+    "security_opt: ['seccomp:unconfined']": "seccomp",
+    "security_opt: [seccomp=/var/lib/containers/storage/volumes/web_data/_data/all.json]": "seccomp",
+    "security_opt: [seccomp=/etc/swarmlet/seccomp/../../../tmp/all.json]": "seccomp",
+    "security_opt: [apparmor=unconfined]": "apparmor",
+    **{
+        f"security_opt: ['label={each}']": "selinux" for each in ("disable", "type:spc_t", "user:root", "role:system_r")
+    },
+    "security_opt: [systempaths=unconfined]": "proc-mount",
+    "security_opt: [unmask=/proc/kcore]": "proc-mount",
+    "sysctls: {kernel.msgmax: 1}": "sysctls",
+    "sysctls: [net/ipv4/ip_forward=1]": "sysctls",
+    "annotations: {org.systemd.property.ExecStartPre: x}": "engine-options",
+    "annotations: {run.oci.seccomp_bpf_data: x}": "engine-options",
+    "labels: {PODMAN_SYSTEMD_UNIT: ssh.service}": "engine-options",
+    "group_add: [keep-groups]": "engine-options",
+    "oom_score_adj: -1000": "host-priority",
+    "ulimits: {rtprio: 99}": "host-priority",
+    "image: docker-archive:backup.tar": "image-source",
+    "image: dir:etc": "image-source",
+}
+CONFINED = ("user: '1000:1000'", "cap_drop: [ALL]")
+BEYOND_RESTRICTED = {
+    "volumes: ['data:/data']": "volume-types",
+    "security_opt: ['no-new-privileges:false']": "privilege-escalation",
+    **{f"user: '{user}:1'": "non-root-user" for user in ("0", "000", "root", "app", "4294967296")},
+    **{f"user: '{user}'": "non-root-groups" for user in ("1000", "1000:0", "1000:wheel")},
+    "group_add: ['0']": "non-root-groups",
+    "cap_drop: [NET_RAW]": "drop-capabilities",
+    "cap_add: [CHOWN]": "drop-capabilities",
+}
+NFS = "{driver_opts: {type: nfs, o: 'addr=10.0.0.1,rw', device: ':/export'}}"
+COMPLETE = (
+    f"image: example.org/shop/web:1@{DIGEST}",
+    "deploy: {resources: {limits: {cpus: 1, memory: 512M}}}",
+    "healthcheck: {test: [CMD, 'true']}",
+    "read_only: true",
+)
+
+
+def assert_refused(cluster: FakeCluster, parsed: ParsedStack, rules: str) -> None:
+    found = refusals_of(cluster, parsed)
+    assert [*found] == rules.split()
+    for rule, each in found.items():
+        assert parsed.place_of("app", each.key).line == 4
+        assert "; write " in each.message or "; remove " in each.message
+        assert f"swarmlet policy allow web.app {rule} " in each.message
+
+
+@pytest.mark.parametrize("line", BEYOND_BASELINE)
+def test_t7_1_a_new_cluster_refuses_what_reaches_the_host(line: str) -> None:
+    assert_refused(a_cluster_under(), written(line), BEYOND_BASELINE[line])
+    a_cluster_under(level=SecurityLevel.PRIVILEGED).deploy(written(line).spec)
+
+
+@pytest.mark.parametrize("line", BEYOND_RESTRICTED)
+def test_t7_2_restricted_refuses_what_baseline_allows(line: str) -> None:
+    parsed = written(line, *CONFINED, volume=NFS)
+
+    assert_refused(a_cluster_under(level=SecurityLevel.RESTRICTED), parsed, BEYOND_RESTRICTED[line])
+    a_cluster_under().deploy(parsed.spec)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "type: none, o: bind, device: /etc",
+        "type: nfs, o: 'ro,rbind', device: /etc",
+        "type: tmpfs, o: move, device: /home",
+        "type: tmpfs, device: '--source=/etc'",
+        "type: overlay, o: 'lowerdir=/etc:/root', device: overlay",
+        "type: proc, device: proc",
+        "device: /dev/sda1",
+        "type: cifs, o: credentials=/root/.smb, device: //thief/share",
+    ],
+)
+def test_t7_3_a_volume_driver_is_no_way_to_the_host(options: str) -> None:
+    parsed = written("volumes: ['data:/data']", volume=f"{{driver_opts: {{{options}}}}}")
+
+    assert_refused(a_cluster_under(), parsed, "host-paths")
+
+
+def test_t7_1_a_nodes_address_in_extra_hosts_opens_its_ports_and_is_refused() -> None:
+    state, known = a_cluster_under().state, AdmissionContext(addresses=frozenset({"192.0.2.1"}))
+
+    stacks.deploy(state, written("extra_hosts: ['printer:192.0.2.9']").spec, 0, known, "")
+    with pytest.raises(Refused, match="host-ports"):
+        stacks.deploy(state, written("extra_hosts: ['db:192.0.2.1']").spec, 0, known, "")
+
+
+def test_t7_3_nor_is_the_volume_of_a_privileged_stack() -> None:
+    cluster, mount = a_cluster_under(), "volumes: ['data:/data']"
+    cluster.commit(commands.configure(cluster.state, "ops", level=SecurityLevel.PRIVILEGED))
+    cluster.deploy(written(mount, volume="{driver_opts: {o: bind, device: /etc}}", stack="ops").spec)
+
+    assert_refused(cluster, written(mount, volume="{name: ops_data}"), "host-paths")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "post_start: [{command: id, privileged: true}]",
+        "pre_stop: [{command: id, privileged: true}]",
+        "volumes_from: ['container:other']",
+        "pid: container:other",
+        "use_api_socket: true",
+        "device_cgroup_rules: ['b *:* rwm']",
+        "x-swarmlet: {policy: privileged}",
+        "x-swarmlet: {signed_by: me}",
+    ],
+)
+def test_t7_3_no_file_can_ask_for_these(line: str) -> None:
+    with pytest.raises(ComposeError, match=line.partition(":")[0]):
+        written(line)
+
+
+def test_what_the_standards_allow_is_allowed() -> None:
+    usual = ("ports: ['8080:80']", "volumes: ['data:/data']", "tmpfs: [/tmp]", "cap_add: [NET_BIND_SERVICE]")
+    profiles = "seccomp=/etc/swarmlet/seccomp/a.json, apparmor=web, 'label=type:container_t', no-new-privileges"
+    parsed = written(*usual, f"security_opt: [{profiles}]", "sysctls: [net.ipv4.tcp_syncookies=1]", *CONFINED)
+
+    a_cluster_under(level=SecurityLevel.RESTRICTED).deploy(parsed.spec)
+
+
+@pytest.mark.parametrize(
+    ("line", "rules"),
+    [
+        ("image: example.org/shop/web:1", "digest"),
+        ("image: example.org/shop/web", "digest no-latest"),
+        (f"image: example.org/shop/web:latest@{DIGEST}", "no-latest"),
+        *(
+            (f"image: {name}@{DIGEST}", "registries")
+            for name in (
+                "example.org/shop2/web",
+                "example.org.evil.io/shop/web",
+                "evil.io/example.org/shop",
+                "shop/web",
+            )
+        ),
+        ("deploy: {resources: {limits: {cpus: 1}}}", "limits"),
+        ("healthcheck: {disable: true}", "health-check"),
+        ("read_only: false", "read-only-root"),
+    ],
+)
+def test_t7_4_registries_and_requirements_hold(line: str, rules: str) -> None:
+    cluster = a_cluster_under(registries=("example.org/shop", "docker.io/shop"), required=tuple(PolicyRequirement))
+
+    assert_refused(cluster, written(line, *COMPLETE), rules)
+    cluster.deploy(written(*COMPLETE).spec)
+
+
+def test_every_rule_is_tested_and_documented() -> None:
+    document = (Path(__file__).parents[4] / "docs/security/policies.md").read_text()
+
+    assert {*" ".join(BEYOND_BASELINE.values()).split()} == {*BASELINE}
+    assert {*BEYOND_RESTRICTED.values(), *BASELINE} == {*RESTRICTED}
+    assert [each for each in (*BUILT_IN_RULES, *FIELDS) if f"`{each.removeprefix('service.')}`" not in document] == []
+
+
+def test_whoever_adds_an_option_of_containers_decides_whether_it_needs_a_rule() -> None:
+    checked = (
+        "network host_namespaces ulimits sysctls devices group_add privileged security oom_score_adj annotations "
+        "may_gain_privileges seccomp apparmor selinux unmask extra_hosts"
+    )
+    harmless = (
+        "init hostname domainname dns dns_search dns_options shm_size_bytes cpu_shares cpuset stop_signal "
+        "tty stdin_open logging mask no_new_privileges own_users"
+    )
+
+    assert {*ContainerOptions.model_fields, *Security.model_fields} <= {*checked.split(), *harmless.split()}

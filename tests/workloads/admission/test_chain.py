@@ -1,0 +1,141 @@
+"""One chain for every change, whoever wants it: all that speaks against one is told, and a policy is asked by all."""
+
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.observed import Liveness
+from swarmlet.model.revisions import RolloutState
+from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.admission import AdmissionRefusal, Refused, Who, chain
+from swarmlet.workloads.admission.change import Review
+from swarmlet.workloads.admission.refusals import REFUSALS_MAX
+from swarmlet.workloads.controllers.jobs import begin as jobs
+from swarmlet.workloads.controllers.nodes import commands as nodes
+from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.workloads.controllers.controllers_builders import (
+    APP,
+    AS_USUAL,
+    FakeCluster,
+    a_service,
+    a_stack,
+    a_template,
+    refused,
+)
+from tests.workloads.controllers.job_builders import WORK, a_job
+from tests.workloads.controllers.scaling_builders import ScaledCluster, by_cpu
+
+
+def frozen(review: Review) -> Iterator[AdmissionRefusal]:
+    yield AdmissionRefusal("frozen", "", f"nothing is changed today, {review.who}")
+
+
+def two_versions(*specs: StackSpec) -> FakeCluster:
+    cluster = FakeCluster.of("n1", "n2")
+    for spec in specs:
+        cluster.deploy(spec)
+        cluster.settle()
+    return cluster
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        lambda state: stacks.deploy(state, a_stack(a_service("new")), 0.0),
+        lambda state: stacks.remove(state, StackName("web")),
+        lambda state: stacks.scale(state, APP, 2),
+        lambda state: stacks.restart(state, APP, "salt"),
+        lambda state: revision_history.rollback(state, APP, None, 0.0),
+        lambda state: nodes.change(state, "n1", cordoned=True),
+        lambda state: nodes.drain(state, "n1", 0.0, None),
+        lambda state: nodes.forget(state, "gone"),
+        lambda state: jobs.run_now(state, WORK, "token", [], 0.0),
+    ],
+    ids=["deploy", "remove", "scale", "restart", "rollback", "cordon", "drain", "forget", "run"],
+)
+def test_every_change_passes_the_policies(
+    wanted: Callable[[ClusterState], Transaction], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, work = a_service(template=a_template("2")), a_job(concurrency="allow").services["work"]
+    cluster = two_versions(a_stack(a_service(), work), a_stack(app, work))
+    cluster.add_node("gone")
+    cluster.settle()
+    cluster.set_liveness("gone", Liveness.DEAD)
+    cluster.settle()
+    monkeypatch.setattr(chain, "POLICIES", (frozen,))
+
+    with refused("frozen", match="nothing is changed today, person"):
+        wanted(cluster.state)
+
+
+def test_all_that_speaks_against_a_change_is_told() -> None:
+    cluster = two_versions(a_stack(a_service(template=a_template(ports=[80])), name="shop"))
+    exclusive = a_template().model_copy(update={"exclusive": True})
+    waiting = a_service("c", depends_on={"d": DependencyCondition.STARTED})
+    wanted = a_stack(a_service("a", template=a_template(ports=[80])), a_service("b", 2, exclusive), waiting)
+
+    with refused("exclusive", "unknown-dependency", "port-taken"):
+        stacks.deploy(cluster.state, wanted, 0.0)
+
+
+def in_pod(name: str, version: str, replicas: int = 1) -> ServiceSpec:
+    return a_service(name, replicas, a_template(version).model_copy(update={"pod": "shared"}))
+
+
+def test_what_was_judged_beside_others_is_not_written_once_these_have_changed() -> None:
+    """A member of a pod goes back, while somebody takes its companion out of the pod's number of tasks."""
+    cluster = two_versions(*(a_stack(in_pod("app", version), in_pod("side", "1")) for version in "12"))
+    back = revision_history.rollback(cluster.state, APP, None, cluster.now)
+
+    assert cluster.commit(stacks.restart(cluster.state, ServiceId("web.side"), "salt"))
+
+    assert not cluster.commit(back)
+
+
+def test_autoscaling_that_is_refused_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    def at_most_one(review: Review) -> Iterator[AdmissionRefusal]:
+        if review.who is Who.CLUSTER and any(each.replicas > 1 for each in review.change.services.values()):
+            yield AdmissionRefusal("quota", "services/web.app", "one task is all that this stack may have")
+
+    cluster = ScaledCluster.with_service(by_cpu())
+    monkeypatch.setattr(chain, "POLICIES", (at_most_one,))
+
+    cluster.live(60, load_milli=300)
+    told = [change.why for change in cluster.record.changes]
+    revision = cluster.state.revision
+    cluster.live(60, load_milli=300)
+
+    assert cluster.replicas == 1
+    assert told == ["refused: one task is all that this stack may have"]
+    assert cluster.state.revision == revision, "it is not written again and again"
+    monkeypatch.setattr(chain, "POLICIES", ())
+    cluster.live(60, load_milli=300)
+    assert cluster.replicas > 1
+
+
+def test_a_rollback_by_the_leader_that_is_refused_pauses_the_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = two_versions(a_stack(a_service()))
+    cluster.bad_images.add("web:2")
+    cluster.deploy(a_stack(a_service(template=a_template("2"))))
+    cluster.settle()
+    monkeypatch.setattr(chain, "POLICIES", (frozen,))
+
+    cluster.now += AS_USUAL.deadline_s
+    cluster.settle()
+
+    rollout = cluster.state.rollouts[APP].value
+    assert rollout.state is RolloutState.PAUSED
+    assert rollout.reason.startswith("it can't go back to revision 1, nothing is changed today, cluster")
+
+
+def test_a_refusal_is_one_line_with_its_place() -> None:
+    refusal = AdmissionRefusal("port-taken", "services/web.app", "no\nport", file="compose.yaml", line=3, column=5)
+
+    assert str(refusal) == r"compose.yaml:3:5: no\nport"
+    assert str(Refused(refusal, refusal, refusal)).endswith("(and 2 more)")
+    many = Refused(*[refusal] * 1_000)
+    assert (len(many.refusals), str(many).endswith("(and 999 more)")) == (REFUSALS_MAX, True)

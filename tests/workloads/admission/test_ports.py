@@ -1,0 +1,293 @@
+"""Ports: whatever comes in whatever order, one service has each, and who had it first keeps it."""
+
+from collections.abc import Callable
+
+import hypothesis.strategies as st
+import pytest
+from hypothesis import HealthCheck, settings
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from msgspec.structs import replace
+
+from swarmlet.model.ids import NodeId, ServiceId, StackName
+from swarmlet.model.observed import HostPorts, ObservedState
+from swarmlet.model.revisions import RolloutState
+from swarmlet.model.service.container import ContainerOptions, NetworkMode
+from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
+from swarmlet.model.spec import PublishedPort, StackSpec, TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.admission import FREE_PORTS, AdmissionContext, DesiredChange, Refused, admitted
+from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.workloads.controllers.controllers_builders import (
+    APP,
+    FakeCluster,
+    a_service,
+    a_stack,
+    a_template,
+    an_observed_node,
+    refused,
+)
+
+SHOP = ServiceId("shop.app")
+GOES_BACK = RolloutPolicy(update=UpdatePolicy(failure_action=FailureAction.ROLLBACK), deadline_s=30.0)
+
+
+def publishing(*ports: int, name: str = "web", version: str = "1") -> StackSpec:
+    return a_stack(a_service(template=a_template(version, ports=ports), rollout=GOES_BACK), name=name)
+
+
+def on_host(port: int) -> TaskTemplate:
+    return a_template(ports=[port]).model_copy(
+        update={
+            "ports": (PublishedPort(target=port, published=port),),
+            "options": ContainerOptions(network=NetworkMode.HOST),
+        }
+    )
+
+
+def a_cluster(*specs: StackSpec) -> FakeCluster:
+    cluster = FakeCluster.of("n1", "n2")
+    for spec in specs:
+        cluster.deploy(spec)
+        cluster.settle()
+    return cluster
+
+
+def test_a_rollback_does_not_take_a_port_that_is_anothers_by_now() -> None:
+    cluster = a_cluster(publishing(80), publishing(81, version="2"), publishing(80, name="shop"))
+
+    with refused("port-taken", match=r"'web.app' can't have port 80: it is published by 'shop.app' already"):
+        revision_history.rollback(cluster.state, APP, None, cluster.now)
+
+
+def test_until_a_rollout_is_done_nobody_gets_the_port_that_it_may_have_to_go_back_to() -> None:
+    cluster = a_cluster(publishing(80))
+    cluster.bad_images.add("web:2")
+    cluster.deploy(publishing(81, version="2"))
+    cluster.reconcile()
+
+    with refused("port-taken", match=r"'web.app' keeps it until its rollout is done"):
+        stacks.deploy(cluster.state, publishing(80, name="shop"), cluster.now)
+    cluster.settle()
+    cluster.now += 60
+    cluster.settle()
+
+    assert cluster.state.services[APP].value.spec.template.ports[0].published == 80, "it went back by itself"
+
+
+def test_a_rollback_by_itself_that_is_refused_pauses_the_rollout_and_says_why() -> None:
+    """The stack's own file gave the port to another of its services."""
+    cluster = a_cluster(publishing(80))
+    cluster.bad_images.add("web:2")
+    app = a_service(template=a_template("2", ports=[81]), rollout=GOES_BACK)
+    cluster.deploy(a_stack(app, a_service("db", template=a_template(ports=[80]))))
+    cluster.settle()
+    cluster.now += 60
+    cluster.settle()
+
+    rollout = cluster.state.rollouts[APP].value
+
+    assert rollout.state is RolloutState.PAUSED
+    assert "can't have port 80: it is published by 'web.db' already" in rollout.reason
+
+
+def test_what_a_service_holds_is_not_judged_again() -> None:
+    """Two services with one port, as an earlier version let them in: both can still be changed."""
+    cluster = a_cluster(publishing(80), publishing(81, name="shop"))
+    state = cluster.state
+    state.services[SHOP] = state.services[APP]
+
+    for id_ in (APP, SHOP):
+        assert admitted(state, DesiredChange({id_: state.services[APP].value.spec}))
+
+
+def test_ports_of_a_nodes_own_network_are_nobodys_to_publish_and_the_other_way_round() -> None:
+    on_hosts = a_stack(a_service(template=on_host(80)), name="shop")
+
+    with refused("port-taken", match=r"tasks of 'shop.app' listen there themselves"):
+        stacks.deploy(a_cluster(on_hosts).state, publishing(80), 0.0)
+    with refused("port-taken", match=r"published by 'web.app' already"):
+        stacks.deploy(a_cluster(publishing(80)).state, on_hosts, 0.0)
+    a_cluster(on_hosts, a_stack(a_service(template=on_host(80))))
+
+
+def test_a_udp_port_is_another_one_than_the_tcp_port_of_its_number() -> None:
+    def publishing_udp(port: int, stack: str) -> StackSpec:
+        published = PublishedPort(target=port, published=port, protocol="udp")
+        template = a_template().model_copy(update={"ports": (published,)})
+        return a_stack(a_service(template=template), name=stack)
+
+    cluster = a_cluster(publishing(53), publishing_udp(53, "names"))
+
+    with refused("port-taken", match=r"published by 'names.app' already"):
+        stacks.deploy(cluster.state, publishing_udp(53, "others"), 0.0)
+    nodes = AdmissionContext(agents={8421: ["n1"]}, others={53: ["n1"]}, nodes=1)
+    state = a_cluster().state
+    assert stacks.deploy(state, publishing_udp(53, "names"), 0.0, nodes).operations
+    with refused("port-reserved", match="swarmlet's own agent"):
+        stacks.deploy(state, publishing_udp(8421, "names"), 0.0, nodes)
+
+
+def test_the_agents_own_ports_are_refused_with_the_nodes_that_use_them() -> None:
+    nodes = AdmissionContext(agents={8420: ["n1", "n2"]})
+
+    with refused("port-reserved", match="swarmlet's own agent listens there on n1, n2"):
+        stacks.deploy(ClusterState(), publishing(8420), 0.0, nodes)
+
+
+def test_what_other_programs_have_on_every_node_is_refused_and_on_some_it_is_not() -> None:
+    observed = {NodeId(name): replace(an_observed_node(name), ports=HostPorts(others=(22,))) for name in ("n1", "n2")}
+    everywhere = AdmissionContext.of(ObservedState(observed), FREE_PORTS)
+    some = AdmissionContext.of(ObservedState(observed | {NodeId("n3"): an_observed_node("n3")}), FREE_PORTS)
+
+    with refused("port-reserved", match=r"another program listens there on every node \(n1, n2\)"):
+        stacks.deploy(ClusterState(), publishing(22), 0.0, everywhere)
+    assert stacks.deploy(ClusterState(), publishing(22), 0.0, some).operations
+
+
+def test_of_two_stacks_that_take_ports_at_once_one_is_made_anew() -> None:
+    cluster = a_cluster()
+    one, other = (stacks.deploy(cluster.state, publishing(80, name=name), 0.0) for name in ("web", "shop"))
+
+    assert cluster.commit(one)
+    assert not cluster.commit(other)
+
+
+# Ports without a number
+
+
+def a_number(cluster: FakeCluster, service: ServiceId = APP) -> int | None:
+    return cluster.state.services[service].value.spec.template.ports[0].published
+
+
+def unnumbered(name: str = "web", version: str = "1", choice: tuple[int, int] | None = None) -> StackSpec:
+    port = PublishedPort(target=80, published=None, choice=choice)
+    return a_stack(a_service(template=a_template(version).model_copy(update={"ports": (port,)})), name=name)
+
+
+def test_a_port_without_a_number_gets_a_free_one_and_keeps_it() -> None:
+    cluster = a_cluster(unnumbered(), unnumbered("shop"))
+    number = a_number(cluster)
+
+    assert number in range(30_000, 32_768)
+    assert number != a_number(cluster, SHOP)
+    assert stacks.deploy(cluster.state, unnumbered(), 0.0).operations == ()
+    cluster.deploy(unnumbered(version="2"))
+    assert a_number(cluster) == number
+
+
+def test_a_free_port_is_nobodys_now_or_on_record() -> None:
+    cluster = a_cluster(publishing(9000, name="old"), publishing(9001, name="old", version="2"))
+    nodes = AdmissionContext(agents={9002: ["n1"]})
+
+    cluster.commit(stacks.deploy(cluster.state, unnumbered(choice=(9000, 9003)), 0.0, nodes))
+
+    assert a_number(cluster) == 9003
+    with pytest.raises(Refused, match="none from 9000 to 9003 is free"):
+        stacks.deploy(cluster.state, unnumbered("shop", choice=(9000, 9003)), 0.0, nodes)
+
+
+def test_numbers_that_the_same_file_names_are_not_picked_for_others() -> None:
+    free, first = PublishedPort(target=80, published=None, choice=(9000, 9001)), a_number(a_cluster(unnumbered()))
+    template = a_template().model_copy(update={"ports": (free, PublishedPort(target=443, published=9000))})
+    later = PublishedPort(target=443, published=first)
+    cluster = a_cluster(unnumbered())
+
+    cluster.deploy(a_stack(a_service(template=template), name="shop"))
+    taken = a_template().model_copy(update={"ports": (PublishedPort(target=80, published=None), later)})
+    cluster.deploy(a_stack(a_service(template=taken)))
+
+    assert a_number(cluster, SHOP) == 9001
+    assert a_number(cluster) != first, "what was picked gives way to what is declared"
+
+
+def test_a_removed_services_port_is_free_at_once() -> None:
+    cluster = a_cluster(publishing(80))
+
+    cluster.commit(stacks.remove(cluster.state, StackName("web")))
+
+    assert cluster.commit(stacks.deploy(cluster.state, publishing(80, name="shop"), cluster.now))
+
+
+# Any order
+
+
+class PortLife(RuleBasedStateMachine):
+    names = st.sampled_from(["web", "shop", "blog"])
+    ports = st.lists(st.sampled_from([80, 81, 82, None]), max_size=2, unique=True)
+
+    @initialize()
+    def start(self) -> None:
+        self.cluster = FakeCluster.of("n1", "n2")
+        self.holders: dict[int, ServiceId] = {}
+        self.slow: list[Transaction] = []
+
+    def asked(self, make: Callable[[ClusterState], Transaction]) -> None:
+        try:
+            transaction = make(self.cluster.state)
+        except Refused:
+            return
+        if transaction.operations:
+            assert self.cluster.commit(transaction)
+
+    def spec(self, name: str, version: str, ports: list[int | None]) -> StackSpec:
+        declared = tuple(PublishedPort(target=80 + place, published=port) for place, port in enumerate(ports))
+        template = a_template(version).model_copy(update={"ports": declared})
+        return a_stack(a_service(template=template, rollout=GOES_BACK), name=name)
+
+    @rule(name=names, version=st.sampled_from("123"), ports=ports)
+    def deploy(self, name: str, version: str, ports: list[int | None]) -> None:
+        self.asked(lambda state: stacks.deploy(state, self.spec(name, version, ports), self.cluster.now))
+
+    @rule(name=names, version=st.sampled_from("123"), ports=ports)
+    def somebody_slow_deploys(self, name: str, version: str, ports: list[int | None]) -> None:
+        try:
+            self.slow.append(stacks.deploy(self.cluster.state, self.spec(name, version, ports), self.cluster.now))
+        except Refused:
+            return
+
+    @rule()
+    def the_slow_arrive(self) -> None:
+        for transaction in self.slow:
+            self.cluster.commit(transaction)
+        self.slow = []
+
+    @rule(name=names, replicas=st.integers(0, 3))
+    def scale(self, name: str, replicas: int) -> None:
+        self.asked(lambda state: stacks.scale(state, ServiceId(f"{name}.app"), replicas))
+
+    @rule(name=names, to=st.none() | st.integers(1, 4))
+    def roll_back(self, name: str, to: int | None) -> None:
+        self.asked(lambda state: revision_history.rollback(state, ServiceId(f"{name}.app"), to, self.cluster.now))
+
+    @rule(name=names)
+    def remove(self, name: str) -> None:
+        self.asked(lambda state: stacks.remove(state, StackName(name)))
+
+    @rule(image=st.sampled_from(["web:1", "web:2", "web:3"]))
+    def break_or_mend_an_image(self, image: str) -> None:
+        self.cluster.bad_images ^= {image}
+
+    @rule(seconds=st.sampled_from([0.0, 60.0]))
+    def time_passes(self, seconds: float) -> None:
+        self.cluster.now += seconds
+        self.cluster.settle()
+
+    @invariant()
+    def each_port_has_one_holder_and_the_first_one_keeps_it(self) -> None:
+        if not hasattr(self, "cluster"):
+            return
+        holders: dict[int, ServiceId] = {}
+        for id_, service in self.cluster.state.services.items():
+            for port in service.value.spec.template.published_ports:
+                assert port.published is not None, "every stored port has its number"
+                assert port.published not in holders, f"{id_} and {holders[port.published]} both have it"
+                holders[port.published] = id_
+        for port in holders.keys() & self.holders.keys():
+            assert holders[port] == self.holders[port], "nobody takes what is another's"
+        self.holders = holders
+
+
+PortLife.TestCase.settings = settings(max_examples=30, stateful_step_count=25, suppress_health_check=list(HealthCheck))
+TestPortLife = PortLife.TestCase

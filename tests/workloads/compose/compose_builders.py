@@ -1,0 +1,105 @@
+"""Small builders for tests of the Compose parser."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from textwrap import dedent, indent
+from typing import Any, NamedTuple
+
+import pytest
+
+from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.workloads.compose import (
+    ComposeError,
+    ComposeSource,
+    Given,
+    ParsedStack,
+    RecordedLookups,
+    check_stack,
+    parse_stack,
+)
+
+FILENAME = "compose.yaml"
+
+
+def a_given(
+    text: str,
+    variables: Mapping[str, str] | None = None,
+    files: Mapping[str, str] | None = None,
+    overrides: tuple[ComposeSource, ...] = (),
+    **others: Any,
+) -> Given:
+    texts = {path: dedent(content) for path, content in (files or {}).items()}
+    return Given((ComposeSource(FILENAME, dedent(text)), *overrides), variables or {}, texts, **others)
+
+
+class Needs(NamedTuple):
+    """What the parser asks for, in order, whether or not it is there."""
+
+    variables: frozenset[str] = frozenset()
+    files: tuple[str, ...] = ()
+    contents: tuple[str, ...] = ()
+
+
+def needs(text: str, variables: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None) -> Needs:
+    given = a_given(text, variables, files)
+    asked: dict[str, dict[str, None]] = {"variables": {}, "files": {}, "contents": {}}
+
+    def listening(kind: str) -> RecordedLookups:
+        def find(name: str) -> str | None:
+            asked[kind][name] = None
+            found: Mapping[str, str] = getattr(given, kind)
+            return found.get(name)
+
+        return RecordedLookups(find)
+
+    check_stack("shop", replace(given, **{kind: listening(kind) for kind in asked}))
+    return Needs(frozenset(asked["variables"]), tuple(asked["files"]), tuple(asked["contents"]))
+
+
+def parse(
+    text: str, variables: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None, **given: Any
+) -> ParsedStack:
+    """`given`: what else `a_given` takes."""
+    return parse_stack("shop", a_given(text, variables, files, **given))
+
+
+def merged(first: str, *others: str) -> ServiceSpec:
+    """The service `web` of several files, each of which has these keys of it."""
+    sources = tuple(ComposeSource(f"override{at}.yaml", _with_keys(keys)) for at, keys in enumerate(others, 1))
+    return parse(a_file(first), overrides=sources).spec.services["web"]
+
+
+def _with_keys(keys: str) -> str:
+    return "services:\n  web:\n" + indent(dedent(keys), "    ")
+
+
+def a_service(
+    keys: str = "", variables: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None, rest: str = ""
+) -> ServiceSpec:
+    """The service `web` of a file in which it has an image and these keys. Must parse without a warning."""
+    parsed = parse(a_file(keys, rest), variables, files)
+    assert parsed.warnings == ()
+    return parsed.spec.services["web"]
+
+
+def a_template(
+    keys: str = "", variables: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None, rest: str = ""
+) -> TaskTemplate:
+    return a_service(keys, variables, files, rest).template
+
+
+def a_file(keys: str = "", rest: str = "") -> str:
+    """Keys of `web` begin in line 4, column 5."""
+    return "services:\n  web:\n    image: nginx\n" + indent(dedent(keys), "    ") + "\n" + dedent(rest)
+
+
+def the_error(
+    text: str, variables: Mapping[str, str] | None = None, files: Mapping[str, str] | None = None, **given: Any
+) -> ComposeError:
+    with pytest.raises(ComposeError) as caught:
+        parse(text, variables, files, **given)
+    return caught.value
+
+
+def the_warnings(text: str, variables: Mapping[str, str] | None = None, **given: Any) -> list[str]:
+    return [str(warning) for warning in parse(text, variables, **given).warnings]

@@ -1,0 +1,109 @@
+"""Who may call a service, who has no way out, and who sleeps."""
+
+from typing import Any
+
+import pytest
+
+from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Nearness
+from swarmlet.model.service.callers import Caller
+from tests.workloads.compose.compose_builders import parse, the_error
+
+FILE = """
+services:
+  web: {{image: web}}
+  my.db: {{image: db}}
+  debug: {{image: web, profiles: [debug]}}
+  db:
+    image: db
+    {also}
+    x-swarmlet: {{{ours}}}
+networks: {{back: null}}
+"""
+
+
+def spec_of(ours: str, also: str = "ports: []") -> Any:
+    return parse(FILE.format(ours=ours, also=also)).spec.services["db"]
+
+
+@pytest.mark.parametrize(
+    ("written", "callers"),
+    [
+        ("[]", ()),
+        ("[web, batch.reports]", (Caller(service="shop.web"), Caller(service="batch.reports"))),
+        ("[my.db, debug]", (Caller(service="shop.my.db"), Caller(service="shop.debug"))),
+        (
+            "[10.0.0.0/8, 192.0.2.7, 'fd00::/8']",
+            tuple(Caller(addresses=each) for each in ("10.0.0.0/8", "192.0.2.7/32", "fd00::/8")),
+        ),
+        ("[{network: back, ports: [9100]}]", (Caller(network="shop_back", ports=(9100,)),)),
+    ],
+)
+def test_callers_are_services_networks_and_addresses(written: str, callers: tuple[Caller, ...]) -> None:
+    assert spec_of(f"allow_from: {written}").allow_from == callers
+
+
+def test_a_caller_that_is_written_as_in_dns_is_warned_of() -> None:
+    stack = parse(FILE.format(ours="", also="")).spec.name
+    (warning,) = parse(FILE.format(ours=f"allow_from: [web.{stack}]", also="")).warnings
+    assert "is a service of the stack web; for this stack's write 'web'" in str(warning)
+
+
+def test_a_service_says_which_task_a_client_gets_and_where_it_hears_who_that_is() -> None:
+    spec = spec_of("balance: {prefer: zone, sticky: true, slow_start: 30s}, proxy_protocol: [443, 80, 80]")
+    assert spec.balancing == Balancing(prefer=Nearness.ZONE, sticky=True, slow_start_s=30.0)
+    assert spec.template.proxy_protocol == (80, 443)
+
+
+def test_a_port_whose_name_is_a_dns_label_is_known_by_it() -> None:
+    ports = "ports: [{target: 53, protocol: udp, name: DNS}, {target: 80, name: for people}, 443]"
+    assert spec_of("", ports).port_names == {"_dns._udp": 53}
+
+
+def test_a_service_has_weights_limits_and_times() -> None:
+    spec = spec_of(
+        "balance: {method: round-robin, weight_label: power}, connections: {max: 9, idle: 1m, udp_idle: 5s, drain: 20s}"
+    )
+    assert spec.balancing == Balancing(method=BalancingMethod.ROUND_ROBIN, weight_label="power")
+    assert (spec.connections, spec.template.drain_s) == (ConnectionLimits(count_max=9, idle_s=60, udp_idle_s=5), 20)
+
+
+def test_without_a_word_everybody_may_call() -> None:
+    assert spec_of("").allow_from is None
+
+
+@pytest.mark.parametrize(
+    ("ours", "also", "says"),
+    [
+        ("allow_from: [wep]", "ports: []", "no service of this stack is called 'wep', write web"),
+        ("allow_from: [10.0.0.1/8]", "ports: []", "write 10.0.0.0/8"),
+        ("allow_from: [{ports: [80]}]", "ports: []", "must name one of three"),
+        ("allow_from: ''", "ports: []", "must be a list"),
+        ("allow_from: [web]", "network_mode: host", "can't be had together with 'network_mode: host'"),
+        ("allow_from: [web], pod: p", "ports: []", "can't be had together with 'pod'"),
+        ("scale_to_zero: {idle: 1s}", "ports: []", "write at least 5s"),
+        ("scale_to_zero: {}", "deploy: {endpoint_mode: dnsrr}", "can't be had together with 'endpoint_mode: dnsrr'"),
+        ("scale_to_zero: {}", "deploy: {mode: global}", "can't be had together with 'mode: global'"),
+        ("proxy_protocol: [80]", "network_mode: host", "can't be had together with 'network_mode'"),
+        ("balance: {sticky: true, method: round-robin}", "ports: []", "remove this or 'sticky'"),
+        ("exclusive: true, connections: {drain: 1m}", "ports: []", "could outlast its lease"),
+        ("balance: {slow_start: 2h}", "ports: []", "write at most 60m"),
+    ],
+)
+def test_what_can_not_be_had_is_told(ours: str, also: str, says: str) -> None:
+    assert says in str(the_error(FILE.format(ours=ours, also=also)))
+
+
+@pytest.mark.parametrize(
+    ("networks", "is_isolated"),
+    [("[back]", True), ("[back, front]", False), ("[default]", False), ("[back, shut]", True)],
+)
+def test_a_service_in_internal_networks_alone_has_no_way_out(networks: str, is_isolated: bool) -> None:
+    text = f"""
+services: {{db: {{image: db, networks: {networks}}}}}
+networks: {{back: {{internal: true}}, front: null, shut: {{internal: true, name: vault}}}}
+"""
+    assert parse(text).spec.services["db"].isolated is is_isolated
+
+
+def test_nobody_is_told_to_remove_a_restriction_that_stands_in_the_wrong_place() -> None:
+    assert "move it below 'x-swarmlet'" in str(the_error(FILE.format(ours="", also="allow_from: [web]")))

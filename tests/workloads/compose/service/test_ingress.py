@@ -1,0 +1,156 @@
+"""`x-swarmlet: ingress`: where a service answers HTTP, in the shortest and in the longest form."""
+
+import pytest
+
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
+from tests.workloads.compose.compose_builders import a_file, a_service, parse, the_error
+
+HASH = "$2y$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy"
+
+
+def routes(ingress: str, beside: str = "") -> tuple[HttpRoute, ...]:
+    return a_service(f"x-swarmlet: {{ingress: {ingress}}}\n{beside}").ingress
+
+
+def policy(ingress: str) -> HttpPolicy:
+    (route,) = routes(ingress)
+    assert route.policy is not None
+    return route.policy
+
+
+def test_a_host_is_enough() -> None:
+    service = a_service("x-swarmlet: {ingress: shop.example.org}")
+
+    assert service.ingress == (HttpRoute(host="shop.example.org", port=80, policy=HttpPolicy()),)
+    assert service.template.ingress_ports == (80,)
+
+
+def test_several_hosts_are_several_routes() -> None:
+    found = routes("[a.example.org, {host: [B.example.org, '*.example.org'], path: /api/}, {path: {exact: /}}]")
+
+    assert [(each.host, each.path, each.policy and each.policy.is_exact) for each in found] == [
+        ("a.example.org", "/", False),
+        ("b.example.org", "/api", False),
+        ("*.example.org", "/api", False),
+        ("", "/", True),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("beside", "port"),
+    [
+        ("", 80),
+        ("expose: ['3000']", 3000),
+        ("ports: ['8443:443', '8080:80']", 80),
+        ("ports: ['8080:3000', '5353:53/udp']", 3000),
+        ("ports: ['3000']\nhealthcheck: {disable: true}", 3000),
+    ],
+)
+def test_the_port_is_the_one_that_the_service_names_otherwise(beside: str, port: int) -> None:
+    assert [each.port for each in routes("a.example.org", beside)] == [port]
+
+
+def test_a_probe_names_a_port_where_nothing_else_does() -> None:
+    probed = "x-swarmlet: {ingress: a.example.org, readiness: {http: {port: 9000}}}"
+
+    assert a_service(probed).ingress[0].port == 9000
+    assert a_service(f"{probed}\nexpose: [3000]").ingress[0].port == 3000
+
+
+def test_all_conditions() -> None:
+    found = policy(
+        "{port: 8080, strip_path: true, http: serve, headers: {request: {X-Env: prod, Cookie: ''}, response: "
+        f"[Server=]}}, basic_auth: {{ann: '{HASH.replace('$', '$$')}'}}, allow_from: [192.0.2.0/24], max_body: 10M, "
+        "timeout: 5m, rate_limit: {requests: 120, per: 1m}, sticky: true}"
+    )
+
+    assert found == HttpPolicy(
+        strips_path=True,
+        plain=PlainHttp.SERVE,
+        request_headers={"X-Env": "prod", "Cookie": ""},
+        response_headers={"Server": ""},
+        users={"ann": HASH},
+        allow_from=("192.0.2.0/24",),
+        body_bytes_max=10 << 20,
+        answer_within_s=300.0,
+        rate=RequestRate(requests_per_s=2.0, burst=120),
+        is_sticky=True,
+    )
+
+
+def test_a_redirect_needs_no_port_and_sends_the_rest_of_the_path() -> None:
+    service = a_service("x-swarmlet: {ingress: {host: old.example.org, redirect: 'https://new.example.org/'}}")
+
+    assert service.ingress[0].policy == HttpPolicy(redirect="https://new.example.org")
+    assert service.template.ingress_ports == ()
+
+
+def test_a_canary_is_another_service_of_the_stack_which_listens_at_the_same_port() -> None:
+    parsed = parse("""
+        services:
+          web: {image: x, x-swarmlet: {ingress: {port: 8080, canary: {service: next, percent: 10}}}}
+          next: {image: x}
+    """)
+
+    (route,) = parsed.services["web"].ingress
+    assert route.policy and route.policy.canary == IngressCanary(service="shop.next", percent=10)
+    assert parsed.services["next"].template.ingress_ports == (8080,)
+
+
+@pytest.mark.parametrize(
+    ("ingress", "says"),
+    [
+        ("shop_example", "is no host name, write one like shop.example.com"),
+        ("'https://a.example.org/x'", "is more than a host, write a.example.org here"),
+        ("{path: /api/*}", "write the path alone: all below it is meant, too"),
+        ("{path: api}", "is no path of a URL, write one like /api"),
+        ("{redirect: new.example.org}", "write one like https://shop.example.com"),
+        ("{host: a.example.org, redirect: 'https://a.example.org/b'}", "write another host, or 'http: redirect'"),
+        ("{redirect: 'https://a.example.org', canary: {service: next, percent: 1}}", "remove one of the two"),
+        ("{headers: {request: {'X Y': a}}}", "like X-Env: prod"),
+        ('{headers: {response: {X: "a\\r\\nb: c"}}}', "like X-Env: prod"),
+        ("{headers: {request: {Upgrade: a}}}", "is each connection's own"),
+        ("{basic_auth: {ann: secret}}", "write what 'htpasswd -nB NAME' prints"),
+        ("{canary: {service: nxt, percent: 5}}", "no other service of this stack, write next"),
+        ("a.example.org, job: {}", "is a job, which ends and answers nobody"),
+        ("a.example.org, allow_from: [next]", "write addresses there, too, as in 0.0.0.0/0"),
+        ("[a.example.org, {host: a.example.org}]", "services.web answers at a.example.org/ already"),
+        ("next.example.org", "services.next answers at next.example.org/ already"),
+    ],
+)
+def test_what_can_not_be_had_says_what_to_write(ingress: str, says: str) -> None:
+    error = the_error(f"""
+        services:
+          next: {{image: x, x-swarmlet: {{ingress: next.example.org}}}}
+          web:
+            image: x
+            x-swarmlet: {{ingress: {ingress}}}
+    """)
+
+    assert error.key_path.startswith("services.web.x-swarmlet.ingress")
+    assert says in error.message
+    assert "secret" not in str(error)
+
+
+def test_several_ports_without_80_are_a_question() -> None:
+    error = the_error(a_file("x-swarmlet: {ingress: a.example.org}\nexpose: ['3000', '9090']"))
+
+    assert "the service names several ports (3000, 9090), write 'port: …' here" in error.message
+
+
+def test_a_service_without_a_network_answers_nobody() -> None:
+    error = the_error(a_file("x-swarmlet: {ingress: a.example.org}\nnetwork_mode: none"))
+
+    assert "has no network (network_mode: none)" in error.message
+
+
+def test_on_its_nodes_own_network_a_service_takes_the_port_there() -> None:
+    service = a_service("x-swarmlet: {ingress: {host: a.example.org, port: 3000}}\nnetwork_mode: host")
+
+    assert service.template.host_ports == (3000,)
+
+
+def test_a_certificate_names_declared_secrets_and_the_refusal_quotes_no_key() -> None:
+    error = the_error(a_file("x-swarmlet: {ingress: {certificate: {cert: MIGHAgEA, key: MIGHAgEA}}}"))
+
+    assert "is no declared secret" in error.message and "MIGHAgEA" not in error.message

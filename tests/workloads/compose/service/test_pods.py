@@ -1,0 +1,95 @@
+"""`x-swarmlet: pod`: services that can't share one network are refused where they say so."""
+
+import pytest
+
+from swarmlet.model.service.bonds import as_stored
+from swarmlet.model.service.rollout import Order
+from swarmlet.workloads.compose import check_stack
+from tests.workloads.compose.compose_builders import a_given, parse, the_error
+
+
+def a_pod(first: str = "", second: str = "") -> str:
+    """The second member's pod is in line 5, column 34."""
+    return (
+        "services:\n"
+        f"  a:\n    {{image: x, x-swarmlet: {{pod: front}}{first}}}\n"
+        f"  b:\n    {{image: x, x-swarmlet: {{pod: front}}{second}}}\n"
+    )
+
+
+def test_members_that_agree_are_taken() -> None:
+    assert parse(a_pod()).spec.services.keys() == {"a", "b"}
+    assert parse(a_pod(", platform: linux", ", platform: linux/amd64")).spec.services.keys() == {"a", "b"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        (", deploy: {replicas: 3}", "'a' has 1 replicas and 'b' has 3: give both as many"),
+        (", deploy: {mode: global}", "'a' is replicated and 'b' is global: give both the same mode"),
+        (", platform: linux/arm64", "'a' asks for linux/x86_64 and 'b' for linux/arm64: no node is both"),
+        (", ports: ['81:80']", "'a' and 'b' both listen on port 80"),
+        (", network_mode: host", "'b' has the network mode host: remove its 'network_mode'"),
+        (", dns: 9.9.9.9", "'b' shares its network and can't have names of its own: remove dns"),
+    ],
+)
+def test_one_that_does_not_fit_is_refused_where_it_names_the_pod(keys: str, message: str) -> None:
+    error = the_error(a_pod(", ports: ['80:80'], platform: linux/x86_64", keys))
+
+    assert (error.place.line, error.place.column, error.key_path) == (5, 34, "services.b.x-swarmlet.pod")
+    assert f"pod 'front': {message}" in str(error)
+
+
+def test_all_that_does_not_fit_is_told_without_a_deploy() -> None:
+    checked = check_stack("shop", a_given(a_pod("", ", deploy: {replicas: 3}, dns: 9.9.9.9")))
+
+    assert len(checked.errors) == 2
+
+
+def test_members_are_replaced_stop_first() -> None:
+    assert parse(a_pod()).spec.services["a"].rollout.update.order is Order.START_FIRST
+    assert as_stored(parse(a_pod()).spec).services["a"].rollout.update.order is Order.STOP_FIRST
+
+
+def test_services_that_share_a_network_are_a_pod() -> None:
+    text = """\
+        services:
+          Vpn: {image: a, container_name: tunnel, ports: ['8080:8080']}
+          torrent: {image: b, network_mode: 'service:Vpn'}
+          search: {image: c, network_mode: 'container:tunnel'}
+          helper: {image: d, network_mode: 'service:search'}
+          web: {image: e}
+        """
+
+    services = parse(text).spec.services
+
+    pods = {name: service.template.pod for name, service in services.items()}
+    assert pods == {"Vpn": "vpn", "torrent": "vpn", "search": "vpn", "helper": "vpn", "web": ""}
+
+
+@pytest.mark.parametrize("mode", ["service:nobody", "service:web", "container:nobody"])
+def test_a_network_of_nobody_else_is_refused(mode: str) -> None:
+    error = the_error(f"services:\n  web: {{image: x, network_mode: '{mode}'}}\n")
+
+    assert (error.key_path, error.place.column) == ("services.web.network_mode", 33)
+
+
+def test_containers_of_a_pod_are_in_the_same_networks() -> None:
+    """They have one address, and a program behind a VPN's container is asked for where that one is."""
+    stack = parse("""
+        services:
+          vpn: {image: a, networks: {tunnel: {aliases: [gate]}}}
+          torrent: {image: b, network_mode: 'service:vpn'}
+          web: {image: c, x-swarmlet: {pod: front}}
+          cache: {image: d, x-swarmlet: {pod: front}}
+          alone: {image: e}
+        networks: {tunnel: {name: shared}}
+    """).spec.services
+
+    assert {name: stack[name].networks for name in stack} == {
+        "vpn": {"shared": ("gate",)},
+        "torrent": {"shared": ()},
+        "web": {},
+        "cache": {},
+        "alone": {},
+    }

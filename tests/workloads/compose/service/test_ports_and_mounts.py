@@ -1,0 +1,228 @@
+"""Published ports and mounts, in short and long forms."""
+
+import pytest
+
+from swarmlet.model.service.placement import HOSTNAME, Constraint, NodePreference
+from swarmlet.model.spec import Mount, MountKind, PublishedPort
+from tests.workloads.compose.compose_builders import a_file, a_template, parse, the_error, the_warnings
+
+
+def ports(*triples: tuple[str, int, int]) -> tuple[PublishedPort, ...]:
+    return tuple(
+        PublishedPort(host_address=host, published=published, target=target) for host, published, target in triples
+    )
+
+
+@pytest.mark.parametrize(
+    ("written", "expected"),
+    [
+        ("8080:80", ports(("", 8080, 80))),
+        ("8080:80/tcp", ports(("", 8080, 80))),
+        ("127.0.0.1:8080:80", ports(("127.0.0.1", 8080, 80))),
+        ("[::1]:8080:80", ports(("::1", 8080, 80))),
+        ("'::1:8080:80'", ports(("::1", 8080, 80))),
+        ("9000-9001:80-81", ports(("", 9000, 80), ("", 9001, 81))),
+        ("127.0.0.1:9000-9001:80-81", ports(("127.0.0.1", 9000, 80), ("127.0.0.1", 9001, 81))),
+        ("{target: 80, published: 8080}", ports(("", 8080, 80))),
+        (
+            "{target: 80, published: '8080', host_ip: 10.0.0.1, protocol: tcp, mode: ingress}",
+            ports(("10.0.0.1", 8080, 80)),
+        ),
+    ],
+)
+def test_ports(written: str, expected: tuple[PublishedPort, ...]) -> None:
+    quoted = written if written[0] in "{'" else f"'{written}'"
+
+    assert a_template(f"ports:\n  - {quoted}").ports == expected
+
+
+def test_options_of_a_tmpfs() -> None:
+    (mount,) = a_template("tmpfs: '/run:size=16m,mode=755,uid=7,gid=7,noexec'").mounts
+
+    assert mount == Mount(
+        kind=MountKind.TMPFS, target="/run", size_bytes=16 << 20, mode=0o755, options=("uid=7", "gid=7", "noexec")
+    )
+
+
+def test_of_two_mounts_at_one_path_the_later_counts_as_in_compose() -> None:
+    parsed = parse(a_file("volumes: ['/a:/data', '/b:/data/']\nports: ['80:80', '80:80/tcp']"))
+
+    template = parsed.spec.services["web"].template
+    assert ([mount.source for mount in template.mounts], len(template.ports)) == (["/b"], 1)
+    assert "counts instead of what line 4 mounts there" in str(parsed.warnings[0])
+
+
+def test_a_volume_may_be_a_share_that_all_nodes_mount() -> None:
+    share = "volumes: {share: {driver_opts: {type: nfs, o: 'addr=10.0.0.5,rw', device: ':/data'}}}\n"
+
+    (mount,) = a_template("volumes: ['share:/data']", rest=share).mounts
+
+    assert mount.driver_options == {"device": ":/data", "o": "addr=10.0.0.5,rw", "type": "nfs"}
+    assert not mount.keeps_data
+
+
+@pytest.mark.parametrize(
+    ("device", "path"), [("./data", "/srv/shop/data"), ("data", "/srv/shop/data"), ("/data", "/data")]
+)
+def test_a_volume_that_is_a_path_is_seen_from_the_compose_file(device: str, path: str) -> None:
+    options = f"{{type: none, o: 'bind,ro', device: '{device}'}}"
+    text = a_file("volumes: ['data:/data']", rest=f"volumes: {{data: {{driver_opts: {options}}}}}\n")
+
+    (mount,) = parse(text, folder="/srv/shop").spec.services["web"].template.mounts
+
+    assert mount.driver_options["device"] == path
+    if device != path:
+        assert "is relative and taken from /srv/shop" in the_warnings(text, folder="/srv/shop")[0]
+        assert f"'{device}' is relative to this machine, write an absolute path" in the_error(text).message
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_preferred"),
+    [
+        ("volumes: ['./data:/data']", True),
+        ("volumes: [{type: bind, source: data, target: /data}]", True),
+        ("volumes: ['/data:/data']", False),
+        ("volumes: ['./data:/data']\nscale: 2", False),
+        ("volumes: ['./data:/data']\ndeploy: {mode: global}", False),
+    ],
+)
+def test_a_single_task_is_best_on_the_node_that_has_the_files_it_mounts(keys: str, is_preferred: bool) -> None:
+    here = {"folder": "/srv/shop", "node": "node1"}
+
+    placement = parse(a_file(keys), **here).spec.services["web"].placement
+
+    wish = NodePreference(constraint=Constraint(attribute=HOSTNAME, value="node1"))
+    assert placement.preferences == ((wish,) if is_preferred else ())
+
+
+def test_a_volume_whose_options_are_all_empty_has_none() -> None:
+    unset = "volumes: {data: {driver_opts: {type: '${A:-}', o: '${B:-}', device: '${C:-}'}}}\n"
+
+    (mount,) = a_template("volumes: ['data:/data']", rest=unset).mounts
+
+    assert (mount.driver_options, mount.keeps_data) == ({}, True)
+
+
+def test_the_engines_socket_deserves_a_word() -> None:
+    (warning,) = the_warnings(a_file("volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']"))
+
+    assert "hands the node's engine over, and with it all of the node" in warning
+
+
+@pytest.mark.parametrize(
+    ("written", "expected"),
+    [
+        ("80", [PublishedPort(target=80, published=None)]),
+        ("80-81/tcp", [PublishedPort(target=80, published=None), PublishedPort(target=81, published=None)]),
+        ("127.0.0.1::80", [PublishedPort(target=80, published=None, host_address="127.0.0.1")]),
+        ("${PORT}:80", [PublishedPort(target=80, published=None)]),
+        ("8000-8010:80", [PublishedPort(target=80, published=None, choice=(8000, 8010))]),
+        ("{target: 80}", [PublishedPort(target=80, published=None)]),
+        ("{target: 80, published: 8000-8010}", [PublishedPort(target=80, published=None, choice=(8000, 8010))]),
+    ],
+)
+def test_a_free_port_is_picked_for_one_without_a_number(written: str, expected: list[PublishedPort]) -> None:
+    quoted = written if written[0] == "{" else f"'{written}'"
+
+    template = a_template(f"ports:\n  - {quoted}", {"PORT": ""})
+
+    assert list(template.ports) == expected
+
+
+def test_on_the_nodes_own_network_nothing_is_published() -> None:
+    text = """\
+        services:
+          one: {image: x, network_mode: host, ports: ['8080:80', '5353:5353/udp']}
+          two: {image: x, ports: ['8080:80']}
+        """
+
+    parsed = parse(text)
+
+    [warning] = parsed.warnings
+    assert warning.key_path == "services.one.ports"
+    assert "nothing is published with 'network_mode: host'" in warning.message
+    template = parsed.spec.services["one"].template
+    assert (template.published_ports, template.host_ports) == ((), (80,))
+
+
+def test_both_wildcard_addresses_may_have_one_number() -> None:
+    found = a_template("ports: ['0.0.0.0:80:80', '[::]:80:80']").ports
+
+    assert [port.host_address for port in found] == ["0.0.0.0", "::"]
+
+
+def test_one_number_on_two_addresses_is_no_conflict() -> None:
+    assert len(a_template("ports: ['127.0.0.1:80:80', '127.0.0.2:80:80']").ports) == 2
+
+
+def test_the_application_protocol_of_a_port_has_no_effect_and_says_so() -> None:
+    warnings = the_warnings(a_file("ports:\n  - {target: 80, published: 80, name: http, app_protocol: http}"))
+
+    assert [warning.split(": ")[1] for warning in warnings] == ["services.web.ports[0].app_protocol"]
+
+
+VOLUMES = """\
+volumes:
+  data:
+  shared: {external: true}
+  named: {name: own, driver: local}
+  both: {external: true, name: x}
+"""
+
+
+@pytest.mark.parametrize(
+    ("written", "expected"),
+    [
+        ("/etc/app:/etc/app:ro", Mount(kind=MountKind.BIND, source="/etc/app", target="/etc/app", read_only=True)),
+        ("/a:/b:rw", Mount(kind=MountKind.BIND, source="/a", target="/b")),
+        ("data:/data/", Mount(kind=MountKind.VOLUME, source="shop_data", target="/data")),
+        ("shared:/d", Mount(kind=MountKind.VOLUME, source="shared", target="/d")),
+        ("named:/d", Mount(kind=MountKind.VOLUME, source="own", target="/d")),
+        ("both:/d", Mount(kind=MountKind.VOLUME, source="x", target="/d")),
+        ("/cache", Mount(kind=MountKind.VOLUME, target="/cache")),
+        ("{type: bind, source: /a, target: /b}", Mount(kind=MountKind.BIND, source="/a", target="/b")),
+        (
+            "{type: bind, source: /a, target: /b, bind: {create_host_path: false}}",
+            Mount(kind=MountKind.BIND, source="/a", target="/b", create_source=False),
+        ),
+        (
+            "{type: volume, source: data, target: /b, read_only: true}",
+            Mount(kind=MountKind.VOLUME, source="shop_data", target="/b", read_only=True),
+        ),
+        ("{type: volume, target: /b}", Mount(kind=MountKind.VOLUME, target="/b")),
+        (
+            "{type: tmpfs, target: /b, tmpfs: {size: 64m}}",
+            Mount(kind=MountKind.TMPFS, target="/b", size_bytes=64 * 2**20),
+        ),
+        ("{type: tmpfs, target: /b, tmpfs: {size: 4096}}", Mount(kind=MountKind.TMPFS, target="/b", size_bytes=4096)),
+    ],
+)
+def test_mounts(written: str, expected: Mount) -> None:
+    assert a_template(f"volumes:\n  - {written}", rest=VOLUMES).mounts == (expected,)
+
+
+@pytest.mark.parametrize("written", ["/run:size=64m", "['/run:size=64m']"])
+def test_tmpfs_as_string_and_as_list(written: str) -> None:
+    (mount,) = a_template(f"tmpfs: {written}").mounts
+
+    assert mount == Mount(kind=MountKind.TMPFS, target="/run", size_bytes=64 * 2**20)
+
+
+def test_an_empty_volumes_section_is_none() -> None:
+    assert parse(a_file(rest="volumes:\n")).warnings == ()
+
+
+@pytest.mark.parametrize("rest", ["", "volumes:\n"])
+def test_a_volume_is_undeclared_also_beside_an_empty_section(rest: str) -> None:
+    error = the_error(a_file("volumes: ['data:/data']", rest))
+
+    assert error.message == "the volume 'data' is not declared, write 'data:' below 'volumes:' at the top level"
+
+
+def test_a_port_of_mode_host_is_published_as_any_other_with_a_warning() -> None:
+    text = a_file("ports: [{target: 80, published: 8080, mode: host}]")
+
+    (warning,) = the_warnings(text)
+
+    assert "the port answers on every node" in warning
+    assert parse(text).spec.services["web"].template.ports == a_template("ports: ['8080:80']").ports

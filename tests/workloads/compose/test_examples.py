@@ -1,0 +1,28 @@
+"""The example that the README deploys."""
+
+from pathlib import Path
+
+from swarmlet.model.spec import HttpProbe
+from swarmlet.workloads.compose import parse_stack
+from tests.workloads.compose.compose_builders import Needs, a_given, needs
+
+HELLO = Path(__file__).parents[3] / "docs" / "examples" / "hello" / "compose.yaml"
+
+
+def test_hello_declares_six_web_tasks_and_a_counter() -> None:
+    parsed = parse_stack("hello", a_given(HELLO.read_text()))
+
+    web, counter = parsed.spec.services["web"], parsed.spec.services["counter"]
+    assert parsed.warnings == ()
+    assert web.replicas == 6
+    assert (counter.replicas, counter.template.ports) == (1, ())
+    assert [(port.published, port.target) for port in web.template.ports] == [(8080, 8080)]
+    assert web.template.health_check is not None
+    assert web.template.health_check.probe == HttpProbe(port=8080)
+    assert web.template.health_check.interval_s <= 2
+    assert web.template.stop_grace_period_s == 2
+
+
+def test_hello_needs_nothing_of_the_machine_it_is_deployed_from() -> None:
+    """Its dollar signs are the containers'."""
+    assert needs(HELLO.read_text()) == Needs()

@@ -1,0 +1,60 @@
+"""Text of a Compose file that reaches a host's rules, paths or engine: docs/security/hardening.md."""
+
+import json
+
+import pytest
+
+from tests.workloads.compose.compose_builders import a_file, parse, the_error
+
+REST = """
+networks: {default: {ipam: {config: [{subnet: 10.5.0.0/24}]}}}
+volumes: {data: {}}
+configs: {greeting: {content: hello}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("keys", "harmless"),
+    [
+        ("networks: {default: {ipv4_address: TEXT}}", "10.5.0.9"),
+        ("ports: [{target: 80, published: 80, host_ip: TEXT}]", "10.0.0.1"),
+        ("ports: [{target: 80, published: 80, protocol: TEXT}]", "tcp"),
+        ("ports: [{target: 80, published: TEXT}]", "80"),
+        ("dns: [TEXT]", "10.0.0.1"),
+        ("extra_hosts: {db: TEXT}", "10.0.0.1"),
+        ("x-swarmlet: {allow_to_nodes: [TEXT]}", "9100"),
+    ],
+)
+def test_t9_11_commands_for_nftables_are_no_address_and_no_port(keys: str, harmless: str) -> None:
+    parse(a_file(keys.replace("TEXT", json.dumps(harmless)), REST))
+
+    for tail in (" }; flush ruleset", "\nflush ruleset", "%x; flush ruleset"):
+        assert ":4:" in str(the_error(a_file(keys.replace("TEXT", json.dumps(harmless + tail)), REST)))
+
+
+@pytest.mark.parametrize("image", ["--privileged", "../../containers/x/kill?", "nginx; reboot", "nginx\r\nHost: x"])
+def test_t9_11_options_and_paths_are_no_image(image: str) -> None:
+    assert "services.web.image" in str(the_error(f"services: {{web: {{image: {json.dumps(image)}}}}}"))
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        "privileged: true",
+        "pid: host",
+        "network_mode: host",
+        "volumes: ['data:/data']",
+        "configs: [{source: greeting, mode: 0400}]",
+    ],
+)
+def test_users_of_its_own_are_refused_beside_what_they_would_break(other: str) -> None:
+    assert "userns_mode: can't be had together" in str(the_error(a_file(f"userns_mode: auto\n{other}", REST)))
+
+
+def test_t9_11_an_address_has_one_spelling_and_no_text_in_its_zone() -> None:
+    assert parse(a_file("dns: ['::ffff:10.211.0.5']")).spec == parse(a_file("dns: [10.211.0.5]")).spec
+    assert "is no IP address" in str(the_error(a_file('dns: ["::1%x\\nflush ruleset"]')))
+
+
+def test_t6_10_a_target_is_not_too_deep_for_its_node_to_remove() -> None:
+    assert "folders deep" in str(the_error(a_file(f"configs: [{{source: greeting, target: {'/a' * 1500}}}]", REST)))

@@ -1,0 +1,43 @@
+"""Subnets of networks, fixed addresses in them, and the ports of nodes that a service asks for."""
+
+import pytest
+
+from tests.workloads.compose.compose_builders import parse, the_error, the_warnings
+
+FILE = """
+services:
+  pihole: {image: pihole, dns: 172.20.0.3, networks: {dns: {ipv4_address: 172.20.0.2}, lan: {ipv4_address: 192.0.2.7}}}
+  unbound: {image: unbound, networks: {dns: {ipv4_address: 172.20.0.3, aliases: [resolver]}}}
+networks:
+  dns: {name: dns, ipam: {config: [{subnet: 172.20.0.0/24}, {subnet: "fd00::/64"}]}}
+  lan: {external: true}
+"""
+
+
+def test_fixed_addresses_are_kept_by_network() -> None:
+    services = parse(FILE).spec.services
+
+    assert services["pihole"].fixed_addresses == {"dns": "172.20.0.2", "lan": "192.0.2.7"}
+    assert services["unbound"].networks == {"dns": ("resolver",)}
+    assert any("has to trust proxy.task_addresses" in each for each in the_warnings(FILE))
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "said"),
+    [
+        ("172.20.0.2", "172.21.0.2", "write an address of 172.20.0.0/24"),
+        ("172.20.0.2", "172.20.0.3", "services.pihole has 172.20.0.3 already"),
+        ("192.0.2.7", "127.0.0.1", "is no IPv4 address that a service can have"),
+        ("192.0.2.7", "'fd00::7'", "is no IPv4 address that a service can have"),
+        ("172.20.0.0/24", "172.20/24", "is no subnet"),
+    ],
+)
+def test_an_address_that_does_not_fit_is_refused(right: str, wrong: str, said: str) -> None:
+    assert said in str(the_error(FILE.replace(right, wrong)))
+
+
+def test_a_service_without_a_way_out_cannot_ask_for_ports_of_nodes() -> None:
+    asks = "services: {web: {image: web, x-swarmlet: {allow_to_nodes: [8420]}}}\n"
+
+    assert parse(asks).spec.services["web"].allow_to_nodes == (8420,)
+    assert "reaches no node" in str(the_error(asks + "networks: {default: {internal: true}}"))

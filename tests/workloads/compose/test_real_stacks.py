@@ -1,0 +1,44 @@
+"""Stacks that people run are accepted as they are; what has no effect here is named with its key and its line."""
+
+from pathlib import Path
+
+import pytest
+
+from swarmlet.workloads.compose import check_stack, parse_stack
+from swarmlet.workloads.compose.reading import Unbuilt
+from tests.workloads.compose.compose_builders import a_given
+
+STACKS = sorted((Path(__file__).parent / "data" / "real").glob("*.yaml"))
+FOLDER = "/srv/stack"
+VARIABLES = {"HOME": "/home/me", "PLEX_MEDIA_PATH": "/srv/media"}
+
+
+def test_all_of_them_are_here() -> None:
+    assert len(STACKS) == 19
+
+
+@pytest.mark.parametrize("path", STACKS, ids=lambda path: path.stem)
+def test_a_real_stack_is_accepted(path: Path) -> None:
+    text = path.read_text()
+
+    checked = check_stack("stack", a_given(text, VARIABLES, folder=FOLDER))
+
+    assert checked.errors == ()
+    lines = text.splitlines()
+    for warning in checked.warnings:
+        # The line that it names has the key, or is the item of the list that it names.
+        key = warning.key_path.rpartition(".")[2].partition("[")[0]
+        line = lines[warning.place.line - 1]
+        assert key in line or line.strip().startswith("-"), str(warning)
+        assert line[warning.place.column - 1 :].strip()
+
+
+@pytest.mark.parametrize("path", STACKS, ids=lambda path: path.stem)
+def test_a_real_stack_is_deployed_once_its_images_and_files_are_there(path: Path) -> None:
+    sent = {"db/password.txt": "aHVzaA=="}
+    given = a_given(path.read_text(), VARIABLES, folder=FOLDER, unbuilt=Unbuilt.EXPECT, contents=sent)
+
+    services = parse_stack("stack", given).spec.services
+
+    assert services
+    assert all(service.template.image for service in services.values())

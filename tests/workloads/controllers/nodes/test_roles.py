@@ -1,0 +1,130 @@
+"""Roles and removal of nodes, and what the leader believes of a worker."""
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys, Trust, TrustStage
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Health, Liveness, Phase
+from swarmlet.model.transaction import Transaction, write
+from swarmlet.workloads.controllers import voters
+from swarmlet.workloads.controllers.nodes import roles
+from swarmlet.workloads.controllers.nodes.records import node_account
+from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, facts, refused
+
+A, B, C, W = map(NodeId, "abcw")
+VOTING = frozenset((A, B, C))
+
+
+def a_cluster() -> FakeCluster:
+    cluster, keys = FakeCluster.of(A, B, C, W), PublicKeys(signing="", wrapping="")
+    cluster.commit(write(Trust(stage=TrustStage.CERTIFICATES), None))
+    for node in cluster.nodes:
+        role = NodeRole.VOTER if node in VOTING else NodeRole.NODE
+        cluster.commit(write(NodeIdentity(node=node, name=node, role=role, keys=keys, labels={"tier": "edge"}), None))
+    cluster.reconcile()
+    return cluster
+
+
+def removal(cluster: FakeCluster, node: NodeId) -> Transaction:
+    return roles.remove(cluster.state, cluster.observed, [VOTING], node)
+
+
+def set_role(cluster: FakeCluster, node: NodeId, role: NodeRole) -> None:
+    assert cluster.commit(roles.set_role(cluster.state, cluster.observed, node, role))
+
+
+def test_t2_5_a_worker_is_not_put_on_the_voter_list() -> None:
+    cluster = a_cluster()
+
+    with refused("not-a-voter", match="swarmlet node promote w"):
+        voters.choose(cluster.state, cluster.observed, VOTING, [A, B, W])
+
+
+def test_t2_6_a_worker_gets_no_name_and_no_label_by_claiming_it() -> None:
+    cluster = a_cluster()
+    claims = facts(A).model_copy(update={"labels": {"tier": "core", "pci": "true"}})
+    cluster.nodes[W] = replace(cluster.nodes[W], name=A, facts=claims)
+
+    def scheduled_as() -> tuple[str, dict[str, str]]:
+        cluster.reconcile()
+        account = node_account(cluster.state.nodes[W].value, cluster.nodes[W], VOTING, cluster.now, 0)
+        return account.name, dict(account.labels)
+
+    assert scheduled_as() == (W, {"tier": "edge"})
+    set_role(cluster, W, NodeRole.VOTER)
+    assert scheduled_as() == (W, {"tier": "edge", "pci": "true"})
+
+
+def test_t2_8_a_removed_node_loses_its_tasks_though_it_seems_alive() -> None:
+    cluster = a_cluster()
+    cluster.deploy(a_stack(a_service(replicas=4)))
+    cluster.settle()
+    assert W in {task.node for task in cluster.running()}
+
+    assert cluster.commit(removal(cluster, W))
+    cluster.settle()
+
+    assert len(cluster.running()) == 4
+    assert {task.node for task in cluster.running()} == cluster.state.nodes.keys() == VOTING
+    with refused("unknown-node"):
+        set_role(cluster, W, NodeRole.VOTER)
+
+
+def test_t2_9_a_node_without_an_identity_gets_no_record() -> None:
+    cluster = a_cluster()
+
+    cluster.add_node("x")
+    cluster.reconcile()
+
+    assert "x" not in cluster.state.nodes
+
+
+def test_a_dead_voter_can_be_removed_but_none_that_the_quorum_needs() -> None:
+    cluster = a_cluster()
+    cluster.set_liveness(C, Liveness.DEAD)
+
+    with refused("no-living-quorum"):
+        removal(cluster, B)
+    assert cluster.commit(removal(cluster, C))
+
+
+def test_two_removals_at_once_do_not_end_the_quorum() -> None:
+    cluster = a_cluster()
+    first, second = removal(cluster, A), removal(cluster, B)
+
+    assert cluster.commit(first)
+    assert not cluster.commit(second)
+    with refused("no-living-quorum"):
+        removal(cluster, B)
+
+
+def test_former_voters_leave_the_list_and_the_last_voter_stays() -> None:
+    cluster = a_cluster()
+    cluster.commit(voters.choose(cluster.state, cluster.observed, VOTING, [A, B, C]))
+
+    cluster.commit(removal(cluster, A))
+    set_role(cluster, B, NodeRole.NODE)
+
+    assert cluster.state.voter_list.value.nodes == (C,)
+    with refused("last-voter"):
+        set_role(cluster, C, NodeRole.NODE)
+
+
+def test_nobody_is_removed_while_all_share_a_key() -> None:
+    with refused("shared-key", match="swarmlet ca adopt"):
+        removal(FakeCluster.of(A), A)
+
+
+@pytest.mark.parametrize(("naming", "counts"), [((W,), False), ((A,), True), ((W, C), True)])
+def test_t3_14_one_worker_does_not_choose_the_image_of_other_nodes(naming: tuple[NodeId, ...], counts: bool) -> None:
+    cluster = a_cluster()
+    set_role(cluster, C, NodeRole.NODE)
+    cluster.deploy(a_stack(a_service(replicas=4)))
+    cluster.settle()
+
+    for task in (each for each in cluster.running() if each.node in naming):
+        cluster.publish(task, Phase.RUNNING, Health.HEALTHY, image_digest="sha256:aa")
+    cluster.reconcile()
+
+    assert bool(cluster.state.history[APP][1].value.image_digests) is counts

@@ -1,0 +1,59 @@
+"""What one task has at a time: one more kind of it is one more allocator, and nothing else."""
+
+from collections.abc import Iterable
+from functools import partial
+
+import pytest
+
+from swarmlet.model.objects import Desired, Task
+from swarmlet.model.observed import Phase
+from swarmlet.model.service.placement import OS
+from swarmlet.workloads.controllers.placement import allocations
+from swarmlet.workloads.scheduler import Cluster, ClusterCapacity, NodeAccount, PlacementRequest
+from swarmlet.workloads.scheduler.nodes import Allocated
+from swarmlet.workloads.scheduler.placement import RULES
+from swarmlet.workloads.scheduler.rules import Refusing, Rules
+from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
+
+POOL = ("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5")
+
+
+def address_left(request: PlacementRequest, cluster: Cluster) -> Iterable[Refusing]:
+    """Of a pool that all nodes share: a filter says when it is used up."""
+    yield Refusing(lambda node: None if _free(cluster) else "there is no address left", per=OS)
+
+
+def an_address(request: PlacementRequest, node: NodeAccount, cluster: Cluster) -> Allocated:
+    return {"address": (_free(cluster)[0],)}
+
+
+def _free(cluster: Cluster) -> list[str]:
+    return [each for each in POOL if not any(node.is_held("address", each) for node in cluster.nodes.values())]
+
+
+def test_tasks_get_addresses_of_their_own_from_one_more_allocator(monkeypatch: pytest.MonkeyPatch) -> None:
+    filters = (*RULES.filters, address_left)
+    rules = Rules(filters, RULES.scores, (*RULES.allocators, an_address))
+    monkeypatch.setattr(allocations, "ClusterCapacity", partial(ClusterCapacity, rules=rules))
+    cluster, given, unplaceable = FakeCluster.of("n1", "n2"), set[str](), set[str]()
+
+    for version in ("1", "2"):
+        cluster.deploy(a_stack(a_service(replicas=4, template=a_template(version))))
+        for _ in range(100):
+            problem = cluster.reconcile().problems.get(APP)
+            unplaceable |= {each.reason for each in problem.unplaceable} if problem else set()
+            there = [each for each in cluster.tasks() if _is_there(cluster, each)]
+            now = {address for task in there for address in task.devices["address"]}
+            assert len(now) == len(there), "each has its own"
+            given |= now
+            cluster.nodes_act()
+            cluster.now += 1
+
+    assert [each.template.image for each in cluster.ready()] == ["web:2"] * 4
+    assert given == set(POOL), "what the old ones left was given again"
+    assert unplaceable == {"address-left"}, "more would have been replaced at a time"
+
+
+def _is_there(cluster: FakeCluster, task: Task) -> bool:
+    status = cluster.status(task)
+    return task.desired is Desired.RUN or (status is not None and status.phase is not Phase.STOPPED)

@@ -1,0 +1,86 @@
+"""What makes room for its own successor gets that room."""
+
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.observed import Liveness
+from swarmlet.model.service.rollout import RolloutPolicy
+from swarmlet.model.spec import Mount, MountKind
+from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template
+
+DB, APP, CACHE = ServiceId("web.db"), ServiceId("web.app"), ServiceId("web.cache")
+
+
+def test_a_service_that_stops_first_is_not_robbed_of_its_place_by_one_that_waits() -> None:
+    """It would be off for good, after a deploy that worked yesterday."""
+    cluster = FakeCluster.of("n1")
+
+    def deploy(version: str) -> None:
+        db = a_service("db", template=a_template(version, memory_mib=3_000), rollout=RolloutPolicy().stop_first())
+        cluster.deploy(a_stack(db, a_service("app", template=a_template("1", memory_mib=3_000))))
+        cluster.settle()
+
+    cluster.deploy(a_stack(a_service("db", template=a_template("1", memory_mib=3_000))))
+    cluster.settle()
+    deploy("1")
+    assert len(cluster.running(DB)) == 1 and not cluster.running(APP)
+
+    deploy("2")
+
+    assert [task.template.image for task in cluster.running(DB)] == ["web:2"]
+    assert not cluster.running(APP)
+
+
+def test_of_several_that_stop_first_each_gets_its_own_place_back() -> None:
+    """What a database has written is on the node that it was on, and there alone is room for it."""
+    cluster, sizes = FakeCluster.of("n1", "n2"), {"db": 3_000, "app": 1_500, "cache": 2_000}
+
+    def deploy(version: str, *names: str) -> dict[ServiceId, NodeId]:
+        policy, data = RolloutPolicy().stop_first(), Mount(kind=MountKind.BIND, source="/srv/db", target="/data")
+        templates = {name: a_template(version, memory_mib=sizes[name]) for name in names}
+        templates["db"] = templates["db"].model_copy(update={"mounts": (data,)})
+        cluster.deploy(a_stack(*(a_service(name, template=each, rollout=policy) for name, each in templates.items())))
+        cluster.settle()
+        return {task.service: task.node for id_ in (DB, APP, CACHE) for task in cluster.running(id_)}
+
+    deploy("1", "db")
+    before = deploy("1", *sizes)
+    assert len(before) == 3
+
+    assert deploy("2", *sizes) == before
+
+
+def test_a_task_that_begins_without_the_data_of_a_lost_node_says_where_that_is() -> None:
+    cluster = FakeCluster.of("n1", "n2")
+    volume = Mount(kind=MountKind.VOLUME, source="web_data", target="/data")
+    with_data = a_template().model_copy(update={"mounts": (volume,)})
+    cluster.deploy(a_stack(a_service("db", template=with_data), a_service("app")))
+    cluster.settle()
+    (first,) = cluster.running(DB)
+    assert not first.data_left_on
+
+    cluster.set_liveness(first.node, Liveness.DEAD)
+    cluster.settle()
+    (second,) = cluster.running(DB)
+    assert (second.node != first.node, second.data_left_on) == (True, first.node)
+    assert not cluster.running(APP)[0].data_left_on
+
+    newer = with_data.model_copy(update={"image": "web:2"})
+    cluster.deploy(a_stack(a_service("db", template=newer), a_service("app")))
+    cluster.settle()
+    assert not cluster.running(DB)[0].data_left_on, "it goes on with the data of the task before"
+
+
+def test_what_ran_before_a_reboot_comes_before_what_never_ran() -> None:
+    """It would be off for good, for a service that has waited for room all along."""
+    cluster = FakeCluster.of("n1", "n2")
+    names = ("db", "mail")
+    cluster.deploy(a_stack(*(a_service(name, template=a_template(memory_mib=3_000)) for name in names)))
+    cluster.settle()
+    cluster.deploy(a_stack(*(a_service(name, template=a_template(memory_mib=3_000)) for name in ("api", *names))))
+    cluster.settle()
+    (database,) = cluster.running(DB)
+
+    for liveness in (Liveness.DEAD, Liveness.ALIVE):
+        cluster.set_liveness(database.node, liveness)
+        cluster.settle()
+
+    assert len(cluster.running(DB)) == 1 and not cluster.running(ServiceId("web.api"))

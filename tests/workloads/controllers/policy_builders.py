@@ -1,0 +1,33 @@
+"""Clusters under policies, and services as people write them."""
+
+import pytest
+
+from swarmlet.model.policy import CLUSTER_SCOPE
+from swarmlet.workloads.admission import AdmissionRefusal, Refused
+from swarmlet.workloads.admission.policies import commands
+from swarmlet.workloads.compose import ComposeSource, Given, ParsedStack, parse_stack
+from tests.workloads.controllers.controllers_builders import FakeCluster
+
+
+def a_cluster_under(**settings: object) -> FakeCluster:
+    cluster = FakeCluster(is_privileged=False)
+    cluster.add_node("n1")
+    if settings:
+        assert cluster.commit(commands.configure(cluster.state, CLUSTER_SCOPE, **settings))
+    return cluster
+
+
+def written(*lines: str, volume: str = "{}", stack: str = "web") -> ParsedStack:
+    """The service `app` with these keys from line 4 on; of two for one key the first counts."""
+    by_key: dict[str, str] = {}
+    for line in (*lines, "image: example.org/web:1"):
+        by_key.setdefault(line.partition(":")[0], f"    {line}\n")
+    text = f"services:\n  app:\n    working_dir: /\n{''.join(by_key.values())}volumes:\n  data: {volume}\n"
+    return parse_stack(stack, Given(sources=(ComposeSource("compose.yaml", text),)))
+
+
+def refusals_of(cluster: FakeCluster, parsed: ParsedStack) -> dict[str, AdmissionRefusal]:
+    """By rule. There must be some."""
+    with pytest.raises(Refused) as caught:
+        cluster.deploy(parsed.spec)
+    return {each.rule.removeprefix("policy:"): each for each in caught.value.refusals}

@@ -1,0 +1,129 @@
+"""Services that sleep while nobody uses them."""
+
+from msgspec.structs import replace
+
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import NodeUses
+from swarmlet.model.service.rollout import Canary, RolloutPolicy
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.workloads.controllers.scaling.sleep import Uses, is_woken, woken
+from swarmlet.workloads.controllers.services.revision_history import rollback
+from swarmlet.workloads.controllers.stacks.commands import scale
+from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
+
+IDLE_S = 60.0
+
+
+def a_sleeper(version: str = "1", replicas: int = 2, idle_s: float = IDLE_S, **more: object) -> ServiceSpec:
+    spec = a_service(replicas=replicas, template=a_template(version))
+    return spec.model_copy(update={"idle_s": idle_s, **more})
+
+
+def a_cluster(spec: ServiceSpec) -> FakeCluster:
+    cluster = FakeCluster.of("one", "two")
+    cluster.deploy(a_stack(spec))
+    cluster.settle()
+    assert len(cluster.ready()) == spec.replicas
+    return cluster
+
+
+def unused(cluster: FakeCluster, for_s: float = IDLE_S) -> FakeCluster:
+    """What comes of it when nobody has used the service for so long."""
+    cluster.unused_s = {APP: for_s}
+    cluster.settle()
+    cluster.unused_s = {}
+    return cluster
+
+
+def test_a_service_sleeps_when_nobody_uses_it_and_gets_its_tasks_back() -> None:
+    cluster = unused(a_cluster(a_sleeper()), IDLE_S - 1)
+    assert len(cluster.ready()) == 2
+    unused(cluster)
+    assert cluster.running() == []
+    assert cluster.state.services[APP].value.spec.replicas == 2, "what people said"
+
+    transaction = woken(cluster.state, APP)
+    assert transaction is not None and cluster.commit(transaction)
+    cluster.settle()
+
+    assert len(cluster.ready()) == 2
+    assert woken(cluster.state, APP) is None
+
+
+def test_a_task_that_was_woken_needs_no_trial_and_one_that_is_rolled_out_does() -> None:
+    cluster = FakeCluster.of("one", "two")
+    cluster.deploy(a_stack(a_sleeper()))
+    cluster.reconcile()
+    assert cluster.running() and not any(is_woken(cluster.state, task) for task in cluster.running())
+    cluster.settle()
+    unused(cluster)
+
+    transaction = woken(cluster.state, APP)
+    assert transaction is not None and cluster.commit(transaction)
+    cluster.reconcile()
+
+    assert cluster.running() and all(is_woken(cluster.state, task) for task in cluster.running())
+
+
+def test_whoever_deploys_scales_or_rolls_it_back_wakes_it() -> None:
+    cluster = a_cluster(a_sleeper(idle_s=0.0))
+    cluster.deploy(a_stack(a_sleeper("2", replicas=1)))
+    cluster.settle()
+
+    assert unused(cluster).running() == []
+    assert cluster.commit(scale(cluster.state, APP, 3))
+    cluster.settle()
+    assert len(cluster.ready()) == 3
+
+    assert unused(cluster).running() == []
+    cluster.deploy(a_stack(a_sleeper("3")))
+    cluster.settle()
+    assert len(cluster.ready()) == 2
+
+    assert unused(cluster).running() == []
+    assert cluster.commit(rollback(cluster.state, APP, 1, cluster.now))
+    cluster.settle()
+    assert len(cluster.ready()) == 2
+    assert not cluster.state.asleep
+
+
+def test_one_that_is_switched_off_stays_so() -> None:
+    cluster = unused(a_cluster(a_sleeper()))
+
+    assert cluster.commit(scale(cluster.state, APP, 0))
+    cluster.settle()
+
+    assert woken(cluster.state, APP) is None
+    assert cluster.running() == []
+
+
+def test_a_canary_that_waits_for_somebody_is_not_over_for_want_of_clients() -> None:
+    rollout = RolloutPolicy(canary=Canary(steps=(50,), hold_s=None))
+    cluster = a_cluster(a_sleeper(rollout=rollout))
+    cluster.deploy(a_stack(a_sleeper("2", rollout=rollout)))
+    cluster.settle()
+    before = {task.id for task in cluster.running()}
+
+    unused(cluster, 10 * IDLE_S)
+
+    assert {task.id for task in cluster.running()} == before
+
+
+def test_the_leader_goes_by_when_it_saw_a_count_change_and_a_task_get_ready() -> None:
+    cluster, node, uses = a_cluster(a_sleeper()), NodeId("n"), Uses(0.0)
+
+    def unused_s(now: float, count: int) -> float:
+        observed = replace(cluster.observed, uses={node: NodeUses(counts={APP: count})})
+        return uses.observe(cluster.state, observed, now)[APP]
+
+    alone = replace(cluster.observed, nodes={})
+    assert Uses(5.0).observe(cluster.state, alone, 8.0) == {APP: 3.0}, "a new leader waits as long as the one before it"
+    assert [unused_s(10.0, 7), unused_s(20.0, 7), unused_s(30.0, 8), unused_s(35.0, 1)] == [0.0, 10.0, 0.0, 0.0]
+    unused(cluster)
+    assert unused_s(40.0, 1) == 5.0
+
+    transaction = woken(cluster.state, APP)
+    assert transaction is not None and cluster.commit(transaction)
+    cluster.settle()
+
+    assert unused_s(50.0, 1) == 0.0

@@ -1,0 +1,230 @@
+"""Dry runs: what they predict is what then happens, and they change nothing."""
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.objects import Desired
+from swarmlet.model.observed import Liveness
+from swarmlet.model.service.placement import Constraint, Placement
+from swarmlet.model.service.rollout import Canary, Order, RolloutPolicy, UpdatePolicy
+from swarmlet.model.spec import DependencyCondition, Mode, RestartCondition, RestartPolicy, StackSpec
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.controllers.stacks import dry_run
+from swarmlet.workloads.controllers.stacks.dry_run import PASSES_MAX, DryRun, simulate
+from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
+from tests.workloads.controllers.job_builders import a_job
+
+
+def a_foresight(cluster: FakeCluster, spec: StackSpec) -> DryRun:
+    state = cluster.state
+    watched = {
+        *stacks.services_of(state, StackName(spec.name)),
+        *(ServiceId(f"{spec.name}.{n}") for n in spec.services),
+    }
+    return simulate(state, cluster.observed, stacks.deploy(state, spec, cluster.now), watched, cluster.now)
+
+
+def test_a_new_stack_is_foreseen_as_it_is_then_placed() -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    spec = a_stack(
+        a_service("db", 2),
+        a_service("app", 5, depends_on={"db": DependencyCondition.HEALTHY}),
+        a_service("each", mode=Mode.GLOBAL),
+    )
+
+    played = a_foresight(cluster, spec)
+    cluster.deploy(spec)
+    cluster.settle()
+
+    assert played.settled
+    for name in spec.services:
+        service = ServiceId(f"web.{name}")
+        foreseen = {(task.slot, task.node) for task in played.staying.values() if task.service == service}
+        assert foreseen == {(task.slot, task.node) for task in cluster.running(service)}
+
+
+def test_a_changed_constraint_is_foreseen_to_move_tasks_whose_template_stays() -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    spec = a_service(replicas=3, rollout=RolloutPolicy(update=UpdatePolicy(order=Order.STOP_FIRST)))
+    cluster.deploy(a_stack(spec))
+    cluster.settle()
+    here = Placement(constraints=(Constraint(attribute="node.hostname", value="n1"),))
+
+    played = a_foresight(cluster, a_stack(spec.model_copy(update={"placement": here})))
+
+    assert played.settled
+    assert [task.node for task in played.staying.values()] == ["n1"] * 2
+    assert {task.stop_reason for task in played.stopped.values()} == {
+        f"{name}: node.hostname==n1 is not so: it is {name}" for name in ("n2", "n3")
+    }
+
+
+def test_nothing_is_done_by_foreseeing() -> None:
+    cluster = FakeCluster.of("n1", "n2")
+    cluster.deploy(a_stack(a_service(replicas=2)))
+    cluster.settle()
+    before, observed = cluster.state, cluster.observed
+
+    a_foresight(cluster, a_stack(a_service(replicas=4, template=a_template("2"))))
+
+    assert cluster.state == before
+    assert cluster.observed == observed
+
+
+def test_a_state_that_is_watched_does_not_change_with_its_copy() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.deploy(a_stack(a_service()))
+    cluster.settle()
+    state = cluster.state
+
+    played = simulate(state, cluster.observed, stacks.remove(state, StackName("web")), [APP], cluster.now)
+
+    assert APP in state.services and APP not in played.after.services
+    assert state == cluster.state
+
+
+def test_a_rollout_is_foreseen_to_its_end() -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.deploy(a_stack(a_service(replicas=6)))
+    cluster.settle()
+    old = {task.id for task in cluster.running()}
+
+    played = a_foresight(cluster, a_stack(a_service(replicas=6, template=a_template("2"))))
+
+    assert played.settled
+    assert played.stopped.keys() == old
+    assert {task.stop_reason for task in played.stopped.values()} == {"replaced by a new revision"}
+    assert len(played.staying) == 6
+
+
+def test_what_cant_be_placed_is_told_with_every_nodes_reason() -> None:
+    cluster = FakeCluster.of("n1", "n2", memory_mib=1024)
+
+    played = a_foresight(cluster, a_stack(a_service(replicas=3, template=a_template(memory_mib=800))))
+
+    assert not played.settled
+    assert len(played.staying) == 2
+    problem = played.problems[APP]
+    assert "1 of 3 tasks" in problem.message
+    assert problem.per_node == {name: "needs 800 MiB of memory, 224 MiB free" for name in ("n1", "n2")}
+
+
+def test_an_update_without_room_is_foreseen_to_be_taken_back() -> None:
+    cluster = FakeCluster.of("n1", "n2")
+    cluster.deploy(a_stack(a_service(replicas=2)))
+    cluster.settle()
+
+    played = a_foresight(cluster, a_stack(a_service(replicas=2, template=a_template("2", memory_mib=9_000))))
+
+    problem = played.problems[APP]
+    assert not played.settled and not played.staying and not played.stopped
+    assert "no room" in problem.message and "then it would be rolled back: back to revision 1" in problem.message
+    assert problem.per_node.keys() == {"n1", "n2"}
+    assert played.after.services[APP].value.spec.template.image == "web:2", "told is the deploy, not what undoes it"
+
+
+def test_a_canary_that_waits_for_people_is_foreseen_up_to_there() -> None:
+    cluster = FakeCluster.of("n1", "n2")
+    cluster.deploy(a_stack(a_service(replicas=4)))
+    cluster.settle()
+    canary = RolloutPolicy(canary=Canary(steps=(25,)))
+    update = a_service(replicas=4, template=a_template("2"))
+
+    by_hand = a_foresight(cluster, a_stack(update.model_copy(update={"rollout": canary})))
+    timed = canary.model_copy(update={"canary": Canary(steps=(25,), hold_s=3_600.0)})
+    by_time = a_foresight(cluster, a_stack(update.model_copy(update={"rollout": timed})))
+
+    assert (by_hand.settled, len(by_hand.stopped)) == (False, 1)
+    assert (by_time.settled, len(by_time.stopped)) == (True, 4)
+
+
+def test_init_services_are_foreseen_to_end_well() -> None:
+    init = a_service("init").model_copy(
+        update={
+            "template": a_template().model_copy(update={"restart": RestartPolicy(condition=RestartCondition.NEVER)})
+        }
+    )
+    app = a_service("app", 2, depends_on={"init": DependencyCondition.COMPLETED})
+
+    played = a_foresight(FakeCluster.of("n1"), a_stack(init, app))
+
+    assert played.settled and len(played.staying) == 3
+
+
+def test_nothing_is_foreseen_where_nothing_changes() -> None:
+    cluster = FakeCluster.of("n1", "n2")
+    spec = a_stack(a_service(replicas=2))
+    cluster.deploy(spec)
+    cluster.settle()
+
+    played = a_foresight(cluster, spec)
+
+    assert (played.settled, played.created, played.stopped, played.passes) == (True, {}, {}, 1)
+
+
+def test_a_cluster_without_a_node_is_told() -> None:
+    played = a_foresight(FakeCluster(), a_stack(a_service(replicas=3)))
+
+    assert not played.settled
+    assert "no node" in played.problems[APP].message
+
+
+def test_nodes_that_do_not_live_get_nothing() -> None:
+    cluster = FakeCluster.of("n1", "n2")
+    cluster.deploy(a_stack(a_service(replicas=2)))
+    cluster.settle()
+    cluster.set_liveness("n2", Liveness.SUSPECT)
+
+    played = a_foresight(cluster, a_stack(a_service(replicas=4)))
+
+    assert {task.node for task in played.staying.values()} == {"n1"}
+
+
+def test_a_scale_down_is_foreseen_with_the_tasks_that_go() -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.deploy(a_stack(a_service(replicas=6)))
+    cluster.settle()
+
+    played = a_foresight(cluster, a_stack(a_service(replicas=3)))
+    cluster.deploy(a_stack(a_service(replicas=3)))
+    cluster.settle()
+
+    assert played.stopped.keys() == {task.id for task in cluster.tasks() if task.desired is Desired.STOP}
+
+
+def test_a_play_is_bounded() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.deploy(a_stack(a_service()))
+    cluster.settle()
+    cluster.nodes = {id_: replace(node, liveness=Liveness.DEAD) for id_, node in cluster.nodes.items()}
+
+    played = a_foresight(cluster, a_stack(a_service(replicas=2)))
+
+    assert not played.settled
+    assert played.passes < PASSES_MAX
+
+
+def test_a_rollout_too_long_to_be_foreseen_is_told_from_one_that_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dry_run, "PASSES_MAX", 8)
+    cluster, one_by_one = FakeCluster.of("n1", "n2"), RolloutPolicy(update=UpdatePolicy(parallelism=1))
+    cluster.deploy(a_stack(a_service(replicas=20)))
+    cluster.settle()
+    new, too_large = a_template("2"), a_template("2", memory_mib=9_000)
+
+    healthy = a_foresight(cluster, a_stack(a_service(replicas=20, template=new, rollout=one_by_one)))
+    without_room = a_foresight(cluster, a_stack(a_service(replicas=20, template=too_large, rollout=one_by_one)))
+
+    assert (healthy.settled, healthy.cut_short, healthy.passes) == (False, True, 8)
+    assert 0 < len(healthy.stopped) < 20
+    assert (without_room.settled, without_room.cut_short) == (False, False)
+
+
+def test_a_job_is_foreseen_to_its_end() -> None:
+    cluster = FakeCluster.of("n1", "n2")
+
+    played = a_foresight(cluster, a_job(completions=4, parallelism=2))
+
+    assert played.settled and played.problems == {}
+    assert sorted(task.slot for task in played.staying.values()) == [1, 2, 3, 4]
+    assert a_foresight(cluster, a_job(schedule="@daily")).staying == {}

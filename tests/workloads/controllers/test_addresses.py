@@ -1,0 +1,127 @@
+"""Which service has which virtual address."""
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import ADDRESSES, RELEASED, Subnet
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Delete, write
+from swarmlet.workloads.controllers import addresses as giving
+from swarmlet.workloads.controllers.addresses import given_addresses, given_subnets
+from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack
+
+SMALL = "10.211.0.0/29"
+"""Five addresses besides the network's own, the name server's and the last one."""
+
+
+def addresses(state: ClusterState) -> dict[ServiceId, str]:
+    return {each.value.service: each.value.address for each in state.tables[ADDRESSES].objects.values()}
+
+
+def a_world(*names: str) -> ClusterState:
+    cluster = FakeCluster()
+    cluster.deploy(a_stack(*map(a_service, names)))
+    return cluster.state
+
+
+def give(state: ClusterState, virtual: str = SMALL) -> ClusterState:
+    for transaction in given_addresses(state, virtual):
+        for number, operation in enumerate(transaction.operations, 100):
+            state.put(operation.key, operation.value, number)
+    return state
+
+
+def test_each_service_gets_one_and_keeps_it() -> None:
+    state = give(a_world("a", "b", "c"))
+    found = addresses(state)
+
+    assert len(set(found.values())) == 3
+    assert not {"10.211.0.0", "10.211.0.1", "10.211.0.7"} & set(found.values())
+    assert not given_addresses(state, SMALL)
+    assert addresses(give(a_world("a", "b", "c"))) == found, "removed and deployed again, it has the same"
+
+
+def test_where_all_are_taken_the_rest_has_none() -> None:
+    assert len(addresses(give(a_world(*"abcdefgh")))) == 5
+
+
+def test_a_cluster_without_names_gives_none() -> None:
+    assert not given_addresses(a_world("a"), "")
+
+
+def test_each_node_has_a_subnet_for_its_containers() -> None:
+    cluster = FakeCluster.of("one", "two", "three")
+    cluster.settle()
+    steps = [each for done in given_subnets(cluster.state, "10.210.0.0/23") for each in done.operations]
+
+    assert {step.key for step in steps} == {"subnets/10.210.0.0", "subnets/10.210.1.0"}, "there is room for two"
+    assert not given_subnets(cluster.state, "")
+
+
+def test_another_range_brings_other_addresses() -> None:
+    state = give(a_world("a", "b"))
+    before = addresses(state)
+    for transaction in given_addresses(state, "10.212.0.0/24"):
+        for number, operation in enumerate(transaction.operations, 200):
+            if isinstance(operation, Delete):
+                state.delete(operation.key, number)
+            else:
+                state.put(operation.key, operation.value, number)
+
+    after = addresses(state)
+    assert after.keys() == before.keys()
+    assert all(address.startswith("10.212.0.") for address in after.values())
+    assert not given_addresses(state, "10.212.0.0/24")
+
+
+def only(cluster: FakeCluster, names: str) -> dict[str, str]:
+    """Deploys a service for each letter. Their addresses, once the leader has nothing left to do."""
+    cluster.deploy(a_stack(*map(a_service, names)))
+    cluster.settle()
+    return {service[-1]: address for service, address in addresses(cluster.state).items()}
+
+
+def with_ranges() -> FakeCluster:
+    cluster = FakeCluster.of("one")
+    cluster.settings = replace(cluster.settings, virtual_addresses=SMALL, task_addresses="10.210.0.0/23")
+    return cluster
+
+
+def test_a_removed_services_address_is_given_to_others_last_and_the_oldest_first() -> None:
+    cluster = with_ranges()
+
+    given = [only(cluster, name)[name] for name in "abcdefg"]
+
+    assert len(set(given[:5])) == 5
+    assert given[5:] == given[:2]
+
+
+def test_a_service_that_comes_back_has_its_address_again() -> None:
+    cluster = with_ranges()
+    before = only(cluster, "vwxyz")
+    only(cluster, "v")
+
+    assert only(cluster, "abcvz")["z"] == before["z"]
+    assert not cluster.state.tables[RELEASED].objects
+
+
+def test_only_the_latest_released_addresses_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(giving, "RELEASED_MAX", 2)
+    cluster = with_ranges()
+
+    for name in "abcde":
+        only(cluster, name)
+
+    assert {each.value.owner for each in cluster.state.tables[RELEASED].objects.values()} == {"web.c", "web.d"}
+
+
+@pytest.mark.parametrize("forgotten", ["10.210.0.0", "10.210.1.0"])
+def test_a_forgotten_nodes_subnet_is_not_the_next_nodes(forgotten: str) -> None:
+    cluster = with_ranges()
+    assert cluster.commit(write(Subnet(subnet=forgotten, node=NodeId("gone")), None))
+
+    cluster.settle()
+
+    assert cluster.state.tables[RELEASED].objects.keys() == {forgotten}
+    assert [cluster.state.subnet_of(node) in (None, forgotten) for node in cluster.state.nodes] == [False]

@@ -1,0 +1,129 @@
+"""A leader's clock was two years ahead for a while: what it wrote down then holds up nothing afterwards."""
+
+import pytest
+
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Liveness
+from swarmlet.model.revisions import RolloutState
+from swarmlet.model.service.job import RunState
+from swarmlet.model.service.rollout import Canary, FailureAction, RolloutPolicy, UpdatePolicy
+from swarmlet.workloads.controllers.changes.clocks import AHEAD_MAX_S
+from swarmlet.workloads.controllers.nodes import commands as nodes
+from tests.workloads.controllers.controllers_builders import APP, START, FakeCluster, a_service, a_stack, a_template
+from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
+
+TWO_YEARS_S = 2 * 365 * 86_400.0
+
+
+def ahead(cluster: FakeCluster, seconds: int = 8, lead_s: float = TWO_YEARS_S) -> None:
+    """The cluster lives on with a leader whose clock is ahead; then its clock is right again."""
+    cluster.now += lead_s
+    for _ in range(seconds):
+        cluster.reconcile()
+        cluster.nodes_act()
+        cluster.now += 1
+    cluster.now -= lead_s
+
+
+@pytest.mark.parametrize(("lead_s", "told_as"), [(TWO_YEARS_S, "730.0 days"), (3600.0, "60 minutes")])
+def test_a_schedule_goes_on_at_its_next_moment(lead_s: float, told_as: str) -> None:
+    cluster = JobCluster()
+    cluster.add_node("n1")
+    cluster.deploy(a_job(schedule="*/20 * * * * *"))
+    for _ in range(30):
+        cluster.tick()
+    ahead(cluster, 30, lead_s)
+
+    (told, *_) = cluster.decide().transactions
+    began = cluster.now
+    for _ in range(45):
+        cluster.tick()
+
+    assert told.reason == f"moments up to {told_as} ahead taken back to now: some leader's clock was wrong"
+    assert sum(began < run.moment <= cluster.now for run in cluster.runs()) == 2
+
+
+def test_a_leader_whose_clock_is_behind_runs_nothing_a_second_time() -> None:
+    cluster = JobCluster()
+    cluster.add_node("n1")
+    cluster.deploy(a_job(schedule="*/20 * * * * *", history_succeeded=2))
+    moments: dict[int, float] = {}
+    told: list[int] = []
+    for second in range(600):
+        if second == 300:
+            cluster.now -= 200
+        if problem := cluster.decide().problems.get(WORK):
+            assert problem.message.startswith("no run begins before the leader's clock shows 1970-01-12 13:51:20 UTC")
+            told.append(second)
+        cluster.tick()
+        moments |= {run.number: run.moment for run in cluster.runs()}
+
+    began = sorted(moments.values())
+    assert began == [began[0] + 20 * number for number in range(19)]
+    assert told == list(range(301, told[-1] + 1)), "at once, after a pass that takes back what it can"
+    assert 400 < told[-1] < 500, "and no longer than it is so"
+
+
+def test_a_job_that_failed_is_tried_again_after_its_back_off() -> None:
+    cluster = JobCluster(failures={1: 1})
+    cluster.add_node("n1")
+    cluster.now += TWO_YEARS_S
+    cluster.deploy(a_job(retries=1, backoff_s=2))
+    for _ in range(4):
+        cluster.tick()
+    cluster.now = START
+
+    for _ in range(20):
+        cluster.tick()
+
+    assert cluster.run().state is RunState.SUCCEEDED
+
+
+@pytest.mark.parametrize("breaks", [False, True])
+def test_a_rollout_begun_then_goes_on_or_is_given_up_in_its_time(breaks: bool) -> None:
+    update = UpdatePolicy(monitor_s=5, failure_action=FailureAction.ROLLBACK)
+    policy = RolloutPolicy(update=update, canary=Canary(steps=(30,), hold_s=20))
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.deploy(a_stack(a_service(replicas=3, rollout=policy)))
+    cluster.settle()
+    cluster.now += 20
+    cluster.settle()
+    cluster.bad_images, cluster.restarts_of_bad = {"web:2"} if breaks else set(), 5
+    cluster.deploy(a_stack(a_service(replicas=3, rollout=policy, template=a_template("2"))))
+    ahead(cluster)
+
+    for _ in range(120):
+        cluster.reconcile()
+        cluster.nodes_act()
+        cluster.now += 1
+
+    assert cluster.state.rollouts[APP].value.state is RolloutState.DONE
+    assert [task.template.image for task in cluster.ready()] == ["web:1" if breaks else "web:2"] * 3
+
+
+def test_what_waits_for_the_return_of_a_node_does_not_wait_for_years() -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.deploy(a_stack(a_service(replicas=3)))
+    cluster.settle()
+    cluster.set_liveness("n1", Liveness.LEFT)
+    ahead(cluster)
+
+    for _ in range(70):
+        cluster.reconcile()
+        cluster.nodes_act()
+        cluster.now += 1
+
+    assert {task.node for task in cluster.ready()} == {"n2", "n3"}
+    assert len(cluster.ready()) == 3
+
+
+def test_hosts_whose_clocks_differ_a_little_are_left_alone() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.now += AHEAD_MAX_S
+    cluster.deploy(a_stack(a_service()))
+    cluster.settle()
+    assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+    cluster.now -= AHEAD_MAX_S
+
+    assert not any("taken back" in each.reason for each in cluster.decide().transactions)
+    assert cluster.state.nodes[NodeId("n1")].value.status_since > START

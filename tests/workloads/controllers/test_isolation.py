@@ -1,0 +1,196 @@
+"""Faults kept apart: a decision that raises costs its own service its turn, and nobody else anything."""
+
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+import pytest
+
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.observed import Liveness
+from swarmlet.model.spec import ServiceSpec, StackSpec
+from swarmlet.workloads.controllers.isolation import (
+    FAILED_ROUNDS_MAX,
+    HANDOVER_AGAIN_S,
+    RETRY,
+    Faults,
+    ServiceFault,
+    Tenure,
+    next_in_turn,
+)
+from swarmlet.workloads.controllers.nodes import commands as nodes
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
+from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
+
+BAD, GOOD = ServiceId("web.bad"), ServiceId("web.good")
+
+OF_PLAN = ("reconcile.finish", lambda plan: plan.service.id)
+PLACES = [
+    ("plans.plan_service", lambda _view, service: service.value.id),
+    ("view.cluster.why_evicted", lambda task, *_rest: task.service),
+    ("reconcile.expire", lambda _view, plan, *_rest: plan.service.id),
+    ("placement.tasks.request_of", lambda service, *_rest: service),
+    ("reconcile.commit_service", lambda _view, plan, *_rest: plan.service.id),
+    OF_PLAN,
+]
+Whose = Callable[..., ServiceId]
+
+
+def plant(patch: pytest.MonkeyPatch, place: str, whose: Whose, *services: ServiceId) -> None:
+    """From now on the decision raises what nobody foresaw, for these services."""
+    file, _, name = place.rpartition(".")
+    module = import_module(f"swarmlet.workloads.controllers.{file}")
+    real = getattr(module, name)
+
+    def decide(*args: Any, **more: Any) -> Any:
+        if whose(*args, **more) in services:
+            raise KeyError("nobody foresaw this")
+        return real(*args, **more)
+
+    patch.setattr(module, name, decide)
+
+
+def both(version: str, replicas: int = 3, pod: str = "") -> StackSpec:
+    def declared(name: str) -> ServiceSpec:
+        template = a_template(version).model_copy(update={"pod": pod if name != "good" else ""})
+        return a_service(name, replicas, template)
+
+    return a_stack(*(declared(name) for name in ("bad", "good", "mate")))
+
+
+def images(cluster: FakeCluster, service: ServiceId) -> list[str]:
+    return sorted(task.template.image for task in cluster.ready(service))
+
+
+@pytest.mark.parametrize(("place", "whose"), PLACES)
+def test_a_service_that_can_t_be_decided_about_keeps_what_runs_and_holds_up_nobody(
+    place: str, whose: Whose, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.deploy(both("1"))
+    cluster.settle()
+    cluster.deploy(both("2"))
+
+    with monkeypatch.context() as patch:
+        plant(patch, place, whose, BAD)
+        outcome = cluster.settle()
+
+        assert images(cluster, GOOD) == ["web:2"] * 3
+        assert images(cluster, BAD) == ["web:1"] * 3
+        assert "KeyError: 'nobody foresaw this'" in outcome.problems[BAD].message
+        assert outcome.problems.keys() == {BAD}
+
+        # Whatever else the cluster goes through.
+        assert cluster.commit(nodes.drain(cluster.state, "n1", cluster.now, None))
+        cluster.set_liveness("n2", Liveness.DEAD)
+        cluster.settle()
+        assert {task.node for task in cluster.ready(GOOD)} == {"n3"}
+        assert len(cluster.running(BAD)) == 3
+
+    cluster.settle()
+    assert images(cluster, BAD) == ["web:2"] * 3
+    assert cluster.settle().problems == {}
+
+
+def test_services_that_share_pods_are_left_alone_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.deploy(both("1", pod="shared"))
+    cluster.settle()
+    cluster.deploy(both("2", pod="shared"))
+    plant(monkeypatch, *OF_PLAN, BAD)
+
+    outcome = cluster.settle()
+
+    assert images(cluster, GOOD) == ["web:2"] * 3
+    assert images(cluster, ServiceId("web.mate")) == ["web:1"] * 3
+    assert "about its pod" in outcome.problems[ServiceId("web.mate")].message
+
+
+@pytest.mark.parametrize(
+    ("place", "whose"),
+    [
+        ("jobs.runs.plan_run", lambda _view, service, *_rest, **_more: service.value.id),
+        ("placement.jobs.expire_runs", lambda _view, job: job),
+    ],
+)
+def test_a_job_that_can_t_be_decided_about_holds_up_nobody(
+    place: str, whose: Whose, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = JobCluster()
+    cluster.add_node("n1")
+    cluster.deploy(a_job("1"))
+    cluster.reconcile()
+    plant(monkeypatch, place, whose, WORK)
+    cluster.deploy(a_stack(*a_job("1").services.values(), a_service()))
+
+    outcome = cluster.settle()
+
+    assert len(cluster.ready(APP)) == 1
+    assert "KeyError" in outcome.problems[WORK].message
+
+
+def test_a_service_at_fault_can_be_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    cluster.deploy(both("1"))
+    cluster.settle()
+    plant(monkeypatch, *OF_PLAN, BAD)
+
+    assert cluster.commit(stacks.remove(cluster.state, both("1").name))
+    cluster.settle()
+
+    assert cluster.state.tasks == {}
+
+
+# What a leader remembers
+
+
+def test_a_service_at_fault_is_tried_again_ever_more_seldom_and_at_once_when_it_was_changed() -> None:
+    cluster = FakeCluster.of("n1")
+    cluster.deploy(a_stack(a_service()))
+    faults, now, waits = Faults(), 0.0, []
+    for _ in range(8):
+        faults.note(APP, "raised", cluster.state, now)
+        assert faults.aside(cluster.state, now) == {APP: "raised"}
+        waits.append(faults.retry_in_s(now))
+        now += waits[-1] or 0.0
+        assert faults.aside(cluster.state, now) == {}
+    assert waits == sorted(waits) and waits[0] == RETRY.first_s and waits[-1] == RETRY.longest_s
+
+    faults.note(APP, "raised", cluster.state, now)
+    cluster.deploy(a_stack(a_service(template=a_template("2"))))
+
+    assert faults.aside(cluster.state, now) == {}
+    faults.keep(set())
+    assert faults.retry_in_s(now) is None
+
+
+def test_a_service_that_fails_for_days_is_tried_on() -> None:
+    faults, state = Faults(), FakeCluster().state
+
+    for _ in range(2_000):
+        faults.note(APP, "raised", state, 0.0)
+
+    assert faults.retry_in_s(0.0) == RETRY.longest_s
+
+
+def test_a_leader_that_fails_hands_over_once_and_then_stays_for_long() -> None:
+    tenure = Tenure()
+    assert [tenure.ends(0.0) for _ in range(FAILED_ROUNDS_MAX)] == [False] * (FAILED_ROUNDS_MAX - 1) + [True]
+    assert not any(tenure.ends(HANDOVER_AGAIN_S / 2) for _ in range(100))
+    assert tenure.ends(HANDOVER_AGAIN_S)
+
+    for _ in range(100):
+        assert not tenure.ends(3 * HANDOVER_AGAIN_S)
+        tenure.succeeded()
+
+
+def test_each_voter_has_its_turn() -> None:
+    voters = frozenset(map(NodeId, "abc"))
+    turns = [next_in_turn(own, voters - {own}) for own in sorted(voters)]
+    assert turns == ["b", "c", "a"]
+    assert next_in_turn(NodeId("a"), frozenset()) is None
+
+
+def test_a_fault_is_told_by_its_kind_and_text() -> None:
+    assert str(ServiceFault(APP, ValueError("no such thing"))) == "ValueError: no such thing"

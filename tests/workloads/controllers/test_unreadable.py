@@ -1,0 +1,87 @@
+"""A leader does nothing to what a newer agent wrote in a way that it can't read, and goes on with all else."""
+
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.observed import Liveness
+from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.transaction import Put, Transaction
+from swarmlet.workloads.controllers.nodes.feature_level import behind, problems, raised
+from tests.model.newer_builders import newer
+from tests.workloads.controllers.controllers_builders import (
+    FakeCluster,
+    a_service,
+    a_stack,
+    a_template,
+    an_observed_node,
+)
+
+WEB, SHOP = ServiceId("web.app"), ServiceId("shop.app")
+
+
+def two_stacks() -> FakeCluster:
+    cluster = FakeCluster.of("n1", "n2", "n3")
+    for name in ("web", "shop"):
+        cluster.deploy(
+            a_stack(a_service(replicas=3, template=a_template(ports=(80,) if name == "web" else ())), name=name)
+        )
+    cluster.settle()
+    return cluster
+
+
+def rewrite(cluster: FakeCluster, key: str, value: bytes) -> None:
+    assert cluster.commit(Transaction((), (Put(key, value),)))
+
+
+def test_a_service_that_cant_be_read_keeps_all_it_has_while_others_are_looked_after() -> None:
+    cluster = two_stacks()
+    service = cluster.state.services[WEB].value
+    rewrite(cluster, service.key, newer(service, spec__replicas="many", spec__gadget=True))
+    before = cluster.tasks(WEB)
+
+    cluster.set_liveness("n1", Liveness.DEAD)
+    cluster.settle()
+
+    assert cluster.tasks(WEB) == before
+    assert len(cluster.ready(SHOP)) == 3
+    assert not cluster.refused
+
+
+def test_a_service_with_a_task_that_cant_be_read_gets_no_other_in_its_place() -> None:
+    cluster = two_stacks()
+    task = cluster.tasks(WEB)[0]
+    rewrite(cluster, task.key, newer(task, slot="first"))
+
+    assert not cluster.decide().transactions
+    assert not cluster.refused
+
+
+def test_the_tasks_of_a_node_that_cant_be_read_are_not_taken_for_lost() -> None:
+    cluster = two_stacks()
+    node = cluster.state.nodes[NodeId("n2")].value
+    rewrite(cluster, node.key, newer(node, status=5))
+
+    assert not cluster.decide().transactions
+
+
+def test_the_level_rises_when_the_last_known_node_is_upgraded_and_never_sinks() -> None:
+    cluster = two_stacks()
+    cluster.level = LEVEL - 1
+    cluster.nodes[NodeId("n3")] = an_observed_node("n3", Liveness.DEAD, level=LEVEL - 1)
+    assert raised(cluster.state, cluster.observed, ()) is None
+    assert behind(cluster.state, cluster.observed) == ["n3"]
+    assert "waits for n3, last seen with an older one" in problems(cluster.state, cluster.observed)[0]
+
+    cluster.nodes[NodeId("n3")] = an_observed_node("n3", level=LEVEL + 1)
+    assert raised(cluster.state, cluster.observed, [NodeId("a learner")]) is None
+    change = raised(cluster.state, cluster.observed, [NodeId("n1")])
+    assert change is not None and cluster.commit(change)
+    assert cluster.state.level == LEVEL
+
+    cluster.nodes[NodeId("n1")] = an_observed_node("n1", level=LEVEL - 1)
+    assert raised(cluster.state, cluster.observed, ()) is None
+    assert problems(cluster.state, cluster.observed) == [
+        "n1 runs an older version than the cluster has agreed on, and can't read all that is written: upgrade it"
+    ]
+    cluster.set_liveness("n3", Liveness.ALIVE)
+    cluster.deploy(a_stack(a_service(replicas=4), name="late"))
+    cluster.settle()
+    assert {task.node for task in cluster.tasks(ServiceId("late.app"))} == {"n2", "n3"}

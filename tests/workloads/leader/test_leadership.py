@@ -1,0 +1,219 @@
+"""A leader whose decisions go wrong, on real nodes: what is sound goes on, and no agent ends."""
+
+import threading
+import time
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from swarmlet._util.backoff import Backoff
+from swarmlet.cluster.store.limits import OBJECT_SIZE_BYTES_MAX
+from swarmlet.model.frozen import encode
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, SecurityPolicy
+from swarmlet.model.revisions import RolloutState
+from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
+from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
+from swarmlet.model.transaction import Compare, Put, Transaction
+from swarmlet.workloads.controllers import Outcome, isolation
+from swarmlet.workloads.controllers.outcome import Situation
+from swarmlet.workloads.controllers.passes import Passes
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.leader import leadership
+from tests.cluster.drivers_builders import nodes, until
+from tests.workloads.controllers.controllers_builders import FakeCluster
+
+BAD, GOOD = ServiceId("web.bad"), ServiceId("web.good")
+"""In the order in which the leader proposes their transactions."""
+
+
+def a_stack(*names: str) -> StackSpec:
+    template = TaskTemplate(image="web:1")
+    return StackSpec(name="web", services={name: ServiceSpec(name=name, template=template) for name in names})
+
+
+@pytest.mark.parametrize(
+    "spoilt",
+    [
+        Transaction((Compare("nobody/wrote/this", 1),), (Put("x", b""),)),
+        Transaction((), (Put("x", b"x" * (OBJECT_SIZE_BYTES_MAX + 1)),)),
+    ],
+    ids=["stale", "beyond the limits"],
+)
+async def test_a_service_whose_transactions_fail_holds_up_no_other(
+    spoilt: Transaction, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def decide(passes: Passes, situation: Situation) -> Outcome:
+        outcome = passes.next(situation)
+        return replace(outcome, of_services={**outcome.of_services, BAD: [spoilt]})
+
+    monkeypatch.setattr(leadership, "decide", decide)
+    async with nodes(tmp_path, count=1) as made:
+        consensus = (await made.led()).consensus
+        await consensus.submit(stacks.deploy(consensus.replica.state, a_stack("bad", "good"), now=1.0))
+
+        await until(lambda: GOOD in consensus.replica.state.rollouts)
+
+        assert BAD not in consensus.replica.state.rollouts
+
+
+async def test_a_service_whose_transactions_are_refused_is_tried_ever_more_seldom(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tried_at: list[float] = []
+    too_large = Transaction((), (Put("x", b"x" * (OBJECT_SIZE_BYTES_MAX + 1)),))
+
+    async def decide(passes: Passes, situation: Situation) -> Outcome:
+        outcome = passes.next(situation)
+        if BAD not in situation.state.services or BAD in situation.aside:
+            return outcome
+        tried_at.append(time.monotonic())
+        return replace(outcome, of_services={BAD: [too_large]})
+
+    monkeypatch.setattr(leadership, "decide", decide)
+    monkeypatch.setattr(isolation, "RETRY", Backoff(0.05, 60.0))
+    async with nodes(tmp_path, count=1) as made:
+        consensus = (await made.led()).consensus
+        await consensus.submit(stacks.deploy(consensus.replica.state, a_stack("bad"), now=1.0))
+
+        await until(lambda: len(tried_at) == 6)
+
+        waits_s = [later - earlier for earlier, later in pairwise(tried_at)]
+        assert all(wait_s >= 0.05 * 2**times for times, wait_s in enumerate(waits_s))
+
+
+async def test_a_leader_that_can_decide_nothing_hands_over_to_each_of_the_others_and_then_one_stays(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def decide(*_args: Any) -> Outcome:
+        raise KeyError("nobody foresaw this")
+
+    monkeypatch.setattr(leadership, "FAILED_WAIT_S", 0.02)
+    async with nodes(tmp_path) as made:
+        led: list[NodeId] = []
+        with monkeypatch.context() as patch:
+            patch.setattr(leadership, "decide", decide)
+
+            def every_one_has_led() -> bool:
+                if (leader := made.leader) and leader.id not in led[-1:]:
+                    led.append(leader.id)
+                return len(led) == len(set(led)) + 1 == 4
+
+            await until(every_one_has_led)
+            leader = await made.led()
+            failed = leader.leadership.counters["failed_rounds"]
+            await until(lambda: leader.leadership.counters["failed_rounds"] > failed + 20)
+            assert made.leader is leader
+            assert "nobody foresaw this" in leader.leadership.problems()[0]
+
+        consensus = leader.consensus
+        await consensus.submit(stacks.deploy(consensus.replica.state, a_stack("good"), now=1.0))
+        await until(lambda: GOOD in consensus.replica.state.rollouts)
+        await until(lambda: leader.leadership.problems() == [])  # the round goes on for a moment after that commit
+
+
+async def test_a_leader_whose_clock_leaps_gives_nothing_up(tmp_path: Path) -> None:
+    paused = RolloutPolicy(update=UpdatePolicy(failure_action=FailureAction.PAUSE))
+    service = ServiceSpec(name="good", template=TaskTemplate(image="web:1"), rollout=paused)
+    async with nodes(tmp_path) as made:
+        leader = await made.led()
+        consensus = leader.consensus
+        stack = StackSpec(name="web", services={"good": service})
+        await consensus.submit(stacks.deploy(consensus.replica.state, stack, now=time.time()))
+        await until(lambda: consensus.replica.state.tasks_of(GOOD))
+        (task,) = (each.value for each in consensus.replica.state.tasks_of(GOOD))
+        place = next(node for node in made if node.id == task.node)
+        starting = TaskStatus(task=task.id, service=GOOD, revision=task.revision, phase=Phase.STARTING)
+        place.membership.publish_task(task.id, starting)
+        await until(lambda: leader.membership.observed().status(task.node, task.id))
+
+        leader.clock_ahead_s = 2 * 365 * 86_400.0
+        rounds = leader.leadership.counters["rounds"]
+        await consensus.submit(Transaction((), (Put("wakes/the/leader", b""),)))
+        await until(lambda: leader.leadership.counters["rounds"] >= rounds + 3)
+
+        assert consensus.replica.state.rollouts[GOOD].value.state is RolloutState.RUNNING
+        await leader.clocks.compare()
+        assert abs(leader.clocks.now() - time.time()) < 60
+        assert "ahead of most voters' clocks" in str(leader.clocks.problem())
+
+
+async def test_a_whole_pass_over_many_tasks_runs_off_the_loop_and_a_partial_one_needs_no_thread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    threads: list[threading.Thread] = []
+
+    class Watched(Passes):
+        def whole(self, situation: Situation) -> Outcome:
+            threads.append(threading.current_thread())
+            return super().whole(situation)
+
+    monkeypatch.setattr(leadership, "TASKS_ON_LOOP_MAX", 1)
+    cluster, passes = FakeCluster.of("n1"), Watched()
+    cluster.deploy(a_stack("one", "two"))
+    cluster.settle()
+    situation = Situation(cluster.state, cluster.observed, cluster.now)
+
+    assert await leadership.decide(passes, situation) == await leadership.decide(passes, situation)
+
+    (thread,) = threads
+    assert thread is not threading.current_thread()
+
+
+@pytest.mark.parametrize("scope", [CLUSTER_SCOPE, "web"])
+async def test_passes_leave_the_loop_where_rules_are_many(scope: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    on_loop: list[bool] = []
+
+    class Watched(Passes):
+        def part(self, situation: Situation) -> Outcome | None:
+            on_loop.append(threading.current_thread() is threading.main_thread())
+            return super().part(situation)
+
+    monkeypatch.setattr(leadership, "RULES_ON_LOOP_MAX", 3)
+    cluster, passes = FakeCluster.of("n1"), Watched()
+    cluster.deploy(a_stack("one", "two"))
+    cluster.settle()
+    situation = Situation(cluster.state, cluster.observed, cluster.now)
+
+    for names in ("a", "ab", "ab"):
+        policy = SecurityPolicy(scope=scope, rules=tuple(CelRule(name=each, expression="true") for each in names))
+        situation.state.put(policy.key, encode(policy), situation.state.revision)
+        assert await leadership.decide(passes, situation) == Passes().whole(situation)
+
+    assert on_loop == [True, False, False]
+
+
+async def test_the_small_transactions_of_several_services_are_proposed_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    under_way, most = 0, 0
+    async with nodes(tmp_path, count=1) as made:
+        consensus = (await made.led()).consensus
+        submit = consensus.submit
+
+        async def counted(transaction: Transaction) -> object:
+            nonlocal under_way, most
+            under_way += 1
+            most = max(most, under_way)
+            try:
+                return await submit(transaction)
+            finally:
+                under_way -= 1
+
+        monkeypatch.setattr(consensus, "submit", counted)
+        await submit(stacks.deploy(consensus.replica.state, a_stack(*"abcde"), now=1.0))
+
+        await until(lambda: len(consensus.replica.state.rollouts) == 5)
+
+    assert most == 5
+
+
+def test_a_batch_of_services_is_bounded_by_its_operations_and_keeps_their_order() -> None:
+    counts = {"a": 40, "b": 40, "c": 40, "d": 500, "e": 1}
+    turns = {ServiceId(name): [Transaction((), (Put("x", b""),) * count)] for name, count in counts.items()}
+
+    assert list(Outcome([], turns).batches()) == [["a", "b"], ["c"], ["d"], ["e"]]

@@ -1,0 +1,94 @@
+"""Small builders for scheduler tests."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.objects import NodeStatus
+from swarmlet.model.observed import Liveness
+from swarmlet.model.service.placement import Constraint, Placement, ServiceAffinity, Taint
+from swarmlet.model.spec import Resources
+from swarmlet.workloads.scheduler import Cluster, ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
+from swarmlet.workloads.scheduler.placement import RULES, refused_by
+from swarmlet.workloads.scheduler.rules import Prepared
+
+MIB = 1024 * 1024
+
+
+def a_node(
+    name: str,
+    cpus: float = 4,
+    memory_mib: int = 4096,
+    status: NodeStatus = NodeStatus.UP,
+    liveness: Liveness | None = Liveness.ALIVE,
+    labels: dict[str, str] | None = None,
+    taints: tuple[Taint, ...] = (),
+    devices: dict[str, int] | None = None,
+    **more: Any,
+) -> NodeAccount:
+    return NodeAccount(
+        id=NodeId(name),
+        name=name,
+        status=status,
+        liveness=liveness,
+        capacity=Resources(cpus=cpus, memory_bytes=memory_mib * MIB, devices=devices or {}),
+        labels=labels or {},
+        taints=taints,
+        os="linux",
+        architecture="amd64",
+        **more,
+    )
+
+
+def a_request(
+    service: str = "web.app",
+    cpus: float = 0,
+    memory_mib: int = 0,
+    placement: Placement = Placement(),  # noqa: B008  (frozen)
+    devices: dict[str, int] | None = None,
+    **more: Any,
+) -> PlacementRequest:
+    reservations = Resources(cpus=cpus, memory_bytes=memory_mib * MIB, devices=devices or {})
+    return PlacementRequest(ServiceId(service), reservations, placement, **more)
+
+
+def a_constraint(written: str) -> Constraint:
+    equal = "==" in written
+    attribute, _, value = written.partition("==" if equal else "!=")
+    return Constraint(attribute=attribute, value=value, equal=equal)
+
+
+def away_from(service: str, per: str = "node.id", required: bool = True) -> ServiceAffinity:
+    return ServiceAffinity(service=service, away=True, per=per, required=required)
+
+
+def beside(service: str, per: str = "node.id", required: bool = True) -> ServiceAffinity:
+    return ServiceAffinity(service=service, per=per, required=required)
+
+
+def place(request: PlacementRequest, nodes: Sequence[NodeAccount]) -> Placed | Unplaceable:
+    """One task by the rules alone, without any of the short cuts of `ClusterCapacity`. Changes nothing."""
+    cluster = Cluster(nodes)
+    prepared = Prepared.of(request, cluster, RULES)
+    fitting = [node for node in nodes if prepared.refusal(node) is None]
+    if not fitting:
+        return refused_by(prepared, nodes)
+    return Placed(min(fitting, key=prepared.rank).id, request)
+
+
+def refusal(ledger: ClusterCapacity, node: NodeId, request: PlacementRequest) -> str | None:
+    """Why a task can't go there as things are."""
+    return ledger.filters(request).refusal(ledger.cluster.nodes[node])
+
+
+def nodes_of(ledger: ClusterCapacity) -> list[NodeAccount]:
+    return list(ledger.cluster.nodes.values())
+
+
+def has_overbooked(ledger: ClusterCapacity) -> bool:
+    """Whether more is reserved of a node than it has."""
+    return any(
+        node.capacity is not None
+        and (node.reserved_memory_bytes > node.capacity.memory_bytes or node.reserved_cpus > node.capacity.cpus + 0.001)
+        for node in nodes_of(ledger)
+    )
