@@ -19,7 +19,7 @@ import uvloop
 
 from benchmarks.report import finish, row
 from swarmlet._util import interpreter
-from swarmlet.api.deploying import DeployAdmission
+from swarmlet.api.deploy.admission import DeployAdmission
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.frozen import encode

@@ -7,35 +7,42 @@
 """
 
 import asyncio
-import random
 import re
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
-from functools import wraps
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from functools import partial, wraps
+from typing import TYPE_CHECKING, NoReturn, TypedDict, TypeVar, Unpack, get_args, get_origin, get_type_hints
 
 import structlog
 from aiohttp import web
+from msgspec import Struct
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from swarmlet._util.backoff import Backoff
-from swarmlet._util.waiting import listening, wait_at_most
-from swarmlet.api.access.rights import Right, check_right, principal_of, requirement_of
+from swarmlet.api.access.rights import Right, check_right, principal_of
+from swarmlet.api.contracts import (
+    JSON,
+    PAYLOAD,
+    SESSION,
+    Contract,
+    Handler,
+    Payload,
+    check_input,
+    check_output,
+    enforce,
+)
+from swarmlet.api.deploy.plan import plan_change
 from swarmlet.api.peer import Moment, Peer
+from swarmlet.api.queries import Consistency, Query, ReadQuery, StackQuery
 from swarmlet.api.schema import DRY_RUNS, REVISION_HEADER, ROOT, Listing, WriteReply
 from swarmlet.api.schema.stacks import PlanView
-from swarmlet.cluster.raft.leader_calls import NoLeader
-from swarmlet.cluster.transport import RemoteError
+from swarmlet.api.transactions import BuildTransaction, commit_change, preview_change
+from swarmlet.cluster.store import check_transaction
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import StackName
-from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.admission.refusals import known_stack
-from swarmlet.workloads.controllers.nodes.feature_level import behind
 
 if TYPE_CHECKING:
     from swarmlet.workloads.compose import ParsedStack
@@ -48,117 +55,185 @@ COMMITTED = re.compile(
     "|voters|recipients|oidc|silences|receivers/[^/]+$)"
 )
 """The beginnings of the paths that are written by `commit`."""
-CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/|keyring/)")
+CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|certificates/[^/]+$|join-tokens$|ca/|keyring/)")
 """Those of other changes with a dry run: their handlers stop after the checks, and answer by `would`."""
-CONFLICT_ATTEMPTS_MAX, AFTER_CONFLICT = 20, Backoff(0.01, 0.5)
-"""All deploys that seal something write the data key, so one wins each round. The others wait a random while."""
-"""How often a write is made anew when somebody else wrote in between, before the user is told."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
 View = TypeVar("View", bound=Callable[[Moment, web.Request], BaseModel | Sequence[BaseModel]])
-RAISED_WITHIN_S = 3.0
-"""The leader raises it within moments after the last node was upgraded, or a cluster was formed."""
 ONE_AT_A_TIME = web.AppKey("one view at a time", asyncio.Lock)
 COMMITTED_AS = web.RequestKey("reason of the transaction", str)
 T = TypeVar("T")
-NUMBER_MAX = 2**63 - 1
-FLAGS = {"1": True, "true": True, "0": False, "false": False}
+QueryT = TypeVar("QueryT", bound=Query)
 log = structlog.get_logger()
 
 
-class Contended(SwarmletError):
+class Route(Struct, frozen=True):
+    method: str
+    path: str
+    handler: Handler
+    contract: Contract
+    dry_run_returns: Payload
+
+
+class RouteOptions(TypedDict, total=False):
+    """A route's contract. Each part takes one value or a tuple: see `contracts.Contract`."""
+
+    body: Payload | tuple[Payload, ...]
+    query: type[Query] | tuple[type[Query], ...]
+    returns: Payload | tuple[Payload, ...]
+    """Defaults to `WriteReply`."""
+    dry_run_returns: Payload
+    """Defaults to `PlanView`."""
+
+
+class ApiRoutes:
+    """The routes of one resource. Each decorator registers a handler with its contract."""
+
     def __init__(self) -> None:
-        super().__init__(f"others changed the same objects {CONFLICT_ATTEMPTS_MAX} times in between: try again")
+        self._routes: list[Route] = []
 
+    def get(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        return partial(self._add, "GET", path, options)
 
-class ApiRoutes(web.RouteTableDef):
-    def shows(self, path: str, takes_long: bool = False) -> Callable[[View], View]:
-        """`GET`, answered from one moment: by a model, or by several as a listing."""
+    def put(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        return partial(self._add, "PUT", path, options)
+
+    def post(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        return partial(self._add, "POST", path, options)
+
+    def patch(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        return partial(self._add, "PATCH", path, options)
+
+    def delete(self, path: str, **options: Unpack[RouteOptions]) -> Callable[[Handler], Handler]:
+        return partial(self._add, "DELETE", path, options)
+
+    def shows(self, path: str, *, query: type[Query] | None = None, takes_long: bool = False) -> Callable[[View], View]:
+        """Register a `GET` route for a function of one state snapshot.
+
+        The function's return annotation declares the response. A `list[T]` is sent as a `Listing[T]`.
+        """
 
         def add(view: View) -> View:
+            returns = get_type_hints(view)["return"]
+            if get_origin(returns) is list:
+                returns = Listing.__class_getitem__(get_args(returns)[0])
+
             @wraps(view)  # with the right that it needs
             async def handle(request: web.Request) -> web.Response:
                 if takes_long:
-                    moment, said = await aside(request, lambda moment: view(moment, request))
+                    moment, result = await aside(request, lambda moment: view(moment, request))
                 else:
                     moment = await read(request)
-                    said = view(moment, request)
-                return answer(said, moment.state.revision)
+                    result = view(moment, request)
+                revision = moment.state.revision
+                model = result if isinstance(result, BaseModel) else returns(revision=revision, items=result)
+                return answer(model, revision)
 
-            self.get(path)(handle)
+            self.get(path, query=(ReadQuery, query) if query else ReadQuery, returns=returns)(handle)
             return view
 
         return add
 
+    def definitions(self) -> Iterator[web.RouteDef]:
+        """Yield the aiohttp routes, including the dry run of every route that has one."""
+        for route in self._routes:
+            yield web.route(route.method, route.path, enforce(route.contract, route.handler))
+            if (contract := _dry_run_contract(route)) is not None:
+                yield web.route(
+                    route.method, DRY_RUNS + route.path.removeprefix(ROOT), enforce(contract, route.handler)
+                )
 
-def answer(said: BaseModel | Sequence[BaseModel], revision: int) -> web.Response:
-    model = said if isinstance(said, BaseModel) else Listing[Any](revision=revision, items=list(said))
-    return web.Response(
-        text=model.model_dump_json(), content_type="application/json", headers={REVISION_HEADER: str(revision)}
-    )
+    def _add(self, method: str, path: str, options: RouteOptions, handler: Handler) -> Handler:
+        contract = Contract(
+            body=_as_tuple(options.get("body", ())),
+            query=_as_tuple(options.get("query", ())),
+            returns=_as_tuple(options.get("returns", WriteReply)),
+        )
+        self._routes.append(Route(method, path, handler, contract, options.get("dry_run_returns", PlanView)))
+        return handler
+
+
+def _as_tuple(value: T | tuple[T, ...]) -> tuple[T, ...]:
+    return value if isinstance(value, tuple) else (value,)
+
+
+def _dry_run_contract(route: Route) -> Contract | None:
+    """Return the contract of a route's dry run, or None if the route has no dry run."""
+    if route.method == "GET" or SESSION in route.contract.returns:
+        return None
+    contract = replace(route.contract, returns=(route.dry_run_returns,))
+    if CHECKED_BY_HANDLER.match(route.path):
+        return contract
+    if COMMITTED.match(route.path):
+        return replace(contract, query=(*contract.query, ReadQuery))  # the simulation reads the state
+    return None
+
+
+def answer(model: BaseModel, revision: int) -> web.Response:
+    response = web.Response(text=model.model_dump_json(), content_type=JSON, headers={REVISION_HEADER: str(revision)})
+    response[PAYLOAD] = type(model)
+    return response
 
 
 async def read(request: web.Request) -> Moment:
     """The moment to answer from: this peer's own, or one that is linearizable with the request where asked for."""
     peer = request.app[PEER]
-    await ensure_consistency(request.query, peer)
+    await ensure_consistency(query(request, ReadQuery), peer)
     return peer.moment()
 
 
-async def ensure_consistency(query: Mapping[str, str], peer: Peer, default: str = "local") -> None:
+async def ensure_consistency(wanted: ReadQuery, peer: Peer, default: Consistency = "local") -> None:
     """After it, this peer's replica is as fresh as the request demands."""
-    consistency = query.get("consistency", default)
-    if consistency == "linearizable":
+    if (wanted.consistency or default) == "linearizable":
         await peer.consensus.barrier()
-    elif consistency == "local":
-        await peer.consensus.recall()
     else:
-        raise web.HTTPBadRequest(text=f"consistency: '{consistency}' is unknown; write local or linearizable")
+        await peer.consensus.recall()
 
 
 async def body(request: web.Request, kind: type[ModelT]) -> ModelT:
+    """Parse the JSON body as the model that the route declares."""
+    check_input(request, kind)
     return kind.model_validate_json(await request.read() or b"{}")
+
+
+def query(request: web.Request, kind: type[QueryT]) -> QueryT:
+    """Parse the query string as one of the models that the route declares."""
+    check_input(request, kind)
+    return kind.parse(request.query)
 
 
 def stack_asked_for(request: web.Request, state: ClusterState) -> StackName | None:
     """The only one that is to be listed. Raises `Refused`."""
-    text = request.query.get("stack")
+    text = query(request, StackQuery).stack
     if text is None:
         return None
     check_right(principal_of(request), Right.READ, text)
     return known_stack(state, StackName(text)).value.name
 
 
-async def commit(
-    request: web.Request,
-    make: Callable[[ClusterState], Transaction | Awaitable[Transaction]],
-    parsed: "ParsedStack | None" = None,
-) -> tuple[int, Transaction]:
-    """Commit what `make` says of the present state, anew when another writer came in between. Raises `Refused`.
-
-    Of a dry run the answer says what would come of it. It is raised, since nothing that follows a write is to be done.
-    `parsed`: what is deployed.
-    """
+async def commit(request: web.Request, build: BuildTransaction) -> tuple[int, Transaction]:
+    """Commit a change as `commit_change` does. A dry run ends here, with its plan as the response."""
     peer = request.app[PEER]
-    await level_settled(peer)
-    is_latest = False
-    for attempt in range(1, CONFLICT_ATTEMPTS_MAX + 1):
-        transaction = await _made(peer, make)
-        if is_dry_run(request):
-            from swarmlet.api.resources.plan import foretold
+    if is_dry_run(request):
+        await respond_with_plan(request, await preview_change(peer, build))
+    return await commit_change(peer, build, partial(note_for_audit, request))
 
-            raise web.HTTPOk(text=await foretold(request, transaction, parsed), content_type="application/json")
-        if transaction.operations:
-            request[COMMITTED_AS] = transaction.reason
-            result = await peer.consensus.submit(transaction)
-            if result.succeeded:
-                return result.revision, transaction
-            await asyncio.sleep(random.uniform(0, AFTER_CONFLICT.delay_s(attempt)))  # nosec B311 # no secret
-        elif is_latest:
-            return peer.consensus.store.revision, transaction
-        # This replica was behind what the transaction met, or may be where all is so already: catch up.
-        await peer.consensus.barrier()
-        is_latest = True
-    raise Contended
+
+def note_for_audit(request: web.Request, transaction: Transaction) -> None:
+    request[COMMITTED_AS] = transaction.reason
+
+
+async def respond_with_plan(
+    request: web.Request, transaction: Transaction, parsed: "ParsedStack | None" = None
+) -> NoReturn:
+    """Respond with the simulated effects of a transaction. `parsed` is the stack, if the change is a deploy.
+
+    The response is raised, so that the handler skips everything that follows a write.
+    """
+    check_output(request, PlanView)
+    check_transaction(transaction)
+    _, plan = await aside(request, lambda moment: plan_change(moment, request.app[PEER].vault, transaction, parsed))
+    plan.elsewhere = [task for task in plan.elsewhere if principal_of(request).sees(task.service)]
+    raise web.HTTPOk(text=plan.model_dump_json(), content_type=JSON)
 
 
 def would(request: web.Request, summary: str, *, changes: bool = True, warnings: Iterable[str] = ()) -> web.Response:
@@ -190,46 +265,6 @@ async def write(request: web.Request, make: Callable[[ClusterState], Transaction
     return answer(WriteReply(revision=revision), revision)
 
 
-async def _made(peer: Peer, make: Callable[[ClusterState], Transaction | Awaitable[Transaction]]) -> Transaction:
-    """What is refused is judged again by all that was acknowledged before: this replica may be behind."""
-
-    async def by_this_replica() -> Transaction:
-        made = make(peer.consensus.replica.state)
-        return made if isinstance(made, Transaction) else await made
-
-    try:
-        return await by_this_replica()
-    except Refused:
-        # Without a leader it stands by what is known here: nothing was done, and that is certain.
-        with suppress(NoLeader, RemoteError):
-            await peer.consensus.barrier()
-        return await by_this_replica()
-
-
-def with_dry_runs(routes: Iterable[web.AbstractRouteDef]) -> Iterator[web.AbstractRouteDef]:
-    """And the dry runs of those that have one."""
-    for each in routes:
-        yield each
-        if isinstance(each, web.RouteDef) and each.method != "GET":
-            if not (COMMITTED.match(each.path) or CHECKED_BY_HANDLER.match(each.path)):
-                continue
-            if (needed := requirement_of(each.handler)) is not None and needed.right is Right.EXEC:
-                continue  # a session commits nothing
-            yield web.RouteDef(each.method, DRY_RUNS + each.path.removeprefix(ROOT), each.handler, each.kwargs)
-
-
-async def level_settled(peer: Peer) -> None:
-    """Waits until the feature level is what it will be in a moment, so that no write has less than it could have. Not
-    where nodes are known that hold it down."""
-    consensus, deadline = peer.consensus, time.monotonic() + RAISED_WITHIN_S
-    with listening(consensus.replica.changed, peer.membership.changed) as changed:
-        while (state := consensus.replica.state).level < LEVEL:
-            changed.clear()
-            if behind(state, peer.membership.observed()) or time.monotonic() >= deadline:
-                return
-            await wait_at_most(changed, deadline - time.monotonic())
-
-
 async def aside(request: web.Request, view: Callable[[Moment], T]) -> tuple[Moment, T]:
     """The moment that was read, and what `view` made of it."""
     turn = request.app[ONE_AT_A_TIME]
@@ -246,31 +281,11 @@ async def aside(request: web.Request, view: Callable[[Moment], T]) -> tuple[Mome
     return moment, await asyncio.shield(working)
 
 
-def flag(query: Mapping[str, str], name: str) -> bool:
-    """False where it is not given."""
-    text = query.get(name, "0")
-    if text not in FLAGS:
-        raise web.HTTPBadRequest(text=f"{name} is {text!r}; write 1 or true, 0 or false")
-    return FLAGS[text]
-
-
-def whole_number(text: str, what: str) -> int:
-    if text.isascii() and text.isdigit() and len(text) <= len(str(NUMBER_MAX)) and int(text) <= NUMBER_MAX:
-        return int(text)
-    raise web.HTTPBadRequest(text=f"{what} is {text!r}; write a whole number from 0 to {NUMBER_MAX}")
-
-
-def seconds(text: str, what: str) -> float:
-    """A wall time, as others print it: a number that is not negative, with a fraction or without."""
-    if re.fullmatch(r"[0-9]{1,12}(\.[0-9]{1,12})?", text, re.ASCII):
-        return float(text)
-    raise web.HTTPBadRequest(text=f"{what} is {text!r}; write seconds since 1970, as in 1767225600.5")
-
-
 @asynccontextmanager
 async def streamed(request: web.Request, headers: Mapping[str, str]) -> AsyncIterator[web.StreamResponse]:
     """A response that has begun. What is raised within ends it, and is logged."""
     response = web.StreamResponse(headers=headers)
+    check_output(request, response.content_type)  # now, because a stream may never end
     await response.prepare(request)
     try:
         yield response

@@ -25,9 +25,10 @@ from swarmlet.api.access.middleware import access_middleware
 from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.connections import IDLE_S, ApiConnections, body_middleware
+from swarmlet.api.contracts import Contract, enforce
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import problem_middleware
-from swarmlet.api.requests import ONE_AT_A_TIME, PEER, with_dry_runs
+from swarmlet.api.requests import ONE_AT_A_TIME, PEER
 from swarmlet.api.resources import (
     access,
     alerts,
@@ -92,7 +93,7 @@ def make_app(
     app[GATE].bearers.append(id_tokens := IdTokenBearer(peer))
     app.on_cleanup.append(id_tokens.close)
     for resource in RESOURCES:
-        app.add_routes(with_dry_runs(resource.routes))
+        app.add_routes(resource.routes.definitions())
     app.add_routes([_metrics_route(peer, counters)])
     return app
 
@@ -105,7 +106,7 @@ def _metrics_route(peer: Peer, counters: Counters) -> web.RouteDef:
         metrics = await asyncio.to_thread(import_module, "swarmlet.api.metrics")
         return web.Response(body=metrics.metrics_page(peer, counters), headers={"Content-Type": METRICS_TYPE})
 
-    return web.get("/metrics", scrape)
+    return web.get("/metrics", enforce(Contract(body=(), query=(), returns=("text/plain",)), scrape))
 
 
 @asynccontextmanager

@@ -25,7 +25,8 @@ from swarmlet.api.access.rights import check_right
 from swarmlet.api.connections import IDLE_S
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import answer_to
-from swarmlet.api.resources.kv import OBJECT_HANDLERS, OBJECT_RIGHTS, ROOT, ObjectRequest
+from swarmlet.api.queries import ReadQuery
+from swarmlet.api.resources.kv import OBJECT_HANDLERS, OBJECT_RIGHTS, ROOT, ObjectRequest, RevisionQuery
 from swarmlet.api.schema import REVISION_HEADER
 
 HEAD_BYTES_MAX = 4096
@@ -41,7 +42,7 @@ _PLAIN_HEAD = re.compile(
 _FIELD = re.compile(r"([^:]+): ([^\r]+)\r\n")
 
 
-def plain_request(data: bytes) -> ObjectRequest | None:
+def plain_request(data: bytes) -> ObjectRequest[dict[str, str]] | None:
     """The request that these bytes are, all of them; None if they are anything else."""
     head = _PLAIN_HEAD.match(data[:HEAD_BYTES_MAX].decode("latin-1"))
     if head is None:
@@ -126,7 +127,7 @@ class _PlainConnection(asyncio.Protocol):
         self._go_on()
         return self._stopped
 
-    async def _answer(self, request: ObjectRequest) -> None:
+    async def _answer(self, request: ObjectRequest[dict[str, str]]) -> None:
         audit, principal, may_change = self._shortcut.peer.audit, None, False
         asked = (self._caller.source, request.method, ROOT + request.key)
         try:
@@ -134,7 +135,10 @@ class _PlainConnection(asyncio.Protocol):
             self._shortcut.gate.count(self._caller, principal)
             check_right(principal, OBJECT_RIGHTS[request.method])
             may_change = request.method != "GET"
-            reply = await OBJECT_HANDLERS[request.method](self._shortcut.peer, request)
+            query = (ReadQuery if request.method == "GET" else RevisionQuery).parse(request.query)
+            reply = await OBJECT_HANDLERS[request.method](
+                self._shortcut.peer, ObjectRequest(request.method, request.key, query, request.headers, request.body)
+            )
             message = _message("200 OK", reply.headers, reply.body)
             if may_change:
                 record_request(audit, principal, *asked, "done", int(reply.headers[REVISION_HEADER]))

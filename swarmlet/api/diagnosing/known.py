@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from swarmlet.api.peer import Moment
-from swarmlet.api.resources.services import SHOWN_TO_VIEWERS, closed_ports
+from swarmlet.api.service_views import SHOWN_TO_VIEWERS, closed_ports
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.access import Principal, Right
 from swarmlet.model.ids import NodeId, service_id

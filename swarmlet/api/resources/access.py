@@ -12,7 +12,8 @@ from swarmlet.api.access.gate import GATE, digest_of
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.access.tls import outdated_credentials, roots_in_use
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, write
+from swarmlet.api.queries import Query
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, query, write
 from swarmlet.api.schema.access import (
     ROOTS_PATH,
     ApiRootsView,
@@ -38,6 +39,10 @@ PRUNED_MAX = 50
 routes = ApiRoutes()
 
 
+class RootsQuery(Query):
+    pin: str | None = None
+
+
 @routes.shows("/v1/whoami")
 @needs(Right.READ, Scope.FILTERED)
 def whoami(_moment: Moment, request: web.Request) -> WhoAmIView:
@@ -45,11 +50,11 @@ def whoami(_moment: Moment, request: web.Request) -> WhoAmIView:
     return WhoAmIView.of(principal_of(request))
 
 
-@routes.get(ROOTS_PATH)
+@routes.get(ROOTS_PATH, query=RootsQuery, returns=ApiRootsView)
 @public
 async def show_roots(request: web.Request) -> web.Response:
     """The roots that verify the API's certificate. With `pin=SHA256`: the one that a token names, even if retired."""
-    state, pin = request.app[PEER].consensus.replica.state, request.query.get("pin")
+    state, pin = request.app[PEER].consensus.replica.state, query(request, RootsQuery).pin
     found = [each.value.certificate for each in roots_of(state)]
     if pin is not None:
         found = [each for each in roots_in_use(state) if fingerprint(each).hex() == pin]
@@ -65,7 +70,7 @@ def list_credentials(moment: Moment, _request: web.Request) -> list[CredentialVi
     return [CredentialView.of(each.value, each.value.grant, is_outdated=name in outdated) for name, each in found]
 
 
-@routes.post("/v1/access/tokens")
+@routes.post("/v1/access/tokens", body=CredentialRequest, returns=IssuedCredential)
 @needs(Right.ADMINISTER)
 async def issue_token(request: web.Request) -> web.Response:
     """Make a token. Only this answer has it."""
@@ -75,7 +80,7 @@ async def issue_token(request: web.Request) -> web.Response:
     return answer(IssuedCredential.of(made, made.grant, credential=token), revision)
 
 
-@routes.post("/v1/access/certificates")
+@routes.post("/v1/access/certificates", body=ClientCertificateRequest, returns=IssuedCredential)
 @needs(Right.ADMINISTER)
 async def issue_certificate(request: web.Request) -> web.Response:
     """Sign a client certificate for the key of a certificate signing request."""

@@ -10,7 +10,8 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, Scope, catch_up, needs, principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, flag, write
+from swarmlet.api.queries import Flag, Query
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, query, write
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.alerts import IncidentView, ReceiverRequest, ReceiverView, SilenceRequest, SilenceView
 from swarmlet.errors import one_line, shown
@@ -30,11 +31,15 @@ RETRIED_MAX = 100
 routes = ApiRoutes()
 
 
-@routes.shows("/v1/alerts")
+class AlertsQuery(Query):
+    all: Flag = False
+
+
+@routes.shows("/v1/alerts", query=AlertsQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_alerts(moment: Moment, request: web.Request) -> list[IncidentView]:
     """The open incidents, the newest first; with `all`, the resolved ones too. None without a receiver."""
-    principal, everything = principal_of(request), flag(request.query, "all")
+    principal, everything = principal_of(request), query(request, AlertsQuery).all
     incidents = stored_incidents(moment.state) if moment.state.tables[RECEIVERS].objects else []
     return [
         _view(moment, each)
@@ -55,7 +60,7 @@ def list_receivers(moment: Moment, _request: web.Request) -> list[ReceiverView]:
     return [ReceiverView.of(each.value) for _, each in sorted(moment.state.tables[RECEIVERS].objects.items())]
 
 
-@routes.put("/v1/receivers/{receiver}")
+@routes.put("/v1/receivers/{receiver}", body=ReceiverRequest)
 @needs(Right.ADMINISTER)
 async def set_receiver(request: web.Request) -> web.Response:
     """It is told of the open incidents that have not reached it."""
@@ -114,7 +119,7 @@ def list_silences(moment: Moment, _request: web.Request) -> list[SilenceView]:
     return sorted((each for each in views if each.ends_at > moment.now), key=lambda each: each.ends_at)
 
 
-@routes.post("/v1/silences")
+@routes.post("/v1/silences", body=SilenceRequest, returns=SilenceView)
 @needs(Right.OPERATE)
 async def add_silence(request: web.Request) -> web.Response:
     wanted, now = await body(request, SilenceRequest), time.time()

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Mapping
-from typing import get_args
+from typing import Annotated, get_args
 
 from aiohttp import web
 from msgspec.structs import replace
@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, flag, seconds, streamed, whole_number
+from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber, parsed_by
+from swarmlet.api.requests import PEER, ApiRoutes, answer, query, streamed
 from swarmlet.api.schema.audit import AUDIT_LINES_TYPE, AuditRecordView, AuditView
 from swarmlet.cluster.audit.gathering import GatheredRecords
 from swarmlet.cluster.audit.records import PAGE_MAX, TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
@@ -22,17 +23,46 @@ FOLLOWED_MAX = 3_000
 routes = ApiRoutes()
 
 
-@routes.get("/v1/audit")
+def _text(text: str, _what: str) -> str:
+    if len(text) > TEXT_LENGTH_MAX or not text.isprintable():
+        raise web.HTTPBadRequest(text=f"write each filter in at most {TEXT_LENGTH_MAX} printable characters")
+    return text
+
+
+def _outcome(text: str, what: str) -> str | None:
+    if _text(text, what) not in ("", *get_args(AuditOutcome)):
+        raise web.HTTPBadRequest(text=f"outcome is {text!r}; write one of {', '.join(get_args(AuditOutcome))}")
+    return text or None
+
+
+FilterText = Annotated[str, parsed_by(_text)]
+
+
+class AuditLogQuery(Query):
+    who: FilterText = ""
+    action: FilterText = ""
+    target: FilterText = ""
+    source: FilterText = ""
+    node: FilterText | None = None
+    outcome: Annotated[AuditOutcome | None, parsed_by(_outcome)] = None
+    since: UnixTime | None = None
+    until: UnixTime | None = None
+    limit: WholeNumber = 100
+    follow: Flag = False
+
+
+@routes.get("/v1/audit", query=AuditLogQuery, returns=(AuditView, AUDIT_LINES_TYPE))
 @needs(Right.OPERATE, by_voter=True)
 async def read_audit(request: web.Request) -> web.StreamResponse:
     """The last `limit` records. With `follow`: all since `since` (or from now on), and then the new ones."""
-    peer, wanted, only = request.app[PEER], _wanted(request.query), request.query.get("node")
+    options = query(request, AuditLogQuery)
+    peer, wanted, only = request.app[PEER], _wanted(options), options.node
     if not (names := _names(peer, only)):
         raise NotFound(f"no node is called {only!r}: see 'swarmlet nodes'")
-    if not flag(request.query, "follow"):
+    if not options.follow:
         return answer(_view(await peer.audit_calls.gather(names, wanted), names), peer.consensus.store.revision)
     cursors: dict[NodeId, int] = {}
-    if "since" not in request.query:
+    if options.since is None:
         cursors = (await peer.audit_calls.gather(names, AuditQuery(limit=0))).cursors
     async with streamed(request, {"Content-Type": AUDIT_LINES_TYPE, "Cache-Control": "no-store"}) as response:
         while names := _names(peer, only):
@@ -45,20 +75,16 @@ async def read_audit(request: web.Request) -> web.StreamResponse:
     return response
 
 
-def _wanted(query: Mapping[str, str]) -> AuditQuery:
-    if any(len(text) > TEXT_LENGTH_MAX or not text.isprintable() for text in query.values()):
-        raise web.HTTPBadRequest(text=f"write each filter in at most {TEXT_LENGTH_MAX} printable characters")
-    if (outcome := query.get("outcome", "")) not in ("", *get_args(AuditOutcome)):
-        raise web.HTTPBadRequest(text=f"outcome is {outcome!r}; write one of {', '.join(get_args(AuditOutcome))}")
+def _wanted(options: AuditLogQuery) -> AuditQuery:
     return AuditQuery(
-        who=query.get("who", ""),
-        action=query.get("action", ""),
-        target=query.get("target", ""),
-        source=query.get("source", ""),
-        outcome=outcome,
-        since=seconds(query.get("since", "0"), "since"),
-        until=seconds(query["until"], "until") if "until" in query else None,
-        limit=min(max(whole_number(query.get("limit", "100"), "limit"), 1), PAGE_MAX),
+        who=options.who,
+        action=options.action,
+        target=options.target,
+        source=options.source,
+        outcome=options.outcome or "",
+        since=options.since or 0.0,
+        until=options.until,
+        limit=min(max(options.limit, 1), PAGE_MAX),
     )
 
 

@@ -7,10 +7,10 @@ from aiohttp import web
 from swarmlet.api.access.rights import Right, Scope, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, level_settled, write
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, would, write
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
-from swarmlet.api.schema.stacks import PlanView
+from swarmlet.api.transactions import level_settled
 from swarmlet.model.certificates import ACCOUNTS, ORDERS, Certificate, CertificateOrder, Source
 from swarmlet.model.state import ClusterState
 from swarmlet.network.certificates.core import commands
@@ -52,17 +52,14 @@ def _why_none(state: ClusterState, host: str) -> str:
     return reason or ("" if state.tables[ACCOUNTS].objects else "no authority is asked: see ingress.acme")
 
 
-@routes.put("/v1/certificates/{host}")
+@routes.put("/v1/certificates/{host}", body=CertificateImport)
 @needs(Right.OPERATE)
 async def import_certificate(request: web.Request) -> web.Response:
     peer, wanted = request.app[PEER], await body(request, CertificateImport)
     host = request.match_info["host"].lower()
     if is_dry_run(request):
         CheckedCertificate.of((host,), wanted.certificate.encode(), wanted.key.encode(), time.time())
-        revision, summary = peer.consensus.store.revision, f"import a certificate for {host}"
-        nothing: dict[str, list[object]] = {"services": [], "tasks": [], "elsewhere": [], "images": []}
-        plan = PlanView.of(stack="", revision=revision, changes=True, summary=summary, settled=True, **nothing)
-        raise web.HTTPOk(text=plan.model_dump_json(), content_type="application/json")
+        return would(request, f"import a certificate for {host}")
     await level_settled(peer)
     await peer.imports.take(host, wanted.certificate.encode(), wanted.key.encode(), time.time())
     revision = peer.consensus.store.revision

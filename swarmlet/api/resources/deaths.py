@@ -13,7 +13,8 @@ from aiohttp import web
 from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, flag, read, whole_number
+from swarmlet.api.queries import Flag, Query, ReadQuery, WholeNumber
+from swarmlet.api.requests import PEER, ApiRoutes, answer, query, read
 from swarmlet.api.resources.tasks import named_task
 from swarmlet.api.schema.deaths import DeathsView, SnapshotView
 from swarmlet.errors import SwarmletError
@@ -29,12 +30,20 @@ NODES_AT_ONCE = 16
 routes = ApiRoutes()
 
 
-@routes.get("/v1/deaths")
+class DeathsQuery(Query):
+    stack: str | None = None
+    service: str | None = None
+    task: str | None = None
+    all: Flag = False
+    limit: WholeNumber = DEATHS_USUAL
+
+
+@routes.get("/v1/deaths", query=(ReadQuery, DeathsQuery), returns=DeathsView)
 @needs(Right.READ, Scope.FILTERED, by_voter=True)
 async def list_deaths(request: web.Request) -> web.Response:
     """Failures of a `stack`, a `service` or a `task`, also of removed ones; with `all=1` ordinary ends, too."""
-    moment, principal, wanted = await read(request), principal_of(request), _wanted(request)
-    limit = min(whole_number(request.query.get("limit", str(DEATHS_USUAL)), "limit"), DEATHS_MAX)
+    moment, principal, options = await read(request), principal_of(request), query(request, DeathsQuery)
+    wanted, limit = _wanted(options, principal), min(options.limit, DEATHS_MAX)
     view, turns, older = DeathsView(items=[], missing=[]), asyncio.Semaphore(NODES_AT_ONCE), list[int]()
 
     async def ask(node: NodeId) -> None:
@@ -62,7 +71,7 @@ async def list_deaths(request: web.Request) -> web.Response:
     return answer(DeathsView(items=view.items, missing=sorted(view.missing)), moment.state.revision)
 
 
-@routes.get("/v1/tasks/{task}/snapshot")
+@routes.get("/v1/tasks/{task}/snapshot", query=ReadQuery, returns=SnapshotView)
 @needs(Right.READ, Scope.STACK, by_voter=True)
 async def get_snapshot(request: web.Request) -> web.Response:
     """What the record of its death would hold if the task died now."""
@@ -75,9 +84,8 @@ async def get_snapshot(request: web.Request) -> web.Response:
     return answer(_view(told.tasks[0], now, name, principal_of(request)), moment.state.revision)
 
 
-def _wanted(request: web.Request) -> EvidenceQuery:
-    query, principal = request.query, principal_of(request)
-    task, service, stack = query.get("task"), query.get("service"), query.get("stack")
+def _wanted(options: DeathsQuery, principal: Principal) -> EvidenceQuery:
+    task, service, stack = options.task, options.service, options.stack
     if named := service or stack:
         check_right(principal, Right.READ, named.partition(".")[0])
         services = [glob.escape(named) + ("" if service else ".*")]
@@ -87,7 +95,7 @@ def _wanted(request: web.Request) -> EvidenceQuery:
         tasks=(TaskId(task),) if task else (),
         services=() if task else tuple(services),
         with_present=False,
-        only_failures=not flag(query, "all"),
+        only_failures=not options.all,
     )
 
 

@@ -10,7 +10,8 @@ from swarmlet._util.side_threads import to_side_thread
 from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, read
+from swarmlet.api.queries import Query, ReadQuery
+from swarmlet.api.requests import PEER, ApiRoutes, answer, query, read
 from swarmlet.api.schema.diagnose import CauseView, DiagnosisBundle, DiagnosisView
 from swarmlet.errors import shown
 from swarmlet.model.access import AccessGrant, AccessRole, Principal
@@ -25,7 +26,11 @@ DIAGNOSES_MAX = 4
 routes = ApiRoutes()
 
 
-@routes.get("/v1/diagnose")
+class TargetQuery(Query):
+    target: str = ""
+
+
+@routes.get("/v1/diagnose", query=(ReadQuery, TargetQuery), returns=DiagnosisView)
 @needs(Right.READ, Scope.FILTERED, by_voter=True)
 async def diagnose(request: web.Request) -> web.Response:
     """`target`: a stack, STACK.SERVICE, a task or a node. Without it: all that the caller may read."""
@@ -33,7 +38,7 @@ async def diagnose(request: web.Request) -> web.Response:
     return answer(DiagnosisView.of(found), revision)
 
 
-@routes.get("/v1/diagnose/bundle")
+@routes.get("/v1/diagnose/bundle", query=(ReadQuery, TargetQuery), returns=DiagnosisBundle)
 @needs(Right.READ, Scope.FILTERED, by_voter=True)
 async def diagnose_with_facts(request: web.Request) -> web.Response:
     """The diagnosis of `target` with all its facts, among them the tasks' last lines."""
@@ -61,7 +66,7 @@ async def _diagnosed(request: web.Request) -> "tuple[int, DiagnosisFacts, Diagno
 
     async with request.app[DIAGNOSES]:
         moment, principal = await read(request), principal_of(request)
-        revision, scope = moment.state.revision, _scope(moment, principal, request.query.get("target", ""))
+        revision, scope = moment.state.revision, _scope(moment, principal, query(request, TargetQuery).target)
         facts = await gather_facts(request.app[PEER], moment, scope, principal)
         findings = [CauseView.of(each) for each in await to_side_thread(findings_of, facts)]
     return revision, facts, DiagnosisView(findings=findings, remarks=remarks_of(facts), missing=list(facts.missing))

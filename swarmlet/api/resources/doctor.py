@@ -22,7 +22,7 @@ from swarmlet.network.certificates.core.problems import problems_of_certificates
 routes = ApiRoutes()
 
 
-@routes.get("/v1/doctor")
+@routes.get("/v1/doctor", returns=Listing[CheckResultView])
 @needs(Right.OPERATE, by_voter=True)
 async def examine_cluster(request: web.Request) -> web.Response:
     """Checks quorum, nodes, lag, versions, clocks, certificates and links. Every node tries its links for this."""

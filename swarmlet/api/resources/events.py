@@ -18,7 +18,8 @@ from aiohttp import web
 from swarmlet._util.waiting import listening, wait_at_most
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Peer
-from swarmlet.api.requests import PEER, ApiRoutes, streamed, whole_number
+from swarmlet.api.queries import Query, WholeNumber, whole_number
+from swarmlet.api.requests import PEER, ApiRoutes, query, streamed
 from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView
 from swarmlet.cluster.store import Change, Compacted
 from swarmlet.model.access import Principal
@@ -35,7 +36,11 @@ NAMED_BY_STACK = (STACKS, SERVICES, ROLLOUTS, HISTORY, AUTOSCALING, ASLEEP, JOBS
 routes = ApiRoutes()
 
 
-@routes.get("/v1/events")
+class EventsQuery(Query):
+    from_: WholeNumber | None = None
+
+
+@routes.get("/v1/events", query=EventsQuery, returns=EVENTS_TYPE)
 @needs(Right.READ, Scope.FILTERED)
 async def stream_events(request: web.Request) -> web.StreamResponse:
     peer = request.app[PEER]
@@ -102,10 +107,11 @@ def _changes_after(peer: Peer, revision: int, epoch: int) -> list[Change]:
 
 async def _start_revision(request: web.Request, peer: Peer) -> int:
     """Raises 400 for what is no revision, 410 for one that can't be followed from."""
-    text = request.headers.get("Last-Event-ID") or request.query.get("from")
-    if text is None:
+    revision = query(request, EventsQuery).from_
+    if last_event := request.headers.get("Last-Event-ID"):
+        revision = whole_number(last_event, "from")
+    if revision is None:
         return peer.consensus.store.revision
-    revision = whole_number(text, "from")
     if revision > peer.consensus.store.revision:
         # This peer may be behind. If all that was ever acknowledged does not reach it, it is of another history.
         await peer.consensus.barrier()

@@ -31,7 +31,7 @@ from swarmlet.model.observed import Liveness
 routes = ApiRoutes()
 
 
-@routes.get("/v1/join-tokens")
+@routes.get("/v1/join-tokens", returns=Listing[JoinTokenView])
 @needs(Right.ADMINISTER)
 async def list_join_tokens(request: web.Request) -> web.Response:
     """The join tokens, without their secrets."""
@@ -49,7 +49,7 @@ async def list_join_tokens(request: web.Request) -> web.Response:
     return answer(Listing[JoinTokenView](revision=state.revision, items=items), state.revision)
 
 
-@routes.post("/v1/join-tokens")
+@routes.post("/v1/join-tokens", body=JoinTokenRequest, returns=NewJoinToken)
 @needs(Right.ADMINISTER)
 async def create_join_token(request: web.Request) -> web.Response:
     """Make a token with which hosts join."""
@@ -77,7 +77,7 @@ async def revoke_join_token(request: web.Request) -> web.Response:
     return answer(WriteReply(revision=peer.consensus.store.revision), peer.consensus.store.revision)
 
 
-@routes.get("/v1/ca")
+@routes.get("/v1/ca", returns=CaView)
 @needs(Right.READ)
 async def show_ca(request: web.Request) -> web.Response:
     """The roots, and the certificate that each node uses."""
@@ -85,7 +85,7 @@ async def show_ca(request: web.Request) -> web.Response:
     return _ca(request)
 
 
-@routes.post("/v1/ca/rotate")
+@routes.post("/v1/ca/rotate", body=RotationRequest, returns=CaView)
 @needs(Right.ADMINISTER)
 async def rotate_ca(request: web.Request) -> web.Response:
     """Make a new root. The old one retires after the overlap."""
@@ -100,7 +100,7 @@ async def rotate_ca(request: web.Request) -> web.Response:
     return _ca(request, outdated_credentials(state))
 
 
-@routes.post("/v1/ca/adopt")
+@routes.post("/v1/ca/adopt", returns=CaView)
 @needs(Right.ADMINISTER)
 async def adopt_ca(request: web.Request) -> web.Response:
     """Begin to replace the shared cluster key by certificates."""

@@ -6,10 +6,11 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, ApiRoutes, answer, aside
-from swarmlet.api.resources.services import why_closed
+from swarmlet.api.queries import Query, ReadQuery
+from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, query
 from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
+from swarmlet.api.service_views import why_closed
 from swarmlet.model.certificates import Certificate
 from swarmlet.model.objects import Desired, Service
 from swarmlet.model.observed import Liveness, ObservedNode, VipStatus
@@ -19,6 +20,10 @@ from swarmlet.network.ingress.rules import ANY_HOST
 NOT_CONFIGURED = VipStatus(problem="its ingress.vip lacks the address")
 
 routes = ApiRoutes()
+
+
+class UrlQuery(Query):
+    url: str = ""
 
 
 @routes.shows("/v1/ingress")
@@ -40,14 +45,14 @@ def show_ingress(moment: Moment, request: web.Request) -> IngressView:
     )
 
 
-@routes.get("/v1/ingress/trace")
+@routes.get("/v1/ingress/trace", query=(ReadQuery, UrlQuery), returns=RequestTrace)
 @needs(Right.READ)
 async def trace(request: web.Request) -> web.Response:
     """`url=`: as a browser has it."""
     # An agent that nobody asks for it does without the engine's modules.
     from swarmlet.network.routing.ingress_tracing import TracedRequest, trace_request
 
-    url, node = request.query.get("url", ""), request.app[PEER].node_id
+    url, node = query(request, UrlQuery).url, request.app[PEER].node_id
     try:
         asked = TracedRequest.of(url)
     except ValueError as error:

@@ -7,10 +7,11 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
+from swarmlet.api.queries import StackQuery
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, stack_asked_for, write
-from swarmlet.api.resources.services import mode_text
 from swarmlet.api.resources.tasks import task_views
 from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, RunReply, RunRequest, RunView
+from swarmlet.api.service_views import mode_text
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Desired, Service, Task
 from swarmlet.model.service.job import Cause, Job, JobPolicy, JobRun, RunId
@@ -24,7 +25,7 @@ from swarmlet.workloads.controllers.jobs import begin as jobs
 routes = ApiRoutes()
 
 
-@routes.shows("/v1/jobs")
+@routes.shows("/v1/jobs", query=StackQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_jobs(moment: Moment, request: web.Request) -> list[JobView]:
     stack = stack_asked_for(request, moment.state)
@@ -52,7 +53,7 @@ def list_runs(moment: Moment, request: web.Request) -> list[RunView]:
     return [run_view(moment, run.value) for run in moment.state.runs_of(declared.value.id)]
 
 
-@routes.post("/v1/jobs/{job}/runs")
+@routes.post("/v1/jobs/{job}/runs", body=RunRequest, returns=RunReply)
 @needs(Right.DEPLOY, Scope.STACK)
 async def run_job(request: web.Request) -> web.Response:
     """Begin a run now. With a `token` it may be sent again."""

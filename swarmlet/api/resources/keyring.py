@@ -5,20 +5,25 @@ from collections import Counter
 from aiohttp import web
 
 from swarmlet.api.access.rights import Right, needs
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, flag, is_dry_run, would
+from swarmlet.api.queries import Flag, Query
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, query, would
 from swarmlet.api.schema.cluster import KeyringView, KeyUse, NodeKeysView
 from swarmlet.cluster.identity.keyring import NodeKeys
 
 routes = ApiRoutes()
 
 
-@routes.get("/v1/keyring")
+class ForceQuery(Query):
+    force: Flag = False
+
+
+@routes.get("/v1/keyring", returns=KeyringView)
 @needs(Right.ADMINISTER, by_voter=True)
 async def list_keys(request: web.Request) -> web.Response:
     return _answer(request, await request.app[PEER].rotation.look())
 
 
-@routes.post("/v1/keyring/keys")
+@routes.post("/v1/keyring/keys", returns=KeyringView)
 @needs(Right.ADMINISTER)
 async def install_key(request: web.Request) -> web.Response:
     key, found = await request.app[PEER].rotation.install(dry_run=is_dry_run(request))
@@ -27,7 +32,7 @@ async def install_key(request: web.Request) -> web.Response:
     return _answer(request, found, key)
 
 
-@routes.put("/v1/keyring/primary")
+@routes.put("/v1/keyring/primary", body=KeyUse, returns=KeyringView)
 @needs(Right.ADMINISTER)
 async def use_key(request: web.Request) -> web.Response:
     wanted = await body(request, KeyUse)
@@ -38,11 +43,11 @@ async def use_key(request: web.Request) -> web.Response:
     return _answer(request, found, wanted.key)
 
 
-@routes.delete("/v1/keyring/keys/{key}")
+@routes.delete("/v1/keyring/keys/{key}", query=ForceQuery, returns=KeyringView)
 @needs(Right.ADMINISTER)
 async def remove_key(request: web.Request) -> web.Response:
     """`force=1`: also when a node is away and could be locked out."""
-    key, force = request.match_info["key"], flag(request.query, "force")
+    key, force = request.match_info["key"], query(request, ForceQuery).force
     found = await request.app[PEER].rotation.remove(key, force, dry_run=is_dry_run(request))
     if is_dry_run(request):
         return _foretold(request, f"remove key {key}", found)

@@ -14,17 +14,20 @@ made: any peer gives one, and none has to hold it at once.
 import asyncio
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Generic, TypeVar
 
 from aiohttp import web
 from msgspec import Struct
 
 import swarmlet
 from swarmlet.api.access.rights import Right, needs
+from swarmlet.api.contracts import BYTES, JSON, PAYLOAD
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
-from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, streamed, whole_number
-from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView
+from swarmlet.api.queries import Query, ReadQuery, WholeNumber, whole_number
+from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, query, streamed
+from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView, WriteReply
 from swarmlet.cluster.recovery.backup_file import MEDIA_TYPE, BackupHead, backup_parts
 from swarmlet.errors import SwarmletError
 from swarmlet.model.kinds import KINDS
@@ -36,22 +39,32 @@ ROOT = "/v1/kv/"
 PREFIX = "kv/"
 PAGE_MAX = 1_000
 """Keys in one listing; a longer one goes on with `after`."""
-JSON, BYTES = "application/json", "application/octet-stream"
 REQUEST_HEADER = "Swarmlet-Request"
 CLIENT_LENGTH_MAX = 100
 CLIENT_PREFIX = "kv/"
 """Keeps the clients of this API apart from the agents' own, which the store remembers in the same table."""
 NONCE_BYTES = 16
 """Are encrypted before each value, so that nobody sees whether it is one that the key had before."""
+T = TypeVar("T")
 routes = ApiRoutes()
 
 
-class ObjectRequest(Struct):
+class PageQuery(Query):
+    prefix: str = ""
+    after: str | None = None
+    limit: WholeNumber = PAGE_MAX
+
+
+class RevisionQuery(Query):
+    revision: WholeNumber | None = None
+
+
+class ObjectRequest(Struct, Generic[T]):
     """About one object, by whichever way it came."""
 
     method: str
     key: str
-    query: Mapping[str, str]
+    query: T
     headers: Mapping[str, str]
     """Found by their names in any case."""
     body: bytes
@@ -62,13 +75,13 @@ class ObjectReply(Struct):
     body: bytes
 
 
-@routes.get("/v1/kv")
+@routes.get("/v1/kv", query=(ReadQuery, PageQuery), returns=KeyListing)
 @needs(Right.READ)
 async def list_keys(request: web.Request) -> web.Response:
     return await _listing(request, PREFIX)
 
 
-@routes.get("/v1/objects/{kind}")
+@routes.get("/v1/objects/{kind}", query=(ReadQuery, PageQuery), returns=KeyListing)
 @needs(Right.OPERATE)
 async def list_objects(request: web.Request) -> web.Response:
     """By their names. What is in them is shown elsewhere, without its secrets."""
@@ -81,12 +94,11 @@ async def list_objects(request: web.Request) -> web.Response:
 async def _listing(request: web.Request, all_below: str) -> web.Response:
     """Keys, not values: a page of values could be a gigabyte."""
     peer = request.app[PEER]
-    await ensure_consistency(request.query, peer)
-    query = request.query
-    limit = page_size(query, PAGE_MAX)
-    after = query.get("after")
+    await ensure_consistency(query(request, ReadQuery), peer)
+    page = query(request, PageQuery)
+    limit, after = min(max(page.limit, 1), PAGE_MAX), page.after
     found = peer.consensus.store.scan(
-        all_below + query.get("prefix", ""), after=None if after is None else all_below + after, limit=limit + 1
+        all_below + page.prefix, after=None if after is None else all_below + after, limit=limit + 1
     )
     state = peer.consensus.replica.state
     lost = peer.vault.lost_keys(state)
@@ -109,12 +121,12 @@ class StateInDoubt(SwarmletError):
         super().__init__("this peer's state differs from the majority's and is being healed: ask another peer")
 
 
-@routes.get("/v1/backup")
+@routes.get("/v1/backup", query=ReadQuery, returns=MEDIA_TYPE)
 @needs(Right.ADMINISTER, by_voter=True)
 async def backup(request: web.Request) -> web.StreamResponse:
     """With all that was acknowledged before the request; with `consistency=local` what this peer has."""
     peer = request.app[PEER]
-    await ensure_consistency(request.query, peer, default="linearizable")
+    await ensure_consistency(query(request, ReadQuery), peer, default="linearizable")
     consensus = peer.consensus
     if consensus.machine.distrusted:
         raise StateInDoubt
@@ -136,31 +148,31 @@ async def backup(request: web.Request) -> web.StreamResponse:
     return response
 
 
-async def get_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
-    await ensure_consistency(request.query, peer)
+async def get_value(peer: Peer, call: ObjectRequest[ReadQuery]) -> ObjectReply:
+    await ensure_consistency(call.query, peer)
     store = peer.consensus.store
-    found = store.get(PREFIX + request.key)
+    found = store.get(PREFIX + call.key)
     if found is None:
-        told = f"no object has the key '{request.key}': see 'swarmlet kv list'"
+        told = f"no object has the key '{call.key}': see 'swarmlet kv list'"
         raise NotFound(told, headers={REVISION_HEADER: str(store.revision)})
     return ObjectReply(_headers(store.revision, found.modified_revision, BYTES), _opened(peer, found.key, found.value))
 
 
-async def write_value(peer: Peer, request: ObjectRequest) -> ObjectReply:
+async def write_value(peer: Peer, call: ObjectRequest[RevisionQuery]) -> ObjectReply:
     """Deleting what is not there is no error: a repeated deletion finds what the first one has done."""
-    key, is_put = PREFIX + request.key, request.method == "PUT"
-    wanted = wanted_revision(request.headers, request.query)
+    key, is_put = PREFIX + call.key, call.method == "PUT"
+    wanted = wanted_revision(call.headers, call.query.revision)
     transaction = Transaction(
         compares=() if wanted is None else (Compare(key, wanted),),
-        operations=(Put(key, await _sealed(peer, key, request.body)) if is_put else Delete(key),),
-        request=request_id(request.headers),
+        operations=(Put(key, await _sealed(peer, key, call.body)) if is_put else Delete(key),),
+        request=request_id(call.headers),
     )
     result = await peer.consensus.submit(transaction)
     if not result.succeeded:
         if result.superseded:
-            raise Superseded(request.headers[REQUEST_HEADER])
+            raise Superseded(call.headers[REQUEST_HEADER])
         found = peer.consensus.store.get(key)
-        raise CompareFailed(request.key, wanted or 0, found.modified_revision if found else 0)
+        raise CompareFailed(call.key, wanted or 0, found.modified_revision if found else 0)
     revision = result.revision
     # A `WriteReply`; to make the model would take a tenth of a write.
     return ObjectReply(_headers(revision, revision if is_put else None), b'{"revision":%d}' % revision)
@@ -185,29 +197,35 @@ def _size_bytes(peer: Peer, stored: bytes) -> int:
     return len(stored) if is_clear else len(stored) - state_keys.OVERHEAD_BYTES - NONCE_BYTES
 
 
-OBJECT_HANDLERS = {"GET": get_value, "PUT": write_value, "DELETE": write_value}
+OBJECT_HANDLERS: dict[str, Callable[[Peer, ObjectRequest[Any]], Awaitable[ObjectReply]]] = {
+    "GET": get_value,
+    "PUT": write_value,
+    "DELETE": write_value,
+}
 OBJECT_RIGHTS = {"GET": Right.INSPECT, "PUT": Right.DEPLOY, "DELETE": Right.DEPLOY}
 
 
-async def _of_object(request: web.Request) -> web.Response:
+async def _of_object(request: web.Request, kind: type[Query]) -> web.Response:
     """What is not plain enough for `api.shortcut`."""
     key, body = request.match_info["key"], await request.read()
-    asked = ObjectRequest(request.method, key, request.query, request.headers, body)
+    asked = ObjectRequest(request.method, key, query(request, kind), request.headers, body)
     reply = await OBJECT_HANDLERS["GET" if asked.method == "HEAD" else asked.method](request.app[PEER], asked)
     return web.Response(body=reply.body, headers=reply.headers)
 
 
-@routes.get(ROOT + "{key:.+}")
+@routes.get(ROOT + "{key:.+}", query=ReadQuery, returns=BYTES)
 @needs(OBJECT_RIGHTS["GET"], by_voter=True)
 async def read_object(request: web.Request) -> web.Response:
-    return await _of_object(request)
+    return await _of_object(request, ReadQuery)
 
 
-@routes.put(ROOT + "{key:.+}")
-@routes.delete(ROOT + "{key:.+}")
+@routes.put(ROOT + "{key:.+}", body=BYTES, query=RevisionQuery)
+@routes.delete(ROOT + "{key:.+}", query=RevisionQuery)
 @needs(OBJECT_RIGHTS["PUT"])
 async def write_object(request: web.Request) -> web.Response:
-    return await _of_object(request)
+    response = await _of_object(request, RevisionQuery)
+    response[PAYLOAD] = WriteReply
+    return response
 
 
 def _headers(revision: int, object_revision: int | None = None, content_type: str = JSON) -> dict[str, str]:
@@ -231,7 +249,7 @@ def request_id(headers: Mapping[str, str]) -> RequestId | None:
     return RequestId(CLIENT_PREFIX + client, whole_number(sequence, f"{REQUEST_HEADER}: the sequence"))
 
 
-def wanted_revision(headers: Mapping[str, str], query: Mapping[str, str]) -> int | None:
+def wanted_revision(headers: Mapping[str, str], in_query: int | None) -> int | None:
     """The revision at which the object has to be, 0 for none; None where the write is meant to happen anyhow."""
     given: list[int] = []
     if (text := headers.get("If-Match")) is not None:
@@ -240,15 +258,8 @@ def wanted_revision(headers: Mapping[str, str], query: Mapping[str, str]) -> int
         if text != "*":
             raise web.HTTPBadRequest(text="If-None-Match: write *, for a key that must not exist yet")
         given.append(0)
-    if (text := query.get("revision")) is not None:
-        given.append(whole_number(text, "revision"))
+    if in_query is not None:
+        given.append(in_query)
     if len(given) > 1:
         raise web.HTTPBadRequest(text="give one condition: If-Match, If-None-Match or ?revision=")
     return given[0] if given else None
-
-
-def page_size(query: Mapping[str, str], size_max: int) -> int:
-    text = query.get("limit")
-    if text is None:
-        return size_max
-    return min(max(whole_number(text, "limit"), 1), size_max)

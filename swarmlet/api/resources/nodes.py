@@ -8,7 +8,9 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, body, commit, write
+from swarmlet.api.queries import Query, ReadQuery
+from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, body, commit, query, write
+from swarmlet.api.schema import Listing
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import DrainView, NodeView
 from swarmlet.model.identity import NodeRole
@@ -28,6 +30,10 @@ from swarmlet.workloads.controllers.placement.rebalance import Rebalancing, reba
 routes = ApiRoutes()
 
 
+class NodeQuery(Query):
+    node: str | None = None
+
+
 @routes.shows("/v1/nodes")
 @needs(Right.READ)
 def list_nodes(moment: Moment, request: web.Request) -> list[NodeView]:
@@ -42,7 +48,7 @@ def get_node(moment: Moment, request: web.Request) -> NodeView:
     return min(found, key=lambda view: view.status != NodeStatus.UP)
 
 
-@routes.patch("/v1/nodes/{node}")
+@routes.patch("/v1/nodes/{node}", body=schema.NodeChange)
 @needs(Right.OPERATE)
 async def change_node(request: web.Request) -> web.Response:
     name, wanted = request.match_info["node"], await body(request, schema.NodeChange)
@@ -56,7 +62,7 @@ async def change_node(request: web.Request) -> web.Response:
     )
 
 
-@routes.put("/v1/nodes/{node}/drain")
+@routes.put("/v1/nodes/{node}/drain", body=schema.DrainRequest)
 @needs(Right.OPERATE)
 async def drain_node(request: web.Request) -> web.Response:
     """How far it is, `GET /v1/nodes/NAME` tells. `PATCH` with `cordoned: false` ends it."""
@@ -65,12 +71,12 @@ async def drain_node(request: web.Request) -> web.Response:
     return await write(request, lambda state: nodes.drain(state, name, now, wanted.deadline_s))
 
 
-@routes.get("/v1/traffic")
-@needs(Right.READ, by_voter=lambda request: request.query.get("node") not in (None, request.app[PEER].name))
+@routes.get("/v1/traffic", query=NodeQuery, returns=Listing[schema.CarriedView])
+@needs(Right.READ, by_voter=lambda request: query(request, NodeQuery).node not in (None, request.app[PEER].name))
 async def show_traffic(request: web.Request) -> web.Response:
     """What a node's proxy carries, by ports and endpoints: this peer's own, or with `node=NAME` another one's."""
     peer = request.app[PEER]
-    moment, name = peer.moment(), request.query.get("node")
+    moment, name = peer.moment(), query(request, NodeQuery).node
     nodes_meant = [peer.node_id] if name is None else [NodeId(view.id) for view in nodes_called(moment, name)]
     rows = [
         schema.CarriedView.of(
@@ -84,7 +90,7 @@ async def show_traffic(request: web.Request) -> web.Response:
         for port in await peer.traffic(node)
         for endpoint in port.endpoints or (None,)
     ]
-    return answer(rows, moment.state.revision)
+    return answer(Listing[schema.CarriedView](revision=moment.state.revision, items=rows), moment.state.revision)
 
 
 @routes.delete("/v1/nodes/{node}")
@@ -100,7 +106,7 @@ async def forget_node(request: web.Request) -> web.Response:
     return await write(request, make)
 
 
-@routes.post("/v1/nodes/{node}/remove")
+@routes.post("/v1/nodes/{node}/remove", returns=schema.RightsReply)
 @needs(Right.ADMINISTER)
 async def remove_node(request: web.Request) -> web.Response:
     """Cut a node off at once and for good, whether it runs or not. Its tasks are replaced."""
@@ -108,7 +114,7 @@ async def remove_node(request: web.Request) -> web.Response:
     return await _change_rights(request, lambda state: _removal(request, state, name), takes_away=True)
 
 
-@routes.put("/v1/nodes/{node}/role")
+@routes.put("/v1/nodes/{node}/role", body=schema.RoleChange, returns=schema.RightsReply)
 @needs(Right.ADMINISTER)
 async def set_node_role(request: web.Request) -> web.Response:
     """Promote a node to `voter`, or demote it to `node`."""
@@ -141,7 +147,7 @@ async def _change_rights(
     return answer(schema.RightsReply(revision=revision, warnings=warnings), revision)
 
 
-@routes.post("/v1/rebalance")
+@routes.post("/v1/rebalance", body=schema.RebalanceRequest, query=ReadQuery, returns=schema.RebalanceReply)
 @needs(Right.OPERATE)
 async def rebalance_cluster(request: web.Request) -> web.Response:
     """Make a lopsided cluster even again. The moves are marked in one transaction; each task stops when its successor

@@ -17,7 +17,7 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind,
 routes = ApiRoutes()
 
 
-@routes.get("/v1/login")
+@routes.get("/v1/login", returns=OidcClient)
 @public
 async def show_login(request: web.Request) -> web.Response:
     """Where people log in. It needs no credential, and tells nothing else of the cluster."""
@@ -31,7 +31,7 @@ def show_provider(moment: Moment, _request: web.Request) -> ProviderView:
     return ProviderView.of(_known(moment.state).value)
 
 
-@routes.put("/v1/oidc")
+@routes.put("/v1/oidc", body=ProviderRequest)
 @needs(Right.ADMINISTER)
 async def set_provider(request: web.Request) -> web.Response:
     """The provider must answer. Another issuer is refused while there are mappings for the present one."""
@@ -57,7 +57,7 @@ async def unset_provider(request: web.Request) -> web.Response:
     return await write(request, lambda state: _known(state).deleted("people no longer log in"))
 
 
-@routes.put("/v1/oidc/mappings/{mapping}")
+@routes.put("/v1/oidc/mappings/{mapping}", body=MappingRequest)
 @needs(Right.ADMINISTER)
 async def set_mapping(request: web.Request) -> web.Response:
     wanted = await body(request, MappingRequest)

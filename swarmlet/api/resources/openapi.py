@@ -5,12 +5,14 @@ from functools import lru_cache
 from aiohttp import web
 
 from swarmlet.api.access.rights import Right, Scope, needs
+from swarmlet.api.contracts import JSON
+from swarmlet.api.queries import ReadQuery
 from swarmlet.api.requests import ApiRoutes, aside
 
 routes = ApiRoutes()
 
 
-@routes.get("/v1/openapi.json")
+@routes.get("/v1/openapi.json", query=ReadQuery, returns=JSON)
 @needs(Right.READ, Scope.FILTERED)
 async def describe_api(request: web.Request) -> web.Response:
     """This document."""
@@ -20,6 +22,6 @@ async def describe_api(request: web.Request) -> web.Response:
 
 @lru_cache(1)
 def _document(served: tuple[web.AbstractRoute, ...]) -> bytes:
-    from swarmlet.api.openapi.document import openapi_document
+    from swarmlet.api.openapi import openapi_document
 
     return openapi_document(served)

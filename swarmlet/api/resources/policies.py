@@ -12,7 +12,8 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import ApiRoutes, answer, aside, body, commit, read
+from swarmlet.api.queries import Query, ReadQuery
+from swarmlet.api.requests import ApiRoutes, answer, aside, body, commit, query, read
 from swarmlet.api.schema import DRY_RUNS
 from swarmlet.api.schema.policies import (
     CelRuleRequest,
@@ -34,6 +35,10 @@ from swarmlet.workloads.admission.policies import commands, notices
 from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, effective_policy, stored_policy
 
 routes = ApiRoutes()
+
+
+class ServiceQuery(Query):
+    service: str = ""
 
 
 @routes.shows("/v1/policies")
@@ -59,7 +64,9 @@ def check_policies(moment: Moment, request: web.Request) -> PolicyReport:
     return _report(moment, lambda stack: principal_of(request).may(Right.INSPECT, stack))
 
 
-@routes.patch("/v1/policies/{scope}")
+@routes.patch(
+    "/v1/policies/{scope}", body=PolicySettings, query=ReadQuery, returns=PolicyReport, dry_run_returns=PolicyReport
+)
 @needs(Right.ADMINISTER)
 async def configure_policy(request: web.Request) -> web.Response:
     """The scope is a stack, or `_cluster`."""
@@ -68,7 +75,13 @@ async def configure_policy(request: web.Request) -> web.Response:
     return await _change(request, lambda state, scope: commands.configure(state, scope, **settings))
 
 
-@routes.put("/v1/policies/{scope}/rules/{name}")
+@routes.put(
+    "/v1/policies/{scope}/rules/{name}",
+    body=CelRuleRequest,
+    query=ReadQuery,
+    returns=PolicyReport,
+    dry_run_returns=PolicyReport,
+)
 @needs(Right.ADMINISTER)
 async def add_policy_rule(request: web.Request) -> web.Response:
     wanted = await body(request, CelRuleRequest)
@@ -76,14 +89,20 @@ async def add_policy_rule(request: web.Request) -> web.Response:
     return await _change(request, lambda state, scope: commands.add_rule(state, scope, rule))
 
 
-@routes.delete("/v1/policies/{scope}/rules/{name}")
+@routes.delete("/v1/policies/{scope}/rules/{name}", query=ReadQuery, returns=PolicyReport, dry_run_returns=PolicyReport)
 @needs(Right.ADMINISTER)
 async def remove_policy_rule(request: web.Request) -> web.Response:
     name = _name(request, "name")
     return await _change(request, lambda state, scope: commands.remove_rule(state, scope, name))
 
 
-@routes.put("/v1/policies/{scope}/signers/{name}")
+@routes.put(
+    "/v1/policies/{scope}/signers/{name}",
+    body=SignerRequest,
+    query=ReadQuery,
+    returns=PolicyReport,
+    dry_run_returns=PolicyReport,
+)
 @needs(Right.ADMINISTER)
 async def add_image_signer(request: web.Request) -> web.Response:
     wanted = await body(request, SignerRequest)
@@ -95,14 +114,22 @@ async def add_image_signer(request: web.Request) -> web.Response:
     return await _change(request, lambda state, scope: commands.add_signer(state, scope, signer))
 
 
-@routes.delete("/v1/policies/{scope}/signers/{name}")
+@routes.delete(
+    "/v1/policies/{scope}/signers/{name}", query=ReadQuery, returns=PolicyReport, dry_run_returns=PolicyReport
+)
 @needs(Right.ADMINISTER)
 async def remove_image_signer(request: web.Request) -> web.Response:
     name = _name(request, "name")
     return await _change(request, lambda state, scope: commands.remove_signer(state, scope, name))
 
 
-@routes.put("/v1/policies/{scope}/exceptions/{rule}")
+@routes.put(
+    "/v1/policies/{scope}/exceptions/{rule}",
+    body=ExceptionRequest,
+    query=ReadQuery,
+    returns=PolicyReport,
+    dry_run_returns=PolicyReport,
+)
 @needs(Right.ADMINISTER)
 async def grant_policy_exception(request: web.Request) -> web.Response:
     wanted = await body(request, ExceptionRequest)
@@ -111,10 +138,15 @@ async def grant_policy_exception(request: web.Request) -> web.Response:
     return await _change(request, lambda state, scope: commands.allow(state, scope, exception))
 
 
-@routes.delete("/v1/policies/{scope}/exceptions/{rule}")
+@routes.delete(
+    "/v1/policies/{scope}/exceptions/{rule}",
+    query=(ReadQuery, ServiceQuery),
+    returns=PolicyReport,
+    dry_run_returns=PolicyReport,
+)
 @needs(Right.ADMINISTER)
 async def revoke_policy_exception(request: web.Request) -> web.Response:
-    service, rule = request.query.get("service", ""), _name(request, "rule")
+    service, rule = query(request, ServiceQuery).service, _name(request, "rule")
     return await _change(request, lambda state, scope: commands.revoke(state, scope, service, rule))
 
 

@@ -13,7 +13,18 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, is_dry_run, level_settled, read, write
+from swarmlet.api.queries import Query, ReadQuery
+from swarmlet.api.requests import (
+    PEER,
+    ApiRoutes,
+    answer,
+    body,
+    commit,
+    is_dry_run,
+    query,
+    read,
+    write,
+)
 from swarmlet.api.schema import DRY_RUNS, ROOT
 from swarmlet.api.schema.secrets import (
     RecipientsRequest,
@@ -27,6 +38,7 @@ from swarmlet.api.schema.secrets import (
     SecretVersionView,
     SecretView,
 )
+from swarmlet.api.transactions import level_settled
 from swarmlet.cluster.pki.envelope import Envelope
 from swarmlet.cluster.pki.vault import Vault, recipients_of
 from swarmlet.model import transaction
@@ -53,7 +65,11 @@ from swarmlet.workloads.secrets.changes import SecretWrites
 routes = ApiRoutes()
 
 
-@routes.get("/v1/sealing-keys")
+class RecipientQuery(Query):
+    for_: str = ""
+
+
+@routes.get("/v1/sealing-keys", query=ReadQuery, returns=SealingKeysView)
 @needs(Right.READ, Scope.FILTERED)
 async def sealing_keys(request: web.Request) -> web.Response:
     """The public keys for which a client seals values."""
@@ -99,8 +115,8 @@ def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]], lost:
     return SecretView(name=secret.name, stacks=[owner] if owner else list(secret.stacks), versions=versions)
 
 
-@routes.post("/v1/configs/{name}")
-@routes.post("/v1/secrets/{name}")
+@routes.post("/v1/configs/{name}", body=SecretCreation)
+@routes.post("/v1/secrets/{name}", body=SecretCreation)
 @needs(Right.OPERATE)
 async def create_secret(request: web.Request) -> web.Response:
     """An external one."""
@@ -114,8 +130,8 @@ async def create_secret(request: web.Request) -> web.Response:
     )
 
 
-@routes.post("/v1/configs/{name}/rotate")
-@routes.post("/v1/secrets/{name}/rotate")
+@routes.post("/v1/configs/{name}/rotate", body=SecretRotation, returns=RotationReply)
+@routes.post("/v1/secrets/{name}/rotate", body=SecretRotation, returns=RotationReply)
 @needs(Right.DEPLOY, Scope.FILTERED)
 async def rotate_secret(request: web.Request) -> web.Response:
     """A new version, for all services that mount it."""
@@ -135,8 +151,8 @@ async def rotate_secret(request: web.Request) -> web.Response:
     return answer(RotationReply(revision=revision, changed=bool(made.operations), revisions=revisions), revision)
 
 
-@routes.put("/v1/configs/{name}/stacks")
-@routes.put("/v1/secrets/{name}/stacks")
+@routes.put("/v1/configs/{name}/stacks", body=SecretGrant)
+@routes.put("/v1/secrets/{name}/stacks", body=SecretGrant)
 @needs(Right.OPERATE)
 async def allow_secret(request: web.Request) -> web.Response:
     """These stacks may mount it, and no others."""
@@ -152,13 +168,13 @@ async def remove_secret(request: web.Request) -> web.Response:
     return await write(request, lambda state: changes.removed(state, _id(request)))
 
 
-@routes.get("/v1/configs/{name}/value")
-@routes.get("/v1/secrets/{name}/value")
+@routes.get("/v1/configs/{name}/value", query=(ReadQuery, RecipientQuery), returns=SealedValue)
+@routes.get("/v1/secrets/{name}/value", query=(ReadQuery, RecipientQuery), returns=SealedValue)
 @needs(Right.READ_SECRETS, Scope.FILTERED, by_voter=True)
 async def reveal_secret(request: web.Request) -> web.Response:
     """The current value, sealed for the X25519 key in `for`."""
     check_right(principal_of(request), Right.READ_SECRETS, owner_of(request.match_info["name"]))
-    state, public = (await read(request)).state, request.query.get("for", "")
+    state, public = (await read(request)).state, query(request, RecipientQuery).for_
     secret = changes.known_secret(state, _id(request)).value
     envelope = request.app[PEER].vault.envelope(state, state.tables[SECRET_VALUES].objects[secret.current].value)
     return answer(SealedValue(text=envelope.text, keys={public: envelope.key_for(public, secret.id)}), state.revision)
@@ -171,7 +187,7 @@ def show_recipients(moment: Moment, _request: web.Request) -> RecipientsView:
     return RecipientsView(recipients=list(recipients_of(moment.state)), are_needed=moment.state.has_certificates)
 
 
-@routes.put("/v1/recipients")
+@routes.put("/v1/recipients", body=RecipientsRequest)
 @needs(Right.ADMINISTER)
 async def set_recipients(request: web.Request) -> web.Response:
     """These open the backups that are taken from now on, and no others."""

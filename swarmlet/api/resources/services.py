@@ -1,50 +1,34 @@
-"""Services: how far each is, scaling and restarting one; its rollout, the revisions that it has had, ways to steer it.
+"""Routes for services: inspecting, scaling and restarting them, and steering their rollouts."""
 
-Of a revision's spec only what identifies it is shown: the rest may hold secrets.
-"""
-
-import secrets
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 
 from aiohttp import web
-from msgspec import Struct
 
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
+from swarmlet.api.queries import StackQuery
 from swarmlet.api.requests import PEER, ApiRoutes, body, stack_asked_for, write
 from swarmlet.api.schema import services as schema
-from swarmlet.api.schema.services import PortView, RevisionView, RolloutView, ServiceState, ServiceView, UnplaceableView
-from swarmlet.cluster.pki.vault import Vault
+from swarmlet.api.schema.services import RevisionView, ServiceView
+from swarmlet.api.service_views import SHOWN_TO_VIEWERS, revision_views, service_view, service_views
+from swarmlet.api.transactions import new_salt
 from swarmlet.model.ids import ServiceId, StackName
-from swarmlet.model.objects import Desired, Service, Task
-from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
-from swarmlet.model.revisions import PAUSED_BY_HAND, RolloutState
-from swarmlet.model.service.job import RunState
-from swarmlet.model.service.rollout import FailureAction
-from swarmlet.model.spec import Mode, ServiceSpec, TaskTemplate
+from swarmlet.model.objects import Service
+from swarmlet.model.revisions import PAUSED_BY_HAND
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission import HTTP_PORTS
 from swarmlet.workloads.admission.refusals import known_service, known_stack
 from swarmlet.workloads.admission.tenancy import within_own_stacks
-from swarmlet.workloads.controllers.dependencies import deployed_run
 from swarmlet.workloads.controllers.services import revision_history
-from swarmlet.workloads.controllers.services.rollout import is_stuck
 from swarmlet.workloads.controllers.stacks import commands as stacks
-from swarmlet.workloads.controllers.stacks.differences import HIDDEN, declared, field_changes
-from swarmlet.workloads.controllers.view.task import slot_key
+from swarmlet.workloads.controllers.stacks.differences import HIDDEN, declared
 from swarmlet.workloads.secrets.templates import opened_spec
 
-SALT_BYTES = 8
-"""Nobody tries so many to guess what is in a revision."""
-SHOWN_TO_VIEWERS = ("image", "deploy.", "ports", "networks")
-"""Any other declared value may hold a password: the environment, but also commands, probes and headers."""
 routes = ApiRoutes()
 
 
-@routes.shows("/v1/services")
+@routes.shows("/v1/services", query=StackQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_services(moment: Moment, request: web.Request) -> list[ServiceView]:
     stack = stack_asked_for(request, moment.state)
@@ -74,7 +58,7 @@ def get_declared(moment: Moment, request: web.Request) -> schema.DeclaredService
     return schema.DeclaredService(id=found.id, fields=fields)
 
 
-@routes.patch("/v1/services/{service}")
+@routes.patch("/v1/services/{service}", body=schema.ScaleRequest)
 @needs(Right.DEPLOY, Scope.STACK)
 async def scale_service(request: web.Request) -> web.Response:
     service = ServiceId(request.match_info["service"])
@@ -82,10 +66,10 @@ async def scale_service(request: web.Request) -> web.Response:
     return await write(request, lambda state: stacks.scale(state, service, wanted.replicas, time.time()))
 
 
-@routes.post("/v1/services/{service}/restart")
+@routes.post("/v1/services/{service}/restart", body=schema.RestartRequest)
 @needs(Right.DEPLOY, Scope.STACK)
 async def restart_service(request: web.Request) -> web.Response:
-    service, salt = ServiceId(request.match_info["service"]), secrets.token_hex(SALT_BYTES)
+    service, salt = ServiceId(request.match_info["service"]), new_salt()
     if (await body(request, schema.RestartRequest)).rolling:
         return await write(request, lambda state: stacks.rolling_restart(state, service, salt, time.time()))
     return await write(request, lambda state: stacks.restart(state, service, salt))
@@ -105,7 +89,7 @@ def stack_history(moment: Moment, request: web.Request) -> list[RevisionView]:
     return [view for service in services for view in revision_views(moment.state, request.app[PEER].vault, service)]
 
 
-@routes.post("/v1/services/{service}/rollback")
+@routes.post("/v1/services/{service}/rollback", body=schema.RollbackRequest)
 @needs(Right.DEPLOY, Scope.STACK)
 async def roll_back(request: web.Request) -> web.Response:
     wanted = await body(request, schema.RollbackRequest)
@@ -113,7 +97,7 @@ async def roll_back(request: web.Request) -> web.Response:
     return await _go_back(request, lambda state: revision_history.rollback(state, service, wanted.to, time.time()))
 
 
-@routes.post("/v1/services/{service}/rollout")
+@routes.post("/v1/services/{service}/rollout", body=schema.RolloutRequest)
 @needs(Right.DEPLOY, Scope.STACK)
 async def steer_rollout(request: web.Request) -> web.Response:
     wanted = await body(request, schema.RolloutRequest)
@@ -130,254 +114,3 @@ async def steer_rollout(request: web.Request) -> web.Response:
 async def _go_back(request: web.Request, make: Callable[[ClusterState], Transaction]) -> web.Response:
     """An earlier revision may have a network or a volume that was taken from the stack since."""
     return await write(request, lambda state: within_own_stacks(state, principal_of(request), make(state)))
-
-
-def service_views(moment: Moment) -> list[ServiceView]:
-    tasks: dict[ServiceId, list[Task]] = defaultdict(list)
-    for task in moment.state.tasks.values():
-        tasks[task.value.service].append(task.value)
-    services = (found.value for found in moment.state.services.values())
-    return sorted((service_view(moment, service, tasks[service.id]) for service in services), key=lambda view: view.id)
-
-
-def service_view(moment: Moment, service: Service, tasks: list[Task]) -> ServiceView:
-    running = [task for task in tasks if task.desired is Desired.RUN]
-    current = [task for task in running if task.revision == service.revision]
-    job = job_progress(moment.state, service) if service.spec.job else None
-    wanted = job.wanted if job else _wanted(moment, service, running)
-    fulfilled = [task for task in running if moment.is_ready(task) or _ended_as_declared(moment, task)]
-    # Beside a task that goes, its successor may serve already: together they are one of those that are wanted.
-    slots = {slot_key(task, service.spec.mode) for task in fulfilled}
-    ready = job.ready if job else min(wanted, len(slots))
-    updated = sum(task.revision == service.revision for task in fulfilled)
-    outdated = len(running) - len(current)
-    placement = moment.problem(service.id)
-    problem = placement.message or _failure_reason(moment, current)
-    rollout = None if job else rollout_view(moment.state, service)
-    is_done = rollout is None or rollout.state == RolloutState.DONE
-    if job and job.state:
-        state, problem = job.state, job.problem or placement.message
-    elif (
-        not job
-        and updated == wanted == len(current)
-        and not outdated
-        and is_done
-        and not _moves(moment, service, current)
-    ):
-        state, problem = ServiceState.CONVERGED, ""
-    else:
-        state = ServiceState.STUCK if problem and _is_failing(moment, current, placement) else ServiceState.PROGRESSING
-    looping = sum(status.crash_looping for status in map(moment.status, current) if status)
-    if looping and not job and state is ServiceState.CONVERGED:
-        problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
-    template = service.spec.template
-    told = (
-        differences(moment.observed, service, current, moment.http_ports),
-        kept_by_data(moment, service),
-        left_behind(moment, running),
-    )
-    return ServiceView.of(
-        service,
-        name=service.spec.name,
-        image=template.image,
-        mode=mode_text(service.spec),
-        wanted=wanted,
-        ready=ready,
-        updated=updated,
-        outdated=outdated,
-        asleep=moment.state.is_asleep(service.id),
-        crash_looping=looping,
-        stopping=sum(task.desired is Desired.STOP and _still_runs(moment, task) for task in tasks),
-        ports=port_views(template),
-        state=state,
-        problem="; ".join(filter(None, (problem, *told))),
-        verdict=_verdict(moment, running),
-        per_node=placement.per_node if problem else {},
-        unplaceable=unplaceable_views(placement),
-        rollout=rollout,
-    )
-
-
-def unplaceable_views(problem: ServiceProblem) -> list[UnplaceableView]:
-    return [
-        UnplaceableView.of(each, each.reservations, constraints=list(map(str, each.constraints)))
-        for each in problem.unplaceable
-    ]
-
-
-def mode_text(spec: ServiceSpec) -> str:
-    """As a Compose file's `deploy.mode` says it."""
-    return f"{spec.mode}-job" if spec.job else spec.mode
-
-
-def port_views(template: TaskTemplate) -> list[PortView]:
-    return [PortView.of(port) for port in template.published_ports if port.published is not None]
-
-
-def kept_by_data(moment: Moment, service: Service) -> str:
-    """On which nodes its tasks stay, since their data is there, though its placement excludes them."""
-    if not service.spec.placement.constraints and not service.spec.placement.platform:
-        return ""
-    running = {each.value.node for each in moment.state.tasks_of(service.id) if each.value.desired is Desired.RUN}
-    eligibility, spec = moment.eligibility, service.spec
-    excluded = [node for node in running if eligibility.ineligible_because(spec, node)]
-    stays = [moment.node_name(node) for node in excluded if not eligibility.why_misplaced(service.id, spec, node)]
-    return f"stays on {', '.join(sorted(stays))}, which its placement excludes: its data is there" if stays else ""
-
-
-def left_behind(moment: Moment, tasks: Iterable[Task]) -> str:
-    """Where the data is of tasks that had to begin without it."""
-    lost = sorted({moment.node_name(task.data_left_on) for task in tasks if task.data_left_on})
-    return f"began with empty volumes: its data is on {', '.join(lost)}, which was lost" if lost else ""
-
-
-def _wanted(moment: Moment, service: Service, running: Iterable[Task]) -> int:
-    if service.spec.mode is Mode.REPLICATED:
-        return moment.state.replicas_of(service)
-    return len(moment.hosts_of(service, {task.node for task in running}))
-
-
-def _moves(moment: Moment, service: Service, tasks: list[Task]) -> bool:
-    """Whether tasks may not stay where they are, as the service is declared now: the leader may not have seen it."""
-    if not service.spec.placement.constraints and not service.spec.placement.platform:
-        return False
-    return any(moment.eligibility.why_misplaced(service.id, service.spec, task.node) for task in tasks)
-
-
-def _still_runs(moment: Moment, task: Task) -> bool:
-    status = moment.status(task)
-    ended = status is None or status.phase in (Phase.STOPPED, Phase.EXITED)
-    return not ended and moment.observed.liveness(task.node) is Liveness.ALIVE
-
-
-def _ended_as_declared(moment: Moment, task: Task) -> bool:
-    status = moment.status(task)
-    seen = status is not None and status.phase is Phase.EXITED and status.exit_code == 0
-    return seen or task.ended_with == 0
-
-
-def _failure_reason(moment: Moment, tasks: list[Task]) -> str:
-    """What the tasks that aren't ready say, the most frequent word first."""
-    statuses = filter(None, map(moment.status, tasks))
-    said = Counter(status.message for status in statuses if status.message and not status.ready)
-    return said.most_common(1)[0][0] if said else ""
-
-
-def _verdict(moment: Moment, tasks: list[Task]) -> str:
-    said = Counter(status.verdict for status in map(moment.status, tasks) if status and status.verdict)
-    return said.most_common(1)[0][0] if said else ""
-
-
-def _is_failing(moment: Moment, tasks: list[Task], placement: ServiceProblem) -> bool:
-    if placement.unplaceable or placement.per_node:
-        return True
-    statuses = [moment.status(task) for task in tasks]
-    ended_badly = any(each and each.phase is Phase.EXITED and each.exit_code != 0 for each in statuses)
-    return ended_badly or any(map(is_stuck, statuses))
-
-
-def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
-    """None also while the stored one is of an earlier revision: the leader has not looked at the new one yet."""
-    stored = state.rollouts.get(service.id)
-    if stored is None or stored.value.revision != service.revision:
-        return None
-    rollout, policy = stored.value, service.spec.rollout
-    running = rollout.state is RolloutState.RUNNING
-    canary = policy.canary if running and not rollout.rollback else None
-    at_step = canary is not None and rollout.step < len(canary.steps)
-    return RolloutView.of(
-        rollout,
-        canary_percent=canary.steps[rollout.step] if canary is not None and at_step else None,
-        waits=rollout.state is RolloutState.PAUSED
-        or (canary is not None and at_step and canary.hold_s is None and rollout.step_reached_at > 0),
-        goes_back=running
-        and policy.paced(rollout.rollback).failure_action is FailureAction.ROLLBACK
-        and state.last_healthy(service.id, service.revision) is not None,
-    )
-
-
-def revision_views(state: ClusterState, vault: Vault, service: ServiceId) -> list[RevisionView]:
-    """The youngest first."""
-    stored = state.rollouts.get(service)
-    current = stored.value.number if stored else 0
-    history = revision_history.history_of(state, service)
-    specs = {number: opened_spec(state, vault, service, each.value.spec) for number, each in history.items()}
-    return [
-        RevisionView.of(
-            each.value,
-            service=service,
-            number=number,
-            image=each.value.spec.template.image,
-            replicas=each.value.spec.replicas,
-            mode=each.value.spec.mode,
-            current=number == current,
-            changed=[change.key for change in field_changes(specs.get(number - 1, specs[number]), specs[number])],
-        )
-        for number, each in sorted(history.items(), reverse=True)
-    ]
-
-
-class JobProgress(Struct, frozen=True):
-    wanted: int
-    ready: int
-    state: ServiceState | None
-    """None while its run goes on: its tasks tell how well."""
-    problem: str = ""
-
-
-def job_progress(state: ClusterState, service: Service) -> JobProgress:
-    """One with a schedule is as declared at once; any other when its run has succeeded."""
-    policy = service.spec.job
-    assert policy is not None, f"{service.id} is no job"
-    if policy.schedule:
-        return JobProgress(0, 0, ServiceState.CONVERGED)
-    run = deployed_run(state, service)
-    if run is None:
-        return JobProgress(policy.completions, 0, None)
-    match run.state:
-        case RunState.SUCCEEDED:
-            return JobProgress(run.completions, run.succeeded, ServiceState.CONVERGED)
-        case RunState.FAILED | RunState.CANCELLED:
-            why = f"run {run.number} {'has' if run.state is RunState.FAILED else 'was'} {run.state}: {run.reason}"
-            return JobProgress(run.completions, run.succeeded, ServiceState.STUCK, why)
-        case RunState.PENDING | RunState.RUNNING:
-            return JobProgress(run.completions, run.succeeded, None)
-
-
-def differences(
-    observed: ObservedState, service: Service, tasks: Iterable[Task], http_ports: Iterable[int] = HTTP_PORTS
-) -> str:
-    """Where a service that works is not the same on every node: a port that does not answer, one name for several
-    images. `tasks`: those of the present revision that are to run."""
-    return "; ".join([*closed_ports(observed, service, http_ports), *_images(observed, service, tasks)])
-
-
-def closed_ports(observed: ObservedState, service: Service, http_ports: Iterable[int] = HTTP_PORTS) -> Iterator[str]:
-    """`http_ports`: where nodes answer for those that have an ingress."""
-    alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE)
-    nodes = sorted(alive, key=lambda node: node.name)
-    published = [(port.published or 0, port.protocol) for port in service.spec.template.published_ports]
-    for number, protocol in (*published, *((port, "tcp") for port in http_ports if service.spec.answered)):
-        listening = (node for node in nodes if node.takes_ingress or (number, protocol) in published)
-        closed = {node.name: why for node in listening if (why := why_closed(node, number, protocol))}
-        if closed:
-            yield f"port {number} does not answer on {', '.join(closed)}: {next(iter(closed.values()))}"
-
-
-def why_closed(node: ObservedNode, port: int, protocol: str = "tcp") -> str:
-    is_taken = protocol == "tcp" and port in node.ports.others
-    return node.own_problems.ports.get(port, "another program listens there" if is_taken else "")
-
-
-def _images(observed: ObservedState, service: Service, tasks: Iterable[Task]) -> Iterator[str]:
-    """Each platform has its own image, so only nodes of one are compared."""
-    found: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
-    for task in tasks:
-        node, status = observed.nodes.get(task.node), observed.status(task.node, task.id)
-        if node is not None and node.facts is not None and status is not None and status.image_id:
-            found[node.facts.architecture][status.image_id].add(node.name)
-    for images in found.values():
-        if len(images) > 1:
-            where = ", ".join(f"{id_} on {' and '.join(sorted(names))}" for id_, names in sorted(images.items()))
-            remedy = f"load one of them on all nodes, then 'swarmlet restart {service.id}'"
-            yield f"its tasks run different images called '{service.spec.template.image}', {where}: {remedy}"

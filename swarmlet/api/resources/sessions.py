@@ -12,6 +12,7 @@ from aiohttp import web
 
 from swarmlet._util.channel import Channel
 from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet.api import contracts
 from swarmlet.api.access.auditing import IS_RECORDED, record_request
 from swarmlet.api.access.callers import CALLER
 from swarmlet.api.access.forwarding import NETWORK
@@ -86,7 +87,7 @@ class TaskSession:
         return await self._client.receive()
 
 
-@routes.post("/v1/tasks/{task}/exec")
+@routes.post("/v1/tasks/{task}/exec", body=ExecRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def execute(request: web.Request) -> web.Response:
     """Runs a command in the task's container. Another user must pass the stack's security policy."""
@@ -97,7 +98,7 @@ async def execute(request: web.Request) -> web.Response:
     return await _with_task(request, task, SessionOrder(task=task.id, execute=wanted), _program(wanted))
 
 
-@routes.post("/v1/tasks/{task}/attach")
+@routes.post("/v1/tasks/{task}/attach", body=AttachRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def attach(request: web.Request) -> web.Response:
     """Joins the input and output of the task's first process."""
@@ -114,7 +115,7 @@ async def attach(request: web.Request) -> web.Response:
     return await _with_task(request, task, order, "input and output" if wanted.stdin else "output")
 
 
-@routes.post("/v1/tasks/{task}/debug")
+@routes.post("/v1/tasks/{task}/debug", body=DebugRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def debug(request: web.Request) -> web.Response:
     """Runs a container in the task's network and pid namespaces. It also needs the right `deploy` in the stack."""
@@ -127,28 +128,28 @@ async def debug(request: web.Request) -> web.Response:
     return await _with_task(request, task, order, " ".join((template.image, *wanted.cap_add, _program(wanted))))
 
 
-@routes.post("/v1/tasks/{task}/download")
+@routes.post("/v1/tasks/{task}/download", body=DownloadRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def download(request: web.Request) -> web.Response:
     task, wanted = await _task(request), await body(request, DownloadRequest)
     return await _with_task(request, task, SessionOrder(task=task.id, download=wanted), wanted.path)
 
 
-@routes.post("/v1/tasks/{task}/upload")
+@routes.post("/v1/tasks/{task}/upload", body=UploadRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def upload(request: web.Request) -> web.Response:
     task, wanted = await _task(request), await body(request, UploadRequest)
     return await _with_task(request, task, SessionOrder(task=task.id, upload=wanted), wanted.path)
 
 
-@routes.post("/v1/tasks/{task}/forward")
+@routes.post("/v1/tasks/{task}/forward", body=ForwardRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def forward_to_task(request: web.Request) -> web.Response:
     task, wanted = await _task(request), await body(request, ForwardRequest)
     return await _with_task(request, task, SessionOrder(task=task.id, forward=wanted), f"port {wanted.port}")
 
 
-@routes.post("/v1/services/{service}/forward")
+@routes.post("/v1/services/{service}/forward", body=ForwardRequest, returns=contracts.SESSION)
 @needs(Right.EXEC, Scope.STACK)
 async def forward_to_service(request: web.Request) -> web.Response:
     """To a task that is ready. Where that does not take the connection, others are tried."""

@@ -4,12 +4,13 @@ from aiohttp import web
 
 import swarmlet
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
+from swarmlet.api.contracts import JSON
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.resources.nodes import node_views
-from swarmlet.api.resources.services import service_views
 from swarmlet.api.schema.cluster import LinkView, RaftRole, StatusView
 from swarmlet.api.schema.services import ServiceState
+from swarmlet.api.service_views import service_views
 from swarmlet.model.observed import Liveness
 from swarmlet.network.links.offers import way_to
 from swarmlet.workloads.admission.policies.notices import ending_exceptions
@@ -17,7 +18,7 @@ from swarmlet.workloads.admission.policies.notices import ending_exceptions
 routes = ApiRoutes()
 
 
-@routes.get("/healthz")
+@routes.get("/healthz", returns=JSON)
 @public
 async def healthz(request: web.Request) -> web.Response:
     """200 while this agent works; the body says whether a leader is known."""

@@ -1,6 +1,6 @@
 """Tasks: where they are and how, their logs, another attempt at once."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import aclosing
 
 from aiohttp import web
@@ -8,19 +8,8 @@ from aiohttp import web
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import (
-    PEER,
-    ApiRoutes,
-    answer,
-    aside,
-    flag,
-    is_dry_run,
-    read,
-    seconds,
-    streamed,
-    whole_number,
-    would,
-)
+from swarmlet.api.queries import Flag, Query, ReadQuery, UnixTime, WholeNumber
+from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, is_dry_run, query, read, streamed, would
 from swarmlet.api.resources.nodes import nodes_called
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.services import GAP, LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
@@ -39,36 +28,54 @@ from swarmlet.workloads.admission.refusals import known_service, known_stack
 routes = ApiRoutes()
 
 
-@routes.shows("/v1/tasks")
+class TasksQuery(Query):
+    stack: str | None = None
+    service: str | None = None
+    node: str | None = None
+    all: Flag = False
+
+
+class DestinationQuery(Query):
+    to: str = ""
+
+
+class LogsQuery(Query):
+    tail: WholeNumber | None = None
+    since: UnixTime = 0.0
+    follow: Flag = False
+    gaps: Flag = False
+
+
+@routes.shows("/v1/tasks", query=TasksQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
     """Tasks that are to run, and with `all=1` also those that were told to stop and are still remembered.
 
     A node that was forgotten takes its stopped tasks along: nobody will ever report their end.
     """
-    query, everything = request.query, flag(request.query, "all")
+    filters = query(request, TasksQuery)
     sees = principal_of(request).sees
     chosen = [
         task.value
         for task in moment.state.tasks.values()
-        if (task.value.desired is Desired.RUN or (everything and moment.is_member(task.value.node)))
-        and query.get("service") in (None, task.value.service)
-        and query.get("stack") in (None, task.value.service.partition(".")[0])
-        and query.get("node") in (None, task.value.node, moment.node_name(task.value.node))
+        if (task.value.desired is Desired.RUN or (filters.all and moment.is_member(task.value.node)))
+        and filters.service in (None, task.value.service)
+        and filters.stack in (None, task.value.service.partition(".")[0])
+        and filters.node in (None, task.value.node, moment.node_name(task.value.node))
         and sees(task.value.service)
     ]
     if not chosen:
-        _check_names(moment, query)
+        _check_names(moment, filters)
     return task_views(moment, chosen)
 
 
-def _check_names(moment: Moment, query: Mapping[str, str]) -> None:
+def _check_names(moment: Moment, filters: TasksQuery) -> None:
     """Of a listing that found nothing: tasks outlive their service for a while. Raises what is not known."""
-    if (stack := query.get("stack")) is not None:
+    if (stack := filters.stack) is not None:
         known_stack(moment.state, StackName(stack))
-    if (service := query.get("service")) is not None:
+    if (service := filters.service) is not None:
         known_service(moment.state, ServiceId(service))
-    if (node := query.get("node")) is not None:
+    if (node := filters.node) is not None:
         nodes_called(moment, node)
 
 
@@ -84,12 +91,12 @@ def _runs_elsewhere(request: web.Request) -> bool:
     return found is not None and found.value.node != peer.node_id
 
 
-@routes.get("/v1/tasks/{task}/trace")
+@routes.get("/v1/tasks/{task}/trace", query=(ReadQuery, DestinationQuery), returns=TraceView)
 @needs(Right.READ, Scope.STACK)
 async def trace_connection(request: web.Request) -> web.Response:
     """`to=HOST[:PORT]`: a name, or an address."""
     moment = await read(request)
-    task, written = named_task(request, moment.state), request.query.get("to", "")
+    task, written = named_task(request, moment.state), query(request, DestinationQuery).to
     try:
         to = Destination.of(written)
     except ValueError as error:
@@ -170,7 +177,7 @@ def task_views(moment: Moment, tasks: Iterable[Task]) -> list[TaskView]:
     return sorted(views, key=lambda view: (view.service, view.slot, view.created_at, view.id))
 
 
-@routes.get("/v1/tasks/{task}/logs")
+@routes.get("/v1/tasks/{task}/logs", query=LogsQuery, returns=LOG_LINES_TYPE)
 @needs(Right.READ, Scope.STACK, by_voter=_runs_elsewhere)
 async def stream_logs(request: web.Request) -> web.StreamResponse:
     """`tail=N`: only the last N lines so far; `since=T`: only those after this wall time; `follow=1`: go on with what
@@ -178,17 +185,14 @@ async def stream_logs(request: web.Request) -> web.StreamResponse:
     peer = request.app[PEER]
     task = named_task(request, peer.consensus.replica.state)
     node = peer.moment().node_name(task.node)
-    text = request.query.get("tail")
-    tail = None if text is None else whole_number(text, "tail")
-    since = seconds(request.query.get("since", "0"), "since")
-    with_gaps, has_begun = flag(request.query, "gaps"), False
-    async with aclosing(peer.logs(task, tail, flag(request.query, "follow"))) as lines:
+    options, has_begun = query(request, LogsQuery), False
+    async with aclosing(peer.logs(task, options.tail, options.follow)) as lines:
         # The first line is awaited before the answer begins, so that a refusal is a problem document, not half a body.
         line = await anext(lines, None)
         async with streamed(request, {"Content-Type": LOG_LINES_TYPE}) as response:
             while line is not None:
-                has_begun |= line.at > since  # for good: the node's clock may be set back
-                if has_begun and (with_gaps or line.stream != GAP):
+                has_begun |= line.at > options.since  # for good: the node's clock may be set back
+                if has_begun and (options.gaps or line.stream != GAP):
                     await response.write(_encode(task.id, node, line))
                 line = await anext(lines, None)
     return response

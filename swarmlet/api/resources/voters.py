@@ -4,6 +4,7 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment
+from swarmlet.api.queries import ReadQuery
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, read
 from swarmlet.api.schema.cluster import RaftRole, VotersReply, VotersRequest, VotersView, VoterView
 from swarmlet.cluster.raft.core.durable import Membership
@@ -19,7 +20,7 @@ BEHIND_ENTRIES = 1_000
 routes = ApiRoutes()
 
 
-@routes.get("/v1/voters")
+@routes.get("/v1/voters", query=ReadQuery, returns=VotersView)
 @needs(Right.READ)
 async def get_voters(request: web.Request) -> web.Response:
     """From any peer; how far each log is, the leader is asked for, and unknown when it does not answer."""
@@ -30,7 +31,7 @@ async def get_voters(request: web.Request) -> web.Response:
     return answer(view, moment.state.revision)
 
 
-@routes.put("/v1/voters")
+@routes.put("/v1/voters", body=VotersRequest, returns=VotersReply)
 @needs(Right.ADMINISTER)
 async def put_voters(request: web.Request) -> web.Response:
     peer = request.app[PEER]

@@ -7,7 +7,7 @@ from pydantic import BaseModel, ConfigDict
 
 ROOT = "/v1/"
 DRY_RUNS = ROOT + "dry-run/"
-"""Below it are the same paths for most changes: see `requests.with_dry_runs`."""
+"""Below it are the same paths for most changes: see `requests.ApiRoutes.definitions`."""
 REVISION_HEADER = "Swarmlet-Revision"
 """On every answer under /v1: the store revision it was derived from or that it made."""
 PROBLEM_TYPE = "application/problem+json"

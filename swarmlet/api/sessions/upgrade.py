@@ -14,6 +14,7 @@ from typing import Any
 from aiohttp import web
 
 from swarmlet._util.channel import Channel, alongside
+from swarmlet.api.contracts import PAYLOAD, SESSION
 from swarmlet.cluster.transport.sockets import is_lost
 from swarmlet.errors import SwarmletError
 from swarmlet.node.exec.frames import (
@@ -48,11 +49,13 @@ async def upgraded(request: web.Request, converse: Conversation) -> web.Response
     """Returns when the session is over. Only a worker reads the response."""
     if (of_worker := request.get_extra_info("channel")) is not None:
         await converse(of_worker)
-        return web.Response()
-    if request.transport is None:
+    elif request.transport is None:
         raise ConnectionResetError
-    await UpgradedConnection(request.transport).run(converse)
-    return web.Response()
+    else:
+        await UpgradedConnection(request.transport).run(converse)
+    response = web.Response()
+    response[PAYLOAD] = SESSION
+    return response
 
 
 class UpgradedConnection(asyncio.Protocol):

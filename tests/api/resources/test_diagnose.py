@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from swarmlet.api.diagnosing import asking
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.resources.diagnose import _scope
-from swarmlet.api.resources.services import service_views
 from swarmlet.api.schema.cluster import RaftRole
+from swarmlet.api.service_views import service_views
 from swarmlet.model.access import AccessGrant, Principal
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.frozen import Stored, encode

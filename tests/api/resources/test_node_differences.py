@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from swarmlet.api.resources.services import differences
+from swarmlet.api.service_views import differences
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import (

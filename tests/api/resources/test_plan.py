@@ -12,8 +12,9 @@ import pytest
 from aiohttp.test_utils import TestClient
 from typer.testing import CliRunner
 
+from swarmlet.api import requests
 from swarmlet.api.requests import PEER
-from swarmlet.api.resources import nodes, plan
+from swarmlet.api.resources import nodes
 from swarmlet.cli.main import app
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
@@ -268,7 +269,9 @@ def test_all_real_stacks_are_here() -> None:
     assert len(REAL) == 19
 
 
-@pytest.mark.parametrize(("resource", "name"), [(plan, "_plan"), (nodes, "rebalance")], ids=["plan", "rebalance"])
+@pytest.mark.parametrize(
+    ("resource", "name"), [(requests, "plan_change"), (nodes, "rebalance")], ids=["plan", "rebalance"]
+)
 async def test_a_look_at_the_whole_cluster_is_taken_off_the_event_loop(
     api: TestClient[Any, Any], monkeypatch: pytest.MonkeyPatch, resource: object, name: str
 ) -> None:

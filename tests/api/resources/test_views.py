@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from swarmlet.api.peer import Moment
 from swarmlet.api.resources.networks import network_members
 from swarmlet.api.resources.nodes import node_views
-from swarmlet.api.resources.services import service_views
 from swarmlet.api.resources.stacks import stack_view
 from swarmlet.api.resources.tasks import task_views
 from swarmlet.api.schema.cluster import RaftRole
 from swarmlet.api.schema.services import ServiceState
+from swarmlet.api.service_views import service_views
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Desired, Node, NodeStatus, Service, Stack, Task, VirtualAddress

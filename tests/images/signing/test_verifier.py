@@ -17,7 +17,7 @@ from aiohttp.typedefs import Handler
 from lab.openid import an_https_server
 from lab.registry import INSECURE, registry
 from lab.signing import FORGERIES, OTHER_KEY, Repository, public_pem, signature_of
-from swarmlet.api.deploying import DeployAdmission
+from swarmlet.api.deploy.admission import DeployAdmission
 from swarmlet.images.signing.signatures import is_signed_by, mismatch
 from swarmlet.images.signing.verifier import verify_images
 from swarmlet.model.image_reference import ImageReference

@@ -4,15 +4,10 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from aiohttp import web
-
-from swarmlet.api.access.rights import principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, aside
-from swarmlet.api.resources.services import job_progress, mode_text, port_views
 from swarmlet.api.schema.stacks import ImagePlanView, PlanView, ServicePlanView, TaskPlanView
+from swarmlet.api.service_views import job_progress, mode_text, port_views
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.cluster.store import check_transaction
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import SERVICES, Desired, Service, Task
 from swarmlet.model.observed import Phase
@@ -32,15 +27,11 @@ if TYPE_CHECKING:
 HAS_ITS_IMAGE = frozenset(Phase) - {Phase.PENDING, Phase.PULLING}
 
 
-async def foretold(request: web.Request, transaction: Transaction, parsed: "ParsedStack | None") -> str:
-    """`parsed`: what is deployed."""
-    check_transaction(transaction)
-    _, view = await aside(request, lambda moment: _plan(moment, request.app[PEER].vault, transaction, parsed))
-    view.elsewhere = [each for each in view.elsewhere if principal_of(request).sees(each.service)]
-    return view.model_dump_json()
+def plan_change(moment: Moment, vault: Vault, transaction: Transaction, parsed: "ParsedStack | None") -> PlanView:
+    """Simulate a transaction and describe its effects. This can take seconds, so call it in a thread.
 
-
-def _plan(moment: Moment, vault: Vault, transaction: Transaction, parsed: "ParsedStack | None") -> PlanView:
+    `parsed` is the stack, if the change is a deploy.
+    """
     state, keys = moment.state, [each.key for each in transaction.operations]
     written = {ServiceId(key.removeprefix(SERVICES)) for key in keys if key.startswith(SERVICES)}
     stacks = {parsed.spec.name} if parsed else {each.partition(".")[0] for each in written}

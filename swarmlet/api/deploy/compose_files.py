@@ -1,0 +1,77 @@
+"""Reads the Compose files of a deploy request, and points refusals at the file and line that caused them."""
+
+import os.path
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from swarmlet.api.schema.stacks import DeployRequest
+from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet.cluster.pki.host_certificates import CertificateRefused
+from swarmlet.model.objects import SERVICES, STACKS
+from swarmlet.network.certificates.imports import CheckedCertificate
+from swarmlet.workloads.admission import AdmissionRefusal, Refused
+
+if TYPE_CHECKING:
+    from swarmlet.workloads.compose import ComposeError, ParsedStack
+
+
+def parse_request(
+    stack: str, request: DeployRequest, secrets: Mapping[str, Envelope], own_name: str, proxy: str
+) -> "ParsedStack":
+    """Parse the request's Compose files. A large file is slow, so call this in a thread. Raises `Refused`."""
+    # Imported here to save memory on agents that never receive a deploy.
+    from swarmlet.workloads.compose import ComposeError, ComposeSource, Given, Unbuilt, parse_stack
+
+    given = Given(
+        sources=(
+            ComposeSource(request.filename, request.compose),
+            *(ComposeSource(each.filename, each.compose) for each in request.overrides),
+        ),
+        variables=request.variables,
+        files=request.files,
+        contents=request.contents,
+        profiles=frozenset(request.profiles),
+        folder=request.folder,
+        node=own_name if os.path.isdir(request.folder) else "",  # noqa: PTH112  (`Path.is_dir` may raise)
+        unbuilt=Unbuilt(request.unbuilt),
+        proxy=proxy,
+        sealed={id_: each.size_bytes for id_, each in secrets.items()},
+    )
+    try:
+        return parse_stack(stack, given)
+    except ComposeError as error:
+        raise Refused(*(_file_refusal(stack, each) for each in (error, *error.others))) from error
+
+
+def check_stack_certificates(parsed: "ParsedStack") -> list[CheckedCertificate]:
+    """Validate the certificates that the stack supplies for its ingress routes. Raises `Refused`."""
+    from swarmlet.workloads.compose.reading import refused
+
+    by_host: dict[str, CheckedCertificate] = {}
+    for each in parsed.certificates:
+        try:
+            checked = CheckedCertificate.of(each.hosts, each.chain_pem, each.key_pem, time.time())
+        except CertificateRefused as error:
+            raise Refused(_file_refusal(parsed.name, refused(each.node, str(error)))) from error
+        if by_host.setdefault(checked.host, checked).chain != checked.chain:
+            message = f"another route has another certificate for {checked.host}, write the same secrets in both"
+            raise Refused(_file_refusal(parsed.name, refused(each.node, message)))
+    return list(by_host.values())
+
+
+def with_locations(refused: Refused, parsed: "ParsedStack") -> Refused:
+    """Add the source location to each refusal, and sort the refusals by it."""
+    located = (_with_location(refusal, parsed) for refusal in refused.refusals)
+    return Refused(*sorted(located, key=lambda refusal: (refusal.file, refusal.line)))
+
+
+def _with_location(refusal: AdmissionRefusal, parsed: "ParsedStack") -> AdmissionRefusal:
+    place = parsed.place_of(refusal.object.removeprefix(f"{SERVICES}{parsed.spec.name}."), refusal.key)
+    return refusal.at(place.filename, place.line, place.column) if place else refusal
+
+
+def _file_refusal(stack: str, error: "ComposeError") -> AdmissionRefusal:
+    message = f"{error.key_path}: {error.message}" if error.key_path else error.message
+    found = AdmissionRefusal("compose-file", STACKS + stack, message, key=error.key_path)
+    return found.at(error.place.filename, error.place.line, error.place.column)

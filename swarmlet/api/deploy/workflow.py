@@ -1,0 +1,158 @@
+"""The steps of a deploy. A plan runs the same steps and stops before the commit.
+
+1. `Deployment.load` parses the Compose files and validates the stack's certificates.
+2. `_build_transaction` encrypts secrets, pins signed images, and runs admission and the tenancy checks. It runs again
+   whenever the state has changed in the meantime, so it must be safe to repeat.
+3. `apply` commits the transaction.
+4. `_import_certificates` and `_retry_parked_tasks` act on the cluster. They follow the commit, so a plan or a refused
+   deploy never reaches them.
+5. `_collect_warnings` reports problems that do not prevent the deploy.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Self
+
+import structlog
+
+from swarmlet.api.deploy.admission import DeployAdmission
+from swarmlet.api.deploy.compose_files import check_stack_certificates, parse_request, with_locations
+from swarmlet.api.peer import Peer
+from swarmlet.api.schema.stacks import DeployReply, DeployRequest
+from swarmlet.api.service_views import closed_ports, kept_by_data
+from swarmlet.api.transactions import commit_change, new_salt, preview_change
+from swarmlet.cluster.pki.envelope import Envelope
+from swarmlet.errors import SwarmletError
+from swarmlet.model.access import Principal
+from swarmlet.model.ids import RevisionHash, ServiceId, StackName
+from swarmlet.model.objects import SERVICES, Task
+from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.service.sealed_fields import to_be_sealed
+from swarmlet.model.spec import StackSpec
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.network.certificates.imports import CheckedCertificate
+from swarmlet.workloads.admission import Refused
+from swarmlet.workloads.admission.policies import notices
+from swarmlet.workloads.admission.ports import who_answers_http
+from swarmlet.workloads.admission.tenancy import check_certificates, within_own_stacks
+from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.secrets.changes import SecretWrites, sealed_stack
+from swarmlet.workloads.secrets.templates import key_to_write_with, sealed_templates
+
+if TYPE_CHECKING:
+    from swarmlet.workloads.compose import ParsedStack
+
+log = structlog.get_logger()
+
+
+class Deployment:
+    """One request to deploy a stack. `load`, `preview` and `apply` raise `Refused`."""
+
+    def __init__(
+        self,
+        peer: Peer,
+        principal: Principal,
+        parsed: "ParsedStack",
+        secrets: Mapping[str, Envelope],
+        certificates: Sequence[CheckedCertificate],
+    ) -> None:
+        self.parsed = parsed
+        self._peer, self._principal = peer, principal
+        self._secrets, self._certificates = secrets, certificates
+        self._stack, self._salt = StackName(parsed.spec.name), new_salt()
+        self._admission = DeployAdmission()
+        self._revisions: dict[ServiceId, RevisionHash] = {}
+        """Each service's revision according to the transaction that was built last."""
+
+    @classmethod
+    async def load(
+        cls, peer: Peer, principal: Principal, stack: StackName, request: DeployRequest, secrets: Mapping[str, Envelope]
+    ) -> Self:
+        """Parse and validate a request.
+
+        Args:
+            principal: The caller, who is already authorized to deploy this stack.
+            secrets: The values that the client sent encrypted, by secret id.
+        """
+        proxy = who_answers_http(peer.consensus.replica.state, peer.admission_context(), besides=stack)
+        parsed = await asyncio.to_thread(parse_request, stack, request, secrets, peer.name, proxy)
+        certificates = await asyncio.to_thread(check_stack_certificates, parsed)
+        return cls(peer, principal, parsed, secrets, certificates)
+
+    async def preview(self) -> Transaction:
+        """Return the transaction that `apply` would commit, without changing anything."""
+        return await preview_change(self._peer, partial(self._build_transaction, is_dry_run=True))
+
+    async def apply(self, on_submit: Callable[[Transaction], None]) -> DeployReply:
+        """Deploy the stack. `on_submit` is called before each attempt to commit."""
+        build = partial(self._build_transaction, is_dry_run=False)
+        revision, transaction = await commit_change(self._peer, build, on_submit)
+        imported = await self._import_certificates()
+        await self._retry_parked_tasks()
+        keys = (operation.key for operation in transaction.operations)
+        return DeployReply.of(
+            self.parsed,
+            revision=revision,
+            changed=[key.removeprefix(SERVICES) for key in keys if key.startswith(SERVICES)],
+            warnings=self._collect_warnings(),
+            revisions=self._revisions,
+            imported=imported,
+        )
+
+    async def _build_transaction(self, state: ClusterState, *, is_dry_run: bool) -> Transaction:
+        spec, secret_writes = await self._encrypt_secrets(state, is_dry_run=is_dry_run)
+        transaction = await self._admit(state, spec)
+        self._revisions = stacks.revisions_after(state, self._stack, transaction)
+        return secret_writes.beside(transaction)
+
+    async def _encrypt_secrets(self, state: ClusterState, *, is_dry_run: bool) -> tuple[StackSpec, SecretWrites]:
+        """Return the spec with its private values encrypted, and the writes that store its secrets."""
+        peer, spec = self._peer, self.parsed.spec
+        has_private_fields = any(to_be_sealed(service.template, LEVEL) for service in spec.services.values())
+        # Getting the key may commit a new one, which a dry run must not do.
+        key = await key_to_write_with(peer.consensus, peer.vault) if has_private_fields and not is_dry_run else None
+        writes = SecretWrites(state, peer.vault, time.time())
+        return sealed_templates(state, peer.vault, key, sealed_stack(state, writes, spec, self._secrets)), writes
+
+    async def _admit(self, state: ClusterState, spec: StackSpec) -> Transaction:
+        """Check the spec against the cluster's policies and the caller's permissions."""
+        hosts = [name for certificate in self._certificates for name in certificate.chain.names]
+        try:
+            transaction = await self._admission.deploy(state, spec, self._peer.admission_context(), self._salt)
+            within_own_stacks(state, self._principal, transaction)
+            check_certificates(state, self._principal, self.parsed.spec, hosts)
+        except Refused as refused:
+            raise with_locations(refused, self.parsed) from refused
+        return transaction
+
+    async def _import_certificates(self) -> list[str]:
+        """Store the stack's certificates, and return the hosts whose certificate changed."""
+        imports = self._peer.imports
+        return [certificate.host for certificate in self._certificates if await imports.take_if_changed(certificate)]
+
+    async def _retry_parked_tasks(self) -> None:
+        """Retry tasks that wait after repeated failures. Users expect this even if the file has not changed."""
+        moment = self._peer.moment()
+        services = stacks.services_of(moment.state, self._stack)
+        tasks = (task.value for service in services for task in moment.state.tasks_of(service))
+        parked = [task for task in tasks if (status := moment.status(task)) is not None and status.parked]
+        await asyncio.gather(*map(self._retry_task, parked))
+
+    async def _retry_task(self, task: Task) -> None:
+        try:
+            await self._peer.retry(task)
+        except SwarmletError as error:  # the task's node retries on its own later
+            log.info("task_not_retried", task=task.id, reason=str(error))
+
+    def _collect_warnings(self) -> list[str]:
+        moment, stack = self._peer.moment(), self._stack
+        warnings = [str(warning) for warning in self.parsed.warnings]
+        for id_, stored in stacks.services_of(moment.state, stack).items():
+            service = stored.value
+            problems = *closed_ports(moment.observed, service, moment.http_ports), kept_by_data(moment, service)
+            warnings += [f"{id_}: {problem}" for problem in problems if problem]
+        warnings += [*notices.legacy(moment.state, stack), *notices.ending_exceptions(moment.state, stack, moment.now)]
+        return warnings

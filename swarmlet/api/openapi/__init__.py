@@ -1,1 +1,0 @@
-"""The OpenAPI document: `handlers` reads what each route takes and answers, `document` writes it down."""

@@ -1,0 +1,70 @@
+"""Query strings as typed models. A route lists the models it accepts; its handler gets them from `requests.query`."""
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Annotated, Literal, Self, get_args
+
+from aiohttp import web
+from pydantic import BaseModel, BeforeValidator, ConfigDict, NonNegativeFloat, NonNegativeInt, ValidationInfo
+
+NUMBER_MAX = 2**63 - 1
+FLAGS = {"1": True, "true": True, "0": False, "false": False}
+
+
+def flag(text: str, what: str) -> bool:
+    if text not in FLAGS:
+        raise web.HTTPBadRequest(text=f"{what} is {text!r}; write 1 or true, 0 or false")
+    return FLAGS[text]
+
+
+def whole_number(text: str, what: str) -> int:
+    if text.isascii() and text.isdigit() and len(text) <= len(str(NUMBER_MAX)) and int(text) <= NUMBER_MAX:
+        return int(text)
+    raise web.HTTPBadRequest(text=f"{what} is {text!r}; write a whole number from 0 to {NUMBER_MAX}")
+
+
+def unix_time(text: str, what: str) -> float:
+    if re.fullmatch(r"[0-9]{1,12}(\.[0-9]{1,12})?", text, re.ASCII):
+        return float(text)
+    raise web.HTTPBadRequest(text=f"{what} is {text!r}; write seconds since 1970, as in 1767225600.5")
+
+
+def parsed_by(parse: Callable[[str, str], object]) -> BeforeValidator:
+    """Return a validator that calls `parse(text, parameter name)`. Pydantic's own coercions are too lenient."""
+
+    def validate(text: str, info: ValidationInfo) -> object:
+        # A parameter named like a Python keyword has a field with a trailing underscore.
+        return parse(text, str(info.field_name).removesuffix("_"))
+
+    return BeforeValidator(validate)
+
+
+Flag = Annotated[bool, parsed_by(flag)]
+WholeNumber = Annotated[NonNegativeInt, parsed_by(whole_number)]
+UnixTime = Annotated[NonNegativeFloat, parsed_by(unix_time)]
+Consistency = Literal["local", "linearizable"]
+
+
+def _consistency(text: str, what: str) -> str:
+    if text not in get_args(Consistency):
+        raise web.HTTPBadRequest(text=f"{what}: '{text}' is unknown; write local or linearizable")
+    return text
+
+
+class Query(BaseModel):
+    """A group of query parameters. Unknown parameters are ignored, because a route may accept several groups."""
+
+    model_config = ConfigDict(frozen=True, defer_build=True, alias_generator=lambda name: name.removesuffix("_"))
+
+    @classmethod
+    def parse(cls, parameters: Mapping[str, str]) -> Self:
+        """Validate a query string's parameters. Raises `HTTPBadRequest`."""
+        return cls.model_validate(dict(parameters))
+
+
+class ReadQuery(Query):
+    consistency: Annotated[Consistency | None, parsed_by(_consistency)] = None
+
+
+class StackQuery(Query):
+    stack: str | None = None

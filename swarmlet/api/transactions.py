@@ -1,0 +1,102 @@
+"""Commits a change that is derived from the cluster state, and derives it again after a conflict."""
+
+import asyncio
+import random
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from swarmlet._util.backoff import Backoff
+from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet.api.peer import Peer
+from swarmlet.cluster.raft.leader_calls import NoLeader
+from swarmlet.cluster.transport import RemoteError
+from swarmlet.errors import SwarmletError
+from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.admission import Refused
+from swarmlet.workloads.controllers.nodes.feature_level import behind
+
+BuildTransaction = Callable[[ClusterState], Transaction | Awaitable[Transaction]]
+CONFLICT_ATTEMPTS_MAX, AFTER_CONFLICT = 20, Backoff(0.01, 0.5)
+"""Every deploy with secrets writes the data key, so one of them wins each round. The others wait a random time."""
+SALT_BYTES = 8
+RAISED_WITHIN_S = 3.0
+"""The leader raises it within moments after the last node was upgraded, or a cluster was formed."""
+
+
+class Contended(SwarmletError):
+    def __init__(self) -> None:
+        super().__init__(f"others changed the same objects {CONFLICT_ATTEMPTS_MAX} times in between: try again")
+
+
+def new_salt() -> str:
+    """Return a salt for revision hashes, so that nobody can guess a revision's contents from its hash."""
+    return secrets.token_hex(SALT_BYTES)
+
+
+async def preview_change(peer: Peer, build: BuildTransaction) -> Transaction:
+    """Return the transaction that `commit_change` would submit first. Raises `Refused`."""
+    await level_settled(peer)
+    return await _build(peer, build)
+
+
+async def commit_change(
+    peer: Peer, build: BuildTransaction, on_submit: Callable[[Transaction], None]
+) -> tuple[int, Transaction]:
+    """Commit the transaction that `build` derives from the current state, and return it with its revision.
+
+    Args:
+        build: Called again whenever another writer has changed the same objects in the meantime.
+        on_submit: Called before each submission, so the caller knows of it even if the outcome stays unknown.
+
+    Raises:
+        Refused: If `build` refuses the change.
+        Contended: If every attempt met a conflict.
+    """
+    await level_settled(peer)
+    is_latest = False
+    for attempt in range(1, CONFLICT_ATTEMPTS_MAX + 1):
+        transaction = await _build(peer, build)
+        if transaction.operations:
+            on_submit(transaction)
+            result = await peer.consensus.submit(transaction)
+            if result.succeeded:
+                return result.revision, transaction
+            await asyncio.sleep(random.uniform(0, AFTER_CONFLICT.delay_s(attempt)))  # nosec B311 # no secret
+        elif is_latest:
+            return peer.consensus.store.revision, transaction
+        # This replica was behind what the transaction met, or may be where all is so already: catch up.
+        await peer.consensus.barrier()
+        is_latest = True
+    raise Contended
+
+
+async def level_settled(peer: Peer) -> None:
+    """Waits until the feature level is what it will be in a moment, so that no write has less than it could have. Not
+    where nodes are known that hold it down."""
+    consensus, deadline = peer.consensus, time.monotonic() + RAISED_WITHIN_S
+    with listening(consensus.replica.changed, peer.membership.changed) as changed:
+        while (state := consensus.replica.state).level < LEVEL:
+            changed.clear()
+            if behind(state, peer.membership.observed()) or time.monotonic() >= deadline:
+                return
+            await wait_at_most(changed, deadline - time.monotonic())
+
+
+async def _build(peer: Peer, build: BuildTransaction) -> Transaction:
+    """What is refused is judged again by all that was acknowledged before: this replica may be behind."""
+
+    async def by_this_replica() -> Transaction:
+        made = build(peer.consensus.replica.state)
+        return made if isinstance(made, Transaction) else await made
+
+    try:
+        return await by_this_replica()
+    except Refused:
+        # Without a leader it stands by what is known here: nothing was done, and that is certain.
+        with suppress(NoLeader, RemoteError):
+            await peer.consensus.barrier()
+        return await by_this_replica()
