@@ -8,9 +8,9 @@ import itertools
 import re
 from collections.abc import Iterator
 
+from swarmlet.workloads.compose.marks import Mapping, Node, Scalar, Sequence
 from swarmlet.workloads.compose.reading import ComposeError
 from swarmlet.workloads.compose.tree.interpolation import Template, TemplateError, Variable, parse_template
-from swarmlet.workloads.compose.tree.marks import Mapping, Node, Scalar, Sequence
 from swarmlet.workloads.compose.tree.source import Expansion, read_tree
 
 ANYTHING = "1"

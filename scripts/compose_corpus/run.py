@@ -22,8 +22,8 @@ from msgspec import Struct
 from compose_corpus.invented import invented
 from swarmlet.cli.compose_files import UnreadableFile, read_compose_files, stack_name
 from swarmlet.workloads.compose import ComposeError, ComposeSource, RecordedLookups, check_stack
+from swarmlet.workloads.compose.marks import Place
 from swarmlet.workloads.compose.service.mounts import HOME_VARIABLE
-from swarmlet.workloads.compose.tree.marks import Place
 
 NAMED = re.compile(r"(docker-)?compose[^/]*\.ya?ml|[^/]*docker-compose\.ya?ml", re.IGNORECASE)
 HAS_SERVICES = re.compile(r"^services:", re.MULTILINE)

@@ -1,6 +1,6 @@
 """Hosts of another Debian release on this machine: its own Python, Podman and libraries, on this machine's kernel.
 
-    scripts/distribution trixie scripts/test tests/node/runtime    in a copy of this checkout, set up as by `scripts/setup`
+    scripts/distribution trixie scripts/test tests/node    in a copy of this checkout, set up as by `scripts/setup`
     scripts/distribution --bare trixie sh                     a new user's host: Python and nothing else of ours
 
 A release's root is made once by mmdebstrap and kept in the cache (`XDG_CACHE_HOME`). Every run gets a copy of it,

@@ -292,7 +292,7 @@ class TaskTemplate(Frozen):
     command: tuple[str, ...] | None = None
     environment: dict[str, str] = Field(default_factory=dict)
     sealed_environment: str = Field(default="", repr=False)
-    """The value, encrypted, in base64; so are the next three (`model.service.sealed_fields`)."""
+    """The value, encrypted, in base64; so are the next three (`model.sealed_fields`)."""
     sealed_entrypoint: str = Field(default="", repr=False)
     sealed_command: str = Field(default="", repr=False)
     sealed_labels: str = Field(default="", repr=False)
@@ -329,7 +329,7 @@ class TaskTemplate(Frozen):
     """Tasks of one slot of all services of the stack that name the same pod share one network, on one node."""
     bound_to: dict[str, RevisionHash] = Field(default_factory=dict)
     """Services of the stack and their own revisions, each of which makes a new one of this. Set by a deploy (see
-    `model.service.bonds`)."""
+    `model.bonds`)."""
     exclusive: bool = False
     """It runs only while its node holds a lease of it, and no other task of its service meanwhile (see `exclusive`)."""
     salt: str = ""

@@ -1,1 +1,1 @@
-"""From a Compose file to scheduled tasks: parsing, admission, scheduling, controllers, secrets and Kubernetes export."""
+"""From a Compose file to placed tasks: parsing, admission, scheduling, controllers, secrets and Kubernetes export."""

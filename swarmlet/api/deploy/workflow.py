@@ -29,7 +29,7 @@ from swarmlet.model.access import Principal
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, Task
 from swarmlet.model.releases.versions import LEVEL
-from swarmlet.model.service.sealed_fields import to_be_sealed
+from swarmlet.model.sealed_fields import to_be_sealed
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction

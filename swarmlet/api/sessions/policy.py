@@ -12,8 +12,8 @@ from swarmlet.errors import shown
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.objects import Task
 from swarmlet.model.policy import POLICIES
+from swarmlet.model.sealed_fields import PrivateField, as_opened
 from swarmlet.model.service.container import ContainerOptions, Logging, PullPolicy
-from swarmlet.model.service.sealed_fields import PrivateField, as_opened
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.node.exec.frames import SessionFailed

@@ -164,7 +164,7 @@ def export_kubernetes(
 
 def _of_files(stack: str | None, paths: list[Path], profiles: list[str], unbuilt: Unbuilt) -> ExportView:
     # Only for this: whoever checks files does without it.
-    from swarmlet.model.service.bonds import as_stored
+    from swarmlet.model.bonds import as_stored
     from swarmlet.workloads.kubernetes import as_yaml, to_kubernetes
 
     given = read_compose_files(paths, profiles, unbuilt, stack=stack)

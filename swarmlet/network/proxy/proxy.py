@@ -42,9 +42,9 @@ from swarmlet.network.proxy.connecting import ProxyCounters, ProxyListener, TcpP
 from swarmlet.network.proxy.relay import OpenRelay
 from swarmlet.network.proxy.socket_pipe import Poller
 from swarmlet.network.proxy.to_tasks import ToTasks
-from swarmlet.network.proxy.udp.carrier import Answer, DatagramCarrier
-from swarmlet.network.proxy.udp.listener import DatagramListener
 from swarmlet.network.proxy.udp.sockets import Origin
+from swarmlet.network.proxy.udp_carrier import Answer, DatagramCarrier
+from swarmlet.network.proxy.udp_listener import DatagramListener
 
 RETRY_INTERVAL_S = 1.0
 LISTENERS_MAX = 4096

@@ -12,8 +12,8 @@ from swarmlet._util.task_scope import TaskScope
 from swarmlet.model.ids import Address
 from swarmlet.network.dns.server import Known
 from swarmlet.network.host.conntrack import Conntrack
-from swarmlet.network.proxy.udp.carrier import Answer
 from swarmlet.network.proxy.udp.sockets import ClientSocket, Origin, open_published
+from swarmlet.network.proxy.udp_carrier import Answer
 
 WAITING_MAX = 1_000
 

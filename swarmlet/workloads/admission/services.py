@@ -5,11 +5,11 @@ And when a run of a job may begin: there is somebody to do it, and no earlier ru
 
 from collections.abc import Iterator
 
+from swarmlet.model.bonds import circle
 from swarmlet.model.objects import SERVICES, STACKS
+from swarmlet.model.pods import pod_faults
 from swarmlet.model.releases.features import NeedsUpgrade, at_level
-from swarmlet.model.service.bonds import circle
 from swarmlet.model.service.job import Concurrency
-from swarmlet.model.service.pods import pod_faults
 from swarmlet.model.spec import REPLICAS_MAX, Mode, autoscaled
 from swarmlet.workloads.admission.change import Review, Who
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind

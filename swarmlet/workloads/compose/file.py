@@ -35,6 +35,7 @@ from swarmlet.workloads.compose.keys import (
     unsupported,
     warned,
 )
+from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, is_null
 from swarmlet.workloads.compose.reading import (
     DEFAULT_NETWORK,
     VOLUME_NAME,
@@ -46,7 +47,6 @@ from swarmlet.workloads.compose.reading import (
 from swarmlet.workloads.compose.scalars import any_string, boolean, mapping, matching, one_of, pairs, string, texts
 from swarmlet.workloads.compose.service.mounts import moved, path_on_nodes
 from swarmlet.workloads.compose.service.service import ServiceFields
-from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, is_null
 
 FILE_BYTES_MAX = VALUE_BYTES_MAX
 _DRIVER_OPTIONS = ("type", "device", "o")

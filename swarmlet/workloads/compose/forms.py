@@ -8,7 +8,7 @@ from posixpath import isabs, join, normpath
 
 from msgspec.structs import replace
 
-from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, Scalar, Sequence, is_null, value_in
+from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Scalar, Sequence, is_null, value_in
 
 
 def as_pairs(node: Node) -> Node:

@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.spec import HttpProbe, ServiceSpec, TcpProbe
+from swarmlet.workloads.compose.marks import Node
 from swarmlet.workloads.compose.proxy_labels import caddy, traefik
-from swarmlet.workloads.compose.proxy_labels.words import HostAndPath, Label, LabelledRoute, is_for_proxies
+from swarmlet.workloads.compose.proxy_labels.words import HostAndPath, Label, LabelledRoute
 from swarmlet.workloads.compose.reading import StackReading, nearest, refused
 from swarmlet.workloads.compose.scalars import pairs
-from swarmlet.workloads.compose.service.ingress import HTTP_PORT, ROUTES_MAX, port_of
+from swarmlet.workloads.compose.service.ingress import HTTP_PORT, ROUTES_MAX, is_proxy_label, port_of
 from swarmlet.workloads.compose.service.service import WrittenService
-from swarmlet.workloads.compose.tree.marks import Node
 
 Services = Mapping[str, WrittenService]
 _PROXY = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
@@ -190,7 +190,7 @@ def _labels(service: WrittenService) -> list[Label]:
         found |= {name: Label(name, value, of_files) for name, value in keys.label_file.items()}
     if own is not None:
         found |= {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in pairs(own)}
-    return [label for label in found.values() if is_for_proxies(label.name)]
+    return [label for label in found.values() if is_proxy_label(label.name)]
 
 
 def _is_switched_off(labels: Iterable[Label]) -> bool:

@@ -9,9 +9,9 @@ from ipaddress import IPv4Address, IPv4Network, ip_address, ip_network
 
 from swarmlet.errors import shown
 from swarmlet.workloads.compose.keys import Fields, items, key, warned
+from swarmlet.workloads.compose.marks import Node
 from swarmlet.workloads.compose.reading import StackReading, refused
 from swarmlet.workloads.compose.scalars import address, string
-from swarmlet.workloads.compose.tree.marks import Node
 
 _NODES_CHOOSE = "no effect, each node gives its tasks addresses of its own"
 _EXAMPLE = "172.20.0.2"

@@ -23,9 +23,9 @@ from msgspec import Struct, field
 
 from swarmlet.errors import shown
 from swarmlet.model.frozen import Frozen
+from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Place, Scalar, Sequence, is_null
 from swarmlet.workloads.compose.reading import ComposeError, StackReading, refused
 from swarmlet.workloads.compose.scalars import mapping, sequence, string
-from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, Place, Scalar, Sequence, is_null
 
 T = TypeVar("T")
 M = TypeVar("M", covariant=True)

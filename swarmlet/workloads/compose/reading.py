@@ -13,7 +13,7 @@ from enum import StrEnum
 from ipaddress import IPv4Network
 
 from swarmlet.errors import SwarmletError, one_line, shown
-from swarmlet.workloads.compose.tree.marks import MappingEntry, Node, Place
+from swarmlet.workloads.compose.marks import MappingEntry, Node, Place
 
 ERRORS_MAX = 100
 """Then reading stops: messages with suggestions take time, and nobody reads more of them."""

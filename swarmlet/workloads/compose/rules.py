@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from msgspec.structs import replace
 
 from swarmlet.errors import shown
-from swarmlet.model.service.bonds import circle
+from swarmlet.model.bonds import circle
+from swarmlet.model.pods import pod_faults
 from swarmlet.model.service.container import ContainerOptions, Namespace, NetworkMode
-from swarmlet.model.service.pods import pod_faults
 from swarmlet.model.service.rollout import Order
 from swarmlet.model.spec import (
     DependencyCondition,
@@ -27,10 +27,10 @@ from swarmlet.model.spec import (
     own_network,
 )
 from swarmlet.workloads.compose.ipam import why_outside
+from swarmlet.workloads.compose.marks import Node
 from swarmlet.workloads.compose.reading import StackReading, nearest, refused
 from swarmlet.workloads.compose.service.lifecycle import Dependency
 from swarmlet.workloads.compose.service.service import ServiceFields, WrittenService
-from swarmlet.workloads.compose.tree.marks import Node
 
 Services = Mapping[str, WrittenService]
 ARGUMENT_BYTES_MAX = 128 * 1024 - 1

@@ -15,8 +15,8 @@ from swarmlet.errors import SwarmletError, shown
 from swarmlet.model.ids import is_ip_address
 from swarmlet.model.quantities import duration_s, size_bytes
 from swarmlet.workloads.compose.forms import as_pairs
+from swarmlet.workloads.compose.marks import INTEGER, Mapping, Node, Scalar, Sequence, YamlKind, is_null
 from swarmlet.workloads.compose.reading import StackReading, refused
-from swarmlet.workloads.compose.tree.marks import INTEGER, Mapping, Node, Scalar, Sequence, YamlKind, is_null
 
 P = ParamSpec("P")
 T = TypeVar("T")

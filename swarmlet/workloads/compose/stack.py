@@ -18,6 +18,7 @@ from swarmlet.workloads.compose.file import File
 from swarmlet.workloads.compose.files.assembly import Assembly
 from swarmlet.workloads.compose.ingress import with_ingress
 from swarmlet.workloads.compose.keys import each_named
+from swarmlet.workloads.compose.marks import MappingEntry, Node, Place
 from swarmlet.workloads.compose.reading import (
     DEFAULT_NETWORK,
     ComposeError,
@@ -42,7 +43,6 @@ from swarmlet.workloads.compose.service.ingress import RouteCertificate
 from swarmlet.workloads.compose.service.network import refuse_clashes
 from swarmlet.workloads.compose.service.service import ServiceFields, WrittenService
 from swarmlet.workloads.compose.tree.interpolation import layered
-from swarmlet.workloads.compose.tree.marks import MappingEntry, Node, Place
 
 _NAME_REMEDY = "write up to 63 lower-case letters, digits, - and _ (a letter or digit first and last)"
 STACK_VARIABLE = "COMPOSE_PROJECT_NAME"

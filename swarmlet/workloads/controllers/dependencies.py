@@ -12,7 +12,7 @@ Rules:
 
 Init services are those whose end others wait for (`service_completed_successfully`):
 - An init service runs once before each new revision of a service that waits for its end, because a deploy binds it to
-  them (`model.service.bonds`). With nothing changed nothing runs; nor does it run for a task more, or for one that is
+  them (`model.bonds`). With nothing changed nothing runs; nor does it run for a task more, or for one that is
   replaced after its node was lost.
 - How a task of it ended is stored, for its node may be lost. One that ended badly runs again with the next deploy, even
   if nothing else has changed; one of which nobody saw how it ended, by itself.
@@ -26,10 +26,10 @@ from itertools import islice
 
 from msgspec import Struct
 
+from swarmlet.model.bonds import awaited_by, own_revision
 from swarmlet.model.ids import ServiceId, service_id
 from swarmlet.model.objects import Desired, Service
 from swarmlet.model.observed import Health, Phase
-from swarmlet.model.service.bonds import awaited_by, own_revision
 from swarmlet.model.service.job import JobPolicy, JobRun, RunState
 from swarmlet.model.spec import DependencyCondition, Mode
 from swarmlet.model.state import ClusterState

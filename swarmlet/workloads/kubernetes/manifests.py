@@ -11,8 +11,8 @@ Rules:
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
+from swarmlet.model.bonds import awaited_by
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
-from swarmlet.model.service.bonds import awaited_by
 from swarmlet.model.service.ingress import HttpPolicy
 from swarmlet.model.spec import WILDCARDS, CrashLoopAction, MountKind, PublishedPort, ServiceSpec, StackSpec
 from swarmlet.workloads.kubernetes.document import Document, Exported, Notes

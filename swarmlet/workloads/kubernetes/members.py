@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.service.bonds import awaited_by
+from swarmlet.model.bonds import awaited_by
 from swarmlet.model.service.container import Namespace
 from swarmlet.model.spec import Mode, RestartCondition, ServiceSpec
 from swarmlet.workloads.kubernetes.document import Document, Notes

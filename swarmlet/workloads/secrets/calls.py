@@ -26,8 +26,8 @@ from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, TaskId, is_ip_address
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness
+from swarmlet.model.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
-from swarmlet.model.service.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.state import ClusterState
 from swarmlet.network.certificates.host import FETCHED_AT_ONCE, GivenCertificates, HostCertificates
 from swarmlet.workloads.secrets.templates import value_of

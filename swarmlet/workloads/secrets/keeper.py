@@ -22,12 +22,12 @@ from swarmlet.cluster.pki.envelope import Envelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
+from swarmlet.model.bonds import with_same_revision
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import TEMPLATES, Task
+from swarmlet.model.sealed_fields import to_be_sealed
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, owner_of
-from swarmlet.model.service.bonds import with_same_revision
-from swarmlet.model.service.sealed_fields import to_be_sealed
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned

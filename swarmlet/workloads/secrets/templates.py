@@ -1,4 +1,4 @@
-"""Seals and opens a template's environment, commands and labels (`model.service.sealed_fields`).
+"""Seals and opens a template's environment, commands and labels (`model.sealed_fields`).
 
 Rules:
 - A value that the service has, or had, is stored as it was then: the same file changes nothing.
@@ -18,11 +18,10 @@ from swarmlet._util.waiting import Signal, listening
 from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
+from swarmlet.model.bonds import with_same_revision
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId, service_id
 from swarmlet.model.objects import SERVICES, Task
-from swarmlet.model.secrets import StateKey
-from swarmlet.model.service.bonds import with_same_revision
-from swarmlet.model.service.sealed_fields import (
+from swarmlet.model.sealed_fields import (
     FieldValue,
     PrivateField,
     as_opened,
@@ -30,6 +29,7 @@ from swarmlet.model.service.sealed_fields import (
     sealed_texts,
     to_be_sealed,
 )
+from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.node.runtime.interface import HostLacks

@@ -27,8 +27,8 @@ from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.revisions import Revision
+from swarmlet.model.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
-from swarmlet.model.service.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.node.config import Config

@@ -51,7 +51,8 @@ from lab.bridge import inside, join
 from lab.cluster import eventually
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.network.dataplane.task_network import HostNames
-from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint, Stamp, ReceivedTable, Update
+from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint
+from swarmlet.network.protocol.table import Stamp, ReceivedTable, Update
 
 DB, AT, STAMP = ServiceId("shop.db"), "10.210.7.3", Stamp(("log", 1, ""), 1)
 

@@ -55,7 +55,8 @@ from swarmlet.model.ids import ServiceId
 from swarmlet.network.protocol.directory import Directory, NamedService
 from swarmlet.network.service_ips.host_rules import HostRules, DesiredRules
 from swarmlet.network.dns.server import Known
-from swarmlet.network.protocol.table import ANY_PORT, AllowedCaller, PublishedAddress, Route, Stamp, ReceivedTable, Update
+from swarmlet.network.protocol.table import ANY_PORT, AllowedCaller, PublishedAddress, Route
+from swarmlet.network.protocol.table import Stamp, ReceivedTable, Update
 
 PORTS, NETWORKS, SEEDS = (80, 443, 5432, 6379), "abcde", (1, 2, 3)
 tasks = [f"10.210.7.{number}" for number in range(2, 23)]

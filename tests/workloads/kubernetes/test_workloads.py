@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from swarmlet.model.frozen import Frozen
+from swarmlet.model.sealed_fields import PrivateField
 from swarmlet.model.service.container import ContainerOptions
-from swarmlet.model.service.sealed_fields import PrivateField
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.workloads import kubernetes
 from swarmlet.workloads.kubernetes.names import distinct_names, dns_name, file_keys

@@ -7,11 +7,13 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, Concatenate, Self
+from typing import TYPE_CHECKING, Any, Concatenate, Self
 
-from swarmlet.api.client.blocking import ApiClient
 from swarmlet.api.client.calls import P, T
 from swarmlet.api.client.sessions.blocking import SessionsApi
+
+if TYPE_CHECKING:
+    from swarmlet.api.client.blocking import ApiClient
 from swarmlet.api.client.sessions.connection import OpenSession
 from swarmlet.node.exec.frames import SessionFrame
 
@@ -49,7 +51,7 @@ class AsyncOpenSession:
 
 
 class AsyncSessionsApi:
-    def __init__(self, client: ApiClient) -> None:
+    def __init__(self, client: "ApiClient") -> None:
         self._client = client
         self.run = self._awaitable(SessionsApi.run)
         self.download = self._awaitable(SessionsApi.download)

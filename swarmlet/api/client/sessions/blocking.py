@@ -7,12 +7,11 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakSet
 
 from pydantic import BaseModel
 
-from swarmlet.api.client.blocking import ApiClient
 from swarmlet.api.client.calls import JSON_HEADERS, ApiRequest, path_to
 from swarmlet.api.client.sessions.connection import OpenSession
 from swarmlet.api.client.sessions.files import CopyReport, Unpacker, packed
@@ -30,6 +29,9 @@ from swarmlet.node.exec.requests import (
     UploadRequest,
 )
 
+if TYPE_CHECKING:
+    from swarmlet.api.client.blocking import ApiClient
+
 OPENED_WITHIN_S = 75.0
 """Longer than a peer waits for the task's node."""
 RUN_OUTPUT_BYTES_MAX = 64 << 20
@@ -46,7 +48,7 @@ class CommandResult(NamedTuple):
 
 
 class SessionsApi:
-    def __init__(self, client: ApiClient) -> None:
+    def __init__(self, client: "ApiClient") -> None:
         self._client, self._lock = client, threading.Lock()
         self._sessions = WeakSet[OpenSession]()
         self._is_aborted = False

@@ -1,4 +1,4 @@
-"""A stream of messages in both directions (`swarmlet._util.channel`), as either end has it; a stream of items uses one half.
+"""A stream of messages in both directions (`_util.channel`), as either end has it; a stream of items uses one half.
 
 Rules:
 - It begins as a request for items that leaves its stream open. The first item is empty and says that the handler

@@ -19,7 +19,7 @@ from cel_expr_python import cel
 
 from swarmlet.errors import one_line
 from swarmlet.model.policy import CelRule
-from swarmlet.model.service.sealed_fields import PrivateField, sealed_texts
+from swarmlet.model.sealed_fields import PrivateField, sealed_texts
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.workloads.admission.policies.cel_cost import Extent, estimate, extent_of
 from swarmlet.workloads.admission.policies.cel_fields import FIELDS

@@ -14,6 +14,7 @@ from functools import cached_property
 
 from msgspec import Struct
 
+from swarmlet.model.bonds import as_stored
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import (
@@ -24,7 +25,6 @@ from swarmlet.model.policy import (
     SecurityLevel,
     SecurityPolicy,
 )
-from swarmlet.model.service.bonds import as_stored
 from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec, autoscaled
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.change import NOTHING_KNOWN, AdmissionContext, Review

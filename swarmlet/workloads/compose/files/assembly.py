@@ -18,11 +18,11 @@ from swarmlet.workloads.compose.files.extends import ComposeFile, ExtendedServic
 from swarmlet.workloads.compose.files.merging import merge, rebase, settled
 from swarmlet.workloads.compose.forms import resolved
 from swarmlet.workloads.compose.keys import each, long_form
+from swarmlet.workloads.compose.marks import Mapping, Node, alike, is_null, value_in
 from swarmlet.workloads.compose.reading import ComposeSource, ReadingBudget, StackReading, refused
 from swarmlet.workloads.compose.scalars import mapping
 from swarmlet.workloads.compose.tree.env_file import parse_env_file
 from swarmlet.workloads.compose.tree.interpolation import interpolate, layered
-from swarmlet.workloads.compose.tree.marks import Mapping, Node, alike, is_null, value_in
 from swarmlet.workloads.compose.tree.source import Expansion, read_tree
 
 FILES_MAX = 1_000

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from swarmlet.errors import shown
 from swarmlet.workloads.compose.files.merging import merge, settled
 from swarmlet.workloads.compose.keys import long_form
+from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, every, value_in, with_values
 from swarmlet.workloads.compose.reading import ComposeError, StackReading, nearest, refused
 from swarmlet.workloads.compose.scalars import mapping
 from swarmlet.workloads.compose.service.lifecycle import Extends
-from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, every, value_in, with_values
 from swarmlet.workloads.compose.tree.source import Expansion
 
 CHAIN_MAX = 16

@@ -13,8 +13,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from swarmlet.workloads.compose.file import below_pattern, has_effect, rules_of
-from swarmlet.workloads.compose.reading import refused
-from swarmlet.workloads.compose.tree.marks import (
+from swarmlet.workloads.compose.marks import (
     Mapping,
     MappingEntry,
     Node,
@@ -24,6 +23,7 @@ from swarmlet.workloads.compose.tree.marks import (
     is_null,
     with_values,
 )
+from swarmlet.workloads.compose.reading import refused
 
 _OURS = ".x-swarmlet."
 

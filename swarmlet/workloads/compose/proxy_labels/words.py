@@ -1,6 +1,5 @@
 """What the labels of all proxies have in common."""
 
-import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -8,10 +7,9 @@ from msgspec import Struct
 
 from swarmlet.errors import SwarmletError, shown
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, PlainHttp
+from swarmlet.workloads.compose.marks import Node
 from swarmlet.workloads.compose.service.ingress import HOST
-from swarmlet.workloads.compose.tree.marks import Node
 
-_OF_PROXIES = re.compile(r"(?i:traefik\.)|caddy(_[0-9]+)?(\.|$)")
 INSTEAD = "write 'x-swarmlet: ingress' for what is to be answered"
 Changes = Mapping[str, Any]
 """Of `HttpPolicy`."""
@@ -69,11 +67,6 @@ class LabelledRoute(Struct, frozen=True):
     def with_plain(self, plain: PlainHttp) -> "LabelledRoute":
         policy = self.policy.model_copy(update={"plain": plain})
         return LabelledRoute(self.place, policy, self.node, self.port)
-
-
-def is_for_proxies(name: str) -> bool:
-    """Of a label."""
-    return _OF_PROXIES.match(name) is not None
 
 
 def merged(before: Changes, changes: Changes) -> Changes:

@@ -6,11 +6,11 @@ from ipaddress import ip_network
 from swarmlet.errors import shown
 from swarmlet.model.service.callers import Caller
 from swarmlet.workloads.compose.keys import Section, each, key
+from swarmlet.workloads.compose.marks import Node
 from swarmlet.workloads.compose.reading import StackReading, refused
 from swarmlet.workloads.compose.scalars import port_number, string
 from swarmlet.workloads.compose.service.network import full_network_name
 from swarmlet.workloads.compose.service.placement import service_name
-from swarmlet.workloads.compose.tree.marks import Node
 
 _ADDRESSES = re.compile(r"[0-9]+\.[0-9.]+(/[0-9]+)?|[0-9a-fA-F.]*:[0-9a-fA-F:.]*(/[0-9]+)?")
 

@@ -32,12 +32,12 @@ from swarmlet.model.service.schedule import schedule_of, time_zones
 from swarmlet.model.spec import REPLICAS_MAX, CrashLoopAction, MaxUnavailable, Mode, RestartCondition, RestartPolicy
 from swarmlet.workloads.compose import scalars as read
 from swarmlet.workloads.compose.keys import EMPTY, Fields, Section, each, items, key, needed, part
+from swarmlet.workloads.compose.marks import Mapping, Node
 from swarmlet.workloads.compose.reading import StackReading, refused
 from swarmlet.workloads.compose.service.callers import CallerFields, caller
 from swarmlet.workloads.compose.service.health import HealthProbe, Readiness, http_path
 from swarmlet.workloads.compose.service.ingress import REQUESTS_MAX, RouteFields
 from swarmlet.workloads.compose.service.placement import OurPlacement, TolerationFields
-from swarmlet.workloads.compose.tree.marks import Mapping, Node
 
 TARGET_MAX = 1e9
 IDLE_S_MIN = 5.0

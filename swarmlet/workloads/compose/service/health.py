@@ -18,8 +18,8 @@ from swarmlet.model.spec import (
 from swarmlet.workloads.compose import scalars as read
 from swarmlet.workloads.compose.forms import always
 from swarmlet.workloads.compose.keys import Fields, Section, key, needed
+from swarmlet.workloads.compose.marks import Node, Sequence
 from swarmlet.workloads.compose.reading import refused
-from swarmlet.workloads.compose.tree.marks import Node, Sequence
 
 RETRIES_MAX = 1_000
 http_path = read.matching(r"/[!-\x7f]*", "is no path, write one that begins with / and has no spaces, like /healthz")

@@ -13,9 +13,9 @@ from swarmlet.model.secrets import SecretKind, owner_of, secret_id
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttp, RequestRate
 from swarmlet.workloads.compose import scalars as read
 from swarmlet.workloads.compose.keys import EMPTY, Fields, Section, each, key, needed, part
+from swarmlet.workloads.compose.marks import Mapping, Node, Sequence
 from swarmlet.workloads.compose.reading import StackReading, nearest, refused
 from swarmlet.workloads.compose.service.callers import addresses
-from swarmlet.workloads.compose.tree.marks import Mapping, Node, Sequence
 
 HTTP_PORT = 80
 ROUTES_MAX = 500
@@ -36,6 +36,12 @@ _OF_CONNECTIONS = frozenset(
 """Headers that each connection has its own of (RFC 9110, 7.6.1)."""
 BCRYPT = re.compile(r"\$2[abxy]?\$(0[4-9]|1[0-4])\$[./A-Za-z0-9]{53}")
 """At a higher cost each password would take seconds of a processor."""
+_PROXY_LABEL = re.compile(r"(?i:traefik\.)|caddy(_[0-9]+)?(\.|$)")
+
+
+def is_proxy_label(name: str) -> bool:
+    """Return whether a label configures Traefik or Caddy."""
+    return _PROXY_LABEL.match(name) is not None
 
 
 def host_name(node: Node, written: str) -> str:

@@ -23,8 +23,8 @@ from swarmlet.workloads.compose.keys import (
     unsupported,
     warned,
 )
+from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Scalar
 from swarmlet.workloads.compose.reading import StackReading, refused
-from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, Scalar
 
 ATTEMPTS_MAX = 1_000_000
 _CONDITIONS = {

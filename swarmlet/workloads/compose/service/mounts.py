@@ -16,9 +16,9 @@ from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import Mount, MountKind
 from swarmlet.workloads.compose.forms import as_list, name_of, resolved, text_of, value_at
 from swarmlet.workloads.compose.keys import Fields, Section, each_or_one, items, key, needed, part, unsupported, warned
+from swarmlet.workloads.compose.marks import Node, Scalar
 from swarmlet.workloads.compose.reading import VOLUME_NAME, DeclaredVolume, StackReading, nearest, refused
 from swarmlet.workloads.compose.scalars import boolean, checked, integer, one_of, pairs, permissions, size, string
-from swarmlet.workloads.compose.tree.marks import Node, Scalar
 
 HOME_VARIABLE = "HOME"
 PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")

@@ -22,6 +22,7 @@ from swarmlet.model.spec import ExposedPort, PublishedPort
 from swarmlet.workloads.compose.forms import as_list, as_mapping, name_of, null, text_of, value_at
 from swarmlet.workloads.compose.ipam import fixed_address
 from swarmlet.workloads.compose.keys import EMPTY, Fields, Section, each, items, key, needed, warned
+from swarmlet.workloads.compose.marks import Mapping, Node, Scalar, Sequence, is_null
 from swarmlet.workloads.compose.reading import StackReading, nearest, refused
 from swarmlet.workloads.compose.scalars import (
     PORT_MAX,
@@ -34,7 +35,6 @@ from swarmlet.workloads.compose.scalars import (
     string,
     text,
 )
-from swarmlet.workloads.compose.tree.marks import Mapping, Node, Scalar, Sequence, is_null
 
 _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?"
 """RFC 1123 and RFC 1035, with `_` allowed as engines do."""

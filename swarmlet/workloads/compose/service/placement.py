@@ -7,9 +7,9 @@ from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
 from swarmlet.model.service import placement as model
 from swarmlet.model.spec import REPLICAS_MAX
 from swarmlet.workloads.compose.keys import Fields, Section, each, items, key, needed
+from swarmlet.workloads.compose.marks import Mapping, Node
 from swarmlet.workloads.compose.reading import refused
 from swarmlet.workloads.compose.scalars import boolean, integer, matched, matching, one_of, string, text
-from swarmlet.workloads.compose.tree.marks import Mapping, Node
 
 _CONSTRAINT = r"\s*(\S+?)\s*(==|!=)\s*(\S(?:.*\S)?)\s*"
 _LABEL = r"(node|engine)\.labels\.([A-Za-z0-9][A-Za-z0-9_./-]*)"

@@ -16,11 +16,11 @@ from swarmlet.errors import shown
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.workloads.compose.forms import always, as_list, as_pairs, resolved, text_of, text_or
 from swarmlet.workloads.compose.keys import EMPTY, Fields, each_or_one, items, key, long_form, needed, warned
+from swarmlet.workloads.compose.marks import Mapping, Node, Sequence
 from swarmlet.workloads.compose.reading import StackReading, refused
 from swarmlet.workloads.compose.scalars import any_string, boolean, matching, one_of, pairs, string, strings
 from swarmlet.workloads.compose.tree.env_file import parse_env_file, parse_raw_env_file
 from swarmlet.workloads.compose.tree.interpolation import layered
-from swarmlet.workloads.compose.tree.marks import Mapping, Node, Sequence
 
 RESERVED_LABELS = "io.swarmlet."
 LENGTH_MAX = 255

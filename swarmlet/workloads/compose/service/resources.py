@@ -29,6 +29,7 @@ from swarmlet.workloads.compose.keys import (
     unsupported,
     warned,
 )
+from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Scalar, Sequence, is_null, value_in
 from swarmlet.workloads.compose.reading import StackReading, nearest, refused
 from swarmlet.workloads.compose.scalars import (
     checked,
@@ -41,7 +42,6 @@ from swarmlet.workloads.compose.scalars import (
     string,
     text,
 )
-from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, Scalar, Sequence, is_null, value_in
 
 GPU = "gpu"
 ALL = "all"

@@ -8,9 +8,9 @@ from swarmlet.errors import shown
 from swarmlet.model.service.container import CDI_NAME_PATTERN, Device, Namespace, Security
 from swarmlet.workloads.compose.forms import as_list, as_pairs, name_of, text_of, value_at
 from swarmlet.workloads.compose.keys import EMPTY, Fields, Section, each, items, key, needed, unsupported
+from swarmlet.workloads.compose.marks import Mapping, Node
 from swarmlet.workloads.compose.reading import StackReading, nearest, refused
 from swarmlet.workloads.compose.scalars import adjustable, boolean, checked, matching, pairs, sequence, string, text
-from swarmlet.workloads.compose.tree.marks import Mapping, Node
 
 ALL = "ALL"
 # fmt: off

@@ -21,11 +21,12 @@ from swarmlet.model.spec import (
 )
 from swarmlet.workloads.compose.forms import as_pairs
 from swarmlet.workloads.compose.keys import Fields, key, part, unsupported, warned
-from swarmlet.workloads.compose.proxy_labels.words import is_for_proxies
+from swarmlet.workloads.compose.marks import Node
 from swarmlet.workloads.compose.reading import DEFAULT_NETWORK, StackReading
 from swarmlet.workloads.compose.scalars import Pair, boolean, integer, one_of, pairs, string
 from swarmlet.workloads.compose.service.extension import Extension, RollbackConfig, UpdateConfig
 from swarmlet.workloads.compose.service.health import Healthcheck
+from swarmlet.workloads.compose.service.ingress import is_proxy_label
 from swarmlet.workloads.compose.service.lifecycle import Lifecycle, RestartPolicyFields
 from swarmlet.workloads.compose.service.mounts import Mounts, WrittenMount
 from swarmlet.workloads.compose.service.network import Networking, WrittenPort
@@ -33,7 +34,6 @@ from swarmlet.workloads.compose.service.placement import DeployPlacement, placem
 from swarmlet.workloads.compose.service.program import Program
 from swarmlet.workloads.compose.service.resources import Bounds, DeployResources
 from swarmlet.workloads.compose.service.rights import Rights
-from swarmlet.workloads.compose.tree.marks import Node
 
 _JOB = "-job"
 _ONCE = RestartPolicy(condition=RestartCondition.NEVER)
@@ -41,7 +41,7 @@ _ONCE = RestartPolicy(condition=RestartCondition.NEVER)
 
 def _labels_for_proxies(node: Node, reading: StackReading) -> tuple[Pair, ...]:
     found = pairs(node)
-    if not all(is_for_proxies(pair.name) for pair in found):
+    if not all(is_proxy_label(pair.name) for pair in found):
         message = (
             "have no effect here but for those of Traefik and Caddy, write `labels` of the service for its containers"
         )

@@ -14,9 +14,9 @@ from functools import partial
 from types import MappingProxyType
 
 from swarmlet.errors import shown
+from swarmlet.workloads.compose.marks import Place
 from swarmlet.workloads.compose.reading import ComposeError, ReadingBudget
 from swarmlet.workloads.compose.tree.interpolation import TemplateError, layered, parse_template, render
-from swarmlet.workloads.compose.tree.marks import Place
 from swarmlet.workloads.compose.tree.source import check_size
 
 OnUnset = Callable[[Place, str], None]

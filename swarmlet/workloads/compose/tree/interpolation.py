@@ -16,8 +16,8 @@ from typing import cast
 from msgspec import Struct
 
 from swarmlet.errors import SwarmletError, shown
+from swarmlet.workloads.compose.marks import Node, Scalar, with_values
 from swarmlet.workloads.compose.reading import Findings, ReadingBudget, refused
-from swarmlet.workloads.compose.tree.marks import Node, Scalar, with_values
 
 NESTING_MAX = 16
 TEXT_LENGTH_MAX = 1024 * 1024

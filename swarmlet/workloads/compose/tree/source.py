@@ -14,8 +14,8 @@ from collections.abc import Iterator
 import yaml
 
 from swarmlet.errors import shown
+from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Place, Scalar, Sequence, Tag, below
 from swarmlet.workloads.compose.reading import ComposeError, ReadingBudget
-from swarmlet.workloads.compose.tree.marks import Mapping, MappingEntry, Node, Place, Scalar, Sequence, Tag, below
 
 FILE_BYTES_MAX = 1024 * 1024
 """A hundred times the largest Compose file people write by hand."""

@@ -11,11 +11,11 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from swarmlet.model.bonds import as_stored
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName, service_id
 from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, Service, Stack
 from swarmlet.model.releases.features import at_level
-from swarmlet.model.service.bonds import as_stored
 from swarmlet.model.service.job import JOBS
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState, Versioned

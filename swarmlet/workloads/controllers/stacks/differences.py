@@ -18,8 +18,8 @@ from msgspec import Struct
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
+from swarmlet.model.sealed_fields import SEALED, PrivateField, sealed_texts
 from swarmlet.model.service.ingress import HttpRoute
-from swarmlet.model.service.sealed_fields import SEALED, PrivateField, sealed_texts
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import Versioned
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.model.service.bonds import as_stored
+from swarmlet.model.bonds import as_stored
 from swarmlet.model.service.rollout import Order
 from swarmlet.workloads.compose import check_stack
 from tests.workloads.compose.compose_builders import a_given, parse, the_error

@@ -3,10 +3,10 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarmlet.model.bonds import own_revision
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Health, Liveness, Phase
-from swarmlet.model.service.bonds import own_revision
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import DependencyCondition, RestartCondition, RestartPolicy, StackSpec
 from swarmlet.workloads.controllers.stacks import commands as stacks

@@ -8,8 +8,8 @@ from swarmlet.network.protocol.callers import may_call, plain
 from swarmlet.network.protocol.shown import ShownEndpoint
 from swarmlet.network.protocol.table import Route
 from swarmlet.network.proxy.connecting import ClientAt
-from swarmlet.network.proxy.udp.carrier import Answer, DatagramCarrier
 from swarmlet.network.proxy.udp.sockets import ClientSocket, Origin
+from swarmlet.network.proxy.udp_carrier import Answer, DatagramCarrier
 
 
 class DatagramListener:

@@ -19,7 +19,7 @@ from swarmlet.network.protocol.messages import ControlKind, write
 from swarmlet.network.protocol.table import UDP, USUAL, Choice, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
 from swarmlet.network.proxy.proxy import Proxy
 from swarmlet.network.proxy.relay import BAD_HEADER, RelayRefused, decode_header
-from swarmlet.network.proxy.udp.carrier import AGAIN_S
+from swarmlet.network.proxy.udp_carrier import AGAIN_S
 from tests.network.traffic_builders import ALICE, BOB, DEADLINE_S, WEB, a_proxy, an_endpoint, no_relay, until
 from tests.network.traffic_host import Host, heard
 from tests.network.traffic_nodes import two_nodes
@@ -330,7 +330,7 @@ async def test_clients_of_a_relay_that_is_lost_go_on_by_another(connect: Connect
 
 
 async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.network.proxy.udp.carrier.TICK_S", 0.01)
+    monkeypatch.setattr("swarmlet.network.proxy.udp_carrier.TICK_S", 0.01)
     monkeypatch.setattr("swarmlet.network.proxy.udp.relay.TICK_S", 0.01)
     monkeypatch.setattr("swarmlet.network.proxy.udp.flows.QUESTION_IDLE_S", 2.0)  # the answer has to come first
     port = a_free_port()
@@ -382,8 +382,8 @@ async def test_flows_from_one_address_stick_to_one_task_and_are_limited(connect:
 async def test_both_nodes_keep_a_flow_as_long_as_its_service_says(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in "carrier.TICK_S", "relay.TICK_S", "flows.QUESTION_IDLE_S":
-        monkeypatch.setattr(f"swarmlet.network.proxy.udp.{name}", 0.01)
+    for name in "udp_carrier.TICK_S", "udp.relay.TICK_S", "udp.flows.QUESTION_IDLE_S":
+        monkeypatch.setattr(f"swarmlet.network.proxy.{name}", 0.01)
     patient, usual, task = a_free_port(), a_free_port(), an_endpoint("t1", node=BOB)
     async with an_echo("bob") as bob, two_nodes() as nodes:
         nodes.serving[task.task, 80], nodes.proxy.tasks.tells_callers = bob.address, True
