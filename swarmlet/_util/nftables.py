@@ -2,7 +2,7 @@
 
 The library ends the whole process where it gets no socket, and where its socket has a number that select(2) can't take:
 so it does in any process with a thousand connections. It is therefore opened at a process's start only, and kept.
-Decision record 0151.
+Decision record 0151. The netlink socket here sends nothing: it only shows which descriptor the library would get.
 """
 
 import ctypes

@@ -370,7 +370,7 @@ async def test_a_container_that_ends_on_cue_gets_no_file_through_a_read_only_mou
 
     class Accomplice:
         async def accept(self) -> None:
-            await engine.call("POST", f"/containers/{container}/stop", {"timeout": 0})
+            await asyncio.to_thread(run, *host.podman(), "stop", "--time=0", container)
 
         async def receive(self) -> bytes:
             return frames.pop(0)

@@ -2,6 +2,10 @@
 
 The table knows each conversation by what it looks like on the way there and on the way back
 (include/uapi/linux/netfilter/nfnetlink_conntrack.h; the format is netlink(7)'s). All methods raise `OSError`.
+
+This is written by hand because pyroute2 does not fit the proxy. `meant` runs on the event loop for each datagram:
+pyroute2's asyncio API fails on uvloop ("invalid family 16"), and its blocking API takes 2 ms against 0.04 ms. It also
+decodes a dump 20 times more slowly while holding the interpreter, and cannot combine the filters of `tracked`.
 """
 
 import os

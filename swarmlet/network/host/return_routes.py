@@ -7,6 +7,9 @@ packet: rtnetlink(7).
 
 A client on the task's own bridge would get the answers without the host's rules seeing them, unless br_netfilter is on.
 So the bridge hands all that one task sends to another to the host, which routes it. Decision record 0156.
+
+The one netlink request is written by hand. Every proxy process sends it from its event loop each second. pyroute2's
+asyncio API fails on uvloop, and loading the library would grow each of these processes from 32 to 43 MB.
 """
 
 import socket

@@ -5,6 +5,8 @@ Rules:
 - The table comes first. Without it the host has no link.
 - Devices and routes are read back when the kernel announces a change (rtnetlink(7)), and every `READ_EVERY_S`.
 - Routes are known as ours by their metric, which has the agent's port in it.
+
+The netlink socket only shows whether anything has changed. Its messages are never decoded, so pyroute2 is not needed.
 """
 
 import socket

@@ -3,6 +3,8 @@
 Whatever a task, or the host itself, sends to a virtual address is taken to one port of this host, where the traffic
 process finds out where it was meant to go. So is what a task sends to a container of another node. What it sends there
 by another protocol is refused at once.
+
+`generation` reuses the netlink helpers of `conntrack`: pyroute2 would be no shorter, and would add 10 MB to the proxy.
 """
 
 import re

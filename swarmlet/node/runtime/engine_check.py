@@ -4,13 +4,16 @@ Podman's API is the same from 4.0 on as far as it is used here; what versions sa
 `podman/answers.py`. `TRIED` are those that every test has run with, or whose recorded answers it reads.
 """
 
-import http.client
-import json
 import re
-import socket
-from typing import Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, TypeVar
 
 from swarmlet.node.runtime.interface import ContainerRuntimeError, RuntimeUnavailable
+
+if TYPE_CHECKING:
+    from podman import PodmanClient
+
+T = TypeVar("T")
 
 TRIED = ("4.3", "4.9", "5.4")
 OLDEST_MAJOR = 4
@@ -32,29 +35,27 @@ class PodmanSlow(ContainerRuntimeError):
         super().__init__(f"Podman is there, but has not answered within {ANSWER_WITHIN_S:g} s at {socket_url}")
 
 
-def ask_podman(socket_url: str, path: str, key: str = "") -> Any:
-    """The answer's JSON, or one key of it. Blocks; raises `RuntimeUnavailable` and `PodmanSlow`."""
+def ask_podman(socket_url: str, request: Callable[["PodmanClient"], T]) -> T:
+    """Run `request` with a podman-py client. Blocks; raises `RuntimeUnavailable` and `PodmanSlow`."""
+    # Imported here because every command that reads a configuration file loads this module.
+    from podman.errors import APIError
+
+    from swarmlet.node.runtime.podman.client import LocalPodmanClient, socket_error_of, socket_path_of
+
     try:
-        with socket.socket(socket.AF_UNIX) as asking:
-            asking.settimeout(ANSWER_WITHIN_S)
-            asking.connect(socket_url.removeprefix("unix://"))
-            asking.sendall(f"GET {path} HTTP/1.1\r\nHost: podman\r\nConnection: close\r\n\r\n".encode())
-            with http.client.HTTPResponse(asking) as response:
-                response.begin()
-                if response.status != http.client.OK:
-                    raise ValueError(f"it answers {path} with status {response.status}")
-                answer = json.loads(response.read())
-                return answer[key] if key else answer
-    except (TimeoutError, BlockingIOError):  # the latter: more clients wait than its socket holds
-        raise PodmanSlow(socket_url) from None
-    except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
-        reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        raise RuntimeUnavailable("podman", f"{socket_url}: {reason}") from None
+        with LocalPodmanClient(socket_path_of(socket_url), ANSWER_WITHIN_S) as client:
+            return request(client)
+    except Exception as error:  # podman-py raises a bare `Exception` for JSON of an unexpected form
+        cause = socket_error_of(error) if isinstance(error, APIError) else error
+        if isinstance(cause, TimeoutError | BlockingIOError):  # the latter: the socket's backlog is full
+            raise PodmanSlow(socket_url) from error
+        reason = getattr(cause, "strerror", None) or str(cause) or type(cause).__name__
+        raise RuntimeUnavailable("podman", f"{socket_url}: {reason}") from error
 
 
 def podman_version(socket_url: str) -> str:
     """As the engine says it. Blocks; raises `RuntimeUnavailable`, `PodmanSlow` and `PodmanTooOld`."""
-    version = str(ask_podman(socket_url, "/version", "Version"))
+    version = str(ask_podman(socket_url, lambda client: client.system.version()["Version"]))
     major = re.match(r"\d+", version)
     if major and int(major[0]) < OLDEST_MAJOR:
         raise PodmanTooOld(version)

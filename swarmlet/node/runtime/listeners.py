@@ -14,6 +14,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from pyroute2 import DiagSocket, NetlinkError
+
 from swarmlet.model.loopback import is_loopback_vip
 from swarmlet.node.runtime.interface import LOOPBACK
 from swarmlet.node.runtime.processes import processes
@@ -21,19 +23,6 @@ from swarmlet.node.runtime.processes import processes
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 TCP_LISTEN = 10
 IPV4_DIGITS = 8
-
-# From linux/netlink.h, linux/sock_diag.h and linux/inet_diag.h.
-NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, REQUEST_DUMP = 4, 20, 0x301
-HEADER = struct.Struct("=IHH8x")
-"""Of `nlmsghdr`: length, type, flags."""
-REQUEST = struct.Struct("=BB2xI48x")
-"""Of `inet_diag_req_v2`: family, protocol, states."""
-ANSWER = struct.Struct("=4x2s2x4s56xI")
-"""Of `inet_diag_msg`: the local port in network order, the local address if it is of IPv4, the inode."""
-END = struct.Struct("=i")
-"""Of the message that ends the answers: 0, or an error's negative number."""
-ANSWERS_BYTES_MAX = 32_768
-ANSWER_WITHIN_S = 1.0
 
 
 class ListeningSocket(NamedTuple):
@@ -46,31 +35,23 @@ def listening_sockets() -> list[ListeningSocket]:
 
     Listeners at the virtual addresses of plain processes are left out: they take no port from a service.
     """
-    try:
-        return [*asked_of_the_kernel(socket.AF_INET), *asked_of_the_kernel(socket.AF_INET6)]
-    except OSError:
-        return list(read_from(TABLES))
+    with suppress(OSError, NetlinkError):
+        # `DiagSocket` reports a kernel without sock_diag as one without listeners.
+        if found := [*asked_of_the_kernel(socket.AF_INET), *asked_of_the_kernel(socket.AF_INET6)]:
+            return found
+    return list(read_from(TABLES))
 
 
-def asked_of_the_kernel(family: int) -> Iterator[ListeningSocket]:
-    """Raises `OSError`."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_SOCK_DIAG) as kernel:
-        kernel.settimeout(ANSWER_WITHIN_S)
-        header = HEADER.pack(HEADER.size + REQUEST.size, SOCK_DIAG_BY_FAMILY, REQUEST_DUMP)
-        kernel.send(header + REQUEST.pack(family, socket.IPPROTO_TCP, 1 << TCP_LISTEN))
-        while True:
-            answers, at = kernel.recv(ANSWERS_BYTES_MAX), 0
-            while at < len(answers):
-                length, kind, _ = HEADER.unpack_from(answers, at)
-                if kind != SOCK_DIAG_BY_FAMILY:
-                    (error,) = END.unpack_from(answers, at + HEADER.size)
-                    if error:
-                        raise OSError(-error, "the kernel does not list sockets")
-                    return
-                port, host, inode = ANSWER.unpack_from(answers, at + HEADER.size)
-                if family != socket.AF_INET or not is_loopback_vip(socket.inet_ntoa(host)):
-                    yield ListeningSocket(int.from_bytes(port), inode)
-                at += length
+def asked_of_the_kernel(family: int) -> list[ListeningSocket]:
+    """List the TCP listeners of one address family. pyroute2 runs its own event loop, so call this in a thread."""
+    with DiagSocket() as kernel:
+        messages = kernel.get_sock_stats(family, states=1 << TCP_LISTEN)
+    return [
+        ListeningSocket(message["idiag_sport"], message["idiag_inode"])
+        for message in messages
+        if "idiag_inode" in message  # an error message has none
+        and (family != socket.AF_INET or not is_loopback_vip(message["idiag_src"]))
+    ]
 
 
 def read_from(tables: Iterable[Path]) -> Iterator[ListeningSocket]:

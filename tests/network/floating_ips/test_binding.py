@@ -84,6 +84,9 @@ def test_the_address_is_announced_repaired_never_a_source_and_removed_without_a_
         eventually("the neighbour learns", lambda: binding.announce() or WRONG_MAC not in cache("show", VIP))
         eventually("it answers", answers)
         assert "drop" in run("nft", "list", "ruleset")
+        shown = run("ip", "address", "show", "to", VIP)
+        assert all(flag in shown for flag in ("deprecated", "noprefixroute")), shown
+        assert "nodad" in shown or ":" not in VIP
         assert f"src {OWN} " in run("ip", "route", "get", NEIGHBOUR)
 
         KernelBinding(VIP).unbind()

@@ -16,7 +16,6 @@ import io
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tarfile
 import tempfile
@@ -31,6 +30,7 @@ from podman.errors import PodmanError
 
 from lab.hosts import MOUNT_EMPTY
 from lab.workspace import kill_monitored
+from swarmlet.node.runtime.podman.client import LocalPodmanClient
 from swarmlet.node.runtime.podman.runtime import SUBORDINATE_IDS
 
 TEST_IMAGE = "localhost/swarmlet-test:1"
@@ -200,10 +200,7 @@ class PodmanService:
 
     def _answers(self) -> bool:
         try:
-            # podman-py leaves its socket open when nobody listens (yet).
-            with socket.socket(socket.AF_UNIX) as probe:
-                probe.connect(str(self.socket_path))
-            with self.client() as client:
+            with LocalPodmanClient(str(self.socket_path), timeout_s=60) as client:
                 return bool(client.ping())
         except (requests.RequestException, PodmanError, OSError):
             return False

@@ -2,17 +2,12 @@
 
 import os
 import socket
-from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
 
 from swarmlet.node.runtime import listeners
-from swarmlet.node.runtime.listeners import ListeningSocket, listening_sockets
-
-
-def refused(_family: int) -> Iterator[ListeningSocket]:
-    raise OSError("a kernel without sock_diag")
+from swarmlet.node.runtime.listeners import listening_sockets
 
 
 @pytest.mark.parametrize("has_sock_diag", [True, False])
@@ -20,7 +15,7 @@ def test_all_listeners_are_found_and_no_connection(has_sock_diag: bool, monkeypa
     if has_sock_diag:
         monkeypatch.setattr(listeners, "TABLES", ())
     else:
-        monkeypatch.setattr(listeners, "asked_of_the_kernel", refused)
+        monkeypatch.setattr("pyroute2.netlink.diag.SOCK_DIAG_BY_FAMILY", 99)  # the kernel responds with an error
     with ExitStack() as opened:
         servers = [opened.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(400)]  # several answers
         client = opened.enter_context(socket.create_connection(servers[0].getsockname()))

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerState
-from swarmlet.node.runtime.podman.answers import Event, Inspection, Pod, Row, read, read_all
+from swarmlet.node.runtime.podman.answers import Event, Inspection, Pod, Row, read, validate
 from swarmlet.node.runtime.podman.ledger import observation_of
 
 ANSWERS: dict[str, Any] = json.loads((Path(__file__).parent / "data/podman-4.9.json").read_text())
@@ -23,7 +23,7 @@ def written(name: str) -> bytes:
 
 def test_podman_4_9_is_understood() -> None:
     seen = observation_of(read(Inspection, written("inspection")))
-    rows = read_all(Row, written("list"))
+    rows = [validate(Row, row) for row in ANSWERS["list"]]
     pod = read(Pod, written("pod"))
     event = read(Event, written("event"))
 
@@ -41,11 +41,3 @@ def test_podman_4_9_is_understood() -> None:
 def test_an_answer_of_an_unforeseen_form_is_one_error_that_says_what_was_expected(body: bytes) -> None:
     with pytest.raises(ContainerFailed, match=r"unknown form .*known are those of 4\.3, 4\.9, 5\.4"):
         read(Inspection, body)
-
-
-def test_what_cant_be_read_in_a_list_is_not_taken_for_absent() -> None:
-    assert read_all(Row, b"null") == []
-    assert [row.id for row in read_all(Row, b'[{"Id": "a", "StartedAt": "in a new form"}, {"Id": "b"}]')] == ["a", "b"]
-    for body in (b'[{"Id": "a"}, {"Id": {"new": "form"}}]', b'{"message": "no list"}'):
-        with pytest.raises(ContainerFailed, match="unknown form"):
-            read_all(Row, body)

@@ -5,7 +5,6 @@ import json
 import os
 import signal
 from contextlib import aclosing, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -225,8 +224,7 @@ async def test_a_grace_period_may_be_longer_than_the_engines_calls(
         return "yes" in (await podman.runtime.execute(container_id, ("cat", "/tmp/listens"), 20)).output
 
     await eventually(listens)
-    engine = podman.runtime._engine
-    monkeypatch.setattr(engine, "call", partial(engine.call, timeout_s=3.0))
+    monkeypatch.setattr("swarmlet.node.runtime.podman.engine.CALL_TIMEOUT_S", 3.0)
     await podman.runtime.stop(container_id, DEADLINE_S)
     monkeypatch.undo()
 

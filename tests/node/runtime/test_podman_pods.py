@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ContainerState
-from swarmlet.node.runtime.podman.engine import EngineRefused
+from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from tests.node.runtime.podman_service import PodmanService
 from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, seen, started, texts
@@ -89,20 +89,17 @@ async def test_a_pod_that_cant_be_removed_now_is_removed_later_and_holds_up_no_l
         client.api.delete(f"/containers/{left}", params={"force": True, "timeout": 0})
     successor = podman.another()
     assert isinstance(successor, PodmanRuntime)
-    engine = successor._engine
-    call = engine.call
 
-    async def refusing(method: str, path: str, *rest: Any, **more: Any) -> Any:
-        if path.startswith("/pods/"):
-            raise EngineRefused(500, "database is locked")
-        return await call(method, path, *rest, **more)
+    async def refusing(*_: Any) -> Any:
+        raise EngineRefused(500, "database is locked")
 
     try:
-        engine.call = refusing  # type: ignore[method-assign]
-        assert await successor.list() == []
-        assert len(pods(podman_engine)) == 1
+        for operation in ("list_pods", "inspect_pod", "remove_pod"):
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(successor._engine, operation, refusing)
+                assert await successor.list() == []
+            assert len(pods(podman_engine)) == 1
 
-        engine.call = call  # type: ignore[method-assign]
         assert await successor.list() == []
         assert pods(podman_engine) == []
     finally:

@@ -17,7 +17,6 @@ from swarmlet.node.config import Config
 from swarmlet.node.runtime.cgroups import CGROUPS
 from swarmlet.node.runtime.engine_check import ANSWER_WITHIN_S, ask_podman, is_tried
 
-API = "/v4.0.0/libpod"
 CREDENTIALS = struct.Struct("3i")
 """SO_PEERCRED: process, user, group."""
 IDLE_TIMEOUT_S = 5
@@ -27,10 +26,11 @@ IDLE_TIMEOUT_S = 5
 def podman_facts(config: Config) -> PodmanFacts:
     """Raises `ContainerRuntimeError` and `OSError`."""
     url = config.runtime.podman_socket
-    info = ask_podman(url, f"{API}/info")
+    info = ask_podman(url, lambda client: client.system.info())
     began = time.monotonic()
-    ask_podman(url, f"{API}/containers/json?all=true")
+    ask_podman(url, lambda client: client.containers.list(all=True, sparse=True))
     listing_s = time.monotonic() - began
+    networks = ask_podman(url, lambda client: [network.attrs for network in client.networks.list()])
     host, store, version = info["host"], info["store"], info["version"]["Version"]
     command, environment = _listener(url)
     settings, unified = _settings(environment), CGROUPS / "unified/cgroup.controllers"
@@ -51,7 +51,7 @@ def podman_facts(config: Config) -> PodmanFacts:
         disk=disk_space(Path(store["graphRoot"])),
         clashes=tuple(
             RangeClash(key, addresses, f"Podman's network {network['name']} ({each['subnet']})")
-            for network in ask_podman(url, f"{API}/networks/json")
+            for network in networks
             if not network.get("network_interface", "").startswith(OWN)
             for each in network.get("subnets") or ()
             for key, addresses in wanted_ranges(config).items()

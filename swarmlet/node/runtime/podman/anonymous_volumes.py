@@ -13,7 +13,6 @@ from typing import Any
 from swarmlet.model.spec import MountKind, TaskTemplate
 from swarmlet.node.runtime.interface import ContainerId, NoSuchContainer
 from swarmlet.node.runtime.podman import images
-from swarmlet.node.runtime.podman.answers import Mounted
 from swarmlet.node.runtime.podman.engine import Engine
 
 _ANONYMOUS = re.compile(r"[0-9a-f]{64}")
@@ -23,7 +22,7 @@ _ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 async def handed_on(engine: Engine, predecessor: ContainerId, template: TaskTemplate) -> dict[str, dict[str, Any]]:
     """By their places in the new container, as the engine takes them. Raises `EngineRefused`."""
     try:
-        mounted = (await engine.call("GET", f"/containers/{predecessor}/json")).read(Mounted).mounts
+        mounted = (await engine.inspect_container(predecessor)).mounts
     except NoSuchContainer:
         return {}
     found = {each.destination: each.name for each in mounted if _ANONYMOUS.fullmatch(each.name)}

@@ -26,7 +26,6 @@ from pydantic import (
     model_validator,
 )
 from pydantic.alias_generators import to_pascal
-from pydantic_core import from_json
 
 from swarmlet.model.signals import signal_number
 from swarmlet.node.runtime.engine_check import TRIED
@@ -83,14 +82,12 @@ def read(shape: type[AnswerT], body: bytes) -> AnswerT:
         raise _unclear(error) from None
 
 
-def read_all(shape: type[AnswerT], body: bytes) -> list[AnswerT]:
-    """Of a list. Raises `UnclearAnswer` for one row as for all: what can't be read is not absent."""
+def validate(shape: type[AnswerT], decoded: object) -> AnswerT:
+    """Read JSON that podman-py has already decoded. Raises `UnclearAnswer`."""
     try:
-        return [shape.model_validate(row) for row in from_json(body) or ()]
+        return shape.model_validate(decoded)
     except ValidationError as error:
         raise _unclear(error) from None
-    except (ValueError, TypeError) as error:
-        raise UnclearAnswer("answer", str(error)) from None
 
 
 def _unclear(error: ValidationError) -> UnclearAnswer:
@@ -126,21 +123,17 @@ class Row(EngineAnswer):
     image_id: str = Field("", alias="ImageID")
 
 
-class Mounted(EngineAnswer):
-    """What a container has mounted."""
-
-    class Mount(EngineAnswer):
-        name: str = ""
-        """Of a volume."""
-        source: str = ""
-        destination: str = ""
-
-    mounts: Sequence[Mount] = ()
+class _Mount(EngineAnswer):
+    name: str = ""
+    """Of a volume."""
+    source: str = ""
+    destination: str = ""
 
 
-class Inspection(Mounted):
+class Inspection(EngineAnswer):
     id: str
     state: ContainerRun
+    mounts: Sequence[_Mount] = ()
     networks: Mapping[str, _Network] = Field({}, validation_alias=AliasPath("NetworkSettings", "Networks"))
     network_mode: str = Field("", validation_alias=AliasPath("HostConfig", "NetworkMode"))
     labels: Mapping[str, str] = Field({}, validation_alias=AliasPath("Config", "Labels"))

@@ -18,7 +18,6 @@ from msgspec import Struct
 from swarmlet.model.service.container import Ulimit
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.cgroups import kernel_controllers
-from swarmlet.node.runtime.podman.answers import EngineInfo
 from swarmlet.node.runtime.podman.engine import Engine
 
 DROPPED_CAPABILITIES = ("AUDIT_WRITE", "MKNOD", "NET_RAW", "SETFCAP")
@@ -83,7 +82,7 @@ class EngineHost(Struct, frozen=True):
     async def of(cls, engine: Engine) -> "EngineHost":
         """Root does not ask the engine, which takes up to a second for the answer. Raises `EngineRefused`."""
         is_rootless, controllers = False, kernel_controllers()
-        if os.geteuid() != 0 and (info := (await engine.call("GET", "/info")).read(EngineInfo)).is_rootless:
+        if os.geteuid() != 0 and (info := await engine.info()).is_rootless:
             is_delegated = (info.cgroups, info.manager) == ("v2", "systemd")
             is_rootless, controllers = True, list(info.controllers if is_delegated else ())
         if missing := sorted({"memory", "pids"} - set(controllers)):

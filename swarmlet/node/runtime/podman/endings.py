@@ -25,8 +25,9 @@ from swarmlet.model.evidence import TaskGauges
 from swarmlet.node.runtime.cgroups import Cgroups
 from swarmlet.node.runtime.gauges import container_gauges, final_gauges, shortage
 from swarmlet.node.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState, EndedProcess, RunVitals
-from swarmlet.node.runtime.podman.engine import Engine, log_lines
+from swarmlet.node.runtime.podman.engine import Engine
 from swarmlet.node.runtime.podman.ledger import Observation
+from swarmlet.node.runtime.podman.streams import log_lines
 
 NEVER_BEGAN_WITHIN_S = 3.0
 """A run that was longer did begin: what it wrote at last is its own."""
@@ -125,12 +126,11 @@ class Endings:
 
     async def _last_words(self, container_id: ContainerId) -> str:
         """Of its log; a container without one has none."""
-        params = {"stdout": True, "stderr": True, "timestamps": True, "tail": 1}
         last = ""
         with suppress(ContainerRuntimeError, TimeoutError):
             async with (
                 asyncio.timeout(LOG_READ_WITHIN_S),
-                self._engine.open("GET", f"/containers/{container_id}/logs", params) as reader,
+                self._engine.streams.logs(container_id, tail=1) as reader,
                 aclosing(log_lines(reader)) as lines,
             ):
                 async for line in lines:

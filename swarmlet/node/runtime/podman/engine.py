@@ -1,246 +1,301 @@
-"""The Podman engine's HTTP API, over its Unix socket.
+"""The Podman operations that the runtime uses, as coroutines over podman-py.
 
-Rules:
-- `call` is for what the engine answers at once, `open` for answers that last: events, logs, commands in containers,
-  pulls. A reader that is cancelled is gone at once, and one that doesn't read holds up the engine and not this
-  process's memory.
-- A call goes on when its caller is cancelled: the engine drops what it is doing, half way, for a client that is gone.
-- Questions have turns of their own. Behind the starts of a hundred containers, the first one that runs would be known
-  to run only after the last one was started.
-- Every call has a deadline; too many waiting ones are an error, never a growing queue.
+Each operation is one request. It uses podman-py's typed API where that is correct, and podman-py's HTTP client
+(`client.api`) where it is not; a comment then gives the reason. A handle made from an id alone avoids the
+inspection that `get` costs. Long-lived responses are in `streams.py`.
 """
 
 import asyncio
+import base64
 import json
 import socket
 import struct
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, TypeVar
+from urllib.parse import quote
 
-import aiohttp
-from msgspec import Struct
+from podman import PodmanClient
+from podman.api.client import APIResponse
+from podman.domain.containers import Container
+from podman.domain.manager import PodmanResource
+from podman.domain.pods import Pod as PodHandle
 
-from swarmlet.node.runtime.interface import (
-    LOG_LINE_CHARS_MAX,
-    ContainerFailed,
-    ContainerId,
-    LogLine,
-    NoSuchContainer,
-    RuntimeUnavailable,
-    Stream,
+from swarmlet.node.runtime.interface import ContainerId, RuntimeUnavailable
+from swarmlet.node.runtime.podman.answers import (
+    AnswerT,
+    EngineInfo,
+    ExecEnded,
+    Image,
+    ImageDetails,
+    Inspection,
+    ListedNetwork,
+    ListedVolume,
+    Made,
+    Pod,
+    Row,
+    read,
+    validate,
 )
-from swarmlet.node.runtime.podman.answers import AnswerT, read, read_all, wall_time
+from swarmlet.node.runtime.podman.client import socket_path_of
+from swarmlet.node.runtime.podman.client_pool import ClientPool, Lane
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME
+from swarmlet.node.runtime.podman.streams import EngineStreams
 
-API = "http://podman/v4.0.0/libpod"
-"""The oldest version of the engine's API that has all we use."""
 CALL_TIMEOUT_S = 60.0
-"""Starting a container on a crowded disk takes seconds, not a minute."""
-CALLS_WAITING_MAX = 2_000
-ASKING_MAX = 2
-"""So that one question may wait for a container that is being started, which the engine has locked."""
-CONNECTIONS_MAX = 512
-"""Open at once: followed logs and probes of a full node, with room to spare."""
-CONNECT_TIMEOUT_S = 10.0
-LINE_BYTES_MAX = 1024 * 1024
-FRAME_BYTES_MAX = 1024 * 1024
+"""Starting a container on a busy disk takes seconds, not a minute."""
+PING_TIMEOUT_S = 10.0
 
-RUNTIME_NAME = "podman"
-
-Params = Mapping[str, str | int | bool]
-Method = Literal["GET", "POST", "DELETE"]
-
-_STREAM_NAMES: dict[int, Stream] = {1: "stdout", 2: "stderr"}
-
-
-class EngineRefused(ContainerFailed):
-    """The engine answered with an error, in its own words."""
-
-    def __init__(self, status: int, message: str) -> None:
-        super().__init__(message)
-        self.status = status
-
-
-class Reply(Struct, frozen=True):
-    status: int
-    body: bytes
-
-    def read(self, shape: type[AnswerT]) -> AnswerT:
-        """Raises `UnclearAnswer`."""
-        return read(shape, self.body)
-
-    def read_all(self, shape: type[AnswerT]) -> list[AnswerT]:
-        """Raises `UnclearAnswer` for what is no list."""
-        return read_all(shape, self.body)
-
-
-def refusal(path: str, status: int, body: bytes) -> EngineRefused | NoSuchContainer:
-    """The error of a reply: one line."""
-    if status == 404 and path.startswith("/containers/") and path not in ("/containers/create", "/containers/json"):
-        return NoSuchContainer(ContainerId(path.split("/")[2]))
-    try:
-        message = str(json.loads(body)["message"])
-    except (ValueError, KeyError, TypeError):
-        message = body.decode(errors="replace")
-    return EngineRefused(status, " ".join(message.split()) or f"status {status}")
+T = TypeVar("T")
 
 
 class Engine:
+    """One Podman service.
+
+    Operations raise `EngineRefused` for an error response, `UnclearAnswer` for one of an unknown form, and
+    `RuntimeUnavailable` if there is none. Those that take a `container` (an id, a prefix of one, or a name) raise
+    `NoSuchContainer` if it does not exist. An operation continues when its caller is cancelled.
+    """
+
     def __init__(self, socket_url: str, workers: int) -> None:
-        """`workers`: how many containers are made, started and removed at the same time."""
-        self.socket_path = socket_url.removeprefix("http+").removeprefix("unix://")
-        self._acting = asyncio.Semaphore(workers)
-        self._asking = asyncio.Semaphore(ASKING_MAX)
-        self._calls: set[asyncio.Task[Reply]] = set()
-        self._open: set[aiohttp.ClientResponse] = set()
-        self._session: aiohttp.ClientSession | None = None
-        self._closed = False
-
-    async def call(
-        self,
-        method: Method,
-        path: str,
-        params: Params | None = None,
-        body: Any = None,
-        accept: tuple[int, ...] = (),
-        timeout_s: float = CALL_TIMEOUT_S,
-    ) -> Reply:
-        """Raises `EngineRefused` for an error that is not in `accept`, `RuntimeUnavailable` without an answer.
-
-        A call about a container that is not there raises `NoSuchContainer`.
-        """
-        if len(self._calls) >= CALLS_WAITING_MAX:
-            raise RuntimeUnavailable(RUNTIME_NAME, f"{CALLS_WAITING_MAX} calls wait for it already")
-        call = asyncio.create_task(self._call(method, path, params, body, timeout_s))
-        self._calls.add(call)
-        call.add_done_callback(self._ended)
-        reply = await asyncio.shield(call)
-        if reply.status >= 400 and reply.status not in accept:
-            raise refusal(path, reply.status, reply.body)
-        return reply
+        """`workers` is the number of containers that are created, started or removed at the same time."""
+        self.socket_path = socket_path_of(socket_url)
+        self.streams = EngineStreams(self.socket_path)
+        self._pool = ClientPool(self.socket_path, workers)
 
     @property
     def is_closed(self) -> bool:
-        return self._closed
+        return self._pool.is_closed
 
-    async def has(self, path: str) -> bool:
-        return (await self.call("GET", f"{path}/exists", accept=(404,))).status != 404
+    async def close(self) -> None:
+        """End the streams at once, and wait for running operations until their deadlines."""
+        await asyncio.gather(self._pool.close(), self.streams.close())
 
-    @asynccontextmanager
-    async def open(
-        self, method: Method, path: str, params: Params | None = None, body: Any = None
-    ) -> AsyncIterator[aiohttp.StreamReader]:
-        """The body of a reply as it comes. Raises `EngineRefused`, or `RuntimeUnavailable` also while reading."""
-        try:
-            async with self._request(method, path, params, body, None) as response:
-                if response.status >= 400:
-                    raise refusal(path, response.status, await response.read())
-                self._open.add(response)
-                try:
-                    yield response.content
-                finally:
-                    self._open.discard(response)
-        except (aiohttp.ClientError, OSError) as error:
-            raise self._unavailable(error) from None
+    # The service
+
+    async def ping(self) -> None:
+        """Check that Podman responds, without queueing behind other operations."""
+        if not await self._pool.run(Lane.PING, "a ping", lambda client: client.ping(), PING_TIMEOUT_S):
+            raise RuntimeUnavailable(RUNTIME_NAME, "it responds to a ping with an error")
+
+    async def info(self) -> EngineInfo:
+        return await self._read("describe the host", lambda client: validate(EngineInfo, client.system.info()))
 
     def counts_processes_as_we_do(self) -> bool:
-        """Whether the pids that it tells are those of /proc here: not for an engine in a container or a machine."""
+        """Return whether Podman's pids are valid in our /proc. They are not if it runs in a container or VM. Blocks."""
         try:
-            with socket.socket(socket.AF_UNIX) as asking:
-                asking.settimeout(CALL_TIMEOUT_S)
-                asking.connect(self.socket_path)
-                pid, _, _ = struct.unpack("3i", asking.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            with socket.socket(socket.AF_UNIX) as probe:
+                probe.settimeout(CALL_TIMEOUT_S)
+                probe.connect(self.socket_path)
+                pid, _, _ = struct.unpack("3i", probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             return pid > 0 and Path(f"/proc/{pid}/ns/pid").samefile("/proc/self/ns/pid")
         except OSError:
             return False
 
-    async def close(self) -> None:
-        """Ends readers at once, and calls under way when they are answered or run into their deadline."""
-        self._closed = True
-        for response in list(self._open):
-            response.close()  # whoever reads it is told; the session alone would let them wait
-        if self._calls:
-            await asyncio.wait(self._calls)
-        if self._session is not None:
-            await self._session.close()
+    # Containers
 
-    async def _call(self, method: Method, path: str, params: Params | None, body: Any, timeout_s: float) -> Reply:
-        async with self._asking if method == "GET" else self._acting:
-            if self._closed:
-                raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")
-            try:
-                async with self._request(method, path, params, body, timeout_s) as response:
-                    return Reply(response.status, await response.read())
-            except TimeoutError:
-                raise RuntimeUnavailable(RUNTIME_NAME, f"no answer within {timeout_s:g} s to {method} {path}") from None
-            except (aiohttp.ClientError, OSError) as error:
-                raise self._unavailable(error) from None
-
-    def _ended(self, call: asyncio.Task[Reply]) -> None:
-        self._calls.discard(call)
-        if not call.cancelled():
-            call.exception()  # a caller that was cancelled does not look at it
-
-    def _request(
-        self, method: Method, path: str, params: Params | None, body: Any, timeout_s: float | None
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        if self._session is None:
-            self._session = aiohttp.ClientSession(
-                connector=aiohttp.UnixConnector(self.socket_path, limit=CONNECTIONS_MAX, force_close=True),
-                read_bufsize=LINE_BYTES_MAX,
-            )
-        return self._session.request(
-            method,
-            API + path,
-            params={name: _word(value) for name, value in (params or {}).items()},
-            json=body,
-            timeout=aiohttp.ClientTimeout(total=timeout_s, sock_connect=CONNECT_TIMEOUT_S),
+    async def list_containers(self, labels: Sequence[str], id_prefix: str = "") -> list[Row]:
+        """List the containers, running or not, that have all these `key=value` labels."""
+        # A list, because podman-py cannot repeat a key in a dictionary of filters.
+        filters = [f"label={label}" for label in labels] + ([f"id=^{id_prefix}"] if id_prefix else [])
+        return await self._read(
+            "list containers", lambda client: _rows(Row, client.containers.list(all=True, sparse=True, filters=filters))
         )
 
-    def _unavailable(self, error: BaseException) -> RuntimeUnavailable:
-        cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
-        return RuntimeUnavailable(
-            RUNTIME_NAME, f"{self.socket_path}: {' '.join(str(cause).split()) or type(cause).__name__}"
+    async def inspect_container(self, container: str) -> Inspection:
+        return await self._read(
+            "inspect a container", lambda client: validate(Inspection, _handle(client, container).inspect()), container
         )
 
+    async def create_container(self, spec: Mapping[str, Any]) -> ContainerId:
+        """Create a container from a libpod SpecGenerator, and return its id."""
+        # `containers.create` silently drops `entrypoint=[]` and mount options such as `noexec`, rejects fields
+        # such as `base_hosts_file`, and inspects the new container.
+        made = await self._write(
+            "create a container", lambda client: read(Made, _post(client, "/containers/create", spec).content)
+        )
+        return ContainerId(made.id)
 
-def _word(value: str | int | bool) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
+    async def init_container(self, container: str) -> None:
+        """Prepare a container so that a client can attach before its program starts."""
+        await self._write("initialise a container", lambda client: _handle(client, container).init(), container)
+
+    async def start_container(self, container: str) -> None:
+        """Start a container. One that is already running is no error."""
+        await self._write("start a container", lambda client: _handle(client, container).start(), container)
+
+    async def kill_container(self, container: str, signal_number: int) -> None:
+        await self._write(
+            "signal a container", lambda client: _handle(client, container).kill(int(signal_number)), container
+        )
+
+    async def remove_container(self, container: str, *, with_dependents: bool = False) -> None:
+        """Kill a container without a grace period, and remove it with its anonymous volumes."""
+        # `containers.remove` has neither `timeout` nor `depend`.
+        params = {"force": True, "timeout": 0, "volumes": True, "depend": with_dependents}
+        await self._write(
+            "remove a container",
+            lambda client: client.api.delete(f"/containers/{container}", params=params).raise_for_status(),
+            container,
+        )
+
+    async def resize_container(self, container: str, rows: int, columns: int) -> None:
+        """Resize a container's terminal, also before its program has started."""
+        # `Container.resize` lacks `running`, without which Podman refuses a container that is only initialised.
+        await self._resize(f"/containers/{container}/resize", rows, columns, container)
+
+    async def is_directory(self, container: str, path: str) -> bool:
+        """Return whether the container exists and has a directory at `path`."""
+
+        def request(client: PodmanClient) -> bool:
+            # `Container.get_archive` would also download the directory.
+            response = client.api.head(f"/containers/{container}/archive", params={"path": path})
+            if response.status_code != 404:
+                response.raise_for_status()
+            stat = response.headers.get("x-docker-container-path-stat")
+            return stat is not None and bool(json.loads(base64.urlsafe_b64decode(stat)).get("isDir"))
+
+        return await self._write("look up a path", request)  # Podman mounts the container for this
+
+    # Commands in containers. podman-py offers only `exec_run`, which hides the id and blocks until the command ends.
+
+    async def create_exec(self, container: str, config: Mapping[str, Any]) -> str:
+        """Create an exec session without starting it, and return its id."""
+        path = f"/containers/{container}/exec"
+        made = await self._write(
+            "create a command", lambda client: read(Made, _post(client, path, config).content), container
+        )
+        return made.id
+
+    async def inspect_exec(self, exec_id: str, timeout_s: float = CALL_TIMEOUT_S) -> ExecEnded | None:
+        """Return the state of an exec session, or None if Podman no longer has it."""
+
+        def request(client: PodmanClient) -> ExecEnded | None:
+            response = _get_if_found(client, f"/exec/{exec_id}/json")
+            return None if response is None else read(ExecEnded, response.content)
+
+        return await self._pool.run(Lane.READ, "inspect a command", request, timeout_s)
+
+    async def resize_exec(self, exec_id: str, rows: int, columns: int) -> None:
+        await self._resize(f"/exec/{exec_id}/resize", rows, columns)
+
+    # Pods
+
+    async def has_pod(self, pod: str) -> bool:
+        return await self._exists("pods", pod)
+
+    async def list_pods(self, labels: Sequence[str]) -> list[Pod]:
+        """List the pods that have all these `key=value` labels."""
+        filters = [f"label={label}" for label in labels]
+        return await self._read("list pods", lambda client: _rows(Pod, client.pods.list(filters=filters)))
+
+    async def inspect_pod(self, pod: str) -> Pod:
+        return await self._read("inspect a pod", lambda client: validate(Pod, client.pods.get(pod).attrs))
+
+    async def create_pod(self, spec: Mapping[str, Any]) -> None:
+        """Create a pod from a libpod PodSpecGenerator. A pod that already has its name is no error."""
+
+        def request(client: PodmanClient) -> None:
+            # `pods.create` would also inspect the new pod.
+            response = client.api.post("/pods/create", data=json.dumps(spec))
+            if response.status_code != 409:
+                response.raise_for_status()
+
+        await self._write("create a pod", request)
+
+    async def start_pod(self, pod: str) -> None:
+        await self._write("start a pod", lambda client: PodHandle({"Id": pod}, client.api).start())
+
+    async def remove_pod(self, pod: str, *, force: bool = False) -> None:
+        await self._write("remove a pod", lambda client: client.pods.remove(pod, force=force))
+
+    # Images
+
+    async def has_image(self, image: str) -> bool:
+        return await self._exists("images", image)
+
+    async def list_images(self) -> list[Image]:
+        return await self._read("list images", lambda client: _rows(Image, client.images.list()))
+
+    async def inspect_image(self, image: str) -> ImageDetails:
+        return await self._read(
+            "inspect an image", lambda client: validate(ImageDetails, client.images.get(image).attrs)
+        )
+
+    # Networks
+
+    async def has_network(self, network: str) -> bool:
+        return await self._exists("networks", network)
+
+    async def list_networks(self) -> list[ListedNetwork]:
+        return await self._read("list networks", lambda client: _rows(ListedNetwork, client.networks.list()))
+
+    async def inspect_network(self, network: str) -> ListedNetwork:
+        return await self._read(
+            "inspect a network", lambda client: validate(ListedNetwork, client.networks.get(network).attrs)
+        )
+
+    async def create_bridge_network(self, network: str, interface: str, subnet: str) -> None:
+        """Create a bridge network without Podman's DNS."""
+        # `networks.create` lacks `network_interface`.
+        spec = {
+            "name": network,
+            "driver": "bridge",
+            "network_interface": interface,
+            "subnets": [{"subnet": subnet}],
+            "dns_enabled": False,
+        }
+        await self._write("create a network", lambda client: _post(client, "/networks/create", spec))
+
+    # Volumes
+
+    async def has_volume(self, volume: str) -> bool:
+        return await self._exists("volumes", volume)
+
+    async def list_volumes(self) -> list[ListedVolume]:
+        return await self._read("list volumes", lambda client: _rows(ListedVolume, client.volumes.list()))
+
+    async def create_volume(self, volume: str, driver_options: Mapping[str, str]) -> None:
+        await self._write(
+            "create a volume", lambda client: client.volumes.create(volume, driver="local", driver_opts=driver_options)
+        )
+
+    async def _exists(self, collection: str, name: str) -> bool:
+        # podman-py's `exists` methods report a server error as "does not exist".
+        path = f"/{collection}/{quote(name, safe='')}/exists"
+        return await self._read(f"look up {name}", lambda client: _get_if_found(client, path) is not None)
+
+    async def _resize(self, path: str, rows: int, columns: int, container: str = "") -> None:
+        params = {"h": rows, "w": columns, "running": False}
+        await self._write(
+            "resize a terminal", lambda client: client.api.post(path, params=params).raise_for_status(), container
+        )
+
+    async def _read(self, action: str, request: Callable[[PodmanClient], T], container: str = "") -> T:
+        return await self._pool.run(Lane.READ, action, request, CALL_TIMEOUT_S, container)
+
+    async def _write(self, action: str, request: Callable[[PodmanClient], T], container: str = "") -> T:
+        return await self._pool.run(Lane.WRITE, action, request, CALL_TIMEOUT_S, container)
 
 
-async def lines(reader: aiohttp.StreamReader) -> AsyncGenerator[bytes, None]:
-    """Each a JSON object."""
-    while line := await reader.readline():
-        if line.strip():
-            yield line
+def _handle(client: PodmanClient, container: str) -> Container:
+    return client.containers.prepare_model({"Id": container})
 
 
-async def frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, bytes], None]:
-    """Standard output and error as the engine interleaves them: a kind, a length (4 bytes each), the content."""
-    while True:
-        try:
-            header = await reader.readexactly(8)
-            size = int.from_bytes(header[4:8], "big")
-            if size > FRAME_BYTES_MAX:
-                raise RuntimeUnavailable(RUNTIME_NAME, f"it sent a frame of {size} bytes")
-            content = await reader.readexactly(size)
-        except asyncio.IncompleteReadError:
-            return
-        # Podman tells its own failure (a command that can't be run) as kind 3.
-        yield _STREAM_NAMES.get(header[0], "stderr"), content
+def _rows(shape: type[AnswerT], resources: Iterable[PodmanResource]) -> list[AnswerT]:
+    """Validate every row. An unreadable row fails the whole list, so that it is not mistaken for absent."""
+    return [validate(shape, resource.attrs) for resource in resources]
 
 
-async def log_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[LogLine, None]:
-    """A container's. Each frame is a timestamp, a space and (a part of) a line."""
-    parts: dict[Stream, tuple[float, str]] = {}
-    async for stream, content in frames(reader):
-        stamp, _, text = content.decode(errors="replace").partition(" ")
-        at, begun = parts.pop(stream, (wall_time(stamp) or 0.0, ""))
-        text = begun + text
-        if text.endswith("\n") or len(text) > LOG_LINE_CHARS_MAX:
-            yield LogLine(at, stream, text.removesuffix("\n"))
-        else:
-            parts[stream] = (at, text)
-    for stream, (at, text) in parts.items():
-        yield LogLine(at, stream, text)
+def _post(client: PodmanClient, path: str, body: Mapping[str, Any]) -> APIResponse:
+    response = client.api.post(path, data=json.dumps(body), headers={"Content-Type": "application/json"})
+    response.raise_for_status()
+    return response
+
+
+def _get_if_found(client: PodmanClient, path: str) -> APIResponse | None:
+    response = client.api.get(path)
+    if response.status_code == 404:
+        return None
+    response.raise_for_status()
+    return response

@@ -29,8 +29,9 @@ from swarmlet.node.runtime.interface import (
     RuntimeUnavailable,
     check_lacks,
 )
-from swarmlet.node.runtime.podman.answers import ExecEnded, Made
-from swarmlet.node.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused, frames
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
+from swarmlet.node.runtime.podman.streams import frames
 from swarmlet.node.runtime.processes import MARK, end_marked, is_process_of, processes
 
 STILL_THERE_S = 3.0
@@ -55,8 +56,8 @@ class Execs:
         name = secrets.token_hex(8)
         wanted = {"AttachStdout": True, "AttachStderr": True, "Cmd": list(argv), "Env": [f"{MARK}={name}"]}
         try:
-            made = await self._engine.call("POST", f"/containers/{container_id}/exec", body=wanted)
-            return await self._run(container_id, made.read(Made).id, name, argv, timeout_s)
+            session = await self._engine.create_exec(container_id, wanted)
+            return await self._run(container_id, session, name, argv, timeout_s)
         except EngineRefused as refused:
             check_lacks(str(refused))
             raise NoSuchContainer(container_id) if refused.status == 404 else refused from None
@@ -75,10 +76,10 @@ class Execs:
         try:
             async with asyncio.timeout(timeout_s):
                 output = await self._output(session)
-            exit_code = await self._exit_code(session)
+            exit_code = await self._exit_code(container_id, session)
             is_over = True
         except TimeoutError:
-            await self._exit_code(session)
+            await self._exit_code(container_id, session)
             raise ExecTimedOut(argv, timeout_s) from None
         finally:
             if not is_over:  # its time is up, or nobody waits for it any more
@@ -95,15 +96,17 @@ class Execs:
 
     async def _output(self, session: str) -> str:
         output = bytearray()
-        async with self._engine.open("POST", f"/exec/{session}/start", body={"Detach": False, "Tty": False}) as reader:
+        async with self._engine.streams.start_exec(session) as reader:
             async for _, content in frames(reader):
                 output += content[: EXEC_OUTPUT_BYTES_MAX - len(output)]
         return output.decode(errors="replace")
 
-    async def _exit_code(self, session: str) -> int:
+    async def _exit_code(self, container_id: ContainerId, session: str) -> int:
         """Raises `RuntimeUnavailable` where the engine hangs itself."""
-        reply = await self._engine.call("GET", f"/exec/{session}/json", timeout_s=STILL_THERE_S)
-        return reply.read(ExecEnded).exit_code
+        ended = await self._engine.inspect_exec(session, timeout_s=STILL_THERE_S)
+        if ended is None:  # sessions are removed with their container
+            raise NoSuchContainer(container_id)
+        return ended.exit_code
 
 
 def _engines_reason(output: str) -> str:

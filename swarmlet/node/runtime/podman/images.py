@@ -15,7 +15,9 @@ from swarmlet.model.spec import CommandProbe, HealthCheck, health_command
 from swarmlet.node.runtime.interface import ImageUnavailable, ImageUnknown
 from swarmlet.node.runtime.podman import short_names
 from swarmlet.node.runtime.podman.answers import ImageDetails, PullLine, read
-from swarmlet.node.runtime.podman.engine import Engine, EngineRefused, lines
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import EngineRefused
+from swarmlet.node.runtime.podman.streams import lines
 
 _UNKNOWN = re.compile(
     r"(manifest|name) unknown|repository name not known|unknown: .*not found|StatusCode: 404", re.IGNORECASE
@@ -47,7 +49,7 @@ async def ensure(engine: Engine, image: str, policy: PullPolicy) -> str:
             raise ImageUnavailable(image, "it is not on this node, and its pull policy is never")
         try:
             # By its short name the engine would fetch a look-alike again, where it has one.
-            has_look_alike = not here and await engine.has(f"/images/{image}")
+            has_look_alike = not here and await engine.has_image(image)
             await (_pull_by_full_name if has_look_alike else _pull)(engine, image)
         except ImageUnavailable as refused:
             if NO_REGISTRY not in str(refused):
@@ -64,7 +66,7 @@ async def ensure(engine: Engine, image: str, policy: PullPolicy) -> str:
 
 async def details(engine: Engine, image: str) -> ImageDetails:
     """Raises `EngineRefused`."""
-    return (await engine.call("GET", f"/images/{await short_names.exact(engine, image)}/json")).read(ImageDetails)
+    return await engine.inspect_image(await short_names.exact(engine, image))
 
 
 async def _pull_by_full_name(engine: Engine, image: str) -> None:
@@ -79,7 +81,7 @@ async def _pull_by_full_name(engine: Engine, image: str) -> None:
 async def _pull(engine: Engine, image: str, whole_name: str = "") -> None:
     """The engine answers 200 at once and tells failure as a line in the body."""
     error = ""
-    async with engine.open("POST", "/images/pull", {"reference": whole_name or image}) as reader:
+    async with engine.streams.pull(whole_name or image) as reader:
         async for line in lines(reader):
             error = read(PullLine, line).error or error
     if error:

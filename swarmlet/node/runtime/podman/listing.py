@@ -6,13 +6,13 @@ asked for in parts, by the first digits of ids, until the odd one is alone: that
 """
 
 import asyncio
-import json
 
 import structlog
 
 from swarmlet.node.runtime.interface import NoSuchContainer, RuntimeUnavailable
-from swarmlet.node.runtime.podman.answers import Inspection, Row
-from swarmlet.node.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused, Params
+from swarmlet.node.runtime.podman.answers import Row
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
 
 DIGITS = "0123456789abcdef"
 DIGITS_MAX = 4
@@ -42,9 +42,7 @@ class ContainerListing:
 
     async def _part(self, digits: str) -> list[Row]:
         """Of those whose ids begin so."""
-        filters = {"label": self._labels, **({"id": [f"^{digits}"]} if digits else {})}
-        params: Params = {"all": True, "filters": json.dumps(filters)}
-        return (await self._engine.call("GET", "/containers/json", params)).read_all(Row)
+        return await self._engine.list_containers(self._labels, digits)
 
     async def _parts(self, digits: str, refused: EngineRefused) -> list[Row]:
         parts = [digits + digit for digit in DIGITS]
@@ -64,7 +62,7 @@ class ContainerListing:
 
     async def _odd(self, digits: str, refused: EngineRefused) -> list[Row]:
         try:
-            inspected = (await self._engine.call("GET", f"/containers/{digits}/json")).read(Inspection)
+            inspected = await self._engine.inspect_container(digits)
         except (EngineRefused, NoSuchContainer):  # several begin so, or it has just gone
             return await self._parts(digits, refused)
         return [inspected.row()]

@@ -12,8 +12,9 @@ from pathlib import Path
 
 from swarmlet.node.runtime.interface import ContainerId, ContainerState, LogLine
 from swarmlet.node.runtime.log_files import read_lines
-from swarmlet.node.runtime.podman.engine import Engine, log_lines
+from swarmlet.node.runtime.podman.engine import Engine
 from swarmlet.node.runtime.podman.observer import Observer
+from swarmlet.node.runtime.podman.streams import log_lines
 
 
 async def container_log(
@@ -33,8 +34,6 @@ async def container_log(
             async for line in lines:
                 yield line
         return
-    params = {"stdout": True, "stderr": True, "timestamps": True, "follow": follow and seen.running}
-    tailing = {} if tail is None else {"tail": tail}
-    async with engine.open("GET", f"/containers/{container_id}/logs", {**params, **tailing}) as reader:
+    async with engine.streams.logs(container_id, tail, follow and seen.running) as reader:
         async for line in log_lines(reader):
             yield line

@@ -17,8 +17,8 @@ from ipaddress import ip_address, ip_network
 import structlog
 
 from swarmlet.node.runtime.interface import NetworkCut
-from swarmlet.node.runtime.podman.answers import ListedNetwork
-from swarmlet.node.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
 from swarmlet.node.runtime.podman.pods import Pods
 
 READ_WITHIN_S = 10.0
@@ -58,7 +58,7 @@ class NetworkRules:
     async def _in_use(self) -> dict[str, Subnets]:
         addresses = self._addresses()
         if not all(any(map(_has(address), self._known.values())) for address in addresses):
-            found = (await self._engine.call("GET", "/networks/json")).read_all(ListedNetwork)
+            found = await self._engine.list_networks()
             self._known = {network.name: tuple(each.subnet for each in network.subnets) for network in found}
         return {
             name: subnets for name, subnets in self._known.items() if any(_has(each)(subnets) for each in addresses)

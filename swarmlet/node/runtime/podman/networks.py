@@ -20,8 +20,8 @@ import structlog
 
 from swarmlet.model.service.container import HOST_GATEWAY, ContainerOptions, NetworkMode
 from swarmlet.node.runtime.interface import LOOPBACK
-from swarmlet.node.runtime.podman.answers import ListedNetwork
-from swarmlet.node.runtime.podman.engine import Engine, EngineRefused
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import EngineRefused
 
 IPV6 = Path("/proc/sys/net/ipv6")
 DEFAULT = "podman"
@@ -62,21 +62,14 @@ class StackNetworks:
         if not subnet:
             return DEFAULT
         name = f"swarmlet-{subnet.partition('/')[0]}"
-        if await self._engine.has(f"/networks/{name}"):
+        if await self._engine.has_network(name):
             return name
         link = OWN_LINKS + "-".join(subnet.split(".")[:3])
-        payload = {
-            "name": name,
-            "driver": "bridge",
-            "network_interface": link,
-            "subnets": [{"subnet": subnet}],
-            "dns_enabled": False,
-        }
         try:
-            await self._engine.call("POST", "/networks/create", body=payload)
+            await self._engine.create_bridge_network(name, link, subnet)
         except EngineRefused as refused:
             # Another container may have wanted it at the same moment.
-            if not await self._engine.has(f"/networks/{name}"):
+            if not await self._engine.has_network(name):
                 if IN_USE not in str(refused):
                     raise
                 self._tell(subnet, str(refused))
@@ -92,7 +85,7 @@ class StackNetworks:
             host = LOOPBACK
         # Without root a bridge's gateway is not the host: only the engine knows the way there.
         elif os.geteuid() == 0 and any(address == HOST_GATEWAY for _, _, address in lines):
-            found = (await self._engine.call("GET", f"/networks/{network}/json")).read(ListedNetwork)
+            found = await self._engine.inspect_network(network)
             host = next((each.gateway for each in found.subnets if each.gateway), HOST_GATEWAY)
         return [f"{name}:{host if address == HOST_GATEWAY else address}" for name, _, address in lines]
 

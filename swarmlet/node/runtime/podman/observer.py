@@ -7,7 +7,6 @@ container never overlap, so that an older answer can't overwrite a newer one.
 
 import asyncio
 import contextlib
-import json
 import time
 from collections.abc import Callable, Mapping
 
@@ -29,9 +28,11 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.runtime.lease_files import boot_clock_s
 from swarmlet.node.runtime.podman.answers import Event, Inspection, read
 from swarmlet.node.runtime.podman.endings import Endings
-from swarmlet.node.runtime.podman.engine import Engine, EngineRefused, lines
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.ledger import Ledger, Observation, observation_of
 from swarmlet.node.runtime.podman.pods import POD_CLUSTER_LABEL
+from swarmlet.node.runtime.podman.streams import lines
 from swarmlet.node.runtime.processes import ExitWatch, is_process_of
 
 LOG = structlog.get_logger()
@@ -112,15 +113,13 @@ class Observer:
 
     async def _inspected(self, container_id: ContainerId) -> Inspection:
         """The engine reads its process in /proc for that, and fails if the process ends just then."""
-        path = f"/containers/{container_id}/json"
         try:
-            reply = await self._engine.call("GET", path)
+            return await self._engine.inspect_container(container_id)
         except EngineRefused as refused:
             if PROCESS_ENDED not in str(refused):
                 raise
             await asyncio.sleep(SETTLE_MAX_S)
-            reply = await self._engine.call("GET", path)
-        return reply.read(Inspection)
+            return await self._engine.inspect_container(container_id)
 
     def _is_abandoned(self, inspected: Inspection) -> bool:
         """Its process is gone, and so is its monitor: the engine will never learn of its end."""
@@ -189,10 +188,9 @@ class Observer:
     async def _follow(self) -> None:
         delay_s = RECONNECT_FIRST_S
         labels = [f"{label}={self._cluster}" for label in (CLUSTER_LABEL, POD_CLUSTER_LABEL)]
-        filters = json.dumps({"type": ["container"], "label": labels})
         while True:
             try:
-                async with self._engine.open("GET", "/events", {"stream": True, "filters": filters}) as reader:
+                async with self._engine.streams.container_events(labels) as reader:
                     self.fanout.connected()
                     delay_s = RECONNECT_FIRST_S
                     async for line in lines(reader):

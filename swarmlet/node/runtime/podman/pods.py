@@ -11,7 +11,6 @@ Rules:
 """
 
 import asyncio
-import json
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -22,15 +21,15 @@ import structlog
 
 from swarmlet.model.ids import NodeId
 from swarmlet.node.runtime.interface import ContainerId, ContainerRuntimeError, ContainerState, NoSuchContainer
-from swarmlet.node.runtime.podman.answers import ContainerRun, Inspection, Pod
+from swarmlet.node.runtime.podman.answers import ContainerRun, Pod
 from swarmlet.node.runtime.podman.container_spec import on_bridge
-from swarmlet.node.runtime.podman.engine import Engine, EngineRefused, Params
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.ledger import Observation, state_of
 from swarmlet.node.runtime.processes import is_process_of
 
 POD_CLUSTER_LABEL = "io.swarmlet.pod.cluster"
 POD_NODE_LABEL = "io.swarmlet.pod.node"
-_THERE_ALREADY = 409
 
 log = structlog.get_logger()
 
@@ -53,9 +52,8 @@ class Pods:
         """
         name = f"{pod}-{self._node_id}"  # several nodes may use one engine
         async with self._lock(name):
-            if not await self._engine.has(f"/pods/{name}"):
-                payload = {**self._payload(name, network), **own}
-                await self._engine.call("POST", "/pods/create", body=payload, accept=(_THERE_ALREADY,))
+            if not await self._engine.has_pod(name):
+                await self._engine.create_pod({**self._payload(name, network), **own})
             try:
                 yield name
             except EngineRefused:
@@ -67,12 +65,12 @@ class Pods:
         """An empty pod on a network, for the length of the block. Raises `EngineRefused`."""
         name = f"swarmlet-pod-for-rules-{self._node_id}"
         async with self._lock(name):
-            await self._engine.call("POST", "/pods/create", body=self._payload(name, network), accept=(_THERE_ALREADY,))
+            await self._engine.create_pod(self._payload(name, network))
             try:
-                await self._engine.call("POST", f"/pods/{name}/start", accept=(304,))
+                await self._engine.start_pod(name)
                 yield
             finally:
-                await self._engine.call("DELETE", f"/pods/{name}", {"force": True})
+                await self._engine.remove_pod(name, force=True)
 
     async def left(self, pod_id: str) -> None:
         """A container of it was removed: was it the last? One that can't be removed now is swept up later."""
@@ -93,9 +91,8 @@ class Pods:
         if self._swept:
             return
         labels = [f"{POD_CLUSTER_LABEL}={self._cluster}", f"{POD_NODE_LABEL}={self._node_id}"]
-        params: Params = {"filters": json.dumps({"label": labels})}
         try:
-            for pod in (await self._engine.call("GET", "/pods/json", params)).read_all(Pod):
+            for pod in await self._engine.list_pods(labels):
                 async with self._lock(pod.name):
                     await self._drop_if_empty(pod.name)
         except EngineRefused as refused:
@@ -121,7 +118,7 @@ class Pods:
                 return None
             infra = self._infra[pod_id] = pod.infra
         try:
-            return infra, (await self._engine.call("GET", f"/containers/{infra}/json")).read(Inspection).state
+            return infra, (await self._engine.inspect_container(infra)).state
         except NoSuchContainer:
             return None
 
@@ -131,7 +128,7 @@ class Pods:
             return
         if all(member.id == found.infra for member in found.containers):
             try:
-                await self._engine.call("DELETE", f"/pods/{name}")
+                await self._engine.remove_pod(name)
                 self._infra.pop(found.id, None)
             except EngineRefused as refused:
                 if not _is_gone(refused):
@@ -139,7 +136,7 @@ class Pods:
 
     async def _inspect(self, pod: str) -> Pod | None:
         try:
-            return (await self._engine.call("GET", f"/pods/{pod}/json")).read(Pod)
+            return await self._engine.inspect_pod(pod)
         except EngineRefused as refused:
             if _is_gone(refused):
                 return None

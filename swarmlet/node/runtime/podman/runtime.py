@@ -13,7 +13,6 @@ from collections.abc import AsyncGenerator, Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 import structlog
 from msgspec.structs import replace
@@ -52,7 +51,7 @@ from swarmlet.node.runtime.listeners import is_listening
 from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
 from swarmlet.node.runtime.podman.annotations import check_annotations
 from swarmlet.node.runtime.podman.anonymous_volumes import handed_on
-from swarmlet.node.runtime.podman.answers import Image, Inspection, ListedVolume, Made, Row
+from swarmlet.node.runtime.podman.answers import Row
 from swarmlet.node.runtime.podman.container_spec import (
     container_payload,
     endpoints_at,
@@ -63,7 +62,8 @@ from swarmlet.node.runtime.podman.container_spec import (
 from swarmlet.node.runtime.podman.defaults import EngineHost, with_defaults
 from swarmlet.node.runtime.podman.docker_names import DockerNames
 from swarmlet.node.runtime.podman.endings import Endings, why_not_run
-from swarmlet.node.runtime.podman.engine import RUNTIME_NAME, Engine, EngineRefused, Params, Reply
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
 from swarmlet.node.runtime.podman.execs import Execs
 from swarmlet.node.runtime.podman.files import TaskFiles
 from swarmlet.node.runtime.podman.guard import Guard
@@ -130,9 +130,7 @@ class PodmanRuntime:
         self._listing = ContainerListing(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
 
     async def ping(self) -> None:
-        """Over a connection of its own: all turns may be taken."""
-        async with self._engine.open("GET", "/_ping") as reader:
-            await reader.read()
+        await self._engine.ping()
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         digest = await images.ensure(self._engine, image, policy)
@@ -190,7 +188,7 @@ class PodmanRuntime:
                 described = await images.details(self._engine, spec.template.image)
                 payload["entrypoint"] = list(described.entrypoint)
             try:
-                reply = await self._make(payload, spec, network)
+                container_id = await self._make(payload, spec, network)
             except EngineRefused as refused:
                 if "already in use" not in str(refused):
                     raise
@@ -198,11 +196,12 @@ class PodmanRuntime:
                     raise _MadeBefore(str(refused)) from None
                 # A stranger's, or the remains of one in the engine's storage: neither is ours to remove.
                 log.warning("container_name_taken", name=spec.name, task=spec.task, reason=str(refused))
-                reply = await self._make({**payload, "name": f"{spec.name}-{secrets.token_hex(3)}"}, spec, network)
+                container_id = await self._make(
+                    {**payload, "name": f"{spec.name}-{secrets.token_hex(3)}"}, spec, network
+                )
         except EngineRefused as refused:
             check_lacks(str(refused))
             raise ContainerFailed(_create_failure(spec, str(refused))) from None
-        container_id = ContainerId(reply.read(Made).id)
         self._observer.ledger.observe(Observation(container_id, spec.task, ContainerState.CREATED))
         if spec.template.mounts:
             await asyncio.to_thread(self._paths.remember, spec.template.mounts)
@@ -225,17 +224,15 @@ class PodmanRuntime:
         One that is there stays as it is, also where its options were others: there may be data in it.
         """
         for mount in mounts:
-            volume = f"/volumes/{quote(mount.source)}"
-            if mount.driver_options and not await self._engine.has(volume):
-                wanted = {"Name": mount.source, "Driver": "local", "Options": mount.driver_options}
+            if mount.driver_options and not await self._engine.has_volume(mount.source):
                 try:
-                    await self._engine.call("POST", "/volumes/create", body=wanted)
+                    await self._engine.create_volume(mount.source, mount.driver_options)
                 except EngineRefused:
                     # Another task's container may have wanted it at the same moment.
-                    if not await self._engine.has(volume):
+                    if not await self._engine.has_volume(mount.source):
                         raise
 
-    async def _make(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> Reply:
+    async def _make(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
         """The engine names missing paths one at a time."""
         for _ in spec.template.mounts:
             try:
@@ -247,17 +244,19 @@ class PodmanRuntime:
                 await asyncio.to_thread(host_paths.make, missed)
         return await self._make_at_once(payload, spec, network)
 
-    async def _make_at_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> Reply:
+    async def _make_at_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
         if not spec.pod:
-            return await self._engine.call("POST", "/containers/create", body=payload)
+            return await self._engine.create_container(payload)
         own = {**name_resolution(spec), "sysctl": self._networks.sysctls(network), **on_bridge(network, spec)}
         async with self._pods.present(spec.pod, network, own) as name:
-            return await self._engine.call("POST", "/containers/create", body=in_pod(payload, name))
+            return await self._engine.create_container(in_pod(payload, name))
 
     async def _is_of(self, name: str, task: TaskId) -> bool:
         """Whether the container with this name was made for this task."""
-        reply = await self._engine.call("GET", f"/containers/{name}/json", accept=(404,))
-        labels = reply.read(Inspection).labels if reply.status != 404 else {}
+        try:
+            labels = (await self._engine.inspect_container(name)).labels
+        except NoSuchContainer:
+            return False
         return self._is_ours(labels) and labels.get(TASK_LABEL) == task
 
     async def start(self, container_id: ContainerId) -> None:
@@ -268,8 +267,8 @@ class PodmanRuntime:
             raise NoSuchContainer(container_id)
         try:
             if seen.started_at is None:
-                check_annotations((await self._engine.call("GET", f"/containers/{container_id}/json")).read(Inspection))
-            await self._engine.call("POST", f"/containers/{container_id}/start", accept=(304,))
+                check_annotations(await self._engine.inspect_container(container_id))
+            await self._engine.start_container(container_id)
         except ContainerFailed as refused:
             check_lacks(str(refused))
             failure = why_not_run(str(refused))
@@ -311,13 +310,11 @@ class PodmanRuntime:
 
     async def _delete(self, container_id: ContainerId) -> None:
         """One that went wrong (its monitor or its network is gone) may take two calls: the first one clears that up."""
-        params: Params = {"force": True, "timeout": 0, "volumes": True}
         try:
-            await self._engine.call("DELETE", f"/containers/{container_id}", params)
+            await self._engine.remove_container(container_id)
         except ContainerFailed as refused:
             log.info("podman.removal_refused", container=container_id, reason=str(refused))
-            with_debug_containers = {**params, "depend": True}
-            await self._engine.call("DELETE", f"/containers/{container_id}", with_debug_containers)
+            await self._engine.remove_container(container_id, with_dependents=True)  # its debug containers
 
     async def list(self) -> list[Container]:
         try:
@@ -366,8 +363,8 @@ class PodmanRuntime:
         return {seen.task: used for seen, used in zip(running, found, strict=True) if used is not None}
 
     async def image_cache(self) -> ImageCache:
-        found = (await self._engine.call("GET", "/images/json")).read_all(Image)
-        volumes = (await self._engine.call("GET", "/volumes/json")).read_all(ListedVolume)
+        found = await self._engine.list_images()
+        volumes = await self._engine.list_volumes()
         names = (name for image in found for name in image.names)
         paths = (await asyncio.to_thread(self._paths.known))[: max(0, KEYS_MAX - len(volumes))]
         return ImageCache(tuple(names), (*(volume.name for volume in volumes), *paths))
@@ -394,7 +391,7 @@ class PodmanRuntime:
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
         """One that ended meanwhile is no failure, nor one that only the engine can't signal: it may be stuck."""
         try:
-            await self._engine.call("POST", f"/containers/{container_id}/kill", {"signal": str(int(number))})
+            await self._engine.kill_container(container_id, number)
         except ContainerFailed as refused:
             seen = await self._observer.refresh(container_id)
             if seen.running and not await asyncio.to_thread(_signal_process, seen, number):

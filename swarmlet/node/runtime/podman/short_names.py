@@ -58,7 +58,7 @@ async def meanings(image: str) -> list[str]:
 async def cached(engine: Engine, image: str) -> str | None:
     """The full name under which the engine has it. Raises `ImageUnavailable` and `EngineRefused`."""
     for name in await meanings(image):
-        if await engine.has(f"/images/{name}"):
+        if await engine.has_image(name):
             return name
     return None
 

@@ -23,7 +23,9 @@ from swarmlet.model.service.container import PullPolicy
 from swarmlet.node.runtime.interface import ImageUnavailable
 from swarmlet.node.runtime.podman import images
 from swarmlet.node.runtime.podman.answers import PullLine, read
-from swarmlet.node.runtime.podman.engine import Engine, EngineRefused, lines
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import EngineRefused
+from swarmlet.node.runtime.podman.streams import lines
 from swarmlet.node.runtime.podman.trust_files import TrustFiles
 
 NOTES_MAX = 1_000
@@ -47,7 +49,7 @@ class SignedImages:
             raise ImageUnavailable(name, "a signed image needs a registry and a digest")
         note = self._notes / hashlib.sha256(f"{name} {key_pem}".encode()).hexdigest()
         try:
-            if not (await asyncio.to_thread(note.exists) and await self._engine.has(f"/images/{name}")):
+            if not (await asyncio.to_thread(note.exists) and await self._engine.has_image(name)):
                 if error := await self._verify(image, key_pem):
                     raise ImageUnavailable(name, error)
                 await asyncio.to_thread(self._remember, note)
@@ -84,14 +86,14 @@ class SignedImages:
 
     async def _pull(self, image: ImageReference, requirement: Mapping[str, object]) -> str:
         """The engine's error, if any."""
-        error, query = "", {"reference": f"{image.repository}@{image.digest}", "policy": "always"}
+        error = ""
         async with AsyncExitStack() as judging:
             await judging.enter_async_context(self._turn)
             judging.push_async_callback(asyncio.to_thread, self._files.restore)
             await judging.enter_async_context(asyncio.timeout(JUDGED_WITHIN_S))
             await asyncio.to_thread(self._files.require, image, requirement)
             try:
-                async with self._engine.open("POST", "/images/pull", query) as reader:
+                async with self._engine.streams.pull(f"{image.repository}@{image.digest}") as reader:
                     async for line in lines(reader):
                         error = read(PullLine, line).error or error
                         if _ACCEPTED in line:

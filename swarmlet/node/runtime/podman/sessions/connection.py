@@ -1,6 +1,7 @@
 """A request to the engine on a socket of its own, for what goes both ways at once: terminals and uploads.
 
-It is a bare socket. A transport closes when a write fails, and would drop the last output of a program that ends
+podman-py cannot do this (its `attach` is not implemented), so it is a bare socket.
+An asyncio transport closes when a write fails, and would drop the last output of a program that ends
 before it has read all of its input.
 """
 
@@ -9,11 +10,13 @@ import json
 import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import urlencode
 
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
 from swarmlet.node.runtime.interface import RuntimeUnavailable
-from swarmlet.node.runtime.podman.engine import API, CALL_TIMEOUT_S, RUNTIME_NAME, Engine, Params, refusal
+from swarmlet.node.runtime.podman.engine import CALL_TIMEOUT_S, Engine
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, refusal
+from swarmlet.node.runtime.podman.streams import API_PATH
 
 HEAD_BYTES_MAX = 64 << 10
 FRAME_HEADER_BYTES = 8
@@ -24,16 +27,36 @@ class EngineConnection:
         self._engine, self._loop = engine, asyncio.get_running_loop()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._buffer = bytearray()
-        self._path = ""
+        self._path = self._container = ""
 
     def close(self) -> None:
         self._socket.close()
 
-    async def ask(self, method: str, path: str, params: Params, headers: Mapping[str, str], body: bytes = b"") -> None:
+    async def start_exec(self, exec_id: str, tty: bool, rows: int, columns: int) -> None:
+        """Start an exec session. The socket then carries the command's input and output."""
+        await self._hijack(f"/exec/{exec_id}/start", {}, {"Detach": False, "Tty": tty, "h": rows, "w": columns})
+
+    async def attach(self, container: str, stdin: bool) -> None:
+        """Attach to a container. The socket then carries its main process's input and output."""
+        self._container = container
+        params = {"stream": "true", "stdout": "true", "stderr": "true", "stdin": str(stdin).lower(), "detachKeys": ""}
+        await self._hijack(f"/containers/{container}/attach", params)
+
+    async def begin_upload(self, container: str, directory: str) -> None:
+        """Wait until Podman is ready to extract an archive. Then `write` it in HTTP chunks and await `answer`."""
+        self._container = container
+        params = {"path": directory, "noOverwriteDirNonDir": "true"}
+        headers = {"Transfer-Encoding": "chunked", "Expect": "100-continue"}
+        await self._send("PUT", f"/containers/{container}/archive", params, headers)
+        await self.answer()
+
+    async def _send(
+        self, method: str, path: str, params: Mapping[str, str], headers: Mapping[str, str], body: bytes = b""
+    ) -> None:
         """Raises `RuntimeUnavailable`."""
         self._path = path
         fields = "".join(f"{name}: {value}\r\n" for name, value in {"Connection": "close", **headers}.items())
-        head = f"{method} {urlsplit(API).path}{path}?{urlencode(params)} HTTP/1.1\r\nHost: podman\r\n{fields}\r\n"
+        head = f"{method} {API_PATH}{path}?{urlencode(params)} HTTP/1.1\r\nHost: podman\r\n{fields}\r\n"
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 await self._loop.sock_connect(self._socket, self._engine.socket_path)
@@ -41,8 +64,8 @@ class EngineConnection:
         except OSError as error:
             raise RuntimeUnavailable(RUNTIME_NAME, str(error) or "it takes no request") from None
 
-    async def answer(self, timeout_s: float | None = CALL_TIMEOUT_S, accept: tuple[int, ...] = ()) -> dict[str, str]:
-        """Its headers, by their names in lower case. Raises what `Engine.call` raises."""
+    async def answer(self, timeout_s: float | None = CALL_TIMEOUT_S) -> None:
+        """Read the head of the next response. Raises the same errors as `Engine`."""
         try:
             async with asyncio.timeout(timeout_s):
                 while (end := self._buffer.find(b"\r\n\r\n")) < 0:
@@ -50,18 +73,16 @@ class EngineConnection:
                         raise RuntimeUnavailable(RUNTIME_NAME, f"it gave no answer to {self._path}")
                 first, *lines = self._take(end + 4).decode("latin-1").split("\r\n")
                 headers = {name.lower(): value for name, _, value in (each.partition(": ") for each in lines)}
-                if (status := int(first.split()[1])) >= 400 and status not in accept:
+                if (status := int(first.split()[1])) >= 400:
                     await self._fill(min(int(headers.get("content-length", 0)), HEAD_BYTES_MAX))
-                    raise refusal(self._path, status, bytes(self._buffer))
+                    raise refusal(status, bytes(self._buffer), self._container)
         except TimeoutError:
             raise RuntimeUnavailable(RUNTIME_NAME, f"no answer within {timeout_s} s to {self._path}") from None
-        return headers
 
-    async def hijack(self, path: str, params: Params, body: object = None) -> None:
-        """From then on the socket carries a program's input and output."""
+    async def _hijack(self, path: str, params: Mapping[str, str], body: object = None) -> None:
         content = b"" if body is None else json.dumps(body).encode()
         headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Length": str(len(content))}
-        await self.ask("POST", path, params, headers, content)
+        await self._send("POST", path, params, headers, content)
         await self.answer()
 
     async def write(self, data: bytes) -> None:

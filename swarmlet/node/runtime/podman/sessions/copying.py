@@ -8,8 +8,6 @@ cue. So no file is sent before the engine has chosen its way (100 Continue) and 
 """
 
 import asyncio
-import base64
-import json
 import posixpath
 import tarfile
 from contextlib import closing
@@ -20,7 +18,6 @@ from swarmlet.node.exec.archive import END_MARKER, ArchiveReader, BadArchive, Ta
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX, FrameType, SessionFailed, SessionFrame
 from swarmlet.node.exec.requests import DownloadRequest, UploadRequest
 from swarmlet.node.runtime.interface import ContainerId, NoSuchContainer
-from swarmlet.node.runtime.podman.answers import Inspection
 from swarmlet.node.runtime.podman.engine import Engine
 from swarmlet.node.runtime.podman.sessions.connection import EngineConnection
 
@@ -34,7 +31,7 @@ async def download(engine: Engine, container: ContainerId, wanted: DownloadReque
     if path.lstrip("/").partition("/")[0] in ("", "dev", "proc", "sys"):
         raise SessionFailed("Podman copies neither / nor from /dev, /proc and /sys: use 'swarmlet exec' with cat")
     try:
-        async with engine.open("GET", f"/containers/{container}/archive", {"path": path}) as reader:
+        async with engine.streams.archive(container, path) as reader:
             await channel.accept()
             while True:
                 async with asyncio.timeout(STALLED_S):
@@ -46,18 +43,16 @@ async def download(engine: Engine, container: ContainerId, wanted: DownloadReque
 
 
 async def upload(engine: Engine, container: ContainerId, wanted: UploadRequest, channel: Channel) -> None:
-    archive, path = f"/containers/{container}/archive", posixpath.normpath(wanted.path)
-    is_inside = not wanted.contents_only and (wanted.path.endswith("/") or await _is_directory(engine, archive, path))
+    path = posixpath.normpath(wanted.path)
+    is_inside = not wanted.contents_only and (wanted.path.endswith("/") or await engine.is_directory(container, path))
     directory, name = (path, "") if is_inside else posixpath.split(path)
-    if not await _is_directory(engine, archive, directory):
+    if not await engine.is_directory(container, directory):
         raise SessionFailed(f"the task has no directory {shown(directory)}: make it first")
-    if wanted.contents_only and await _is_directory(engine, archive, path):
+    if wanted.contents_only and await engine.is_directory(container, path):
         directory, name = path, "."
     with closing(EngineConnection(engine)) as connection:
-        params = {"path": directory, "noOverwriteDirNonDir": "true"}
         run = await _running_since(engine, container)
-        await connection.ask("PUT", archive, params, {"Transfer-Encoding": "chunked", "Expect": "100-continue"})
-        await connection.answer()
+        await connection.begin_upload(container, directory)
         await connection.write(_chunk([_preamble()]))
         if run is None or run != await _running_since(engine, container):
             raise SessionFailed("the task has just ended, and nothing was copied: try again when it runs")
@@ -102,16 +97,9 @@ def _preamble() -> bytes:
 
 
 async def _running_since(engine: Engine, container: ContainerId) -> float | None:
-    state = (await engine.call("GET", f"/containers/{container}/json")).read(Inspection).state
+    state = (await engine.inspect_container(container)).state
     return state.started_at if state.status == "running" else None
 
 
 def _chunk(parts: list[bytes | memoryview]) -> bytes:
     return b"".join((b"%x\r\n" % sum(map(len, parts)), *parts, b"\r\n"))
-
-
-async def _is_directory(engine: Engine, archive: str, path: str) -> bool:
-    with closing(EngineConnection(engine)) as connection:
-        await connection.ask("HEAD", archive, {"path": path}, {})
-        described = (await connection.answer(accept=(404,))).get("x-docker-container-path-stat")
-    return described is not None and bool(json.loads(base64.urlsafe_b64decode(described)).get("isDir"))

@@ -8,7 +8,7 @@ the next agent. A command that ends by itself may leave programs in the backgrou
 import asyncio
 import os
 from collections.abc import AsyncIterator, Coroutine, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -16,9 +16,8 @@ from typing import Any, TypeVar
 import structlog
 from msgspec import Struct
 
-from swarmlet.node.runtime.interface import ContainerRuntimeError
-from swarmlet.node.runtime.podman.answers import ExecEnded, Made
-from swarmlet.node.runtime.podman.engine import Engine, Params
+from swarmlet.node.runtime.interface import ContainerRuntimeError, NoSuchContainer
+from swarmlet.node.runtime.podman.engine import Engine
 from swarmlet.node.runtime.podman.execs import Execs
 from swarmlet.node.runtime.processes import end_marked, is_process_of, processes
 
@@ -106,21 +105,18 @@ class SessionLeftovers:
         if not trace.has_exited:
             leaders = []  # a command may have cleared its environment
             try:
-                reply = await self._engine.call("GET", f"/exec/{trace.exec_id}/json", accept=(404,))
-                if reply.status != 404 and (pid := reply.read(ExecEnded).pid):
-                    leaders.append(pid)
+                if (session := await self._engine.inspect_exec(trace.exec_id)) is not None and session.pid:
+                    leaders.append(session.pid)
             finally:
                 await asyncio.to_thread(_end_processes, trace.mark, trace.container, leaders)
         self._execs.ended(trace.exec_id)
 
     async def _remove_container(self, trace: SessionTrace) -> None:
         """It shares the task's pid namespace, so its processes do not end with its first one."""
-        reply = await self._engine.call("GET", f"/containers/{trace.container}/json", accept=(404,))
-        if reply.status != 404:
-            container = reply.read(Made).id
+        with suppress(NoSuchContainer):
+            container = (await self._engine.inspect_container(trace.container)).id
             await asyncio.to_thread(_end_processes, trace.mark, container, (each.pid for each in processes()))
-            params: Params = {"force": True, "timeout": 0, "volumes": True}
-            await self._engine.call("DELETE", f"/containers/{container}", params, accept=(404,))
+            await self._engine.remove_container(container)
 
 
 def _end_processes(mark: str, container: str, leaders: Iterable[int]) -> None:

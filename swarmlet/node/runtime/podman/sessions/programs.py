@@ -6,8 +6,9 @@ Each method accepts the channel when nothing speaks against the session, and ret
 import asyncio
 import re
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 
 import structlog
@@ -29,10 +30,11 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.runtime.podman import short_names
 from swarmlet.node.runtime.podman.annotations import check_annotations, declared_label
-from swarmlet.node.runtime.podman.answers import ExecEnded, Inspection, Made
+from swarmlet.node.runtime.podman.answers import Inspection
 from swarmlet.node.runtime.podman.container_spec import container_payload
 from swarmlet.node.runtime.podman.defaults import EngineHost, with_defaults
-from swarmlet.node.runtime.podman.engine import Engine, EngineRefused
+from swarmlet.node.runtime.podman.engine import Engine
+from swarmlet.node.runtime.podman.errors import EngineRefused
 from swarmlet.node.runtime.podman.sessions.connection import EngineConnection
 from swarmlet.node.runtime.podman.sessions.leftovers import SessionLeftovers, SessionTrace
 from swarmlet.node.runtime.processes import MARK
@@ -50,6 +52,9 @@ INPUT_AFTER_S = 0.1
 MAY_BE_MISSING = b"swarmlet: the program ended early, and Podman may have dropped the end of its output\n"
 EXIT_TOLD_WITHIN_S = 30.0
 END_OF_TRANSMISSION = b"\x04"
+
+Resize = Callable[[int, int], Awaitable[None]]
+"""Sets a terminal's rows and columns."""
 
 log = structlog.get_logger()
 
@@ -71,17 +76,16 @@ class SessionPrograms:
             "User": wanted.user,
             "WorkingDir": wanted.working_dir or "",
         }
-        made = (await self._engine.call("POST", f"/containers/{container}/exec", body=described)).read(Made)
-        trace, path = SessionTrace(mark, container, made.id), f"/exec/{made.id}"
+        exec_id = await self._engine.create_exec(container, described)
+        trace = SessionTrace(mark, container, exec_id)
         with closing(EngineConnection(self._engine)) as connection:
             async with self._leftovers.ended(trace):
-                start = {"Detach": False, "Tty": wanted.tty, "h": wanted.rows, "w": wanted.columns}
-                await trace.uninterrupted(connection.hijack(f"{path}/start", {}, start))
+                await trace.uninterrupted(connection.start_exec(exec_id, wanted.tty, wanted.rows, wanted.columns))
                 if wanted.stdin:  # the engine answers this only once the program has started
-                    await self._engine.call("GET", f"{path}/json", accept=(404,))
-                await self._converse(connection, path, wanted, channel)
-                reply = await self._engine.call("GET", f"{path}/json", accept=(404,))
-                if reply.status == 404 or (ended := reply.read(ExecEnded)).running:
+                    await self._engine.inspect_exec(exec_id)
+                await self._converse(connection, partial(self._engine.resize_exec, exec_id), wanted, channel)
+                ended = await self._engine.inspect_exec(exec_id)
+                if ended is None or ended.running:
                     raise SessionFailed("the command was cut off: its task has ended, or the engine was restarted")
                 trace.has_exited = True
                 return ended.exit_code
@@ -91,14 +95,14 @@ class SessionPrograms:
     ) -> int:
         """`events` tell the exit code: by the time the engine could be asked, the task may have been restarted."""
         await anext(events)
-        path = f"/containers/{container}"
+        resize = partial(self._engine.resize_container, container)
         with closing(EngineConnection(self._engine)) as connection:
-            await self._attach(connection, path, wanted)
+            await connection.attach(container, wanted.stdin)
             if wanted.tty and wanted.stdin:
-                await self._resize(path, wanted.rows, wanted.columns)
+                await _try_resize(resize, wanted.rows, wanted.columns)
             exited = asyncio.create_task(_exit_code(container, events))
             try:
-                await self._converse(connection, path, wanted, channel, ATTACH_STALLED_S)
+                await self._converse(connection, resize, wanted, channel, ATTACH_STALLED_S)
                 async with asyncio.timeout(EXIT_TOLD_WITHIN_S):
                     return await exited
             finally:
@@ -110,37 +114,33 @@ class SessionPrograms:
         mark, terminal = secrets.token_hex(8), wanted.terminal
         trace = SessionTrace(mark, f"swarmlet-debug-{mark}")
         template = with_defaults(wanted.template, (await EngineHost.of(self._engine)).limits)
-        target = (await self._engine.call("GET", f"/containers/{container}/json")).read(Inspection)
-        payload, path = _debug_payload(trace.container, template, target), f"/containers/{trace.container}"
+        target = await self._engine.inspect_container(container)
+        payload = _debug_payload(trace.container, template, target)
+        resize = partial(self._engine.resize_container, trace.container)
         payload["env"][MARK] = mark
         payload["image"] = await short_names.exact(self._engine, template.image)
         with closing(EngineConnection(self._engine)) as connection:
             async with self._leftovers.ended(trace):
-                await trace.uninterrupted(self._engine.call("POST", "/containers/create", body=payload))
-                check_annotations((await self._engine.call("GET", f"{path}/json")).read(Inspection))
-                await trace.uninterrupted(self._engine.call("POST", f"{path}/init"))
-                await self._attach(connection, path, terminal)
+                await trace.uninterrupted(self._engine.create_container(payload))
+                check_annotations(await self._engine.inspect_container(trace.container))
+                await trace.uninterrupted(self._engine.init_container(trace.container))
+                await connection.attach(trace.container, terminal.stdin)
                 if terminal.tty:
-                    await self._resize(path, terminal.rows, terminal.columns)
-                await trace.uninterrupted(self._engine.call("POST", f"{path}/start"))
-                await self._converse(connection, path, terminal, channel)
-                return await self._wait(path)
+                    await _try_resize(resize, terminal.rows, terminal.columns)
+                await trace.uninterrupted(self._engine.start_container(trace.container))
+                await self._converse(connection, resize, terminal, channel)
+                return await self._wait(trace.container)
 
-    async def _attach(self, connection: EngineConnection, path: str, wanted: AttachRequest) -> None:
-        streams = {"stream": "true", "stdout": "true", "stderr": "true", "stdin": str(wanted.stdin).lower()}
-        await connection.hijack(f"{path}/attach", {**streams, "detachKeys": ""})
-
-    async def _wait(self, path: str) -> int:
+    async def _wait(self, container: str) -> int:
         try:
-            async with self._engine.open("POST", f"{path}/wait", {"interval": "20ms"}) as reader:
-                return int(await reader.read())
+            return await self._engine.streams.wait(container)
         except NoSuchContainer:
             raise SessionFailed("the task has ended, and its container was removed") from None
 
     async def _converse(
         self,
         connection: EngineConnection,
-        path: str,
+        resize: Resize,
         wanted: AttachRequest,
         channel: Channel,
         stalled_s: float | None = None,
@@ -152,7 +152,7 @@ class SessionPrograms:
             with suppress(TimeoutError):
                 async with asyncio.timeout(INPUT_AFTER_S):
                     await has_output.wait()
-            await self._take_input(connection, path, wanted, channel)
+            await self._take_input(connection, resize, wanted, channel)
 
         async def send_output() -> None:
             warning = MAY_BE_MISSING
@@ -167,7 +167,7 @@ class SessionPrograms:
         await alongside(send_output(), take_input())
 
     async def _take_input(
-        self, connection: EngineConnection, path: str, wanted: AttachRequest, channel: Channel
+        self, connection: EngineConnection, resize: Resize, wanted: AttachRequest, channel: Channel
     ) -> None:
         while True:
             match SessionFrame.parse(await channel.receive()):
@@ -178,13 +178,14 @@ class SessionPrograms:
                 case FrameType.EOF, _ if wanted.stdin:
                     connection.write_eof()
                 case FrameType.RESIZE, size if wanted.tty:
-                    await self._resize(path, *TERMINAL_SIZE.unpack(size))
+                    await _try_resize(resize, *TERMINAL_SIZE.unpack(size))
 
-    async def _resize(self, path: str, rows: int, columns: int) -> None:
-        try:
-            await self._engine.call("POST", f"{path}/resize", {"h": rows, "w": columns, "running": False})
-        except (EngineRefused, NoSuchContainer) as refused:  # the program has just ended; its output still counts
-            log.info("terminal_not_resized", reason=str(refused))
+
+async def _try_resize(resize: Resize, rows: int, columns: int) -> None:
+    try:
+        await resize(rows, columns)
+    except (EngineRefused, NoSuchContainer) as refused:  # the program has just ended; its output still counts
+        log.info("terminal_not_resized", reason=str(refused))
 
 
 async def _exit_code(container: ContainerId, events: AsyncIterator[ContainerEvent]) -> int:

@@ -1,0 +1,139 @@
+"""Podman's long-lived responses: events, logs, pulls, command output, archives and waits.
+
+These use aiohttp rather than podman-py, because a thread that is blocked in a read cannot be cancelled. Here a
+cancelled reader disconnects at once, and a slow reader holds up Podman instead of filling this process's memory.
+"""
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+
+import aiohttp
+
+from swarmlet.node.runtime.interface import LOG_LINE_CHARS_MAX, LogLine, RuntimeUnavailable, Stream
+from swarmlet.node.runtime.podman.answers import wall_time
+from swarmlet.node.runtime.podman.client import API_VERSION
+from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, refusal, unreachable
+
+API_PATH = f"/v{API_VERSION}/libpod"
+CONNECTIONS_MAX = 512
+"""Enough for the followed logs and probes of a full node."""
+CONNECT_TIMEOUT_S = 10.0
+LINE_BYTES_MAX = 1024 * 1024
+FRAME_BYTES_MAX = 1024 * 1024
+
+ResponseBody = AbstractAsyncContextManager[aiohttp.StreamReader]
+
+_STREAM_NAMES: dict[int, Stream] = {1: "stdout", 2: "stderr"}
+
+
+class EngineStreams:
+    """Opens streams. Raises `EngineRefused` and `NoSuchContainer`, and `RuntimeUnavailable` also while reading."""
+
+    def __init__(self, socket_path: str) -> None:
+        self._socket_path = socket_path
+        self._responses: set[aiohttp.ClientResponse] = set()
+        self._session: aiohttp.ClientSession | None = None
+        self._is_closed = False
+
+    def container_events(self, labels: Sequence[str]) -> ResponseBody:
+        """Follow the events of containers with these `key=value` labels. Read them with `lines`."""
+        filters = json.dumps({"type": ["container"], "label": labels})
+        return self._open("GET", "/events", {"stream": "true", "filters": filters})
+
+    def logs(self, container: str, tail: int | None, follow: bool = False) -> ResponseBody:
+        """Open a container's log. Read it with `log_lines`."""
+        params = {"stdout": "true", "stderr": "true", "timestamps": "true", "follow": str(follow).lower()}
+        if tail is not None:
+            params["tail"] = str(tail)
+        return self._open("GET", f"/containers/{container}/logs", params, container=container)
+
+    def pull(self, image: str) -> ResponseBody:
+        """Pull an image, even if it is present. Read the progress with `lines`."""
+        return self._open("POST", "/images/pull", {"reference": image, "policy": "always"})
+
+    def start_exec(self, exec_id: str) -> ResponseBody:
+        """Start a command that takes no input. Read its output with `frames`."""
+        return self._open("POST", f"/exec/{exec_id}/start", {}, body={"Detach": False, "Tty": False})
+
+    def archive(self, container: str, path: str) -> ResponseBody:
+        """Read a file or directory of a container as a tar archive."""
+        return self._open("GET", f"/containers/{container}/archive", {"path": path}, container=container)
+
+    async def wait(self, container: str) -> int:
+        """Wait until a container exits, and return its exit code."""
+        path = f"/containers/{container}/wait"
+        async with self._open("POST", path, {"interval": "20ms"}, container=container) as body:
+            return int(await body.read())
+
+    async def close(self) -> None:
+        """End all open streams at once."""
+        self._is_closed = True
+        for response in list(self._responses):
+            response.close()  # closing only the session would leave the readers waiting
+        if self._session is not None:
+            await self._session.close()
+
+    @asynccontextmanager
+    async def _open(
+        self, method: str, path: str, params: Mapping[str, str], body: object = None, container: str = ""
+    ) -> AsyncIterator[aiohttp.StreamReader]:
+        if self._is_closed:
+            raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.UnixConnector(self._socket_path, limit=CONNECTIONS_MAX, force_close=True),
+                read_bufsize=LINE_BYTES_MAX,
+                timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
+            )
+        url = f"http://podman{API_PATH}{path}"
+        try:
+            async with self._session.request(method, url, params=params, json=body) as response:
+                if response.status >= 400:
+                    raise refusal(response.status, await response.read(), container)
+                self._responses.add(response)
+                try:
+                    yield response.content
+                finally:
+                    self._responses.discard(response)
+        except (aiohttp.ClientError, OSError) as error:
+            cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
+            raise unreachable(self._socket_path, cause) from None
+
+
+async def lines(reader: aiohttp.StreamReader) -> AsyncGenerator[bytes, None]:
+    """Each a JSON object."""
+    while line := await reader.readline():
+        if line.strip():
+            yield line
+
+
+async def frames(reader: aiohttp.StreamReader) -> AsyncGenerator[tuple[Stream, bytes], None]:
+    """Standard output and error as the engine interleaves them: a kind, a length (4 bytes each), the content."""
+    while True:
+        try:
+            header = await reader.readexactly(8)
+            size = int.from_bytes(header[4:8], "big")
+            if size > FRAME_BYTES_MAX:
+                raise RuntimeUnavailable(RUNTIME_NAME, f"it sent a frame of {size} bytes")
+            content = await reader.readexactly(size)
+        except asyncio.IncompleteReadError:
+            return
+        # Podman tells its own failure (a command that can't be run) as kind 3.
+        yield _STREAM_NAMES.get(header[0], "stderr"), content
+
+
+async def log_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[LogLine, None]:
+    """A container's. Each frame is a timestamp, a space and (a part of) a line."""
+    parts: dict[Stream, tuple[float, str]] = {}
+    async for stream, content in frames(reader):
+        stamp, _, text = content.decode(errors="replace").partition(" ")
+        at, begun = parts.pop(stream, (wall_time(stamp) or 0.0, ""))
+        text = begun + text
+        if text.endswith("\n") or len(text) > LOG_LINE_CHARS_MAX:
+            yield LogLine(at, stream, text.removesuffix("\n"))
+        else:
+            parts[stream] = (at, text)
+    for stream, (at, text) in parts.items():
+        yield LogLine(at, stream, text)
