@@ -23,8 +23,8 @@ from swarmlet.model.observed import Address
 from swarmlet.node.config.reading import ConfigError
 from swarmlet.node.config.rules import is_loopback, is_wildcard
 from swarmlet.node.config.settings import Config
-from swarmlet.node.runtime.engine_check import PodmanSlow, PodmanTooOld, described, podman_version
 from swarmlet.node.runtime.interface import RuntimeUnavailable
+from swarmlet.node.runtime.podman.engine_check import PodmanSlow, PodmanTooOld, described, podman_version
 
 ELSEWHERE = {socket.AF_INET: Address("192.0.2.1", 9), socket.AF_INET6: Address("2001:db8::1", 9)}
 """Documentation addresses (RFC 5737, RFC 3849): nothing is sent there, only the way there is looked up."""

@@ -182,7 +182,7 @@ def test_without_podman_a_new_node_is_told_what_to_start_and_one_that_has_run_go
 
 
 def test_a_slow_podman_is_called_slow_and_not_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmlet.node.runtime.engine_check.ANSWER_WITHIN_S", 0.05)
+    monkeypatch.setattr("swarmlet.node.runtime.podman.engine_check.ANSWER_WITHIN_S", 0.05)
     config, path = a_local_config(tmp_path, *free_ports(2)), tmp_path / "podman.sock"
     runtime = config.runtime.model_copy(update={"kind": "podman", "podman_socket": f"unix://{path}"})
 

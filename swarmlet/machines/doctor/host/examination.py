@@ -13,7 +13,7 @@ from swarmlet.machines.doctor.host.ports import tried_ports
 from swarmlet.machines.doctor.results import CheckResult
 from swarmlet.node.config import Config, ConfigError, check_engine, is_running, load_secrets
 from swarmlet.node.config.checks import check_addresses, check_data_dir
-from swarmlet.node.runtime.engine_check import PodmanSlow
+from swarmlet.node.runtime.podman.engine_check import PodmanSlow
 
 Part = Callable[[], list[CheckResult]]
 

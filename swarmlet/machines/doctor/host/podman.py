@@ -15,7 +15,7 @@ from swarmlet.machines.doctor.host.facts import PodmanFacts, RangeClash
 from swarmlet.network.host.host_networks import OWN
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.cgroups import CGROUPS
-from swarmlet.node.runtime.engine_check import ANSWER_WITHIN_S, ask_podman, is_tried
+from swarmlet.node.runtime.podman.engine_check import ANSWER_WITHIN_S, ask_podman, is_tried
 
 CREDENTIALS = struct.Struct("3i")
 """SO_PEERCRED: process, user, group."""

@@ -28,8 +28,8 @@ from pydantic import (
 from pydantic.alias_generators import to_pascal
 
 from swarmlet.model.signals import signal_number
-from swarmlet.node.runtime.engine_check import TRIED
 from swarmlet.node.runtime.interface import ContainerFailed
+from swarmlet.node.runtime.podman.engine_check import TRIED
 
 _NEVER_YEAR = 1
 """Go's zero time is in the year 1."""

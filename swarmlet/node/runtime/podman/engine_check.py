@@ -1,7 +1,7 @@
 """Is there a container engine, and one that is known? Asked before an agent starts, and answered in words for people.
 
 Podman's API is the same from 4.0 on as far as it is used here; what versions say differently is read by
-`podman/answers.py`. `TRIED` are those that every test has run with, or whose recorded answers it reads.
+`answers.py`. `TRIED` are those that every test has run with, or whose recorded answers it reads.
 """
 
 import re
