@@ -78,7 +78,7 @@ class Traffic:
         self.process = launch(command(self._directory), environment(), Start(setup, credentials.pem), output)
         eventually("it serves its agent", (self._directory / SOCKET_NAME).exists)
 
-    async def tell(self, routes: dict[PublishedAddress, Route], peers: list[tuple[NodeId, str, int, int]]) -> None:
+    async def tell(self, routes: dict[PublishedAddress, Route], peers: list[tuple[NodeId, str, int]]) -> None:
         with short_path(self._directory, SOCKET_NAME) as path:
             reader, self.writer = await asyncio.open_unix_connection(path)
         self._said = asyncio.create_task(self._listen(reader))
@@ -207,7 +207,7 @@ async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
         Traffic(workspace, trusted, TRUSTED_HOST, trusts="127.0.0.0/8"),
         Traffic(workspace, here, BUSY_HOST, cores=2),
     ]
-    places = [(there, THERE_HOST, RELAY_PORT, 0), (trusted, TRUSTED_HOST, RELAY_PORT, 0)]
+    places = [(there, THERE_HOST, RELAY_PORT), (trusted, TRUSTED_HOST, RELAY_PORT)]
     published = zip((PUBLISHED, RELAYED, UNENCRYPTED), NODES, strict=True)
     try:
         await hosts[0].tell({PublishedAddress("", at.port): route(node) for at, node in published}, places)

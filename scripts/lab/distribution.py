@@ -87,8 +87,6 @@ def host(release: str, bare: bool = False) -> Iterator[Path]:
         _acquaint(root)
         if not bare:
             _copy_checkout(root)
-            if (history := CHECKOUT / ".git").is_dir():  # the test of upgrades builds an earlier release from it
-                shutil.copytree(history, root / INSIDE.lstrip("/") / ".git")
         yield root
     finally:
         workspace.close()

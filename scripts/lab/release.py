@@ -1,22 +1,18 @@
-"""The programs of a release: this checkout's own, or an earlier commit's, built from git's history.
+"""Releases that a lab agent can run: this checkout, or a patched copy of it that stands in for the next release."""
 
-An earlier one has an environment of its own, with the packages that it had locked; it is made once, and kept below
-`.venv/releases`.
-"""
-
-import fcntl
+import inspect
 import shutil
-import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
 
-from lab.workspace import run
+from swarmlet.model.releases import versions
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.workloads.compose.service import service as compose_service
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = ROOT / ".venv/releases"
-INSTALL_TIMEOUT_S = 600.0
 STARTER = """\
 #!{python}
 import sys
@@ -35,36 +31,6 @@ class Release(Struct, frozen=True):
 PRESENT = Release("present", Path(sys.executable).with_name("swarmlet"), ROOT / "configs")
 
 
-def why_not_in_history(commit: str) -> str | None:
-    """None where an earlier commit can be built; else why not, and what to do."""
-    if shutil.which("git") is None:
-        return "needs git: apt-get install git"
-    found = subprocess.run(
-        ["git", "-C", str(ROOT), "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True, check=False
-    )
-    if found.returncode == 0:
-        return None
-    return f"needs commit {commit} from git's history: in a shallow clone, git fetch --unshallow"
-
-
-def earlier(commit: str) -> Release:
-    directory = RELEASES / f"{commit}-{sys.implementation.cache_tag}"
-    source, environment, program = directory / "source", directory / "environment", directory / "swarmlet"
-    directory.mkdir(parents=True, exist_ok=True)
-    with (directory / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not program.exists():
-            source.mkdir(parents=True, exist_ok=True)
-            run("sh", "-c", f"git -C '{ROOT}' archive {commit} | tar -x -C '{source}'")
-            run(sys.executable, "-m", "venv", "--clear", str(environment))
-            python = environment / "bin/python"
-            pip = (str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
-            run(*pip, "--require-hashes", "-r", str(source / "requirements.lock"), timeout_s=INSTALL_TIMEOUT_S)
-            program.write_text(STARTER.format(python=python, source=source))
-            program.chmod(0o755)  # the last step: whoever finds the program finds all of it
-    return Release(commit, program, source / "configs")
-
-
 def under_another_version(version: str, directory: Path) -> Release:
     """This checkout's own programs, who say that they are of another version."""
     source, program = directory / "source", directory / "swarmlet"
@@ -74,3 +40,24 @@ def under_another_version(version: str, directory: Path) -> Release:
     program.write_text(STARTER.format(python=sys.executable, source=source))
     program.chmod(0o755)
     return Release(version, program, ROOT / "configs")
+
+
+def at_next_level(directory: Path) -> Release:
+    """Copy this checkout, and add one stored field at the next feature level.
+
+    The field is `ServiceSpec.greeting`; it is set for services named `greeter`.
+    """
+    release = under_another_version("999.0", directory)
+
+    def patch(original: Any, old: str, new: str) -> None:
+        copy = directory / "source" / Path(inspect.getfile(original)).resolve().relative_to(ROOT)
+        text = copy.read_text()
+        assert text.count(old) == 1, f"{copy} has changed: adapt this patch"
+        copy.write_text(text.replace(old, new))
+
+    level, table = versions.LEVEL + 1, "ADDED: Mapping[str, Added] = {"
+    patch(versions, f"\nLEVEL: Final = {versions.LEVEL}\n", f"\nLEVEL: Final = {level}\n")
+    patch(versions, table, f'{table}"ServiceSpec.greeting": Added({level}, "a greeting"),')
+    patch(ServiceSpec, "class ServiceSpec(Frozen):\n", 'class ServiceSpec(Frozen):\n    greeting: str = ""\n')
+    patch(compose_service, " ServiceSpec,\n", ' ServiceSpec, greeting="hello" if name == "greeter" else "",\n')
+    return release

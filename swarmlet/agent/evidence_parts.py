@@ -22,7 +22,6 @@ from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.secret_delivery import SecretDelivery
 
 EVIDENCE = "node.evidence"
-EVIDENCE_SINCE = 9
 CALL_TIMEOUT_S = 5.0
 
 
@@ -61,8 +60,6 @@ class EvidenceParts:
         if node == self._network.node_id:
             return await self.recorder.answer(query)
         seen = self._membership.observed().nodes.get(node)
-        if seen is not None and seen.facts is not None and seen.level < EVIDENCE_SINCE:
-            raise NoEvidence(f"{seen.name} runs an older release, which records no deaths: upgrade it")
         body = await self._network.call(node, EVIDENCE, query.model_dump_json().encode(), CALL_TIMEOUT_S)
         try:
             answer = await asyncio.to_thread(NodeEvidence.model_validate_json, body)

@@ -22,12 +22,9 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.model.evidence import TaskEvidence
 from swarmlet.model.ids import ServiceId, TaskId
-from swarmlet.model.kinds import KINDS
-from swarmlet.model.objects import ADDRESSES
-from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, Address, TaskStatus
+from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, TaskStatus
 from swarmlet.model.subnets import own_subnet
 from swarmlet.network.policy.fences import SHUT_IN_LINKS
-from swarmlet.network.protocol.egress import EGRESS_SINCE
 from swarmlet.network.routing.feeder import Traffic
 from swarmlet.network.service_ips.kernel import name_server_of
 from swarmlet.node.config import Config
@@ -128,15 +125,6 @@ class NodeParts:
         problems += unfenced_services(self.consensus.replica.state, self.node_id) if self._is_unfenced else ()
         return [*problems, *without_subnet(self.consensus.replica.state, self.node_id, self.ranges.tasks)]
 
-    def task_endpoint(self, task: TaskId, target_port: int, _protocol: str) -> Address | None:
-        status = self.loop.statuses().get(task)
-        if status is None:
-            return None
-        for endpoint in status.endpoints:
-            if endpoint.target_port == target_port:
-                return Address(endpoint.host, endpoint.port)
-        return Address(status.address, target_port) if status.address and status.ready else None
-
     def _publish(self, task: TaskId, status: TaskStatus | None) -> None:
         self.membership.publish_task(task, self.evidence.recorder.with_last_death(task, status))
         self._secrets.observe(task, status)
@@ -175,10 +163,8 @@ class NodeParts:
         stored = state.services.get(service)
         if self._is_unfenced and stored is not None:
             check_not_isolated(stored.value)
-        if not self.ranges.virtual or state.level < KINDS[ADDRESSES].since:
-            return ENGINES_CHOICE  # an older agent may come back here
+        if not self.ranges.virtual:
+            return ENGINES_CHOICE
         links = SHUT_IN_LINKS if stored is not None and stored.value.spec.isolated else ""
         subnet = own_subnet(state, self.node_id, self.ranges.tasks)
-        return ContainerNetwork(
-            name_server_of(self.ranges.virtual), subnet, links, forwards_dns=state.level >= EGRESS_SINCE
-        )
+        return ContainerNetwork(name_server_of(self.ranges.virtual), subnet, links)

@@ -165,7 +165,7 @@ class Agent:
             self.node.exclusive.leases,
         )
         self.proxy = TrafficParts(
-            config, self.node, self._credentials, self.keyring, self.key, self.storage, descriptors, self._budget
+            config, self.node, self._credentials, self.keyring, self.key, self.storage, descriptors
         )
         self.traffic = self.proxy.traffic
         self.rights = PeerRights(
@@ -202,7 +202,6 @@ class Agent:
             await agent.network.start()
             stack.push_async_callback(agent.network.close)
             await stack.enter_async_context(agent.datagrams)
-            stack.push_async_callback(agent.proxy.old_relays.close)
             stack.push_async_callback(agent.proxy.sleepers.close)
             api = agent.api.serve(agent.peer(), token, agent.counters, agent._budget.api)
             agent._open_api = await stack.enter_async_context(api)
@@ -297,7 +296,6 @@ class Agent:
             await asyncio.gather(*(vip.stop() for vip in self.proxy.vips))
             await self._hand_over()
             self.membership.leave()
-            await self.proxy.old_relays.drain(self.config.proxy.drain_s)
             for task in running:
                 task.cancel()
 

@@ -5,7 +5,6 @@ from functools import partial
 from typing import Any
 
 import swarmlet
-from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_calls import TrafficCalls
 from swarmlet.agent.process_names import ProcessNames
@@ -19,7 +18,6 @@ from swarmlet.network.floating_ips.calls import VipCalls, keep_voters_connected
 from swarmlet.network.floating_ips.keeper import VipKeeper, why_ineligible
 from swarmlet.network.links.offers import roster_of
 from swarmlet.network.protocol.messages import Setup, version_of
-from swarmlet.network.proxy.relay import RelayServer
 from swarmlet.network.routing.canaries import CanaryReporter
 from swarmlet.network.routing.feeder import Traffic
 from swarmlet.network.routing.sleepers import WAKE, Sleepers
@@ -36,7 +34,6 @@ class TrafficParts:
         key: NodeKey,
         storage: RaftStorage,
         descriptors: int,
-        budget: ConnectionBudget,
     ) -> None:
         self._config, self._node = config, node
         network, membership, consensus = node.network, node.membership, node.consensus
@@ -69,10 +66,6 @@ class TrafficParts:
         self.process_names = ProcessNames(config, node.runtime, self.traffic, consensus)
         if config.proxy.direct and node.ranges.tasks:
             self.traffic.roster = partial(roster_of, node.node_id, node.ranges.tasks, key, lambda: keyring.ring.primary)
-        self.old_relays = RelayServer(node.task_endpoint, budget)
-        """Of nodes of the release before, and of those whom a firewall keeps from the traffic process's own port."""
-        self.old_relays.guarded = lambda: self.traffic.sources.of(consensus.replica.state)
-        network.on_relay(self.old_relays)
         self.sleepers = Sleepers(consensus, partial(membership.publish, USES_KEY))
         network.on_call(WAKE, self.sleepers.on_wake)
         self.traffic.on_rules_mended = node.loop.check_network

@@ -79,7 +79,7 @@ async def level_settled(peer: Peer) -> None:
     where nodes are known that hold it down."""
     consensus, deadline = peer.consensus, time.monotonic() + RAISED_WITHIN_S
     with listening(consensus.replica.changed, peer.membership.changed) as changed:
-        while (state := consensus.replica.state).level < LEVEL:
+        while (state := consensus.replica.state).feature_level is None or state.level < LEVEL:
             changed.clear()
             if behind(state, peer.membership.observed()) or time.monotonic() >= deadline:
                 return

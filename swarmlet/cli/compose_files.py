@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest, SealedDeployRequest
+from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
 from swarmlet.errors import SwarmletError
 from swarmlet.workloads.compose import (
     CONTENT_BYTES_MAX,
@@ -111,18 +111,20 @@ def deploy_request(given: Given) -> DeployRequest:
     first, *others = given.sources
     overrides = [ComposeFileText(filename=each.filename, compose=each.text) for each in others]
     profiles = sorted(given.profiles)
-    return DeployRequest.of(given, compose=first.text, filename=first.filename, overrides=overrides, profiles=profiles)
+    return DeployRequest.of(
+        given, compose=first.text, filename=first.filename, overrides=overrides, profiles=profiles, sealed={}
+    )
 
 
 def sealed_request(client: "ApiClient", stack: str, given: Given) -> DeployRequest:
-    """With the contents of its configs and secrets sealed, where the cluster takes them so."""
+    """With the contents of its configs and secrets sealed."""
     sealable = check_stack(stack, given).sealable if given.contents or given.variables else {}
     if not sealable:
         return deploy_request(given)
     from swarmlet.api.client.sealing import sealed_contents
 
     rest, sealed = sealed_contents(client, stack, given, sealable)
-    return SealedDeployRequest.of(deploy_request(rest), sealed=sealed) if sealed else deploy_request(given)
+    return deploy_request(rest).model_copy(update={"sealed": sealed})
 
 
 @contextmanager

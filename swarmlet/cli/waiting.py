@@ -120,7 +120,7 @@ def diagnosed_on_failure(client: ApiClient, stack: str) -> Iterator[None]:
     except NotConverged as failed:
         try:
             findings = client.diagnosis.get(stack).findings
-        except SwarmletError as error:  # a peer of an older release has none: the failure is what counts
+        except SwarmletError as error:  # the failed rollout matters more than a failed diagnosis
             raise failed from error
         if not findings or findings[0].cause in ("unknown", "stop-signal-ignored"):
             raise

@@ -50,13 +50,6 @@ def own_revision(template: TaskTemplate) -> RevisionHash:
     return template.model_copy(update={"bound_to": {}}).revision()
 
 
-def with_same_revision(template: TaskTemplate, fields: Mapping[str, object]) -> TaskTemplate:
-    """For fields that say the same in another form."""
-    other = template.model_copy(update={**fields, "former_revisions": {}})
-    former = {other.revision(): template.revision(), own_revision(other): own_revision(template)}
-    return other.model_copy(update={"former_revisions": former})
-
-
 def awaited_by(service: ServiceSpec) -> list[str]:
     """The services whose end it waits for."""
     return [name for name, condition in service.depends_on.items() if condition is DependencyCondition.COMPLETED]

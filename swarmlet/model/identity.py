@@ -9,8 +9,6 @@ from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import NodeId
 
 IDENTITIES, TRUST = "identities/", "trust/"
-RELAY_KEYS_SINCE = 9
-"""The feature level."""
 
 
 class NodeRole(StrEnum):

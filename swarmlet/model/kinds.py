@@ -24,9 +24,9 @@ from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAcco
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, Trust
 from swarmlet.model.oidc import OIDC, OidcProvider
-from swarmlet.model.policy import POLICIES, POLICIES_SINCE, SecurityPolicy
+from swarmlet.model.policy import POLICIES, SecurityPolicy
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
-from swarmlet.model.releases.versions import LEVEL_OF_THE_SILENT
+from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, Rollout
 from swarmlet.model.secrets import (
     DATA_KEYS,
@@ -41,7 +41,6 @@ from swarmlet.model.secrets import (
     StateKey,
 )
 from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
-from swarmlet.model.service.container import FileMount
 from swarmlet.model.service.job import JOB_RUNS, JOBS, Job, JobRun
 from swarmlet.model.spec import TaskTemplate, autoscaled
 
@@ -79,7 +78,7 @@ class Part(Struct, frozen=True):
     """What is stored once, as an object of its own, however many have it (`references`)."""
 
     path: tuple[str, ...]
-    """Where an object has it; a list there is one of such parts."""
+    """Where an object has it."""
     prefix: str
     """Of the kind that it is stored as, which goes when nothing refers to it."""
 
@@ -94,8 +93,8 @@ class Kind(Struct, frozen=True):
     outlives_owners: bool = False
     """Its controller deletes it, once that can be."""
     writer: Writer = Writer.PEERS
-    since: int = LEVEL_OF_THE_SILENT
-    """The feature level (`model.releases.versions`)."""
+    since: int = FIRST_LEVEL
+    """The feature level that introduced this kind (`model.releases.versions`)."""
     sealed: str = ""
     """The field that has a secret (`model.secrets`): it is sealed anew when the cluster's keys change."""
     of_nodes: bool = False
@@ -117,8 +116,7 @@ KINDS: Mapping[str, Kind] = {
     kind.prefix: kind
     for kind in (
         Kind(FEATURES, FeatureLevel, writer=Writer.LEADER),
-        Kind(objects.FILES, FileMount, (Index("content_base64"),)),
-        Kind(objects.TEMPLATES, TaskTemplate, parts=(Part(("files",), objects.FILES),)),
+        Kind(objects.TEMPLATES, TaskTemplate),
         Kind(objects.STACKS, objects.Stack),
         Kind(objects.SERVICES, objects.Service, parts=OF_SPEC),
         Kind(
@@ -133,35 +131,35 @@ KINDS: Mapping[str, Kind] = {
         Kind(objects.NODES, objects.Node, of_nodes=True),
         Kind(objects.VOTERS, objects.VoterList, of_nodes=True),
         Kind(objects.PORTS, objects.PortsTaken),
-        Kind(objects.ADDRESSES, objects.VirtualAddress, owners=(OF_SERVICE,), writer=Writer.LEADER, since=4),
-        Kind(objects.SUBNETS, objects.Subnet, owners=(OF_NODE,), writer=Writer.LEADER, since=5, of_nodes=True),
-        Kind(objects.RELEASED, objects.ReleasedAddress, (Index("kind"),), writer=Writer.LEADER, since=7),
-        Kind(objects.ASLEEP, objects.Asleep, owners=(OF_SERVICE,), since=5),
+        Kind(objects.ADDRESSES, objects.VirtualAddress, owners=(OF_SERVICE,), writer=Writer.LEADER),
+        Kind(objects.SUBNETS, objects.Subnet, owners=(OF_NODE,), writer=Writer.LEADER, of_nodes=True),
+        Kind(objects.RELEASED, objects.ReleasedAddress, (Index("kind"),), writer=Writer.LEADER),
+        Kind(objects.ASLEEP, objects.Asleep, owners=(OF_SERVICE,)),
         Kind(ROLLOUTS, Rollout, owners=(OF_SERVICE,)),
         Kind(HISTORY, Revision, (Index("service", by="number"),), (OF_SERVICE,), OF_SPEC),
         Kind(AUTOSCALING, Autoscaling, owners=(OF_AUTOSCALED,)),
-        Kind(POLICIES, SecurityPolicy, since=POLICIES_SINCE),
+        Kind(POLICIES, SecurityPolicy),
         Kind(JOBS, Job, owners=(OF_JOB,)),
         Kind(JOB_RUNS, JobRun, owners=(OF_JOB,)),
         # A restored backup must not revive what was revoked since.
-        Kind(CREDENTIALS, Credential, (Index("digest"), Index("root")), since=8, of_nodes=True),
-        Kind(TRUST, Trust, since=8),
-        Kind(IDENTITIES, NodeIdentity, since=8, of_nodes=True),
-        Kind(ROOTS, RootCa, sealed="private_key", since=8, of_nodes=True),
-        Kind(NODE_CERTIFICATES, CertificateInUse, since=8, of_nodes=True),
-        Kind(JOIN_TOKENS, JoinToken, since=8, of_nodes=True),
-        Kind(DATA_KEYS, DataKey, since=6),
-        Kind(OIDC, OidcProvider, since=8),
-        Kind(RECIPIENTS, BackupRecipients, since=8),
-        Kind(SECRETS, Secret, since=8),
-        Kind(SECRET_VALUES, SecretValue, (Index("secret"),), sealed="value_key", since=8),
-        Kind(STATE_KEYS, StateKey, sealed="secret", since=9),
-        Kind(RECEIVERS, AlertReceiver, sealed="address", since=9),
-        Kind(SILENCES, AlertSilence, since=9),
-        Kind(INCIDENTS, Incident, since=9, of_nodes=True),
-        Kind(CERTIFICATES, Certificate, sealed="private_key", since=6),
-        Kind(ORDERS, CertificateOrder, sealed="private_key", since=6),
-        Kind(ACCOUNTS, AcmeAccount, sealed="private_key", writer=Writer.LEADER, since=6),
+        Kind(CREDENTIALS, Credential, (Index("digest"), Index("root")), of_nodes=True),
+        Kind(TRUST, Trust),
+        Kind(IDENTITIES, NodeIdentity, of_nodes=True),
+        Kind(ROOTS, RootCa, sealed="private_key", of_nodes=True),
+        Kind(NODE_CERTIFICATES, CertificateInUse, of_nodes=True),
+        Kind(JOIN_TOKENS, JoinToken, of_nodes=True),
+        Kind(DATA_KEYS, DataKey),
+        Kind(OIDC, OidcProvider),
+        Kind(RECIPIENTS, BackupRecipients),
+        Kind(SECRETS, Secret),
+        Kind(SECRET_VALUES, SecretValue, (Index("secret"),), sealed="value_key"),
+        Kind(STATE_KEYS, StateKey, sealed="secret"),
+        Kind(RECEIVERS, AlertReceiver, sealed="address"),
+        Kind(SILENCES, AlertSilence),
+        Kind(INCIDENTS, Incident, of_nodes=True),
+        Kind(CERTIFICATES, Certificate, sealed="private_key"),
+        Kind(ORDERS, CertificateOrder, sealed="private_key"),
+        Kind(ACCOUNTS, AcmeAccount, sealed="private_key", writer=Writer.LEADER),
     )
 }
 """By prefix."""

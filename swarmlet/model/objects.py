@@ -28,7 +28,6 @@ RELEASED = "released/"
 ASLEEP = "asleep/"
 TEMPLATES = "templates/"
 """Of tasks, and in services and their revisions; and the files in them: see `references`."""
-FILES = "files/"
 SUBNET_ADDRESSES = 256
 """Of one node's containers."""
 

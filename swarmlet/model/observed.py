@@ -19,7 +19,7 @@ from swarmlet.model.evidence import printable
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.ids import Address as Address
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
-from swarmlet.model.releases.versions import LEVEL_OF_THE_SILENT
+from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
 from swarmlet.model.spec import Resources
 
@@ -333,7 +333,7 @@ class ObservedNode(Struct, frozen=True):
     problems: Mapping[ServiceId, ServiceProblem] = field(default_factory=dict)
     own_problems: NodeProblems = field(default_factory=NodeProblems)
     ports: HostPorts = field(default_factory=HostPorts)
-    level: int = LEVEL_OF_THE_SILENT
+    level: int = FIRST_LEVEL
     """The feature level that it understands."""
     canaries: Mapping[ServiceId, CanaryCounts] = field(default_factory=dict)
 

@@ -15,8 +15,6 @@ from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import NAME_PATTERN
 
 POLICIES = "policies/"
-POLICIES_SINCE = 8
-"""The feature level."""
 CLUSTER_SCOPE = "_cluster"
 """No stack can have this name."""
 ENTRIES_MAX = 200
@@ -85,6 +83,3 @@ class SecurityPolicy(Stored, key=POLICIES + "{scope}"):
     signers: tuple[ImageSigner, ...] = ()
     rules: tuple[CelRule, ...] = ()
     exceptions: tuple[PolicyException, ...] = ()
-    legacy_stacks: tuple[str, ...] = ()
-    """Of the cluster: stacks that needed more than `baseline` before there were policies. They are `privileged` until
-    an admin chooses for them."""

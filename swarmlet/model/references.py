@@ -1,12 +1,11 @@
-"""What is large and the same in many objects is stored once, and these refer to it: templates, and the files in them.
+"""What is large and the same in many objects is stored once, and these refer to it: task templates.
 
 Rules:
 - Only the store knows of references. In memory every object is whole: `ClusterState` puts what is referred to in its
   place, one and the same value for all. Whoever writes hands over whole objects, too; `referring` makes them smaller on
   their way to the log.
-- A shared object's name is a digest of its content, salted by the template's own salt: names are public, and a digest
-  of a secret alone would let anybody try words. So files stay in templates that have no salt. A file that is there
-  already keeps its name, whatever the salt.
+- A shared object's name is a digest of its content. Names are public; a template's content includes its random salt,
+  so the name reveals nothing about it.
 - A shared object to which nothing refers is garbage (`changes.garbage_collection`). So that it can't go while
   somebody begins to refer to it, a transaction that does so either compares an object that refers to it already, or
   writes it again, which the collector's own comparison sees. So nothing is referred to anew that may be gone.
@@ -19,8 +18,7 @@ from typing import Any
 import msgpack
 from msgspec.structs import replace
 
-from swarmlet.model.frozen import encode
-from swarmlet.model.kinds import KINDS, Kind, kind_of
+from swarmlet.model.kinds import Kind, kind_of
 from swarmlet.model.state import ClusterState
 from swarmlet.model.tables import REFERENCE
 from swarmlet.model.transaction import Compare, Operation, Put, Transaction
@@ -50,31 +48,21 @@ class _Shared:
         if not isinstance(operation, Put) or kind is None or not kind.parts:
             return operation
         plain = msgpack.unpackb(operation.value)
-        self._take_out(kind, plain, "")
+        self._take_out(kind, plain)
         return Put(operation.key, msgpack.packb(plain))
 
-    def _take_out(self, kind: Kind, plain: Any, salt: str) -> None:
+    def _take_out(self, kind: Kind, plain: Any) -> None:
         """Leaves references in the places of an object's parts, which are written where they may not be there."""
         for prefix, around, place in _places(kind, plain):
             part = around[place]
             if isinstance(part, msgpack.ExtType):
                 self._is_secured(part.data.decode())
                 continue
-            salt_within = part.get("salt", salt)
             whole = msgpack.packb(part)
-            name = self._known(prefix, part, whole) or sha256(salt_within.encode() + whole).hexdigest()[:DIGEST_CHARS]
-            key = prefix + name
+            key = prefix + sha256(whole).hexdigest()[:DIGEST_CHARS]
             around[place] = msgpack.ExtType(REFERENCE, key.encode())
             if not self._is_secured(key):
-                if salt_within:
-                    self._take_out(KINDS[prefix], part, salt_within)
-                self.puts[key] = Put(key, msgpack.packb(part))
-
-    def _known(self, prefix: str, plain: Any, value: bytes) -> str | None:
-        """The name of an equal object, where the kind has an index to find it by."""
-        table = self._state.tables[prefix]
-        alike = (table.by[field].get(plain.get(field), {}) for field in table.kind.all_indexes if plain.get(field))
-        return next((name for found in alike for name, each in found.items() if encode(each.value) == value), None)
+                self.puts[key] = Put(key, whole)
 
     def _is_secured(self, key: str) -> bool:
         """Whether it is there when the transaction is applied, and stays."""
@@ -95,8 +83,5 @@ def _places(kind: Kind, plain: Any) -> Iterator[tuple[str, Any, Any]]:
         around = plain
         for step in outer:
             around = around.get(step, {})
-        found = around.get(last)
-        if isinstance(found, list):
-            yield from ((part.prefix, found, place) for place in range(len(found)))
-        elif found is not None:
+        if around.get(last) is not None:
             yield part.prefix, around, last

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from enum import StrEnum
 from functools import cached_property
 
-from swarmlet.model.releases.versions import ADDED
 from swarmlet.model.spec import TaskTemplate
 
 SEALED = "(sealed)"
@@ -26,19 +25,15 @@ class PrivateField(StrEnum):
         return f"sealed_{self}"
 
 
-_SINCE = {each: ADDED[f"TaskTemplate.{each.twin}"].level for each in PrivateField}
-"""Feature levels."""
-
-
 def sealed_texts(template: TaskTemplate) -> dict[PrivateField, str]:
     """Of the fields that are sealed."""
     return {each: text for each in PrivateField if (text := getattr(template, each.twin))}
 
 
-def to_be_sealed(template: TaskTemplate, level: int) -> dict[PrivateField, FieldValue]:
-    """The values in clear that all members of a feature level could take sealed."""
-    known = [each for each, since in _SINCE.items() if since <= level]
-    return {each: value for each in known if (value := getattr(template, each)) and not getattr(template, each.twin)}
+def to_be_sealed(template: TaskTemplate) -> dict[PrivateField, FieldValue]:
+    """Return the private fields that still hold a plaintext value."""
+    unsealed = (field for field in PrivateField if not getattr(template, field.twin))
+    return {field: value for field in unsealed if (value := getattr(template, field))}
 
 
 def as_sealed(field: PrivateField, value: FieldValue, text: str) -> dict[str, object]:

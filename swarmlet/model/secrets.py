@@ -111,5 +111,3 @@ class SecretValue(Stored, key=SECRET_VALUES + "{id}"):
     value_key: Sealed
     signal: int = 0
     """What tasks are sent that run with an earlier version of it."""
-    was_clear: bool = False
-    """An older release stored it unencrypted."""

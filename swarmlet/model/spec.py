@@ -215,7 +215,6 @@ class ImageHealthCheck(Frozen):
     """Whether an image's own HEALTHCHECK counts, and what a service changes of it (None: nothing)."""
 
     enabled: bool = False
-    """Off by default: services that were deployed before there was this go on without."""
     interval_s: float | None = Field(default=None, gt=0)
     timeout_s: float | None = Field(default=None, gt=0)
     retries: int | None = Field(default=None, ge=1)
@@ -334,8 +333,6 @@ class TaskTemplate(Frozen):
     """It runs only while its node holds a lease of it, and no other task of its service meanwhile (see `exclusive`)."""
     salt: str = ""
     """Random, so that its revision, which everybody may see, tells nothing of its secrets (see `stacks.deploy`)."""
-    former_revisions: dict[RevisionHash, RevisionHash] = Field(default_factory=dict)
-    """What it was called before it was sealed, by what it would be called now: sealing replaces no task."""
 
     @property
     def stops_within_s(self) -> float:
@@ -362,9 +359,8 @@ class TaskTemplate(Frozen):
 
     def revision(self) -> RevisionHash:
         """Equal templates have equal revisions, whatever the order of their mappings."""
-        canonical = self.model_copy(update={"options": self.options.canonical(), "former_revisions": {}}).canonical()
-        digest = RevisionHash(hashlib.sha256(encode(canonical)).hexdigest()[:12])
-        return self.former_revisions.get(digest, digest)
+        canonical = self.model_copy(update={"options": self.options.canonical()}).canonical()
+        return RevisionHash(hashlib.sha256(encode(canonical)).hexdigest()[:12])
 
 
 class DependencyCondition(StrEnum):

@@ -18,7 +18,7 @@ from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskI
 from swarmlet.model.kinds import KINDS, Kind
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
 from swarmlet.model.releases.reading import read, text_field
-from swarmlet.model.releases.versions import LEVEL_OF_THE_SILENT
+from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, RevisionOutcome, Rollout
 from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
 from swarmlet.model.service.job import JOB_RUNS, JOBS, Job, JobRun, RunId
@@ -181,7 +181,7 @@ class ClusterState:
     @property
     def level(self) -> int:
         """What is newer than that is not to be written: some member could not read it."""
-        return self.feature_level.value.level if self.feature_level else LEVEL_OF_THE_SILENT
+        return self.feature_level.value.level if self.feature_level else FIRST_LEVEL
 
     def tasks_on(self, node: NodeId) -> list[objects.Task]:
         return [each.value for each in self.tables[objects.TASKS].by["node"].get(node, {}).values()]

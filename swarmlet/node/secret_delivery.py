@@ -9,7 +9,6 @@ Rules:
 """
 
 import asyncio
-from base64 import b64decode
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
 import structlog
@@ -75,13 +74,8 @@ class SecretDelivery:
     def contents(self, task: Task) -> list[bytes] | None:
         """Of its secrets, for whoever has to keep them out of a text. None where they are not on this node."""
         try:
-            return [
-                path_of(self._files.files_of(task.id), file).read_bytes()
-                if file.value
-                else b64decode(file.content_base64)
-                for file in task.template.files
-                if file.secret
-            ]
+            folder = self._files.files_of(task.id)
+            return [path_of(folder, file).read_bytes() for file in task.template.files if file.secret]
         except OSError:
             return None
 

@@ -157,7 +157,6 @@ def test_t1_5_an_adoption_waits_for_every_node_and_ends_the_shared_key() -> None
     with cluster(3, "process", shared_key=True) as made:
         made.start()
         one, two, away = made.agents
-        eventually("the level is agreed", lambda: one.get("/v1/status")["feature_level"] >= 8, WITHIN_S)
         away.stop()
         eventually("it warns", lambda: "node3 is away" in str(one.request("POST", "/v1/dry-run/ca/adopt")), WITHIN_S)
         assert one.get("/v1/ca")["roots"] == []

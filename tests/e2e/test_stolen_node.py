@@ -147,16 +147,15 @@ async def test_t2_11_a_worker_has_only_the_environments_commands_and_labels_of_i
         assert await refusal(made, stolen, method, msgspec.msgpack.encode((0, task["id"]))) == "KeysRefused"
 
 
-@pytest.mark.parametrize("port", [AGENT_PORT, RELAY_PORT])
-async def test_t2_12_only_a_worker_that_runs_a_caller_reaches_a_service_with_allow_from(
-    made: Cluster, port: int
-) -> None:
+async def test_t2_12_only_a_worker_that_runs_a_caller_reaches_a_service_with_allow_from(made: Cluster) -> None:
     (called, third), (task,) = map(id_of, made.agents[:2]), made.tasks("bank.db")
-    async with posing_as(made.agents[3], made, port) as caller, posing_as(made.agents[4], made, port) as thief:
+    async with (
+        posing_as(made.agents[3], made, RELAY_PORT) as caller,
+        posing_as(made.agents[4], made, RELAY_PORT) as thief,
+    ):
         for claims in ({}, {"client": "127.0.0.1", "caller": "bank.app"}):
             header = encode_header(RelayHeader(task["id"], 8080, **claims))
-            detours = [(third, encode_onward(called, header))] if port == RELAY_PORT else []
-            for way in ((called, header), *detours):
+            for way in ((called, header), (third, encode_onward(called, header))):
                 await caller.open_relay(*way, asyncio.Protocol, WITHIN_S)
                 with pytest.raises(RemoteError, match="runs none of the callers"):
                     await thief.open_relay(*way, asyncio.Protocol, WITHIN_S)
@@ -221,7 +220,7 @@ async def test_t2_8_a_removed_node_is_cut_off_everywhere_and_stays_so(made: Clus
     made.wait_converged("shop", WITHIN_S)
     tasks = {task["node"]: task["id"] for task in made.tasks("shop.web")}
     async with posing_as(stolen, made, AGENT_PORT) as thief, posing_as(stolen, made, RELAY_PORT) as proxy:
-        ways = [(by, id_of(agent), tasks[agent.name], 8080) for by in (thief, proxy) for agent in others]
+        ways = [(proxy, id_of(agent), tasks[agent.name], 8080) for agent in others]
         relays = [await hold_relay(*way) for way in ways]
 
         assert "removed" in others[0].cli("node", "remove", stolen.name).stdout

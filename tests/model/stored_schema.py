@@ -1,12 +1,13 @@
-"""What stored and gossiped models look like, as plain data: recorded for a release, and compared with today's.
+"""The shape of all stored and gossiped models as plain data, and what makes two shapes incompatible.
 
-    python tests/model/stored_schema.py > tests/model/data/stored_schema.json
+    python tests/model/stored_schema.py > tests/model/released_schema.json
 
-records it anew. That is done when a release is out, so that the next one is held against it; never to please a test.
+records it when a release is tagged, so that the next release is checked against it (docs/upgrading.md).
 """
 
 import json
 import sys
+from collections.abc import Mapping
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -15,6 +16,7 @@ from swarmlet.model import observed
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.releases.features import FeatureLevel
+from swarmlet.model.releases.versions import Added
 
 FOR_PEOPLE = ("title", "description")
 GOSSIPED: dict[str, type[Frozen]] = {
@@ -40,6 +42,34 @@ def stored_schema() -> dict[str, Any]:
         for name, each in {**schema.pop("$defs", {}), kind.__name__: schema}.items():
             found["models"][name] = _shape(each)
     return found
+
+
+def incompatibilities(released: dict[str, Any], now: dict[str, Any], added: Mapping[str, Added]) -> list[str]:
+    """Return the differences that nodes of the released version could not handle, each with its fix."""
+    kinds = released["kinds"].items()
+    faults = [f"{key} no longer leads to {kind}" for key, kind in kinds if now["kinds"].get(key) != kind]
+    for model, before in released["models"].items():
+        after = now["models"].get(model)
+        if after is None:
+            faults.append(f"{model}: older nodes still write it; it can be neither removed nor renamed")
+            continue
+        faults += [f"{model}.{name}: older nodes still write it, and read it" for name in before.keys() - after.keys()]
+        for name, shape in after.items():
+            faults += _field_faults(f"{model}.{name}", before.get(name), shape, added.get(f"{model}.{name}"))
+    return faults
+
+
+def _field_faults(name: str, before: Any, after: Any, row: Added | None) -> list[str]:
+    if before == after:
+        return [f"{name} is registered as new, but is as it was"] if row else []
+    if before is None:
+        faults = [f"{name} needs a default: older nodes write objects without it"] if "required" in after else []
+        return faults if row else [*faults, f"{name} is new: register it in ADDED"]
+    if before.get("default") != after.get("default"):
+        return [f"{name} has another default: it is never written, so older nodes would read theirs"]
+    if row is None or row.is_new is None:
+        return [f"{name} takes other values than before: say in ADDED which are new (`is_new`)"]
+    return []
 
 
 def _shape(schema: dict[str, Any]) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from swarmlet.cluster.store import Store
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
-from swarmlet.model.objects import FILES, SERVICES, TASKS, TEMPLATES, Service, Task
+from swarmlet.model.objects import SERVICES, TASKS, TEMPLATES, Service, Task
 from swarmlet.model.references import referring
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
@@ -16,7 +16,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Compare, Delete, Transaction, put
 from swarmlet.workloads.controllers.changes.garbage_collection import collected
 
-SECRET, CONFIG = (FileMount(target=f"/{name}", content_base64=name * 400) for name in ("aaaa", "bbbb"))
+SECRET, CONFIG = (FileMount(target=f"/{name}", content_base64="", value=name) for name in ("aaaa", "bbbb"))
 TEMPLATES_TRIED = (
     TaskTemplate(image="app:1", files=(SECRET, CONFIG), salt="1"),
     TaskTemplate(image="app:2", files=(SECRET,), salt="2"),
@@ -64,36 +64,18 @@ class Replicated:
         return len(found.value)
 
 
-def test_a_template_and_its_files_are_stored_once_and_read_whole() -> None:
+def test_a_template_is_stored_once_and_read_whole() -> None:
     cluster, template = Replicated(), TEMPLATES_TRIED[0]
     service, tasks = a_service(0, template), [a_task(number, template) for number in range(3)]
 
     assert cluster.write(service, *tasks)
 
     state = cluster.states[-1]
-    assert (len(cluster.keys(TEMPLATES)), len(cluster.keys(FILES))) == (1, 2)
+    assert len(cluster.keys(TEMPLATES)) == 1
     assert state.services[service.id].value == service
     assert [state.tasks[task.id].value for task in tasks] == tasks
     assert state.tasks[tasks[0].id].value.template is state.services[service.id].value.spec.template
     assert cluster.size_bytes(tasks[0].key) < 200
-
-
-def test_a_file_that_another_template_has_is_not_stored_again() -> None:
-    cluster = Replicated()
-    cluster.write(a_service(0, TEMPLATES_TRIED[0]))
-
-    cluster.write(a_service(1, TEMPLATES_TRIED[1]), a_service(2, TEMPLATES_TRIED[2]))
-
-    assert (len(cluster.keys(TEMPLATES)), len(cluster.keys(FILES))) == (3, 2)
-
-
-def test_no_name_is_a_digest_of_a_secret_alone() -> None:
-    """Where a template has no salt."""
-    cluster = Replicated()
-
-    cluster.write(a_service(0, TEMPLATES_TRIED[3]))
-
-    assert (len(cluster.keys(TEMPLATES)), cluster.keys(FILES)) == (1, [])
 
 
 def test_what_refers_to_something_that_is_not_there_can_not_be_read() -> None:

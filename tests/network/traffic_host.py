@@ -2,7 +2,6 @@
 
 import asyncio
 import subprocess
-import sys
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -17,12 +16,6 @@ from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, 
 from tests.network.traffic_builders import ALICE, DEADLINE_S, until
 
 RING = KeyRing((ClusterKey(b"k" * 32),))
-AS_ROOT = """
-from swarmlet.network.dataplane import __main__
-from swarmlet.network.host import privileges
-privileges.drop_privileges = lambda directory, _: directory
-__main__.main()
-"""
 Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
 
 
@@ -35,11 +28,9 @@ class Host:
         self.started: list[subprocess.Popen[bytes]] = []
         self._credentials = PeerCredentials(RING, ALICE)
 
-    def start(self, *, stays_root: bool = False) -> subprocess.Popen[bytes]:
-        """`stays_root`: as in releases before feature level 8."""
-        words = [sys.executable, "-c", AS_ROOT, str(self.directory)] if stays_root else command(self.directory)
+    def start(self) -> subprocess.Popen[bytes]:
         start = Start(self.setup, self._credentials.pem)
-        process = launch(words, environment(), start, self.directory / OUTPUT_NAME)
+        process = launch(command(self.directory), environment(), start, self.directory / OUTPUT_NAME)
         self.started.append(process)
         return process
 

@@ -165,7 +165,7 @@ def test_links_that_work_one_way_and_a_lost_quorum() -> None:
             two,
             "failure: node2 can't reach node3 at UDP port 8421, though the other direction works",
             "failure: node1 can't reach node3 at TCP port 8421, though",
-            "warning: node1 can't reach node3 at TCP port 8422, though",
+            "failure: node1 can't reach node3 at TCP port 8422, though",
         )
         three.host.undrop()
 

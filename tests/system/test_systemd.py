@@ -64,7 +64,6 @@ for name, attempt in {ATTEMPTS!r}.items():
     except (OSError, subprocess.CalledProcessError):
         print(name)
 """
-READ_BY_TASKS = re.compile(r"files/[^/]+/.+")
 
 
 @pytest.fixture(scope="module")
@@ -140,7 +139,7 @@ def test_t9_10_no_other_user_may_open_a_file_of_the_agent(used: SystemdHost) -> 
 
     open_to_others = [name for name, mode in modes.items() if mode & 0o077 and not stat.S_ISLNK(mode)]
 
-    assert len(modes) > 5 and not [name for name in open_to_others if not READ_BY_TASKS.fullmatch(name)]
+    assert len(modes) > 5 and not open_to_others
 
 
 def test_the_whole_agent_runs_without_root_beside_rootless_podman(host: SystemdHost) -> None:

@@ -30,7 +30,6 @@ from swarmlet.api.schema import Problem
 from swarmlet.api.sessions.upgrade import upgraded, wants_session
 from swarmlet.cluster.transport import CallFailed, PeerNetwork, RemoteError
 from swarmlet.cluster.transport.errors import NoConnection
-from swarmlet.cluster.transport.rpc.handlers import UNKNOWN_METHOD
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
@@ -166,8 +165,6 @@ async def _relay_session(request: web.Request, voter: NodeId, asked: ForwardedRe
     try:
         return await upgraded(request, converse)
     except RemoteError as error:
-        if error.code == UNKNOWN_METHOD:
-            raise NoConnection(voter, "it runs an older release, which has no sessions") from None
         if not error.code.isdecimal():
             raise
         status = HTTPStatus(int(error.code))

@@ -3,26 +3,31 @@
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from http import HTTPStatus
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from swarmlet.api.client import ApiClient, ApiError
+from swarmlet.api.client import ApiClient
 from swarmlet.api.client.resources.secrets import SecretsApi
 from swarmlet.api.schema.secrets import SealedValue
 from swarmlet.cluster.pki.envelope import Envelope, public_of
+from swarmlet.errors import SwarmletError
 from swarmlet.model.secrets import secret_id
 from swarmlet.workloads.compose import Given, RecordedLookups, check_stack
 
 
+class NoSealingKeys(SwarmletError):
+    def __init__(self) -> None:
+        super().__init__(
+            "this node does not know the voters' encryption keys yet: check `swarmlet status` and try again"
+        )
+
+
 def sealing_keys(client: ApiClient) -> list[str]:
-    """Empty for a cluster with nodes of an older release."""
-    try:
-        return client.secrets.sealing_keys().keys
-    except ApiError as error:
-        if error.problem.status != HTTPStatus.NOT_FOUND:
-            raise
-        return []
+    """Return the public keys to encrypt values for. Raises `NoSealingKeys`."""
+    keys = client.secrets.sealing_keys().keys
+    if not keys:
+        raise NoSealingKeys
+    return keys
 
 
 def sealed(keys: Sequence[str], secret: str, value: bytes) -> SealedValue:
@@ -36,8 +41,6 @@ def sealed_contents(
     """What a peer still needs in clear to read the stack, and the rest by the secrets' ids."""
     values = {id_: b64decode(each) for id_, each in sealable.items()}
     keys = sealing_keys(client)
-    if not keys:
-        return given, {}
     rest = replace(
         given,
         variables=RecordedLookups(given.variables.get),

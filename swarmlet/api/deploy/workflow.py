@@ -28,7 +28,6 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Principal
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, Task
-from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.sealed_fields import to_be_sealed
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
@@ -111,7 +110,7 @@ class Deployment:
     async def _encrypt_secrets(self, state: ClusterState, *, is_dry_run: bool) -> tuple[StackSpec, SecretWrites]:
         """Return the spec with its private values encrypted, and the writes that store its secrets."""
         peer, spec = self._peer, self.parsed.spec
-        has_private_fields = any(to_be_sealed(service.template, LEVEL) for service in spec.services.values())
+        has_private_fields = any(to_be_sealed(service.template) for service in spec.services.values())
         # Getting the key may commit a new one, which a dry run must not do.
         key = await key_to_write_with(peer.consensus, peer.vault) if has_private_fields and not is_dry_run else None
         writes = SecretWrites(state, peer.vault, time.time())
@@ -154,5 +153,5 @@ class Deployment:
             service = stored.value
             problems = *closed_ports(moment.observed, service, moment.http_ports), kept_by_data(moment, service)
             warnings += [f"{id_}: {problem}" for problem in problems if problem]
-        warnings += [*notices.legacy(moment.state, stack), *notices.ending_exceptions(moment.state, stack, moment.now)]
+        warnings += notices.ending_exceptions(moment.state, stack, moment.now)
         return warnings

@@ -23,7 +23,7 @@ from swarmlet.api.requests import PEER, ApiRoutes, query, streamed
 from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView
 from swarmlet.cluster.store import Change, Compacted
 from swarmlet.model.access import Principal
-from swarmlet.model.objects import ASLEEP, FILES, SERVICES, STACKS, TASKS, TEMPLATES
+from swarmlet.model.objects import ASLEEP, SERVICES, STACKS, TASKS, TEMPLATES
 from swarmlet.model.observed import Health, ObservedState
 from swarmlet.model.releases.reading import text_field
 from swarmlet.model.revisions import HISTORY, ROLLOUTS
@@ -86,7 +86,7 @@ async def _follow(peer: Peer, principal: Principal, last: int, response: web.Str
 
 def _may_see(principal: Principal, change: Change) -> bool:
     """The deletion of a task or run does not say whose it was, so only readers of the whole cluster see it."""
-    if change.key.startswith((TEMPLATES, FILES)):
+    if change.key.startswith(TEMPLATES):
         return principal.may(Right.INSPECT)  # their names are digests of declared values
     if principal.may(Right.READ):
         return True

@@ -32,7 +32,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.change import FREE_PORTS, AdmissionContext
 from swarmlet.workloads.admission.policies import commands, notices
-from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, effective_policy, stored_policy
+from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, effective_policy
 
 routes = ApiRoutes()
 
@@ -46,15 +46,14 @@ class ServiceQuery(Query):
 def list_policies(moment: Moment, request: web.Request) -> list[PolicyView]:
     """The cluster's, then those of the stacks that differ from it."""
     state = moment.state
-    stacks = {*state.tables[POLICIES].objects, *stored_policy(state, CLUSTER_SCOPE).legacy_stacks} - {CLUSTER_SCOPE}
+    stacks = state.tables[POLICIES].objects.keys() - {CLUSTER_SCOPE}
     scopes = (CLUSTER_SCOPE, *filter(principal_of(request).sees, sorted(stacks)))
     return [PolicyView.of(effective_policy(state, each), notes=[*_notes(moment, each)]) for each in scopes]
 
 
 def _notes(moment: Moment, scope: str) -> Iterator[str]:
     if scope == CLUSTER_SCOPE:
-        return notices.gaps(moment.state, moment.observed)
-    return notices.legacy(moment.state, scope)
+        yield from notices.gaps(moment.observed)
 
 
 @routes.shows("/v1/policy-findings", takes_long=True)

@@ -43,7 +43,6 @@ from swarmlet.cluster.pki.envelope import Envelope
 from swarmlet.cluster.pki.vault import Vault, recipients_of
 from swarmlet.model import transaction
 from swarmlet.model.frozen import decode
-from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import SERVICES, Service
 from swarmlet.model.secrets import (
     EXTERNAL_NAME,
@@ -76,7 +75,7 @@ async def sealing_keys(request: web.Request) -> web.Response:
     peer = request.app[PEER]
     await level_settled(peer)
     state = (await read(request)).state
-    keys = peer.vault.public_keys(state) if state.level >= KINDS[SECRETS].since else []
+    keys = peer.vault.public_keys(state)
     return answer(SealingKeysView(keys=keys), state.revision)
 
 

@@ -23,7 +23,6 @@ from swarmlet.api.sessions.policy import admit_debug, admit_user
 from swarmlet.api.sessions.upgrade import check_upgrade, upgraded
 from swarmlet.cluster.audit.records import AuditOutcome
 from swarmlet.cluster.transport import PeerTimeout, RemoteError
-from swarmlet.cluster.transport.rpc.handlers import UNKNOWN_METHOD
 from swarmlet.errors import SwarmletError, one_line
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import ServiceId
@@ -66,8 +65,6 @@ class TaskSession:
         except TimeoutError:
             raise PeerTimeout(task.node, "the request for a session", within_s) from None
         except RemoteError as error:
-            if error.code == UNKNOWN_METHOD:
-                raise SessionFailed(f"{node} runs an older release, which has no sessions: upgrade it") from None
             raise SessionFailed(f"{node}: {one_line(str(error))}") from None
         if self.exit_code is None:
             raise SessionFailed(f"{node} ended the session without an exit code")

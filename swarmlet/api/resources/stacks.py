@@ -23,7 +23,7 @@ from swarmlet.api.requests import (
 )
 from swarmlet.api.resources.secrets import received
 from swarmlet.api.schema.services import ServiceState
-from swarmlet.api.schema.stacks import DeployReply, ExportView, PlanView, SealedDeployRequest, StackView
+from swarmlet.api.schema.stacks import DeployReply, DeployRequest, ExportView, PlanView, StackView
 from swarmlet.api.service_views import service_views
 from swarmlet.model.ids import StackName
 from swarmlet.model.spec import StackSpec
@@ -33,7 +33,7 @@ from swarmlet.workloads.controllers.stacks.commands import services_of
 from swarmlet.workloads.secrets.templates import opened_spec
 
 YAML_TYPES = ("application/yaml", "application/x-yaml", "text/yaml")
-DEPLOY_BODY = (SealedDeployRequest, *YAML_TYPES)
+DEPLOY_BODY = (DeployRequest, *YAML_TYPES)
 routes = ApiRoutes()
 
 
@@ -70,9 +70,9 @@ async def remove_stack(request: web.Request) -> web.Response:
 async def _load_deployment(request: web.Request) -> Deployment:
     """Read a `DeployRequest`, or a bare Compose file that needs no variables and no other files."""
     if request.content_type in YAML_TYPES:
-        wanted = SealedDeployRequest(compose=_text(await request.read()))
+        wanted = DeployRequest(compose=_text(await request.read()))
     else:
-        wanted = await body(request, SealedDeployRequest)
+        wanted = await body(request, DeployRequest)
     stack, peer = StackName(request.match_info["stack"]), request.app[PEER]
     secrets = await asyncio.to_thread(
         lambda: {id_: received(peer.vault, id_, value) for id_, value in wanted.sealed.items()}

@@ -13,7 +13,7 @@ StackPatterns = Annotated[list[StackPattern], Field(max_length=STACK_PATTERNS_MA
 
 class SealingKeysView(Schema):
     keys: list[str]
-    """X25519, in base64. Empty while a node of an older release is left."""
+    """X25519, in base64."""
 
 
 class SealedValue(Request):
@@ -53,8 +53,6 @@ class SecretVersionView(Schema):
     is_current: bool
     services: list[str]
     """That mount it. Without any it is kept for a rollback, or for tasks that are being replaced."""
-    was_clear: bool
-    """An older release stored it unencrypted, so old logs and backups may hold it."""
     is_lost: bool = False
     """No node can open its value, as after `restore --without-secrets`."""
 

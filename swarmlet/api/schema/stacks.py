@@ -41,11 +41,6 @@ class DeployRequest(Request):
     """Where it lies on the deployer's machine, absolute: what relative paths of mounts are relative to."""
     unbuilt: Literal["refuse", "expect", "skip"] = "refuse"
     """What becomes of services with a `build` and no `image`: `expect` that their images are there, or `skip` them."""
-
-
-class SealedDeployRequest(DeployRequest):
-    """A deploy. Agents of older releases refuse the field `sealed`."""
-
     sealed: dict[str, SealedValue] = Field(default_factory=dict, max_length=1_000, repr=False)
     """In the place of contents and variables: by `secret/STACK:NAME` or `config/STACK:NAME`."""
 

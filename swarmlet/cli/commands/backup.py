@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from swarmlet.api.client import ApiClient, ApiError
+from swarmlet.api.client import ApiClient
 from swarmlet.cli.commands.host import IdentityOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
@@ -65,10 +65,7 @@ def save(
 
 
 def _lacks_recipients(client: ApiClient) -> bool:
-    try:
-        view = client.backups.recipients()
-    except ApiError:
-        return False  # an older release, which has a cluster key
+    view = client.backups.recipients()
     return view.are_needed and not view.recipients
 
 

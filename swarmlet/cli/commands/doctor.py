@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from swarmlet.api.client import ApiClient, ApiError, NoPeer
+from swarmlet.api.client import ApiClient, NoPeer
 from swarmlet.api.client.contexts import LOCAL, chosen_context
 from swarmlet.api.client.errors import ADDRESS_VARIABLE
 from swarmlet.api.schema.doctor import CheckResultView
@@ -87,8 +87,6 @@ def _not_examined(error: SwarmletError) -> CheckResultView:
     told, fix = str(error), "run `swarmlet doctor cluster` on a voter"
     if isinstance(error, NoPeer):
         told, fix = "no agent answers", f"start one (a new host: `swarmlet init` or `swarmlet join`), or {fix}"
-    elif isinstance(error, ApiError) and error.problem.status == 404:
-        told, fix = "the agent runs an older release", "upgrade it, and restart it"
     return CheckResultView(scope="cluster", check="cluster", grade="skipped", message=told, fix=fix)
 
 

@@ -140,7 +140,7 @@ def _note(secret: SecretView, kind: SecretKind) -> str:
         return f"its value is lost: {step}"
     if services := [service for each in secret.versions if each.is_lost for service in each.services]:
         return f"an older version is lost: deploy {', '.join(services)} again"
-    return "was stored in clear" if any(each.was_clear and each.services for each in secret.versions) else ""
+    return ""
 
 
 def _users(secret: SecretView) -> str:
@@ -188,9 +188,7 @@ def _kind(context: typer.Context) -> SecretKind:
 def _sealed(client: ApiClient, kind: SecretKind, name: str, value: bytes) -> SealedValue:
     from swarmlet.api.client.sealing import sealed, sealing_keys
 
-    if not (keys := sealing_keys(client)):
-        raise Failed("NeedsUpgrade", f"a {kind} can't be stored before all nodes are upgraded: see `swarmlet status`")
-    return sealed(keys, secret_id(kind, name), value)
+    return sealed(sealing_keys(client), secret_id(kind, name), value)
 
 
 def _value(file: Path | None, command: str | None) -> bytes:

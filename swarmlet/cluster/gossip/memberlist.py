@@ -27,7 +27,7 @@ from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Address, ObservedNode, ObservedState
 from swarmlet.model.releases.features import FeatureLevel, at_level
 from swarmlet.model.releases.reading import Reading, read
-from swarmlet.model.releases.versions import LEVEL, LEVEL_OF_THE_SILENT
+from swarmlet.model.releases.versions import FIRST_LEVEL, LEVEL
 from swarmlet.model.voting import SMALL_CLUSTER
 
 EXCHANGE = "gossip.exchange"
@@ -66,7 +66,7 @@ class Memberlist:
         """This node's records, as they are meant."""
         self._held: dict[str, Frozen] = {}
         """Statuses that wait."""
-        self._level = LEVEL_OF_THE_SILENT
+        self._level = FIRST_LEVEL
         self._exchanges = TaskScope("gossip")
         self._asked: set[Address] = set()
         self._stream_probes = StreamProbes(network, self._step)
@@ -259,7 +259,7 @@ class Memberlist:
             return replace(known, facts=self._decoded(records.NodeFacts, value))
         if key == records.LEVEL_KEY:
             said = self._decoded(FeatureLevel, value)
-            return replace(known, level=said.level if said else LEVEL_OF_THE_SILENT)
+            return replace(known, level=said.level if said else FIRST_LEVEL)
         if key == records.HOST_PORTS_KEY:
             return replace(known, ports=self._decoded(records.HostPorts, value) or records.HostPorts())
         if key == records.NODE_PROBLEMS_KEY:

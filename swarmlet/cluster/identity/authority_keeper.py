@@ -21,13 +21,11 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.errors import SwarmletError
-from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, CertificateInUse, JoinToken
+from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, CertificateInUse, JoinToken
 from swarmlet.model.frozen import Frozen, decode
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys, Trust, TrustStage
 from swarmlet.model.ids import NodeId
-from swarmlet.model.kinds import KINDS
 from swarmlet.model.observed import Liveness, ObservedState
-from swarmlet.model.releases.features import NeedsUpgrade
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, write
 
@@ -108,8 +106,6 @@ class AuthorityKeeper:
         def begun(state: ClusterState, now: float) -> Transaction | None:
             if stage_of(state) is not TrustStage.CLUSTER_KEY:
                 return None
-            if state.level < KINDS[ROOTS].since:
-                raise NeedsUpgrade("a certificate authority", KINDS[ROOTS].since)
             changing = write(Trust(stage=TrustStage.CHANGING), None)
             return self._vault.needs(state) or new_root(state, self._vault, now).plus(changing)
 

@@ -28,7 +28,7 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import NODE_CERTIFICATES, CertificateInUse
 from swarmlet.model.frozen import encode
-from swarmlet.model.identity import RELAY_KEYS_SINCE, TrustStage
+from swarmlet.model.identity import TrustStage
 from swarmlet.model.ids import Address, NodeId
 
 CALL_TIMEOUT_S = 5.0
@@ -111,7 +111,7 @@ class NodeRenewal:
         state, shown = self._consensus.replica.state, self.shown
         if shown is None or is_due(shown, self._trust.current, signing_root(state).id, time.time()):
             return True
-        if state.level >= RELAY_KEYS_SINCE and not shown.has_relay_certificate:
+        if not shown.has_relay_certificate:
             return True
         if self._trust.current.stage is TrustStage.CHANGING and not self._trust.is_saved:
             return False  # after a restart it would have nothing but the shared key
@@ -120,7 +120,7 @@ class NodeRenewal:
         return recorded is None or recorded.value != in_use
 
     async def _ask(self, leader: NodeId) -> None:
-        relay_key = self._key.public_relay if self._consensus.replica.state.level >= RELAY_KEYS_SINCE else ""
+        relay_key = self._key.public_relay
         request = RenewalRequest(keys=self._key.public, certificate=self._trust.certificate, relay_key=relay_key)
         if answer := await self._network.call(leader, RENEW, encode(request), CALL_TIMEOUT_S):
             self._use(answer.decode())

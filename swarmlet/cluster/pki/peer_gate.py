@@ -26,7 +26,7 @@ class Barred(StrEnum):
 
 
 def relay_id(node: NodeId) -> NodeId:
-    """Traffic processes of older releases read gates too, and fail on a new field. So relay keys are in `keys`."""
+    """Return the entry of `PeerGate.keys` that holds a node's relay key."""
     return NodeId(node + RELAY_SUFFIX)
 
 

@@ -2,7 +2,7 @@
 
 Rules:
 - While the cluster's feature level is below this release's, what is newer is replaced, or the write refused
-  (`model.releases`, and `model.kinds` for whole kinds of objects). A transaction that raises the level has it already.
+  (`model.releases`, and `model.kinds` for whole kinds of objects).
 - Who writes an object that a newer agent wrote gives back the parts of it that are not understood here.
 - What many objects have is written once (`model.references`).
 """
@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from swarmlet.cluster.store import Store
 from swarmlet.errors import SwarmletError
-from swarmlet.model.frozen import decode, encode
+from swarmlet.model.frozen import encode
 from swarmlet.model.kinds import Kind, Writer, kind_of
 from swarmlet.model.references import referring
-from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel, NeedsUpgrade, at_level
+from swarmlet.model.releases.features import NeedsUpgrade, at_level
 from swarmlet.model.releases.reading import carried_over, read
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.state import ClusterState
@@ -31,23 +31,21 @@ def passed(transaction: Transaction, state: ClusterState, store: Store) -> Trans
     if not _kinds_written(transaction):
         return transaction  # people's own objects, thousands of times a second
     if state.level < LEVEL or state.unreadable:
-        raised = transaction.written().get(FEATURE_LEVEL)
-        level = decode(FeatureLevel, raised).level if raised else state.level
-        operations = tuple(_passed(operation, level, state, store) for operation in transaction.operations)
+        operations = tuple(_passed(operation, state, store) for operation in transaction.operations)
         transaction = replace(transaction, operations=operations)
     return referring(transaction, state)
 
 
-def _passed(operation: Operation, level: int, state: ClusterState, store: Store) -> Operation:
+def _passed(operation: Operation, state: ClusterState, store: Store) -> Operation:
     kind = kind_of(operation.key)
     if kind is None or not isinstance(operation, Put):
         return operation
-    if kind.since > level:
+    if kind.since > state.level:
         raise NeedsUpgrade(f"an object under '{kind.prefix}'", kind.since)
     wanted = read(kind.model, operation.value)
     if wanted.value is None or wanted.problem:
         return operation  # it is not this release's own
-    lowered = at_level(wanted.value, level)
+    lowered = at_level(wanted.value, state.level)
     value = operation.value if lowered is wanted.value else encode(lowered)
     if operation.key in state.unreadable and (before := store.get(operation.key)) is not None:
         value = carried_over(kind.model, before.value, value, state.referred)

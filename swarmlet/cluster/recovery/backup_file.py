@@ -1,6 +1,6 @@
 """A backup as a file: what the cluster has agreed on at one moment, checked from its first byte to its last.
 
-Format 1, all numbers big-endian: the 8 bytes `SWLTBKUP`; then frames, each its kind (1 byte), length (4 bytes), CRC-32
+Layout, all numbers big-endian: the 8 bytes `SWLTBKUP`; then frames, each its kind (1 byte), length (4 bytes), CRC-32
 of kind and content (4 bytes) and content; at the end the SHA-256 of all before it. Kinds, in this order: one head (a
 JSON object), any number of pieces of the state (as in a snapshot, `store.codec`), one end (JSON with the number of
 bytes).
@@ -29,8 +29,6 @@ HEAD, PIECE, END = 1, 2, 3
 PIECE_BYTES_MAX = 16 * 1024 * 1024
 JSON_BYTES_MAX = 64 * 1024
 DIGEST_BYTES = 32
-FORMAT_WITHOUT_KEYS = 1
-"""Older releases read it."""
 
 
 class BadBackup(SwarmletError):
@@ -59,8 +57,7 @@ class BackupHead(Struct, frozen=True):
 def backup_parts(head: BackupHead, pieces: Iterable[bytes]) -> Iterator[bytes]:
     """The file in its order, each piece when it is asked for."""
     digest, size_bytes = hashlib.sha256(), 0
-    keys = {"format": BACKUP_FORMAT, "state_keys": head.state_keys} if head.state_keys else {}
-    begin = MAGIC + _frame(HEAD, json.dumps({"format": FORMAT_WITHOUT_KEYS, **head.shown(), **keys}).encode())
+    begin = MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(head)}).encode())
     digest.update(begin)
     yield begin
     for piece in pieces:
@@ -139,9 +136,10 @@ def _head(content: bytes) -> BackupHead:
     try:
         fields = json.loads(content)
         found = fields.pop("format")
-        if found > BACKUP_FORMAT:
+        if found != BACKUP_FORMAT:
             raise BadBackup(
-                f"it is of format {found}, this version reads {BACKUP_FORMAT}: use the version that wrote it"
+                f"it was written by {'a newer' if found > BACKUP_FORMAT else 'an older'} version of swarmlet "
+                f"(format {found}; this version reads format {BACKUP_FORMAT}): use the version that wrote it"
             )
         return BackupHead(**fields)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:

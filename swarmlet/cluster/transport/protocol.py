@@ -66,11 +66,9 @@ class MuxProtocol(PeerProtocol):
 
     is_for_calls = True
     """Else it is for relays, one at a time."""
-    features: frozenset[str] = frozenset()
-    """What its hello says that it takes."""
 
     def __init__(self, *, has_dialled: bool) -> None:
-        self.mux = Connection(has_dialled=has_dialled, is_shared=self.is_for_calls, features=self.features)
+        self.mux = Connection(has_dialled=has_dialled, is_shared=self.is_for_calls)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)

@@ -1,7 +1,7 @@
 """The cluster's feature level: what all members understand, and values as members of a lower level can read them.
 
-The level is an object in the store, `features/level`; there is none before the first member that knows of levels has
-led. The leader raises it (`controllers.nodes.feature_level`). Whoever writes an object or a gossip record
+The level is an object in the store, `features/level`, written when the cluster is founded.
+The leader raises it (`controllers.nodes.feature_level`). Whoever writes an object or a gossip record
 passes it through `at_level` first; that costs nothing once the level is this release's own. What came when is in
 `model.releases.versions`.
 """

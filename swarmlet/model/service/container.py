@@ -73,7 +73,7 @@ class FileMount(Frozen):
     target: str
     """Absolute path in the container."""
     content_base64: str = Field(repr=False)
-    """As read from a Compose file, and as older releases store it; empty where it has a `value`."""
+    """As read from a Compose file. It is never stored: a deploy replaces it by a `value`."""
     uid: int = Field(default=0, ge=0)
     gid: int = Field(default=0, ge=0)
     mode: Mode = 0o444

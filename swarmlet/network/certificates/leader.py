@@ -11,7 +11,6 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken
 from swarmlet.model.certificates import CERTIFICATES, Certificate, Source
-from swarmlet.model.kinds import KINDS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, write
 from swarmlet.network.certificates.core.hosts import certificates_of, hosts_of, own_authority
@@ -71,7 +70,7 @@ class CertificateKeeper:
 
     async def _round(self) -> float:
         """After how many seconds to look again."""
-        if not self._consensus.is_leader or self._records.state.level < KINDS[CERTIFICATES].since:
+        if not self._consensus.is_leader:
             await self._end_term()
             return AT_REST_S
         try:

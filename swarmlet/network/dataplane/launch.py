@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 import swarmlet
-from swarmlet.network.host.privileges import HERE, can_start_this_release
+from swarmlet.network.host.privileges import can_start_this_release
 from swarmlet.network.protocol.messages import Start
 
 MODULE = "swarmlet.network.dataplane"
@@ -30,12 +30,6 @@ KEPT_SUFFIX = ".before"
 def command(directory: Path) -> list[str]:
     # -P: what lies in the folder that the agent was started from is none of its modules.
     return [sys.executable, "-P", "-m", MODULE, str(directory)]
-
-
-def within(directory: Path, words: Sequence[str]) -> list[str]:
-    """The command for the successor of a process whose files are in `directory`. One of an earlier release would look
-    in the data directory, which it can't enter. That stays the last word: by it people tell whose process it is."""
-    return [*words[:-1], str(HERE), words[-1]] if directory == HERE and MODULE in words else list(words)
 
 
 def environment() -> dict[str, str]:

@@ -38,7 +38,6 @@ from swarmlet.network.protocol.table import (
 from swarmlet.network.proxy.call_notes import CallNotes
 from swarmlet.network.proxy.proxy import Proxy
 from swarmlet.network.proxy.relay import GuardedTasks, RelayServer
-from swarmlet.network.proxy.relay_ports import PeerPlace
 from swarmlet.network.proxy.to_nodes import ToNodes
 from swarmlet.network.service_ips.host_rules import remove_rules
 
@@ -48,10 +47,6 @@ if TYPE_CHECKING:
 
 LOST_CHECK_EVERY_S = 10.0
 USE_TOLD_EVERY_S = 1.0
-CLIENTS_TOLD_SINCE = 5
-"""The feature level from which on all nodes understand whose connection a relay is for."""
-CALLERS_TOLD_SINCE = 7
-"""And which service calls, and whose each datagram is."""
 
 Report = tuple[dict[str, int], tuple[PortProblem, ...], list[str]]
 """Counters, published ports that don't listen, other problems."""
@@ -62,14 +57,14 @@ class DataPlane:
         self._setup = start.setup
         self._shared = frozenset(Address(*each) for each in start.shared)
         self._budget = ConnectionBudget.of(interpreter.raise_descriptor_limit())
-        self._level, self._subnet = start.level, ""
+        self._subnet = ""
         self._contexts = PeerContexts(*start.certificates)
         self._nodes = ToNodes(start.setup.node, self._living_nodes)
         self._network = PeerNetwork(
             start.setup.node,
             self._contexts,
             start.setup.relays,
-            self._nodes.address,
+            self._nodes.addresses.get,
             self._budget,
             start.setup.unencrypted_networks,
         )
@@ -114,13 +109,12 @@ class DataPlane:
                 self._relay_listener = open_listener(self._setup.relays)
             except CannotListen as error:
                 # Any other port: what is asked for elsewhere leaves through the same network.
-                self._relay_problem = f"relays from other nodes go through the agent: {error}"
+                self._relay_problem = f"other nodes cannot reach this node's tasks: {error}"
                 self._relay_listener = open_listener(Address(self._setup.relays.host, 0))
         await self._network.start(self._relay_listener)
         self._network.inbound.batch_max = BATCH_MAX  # relays keep pace with the clients of published ports
         self._network.inbound.open()
         self.hear(ControlKind.PEERS, (start.peers,))
-        self.hear(ControlKind.LEVEL, (start.level,))
         if start.rules:
             self.hear(ControlKind.INGRESS, start.rules)  # before the table, with which all that nobody names is closed
             self.hear(ControlKind.HOST_CERTIFICATES, start.host_certificates)
@@ -168,10 +162,6 @@ class DataPlane:
                 self._learn_clients(*what)
             case ControlKind.NODES | ControlKind.EGRESS if self._names is not None:
                 (self._names.learn_nodes if kind == ControlKind.NODES else self._names.learn_egress)(*what)
-            case ControlKind.LEVEL:
-                self._level = what[0]
-                self.proxy.tasks.tells_clients = self._level >= CLIENTS_TOLD_SINCE
-                self.proxy.tasks.tells_callers = self._level >= CALLERS_TOLD_SINCE
             case _:
                 self._hear_of_peers(kind, what)
         return True
@@ -190,10 +180,9 @@ class DataPlane:
                 self._contexts.use(chain, trusted)
                 self._network.drop_unvouched(keys)
 
-    def _learn_peers(self, peers: tuple[tuple[NodeId, str, int, int], ...]) -> None:
-        for node, host, relay_port, agent_port in peers:
-            self._nodes.ports.learn(node, PeerPlace(host, relay_port, agent_port))
-        self._network.inbound.member_hosts = {place.host for place in self._nodes.ports.places.values()}
+    def _learn_peers(self, peers: tuple[tuple[NodeId, str, int], ...]) -> None:
+        self._nodes.addresses.update({node: Address(host, port) for node, host, port in peers})
+        self._network.inbound.member_hosts = {address.host for address in self._nodes.addresses.values()}
 
     def _learn_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
         self._guard.learn_services(stamp, is_certain, services)
@@ -264,12 +253,11 @@ class DataPlane:
             setup,
             self._contexts.pem,
             self._table.as_update().pack() if self._table.stamp else b"",
-            tuple((node, *place) for node, place in self._nodes.ports.places.items()),
+            tuple((node, *address) for node, address in self._nodes.addresses.items()),
             tuple((*address, each.fileno()) for address, each in listening.items()),
             names=self._names.told if self._names is not None else (),
             rules=self._ingress.told if self._ingress is not None else (),
             host_certificates=(self._ingress.certificates.told,) if self._ingress is not None else (),
-            level=self._level,
             gate=self._contexts.gate,
             guarded=self._relays.guarded(),
             **others,

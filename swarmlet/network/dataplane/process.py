@@ -21,7 +21,7 @@ import structlog
 
 from swarmlet.network.dataplane.gate_file import follow_gate, save_gate
 from swarmlet.network.dataplane.helpers import Helpers
-from swarmlet.network.dataplane.launch import OUTPUT_NAME, launch, within
+from swarmlet.network.dataplane.launch import OUTPUT_NAME, launch
 from swarmlet.network.dataplane.plane import DataPlane, Report
 from swarmlet.network.host.host_networks import ROUTES, has_links
 from swarmlet.network.host.privileges import excess_rights
@@ -195,7 +195,6 @@ class TrafficProcess:
         if self._successor is not None and self._successor.poll() is None:
             return
         ready, told = os.pipe()
-        words = within(self._directory, words)
         listening = {**self._plane.proxy.listening(), **self._plane.relay_listener(), **self._plane.names_listener()}
         start = self._plane.start_of(setup, listening, ready=told, shared=self._plane.share())
         inherited = (told, *(each.fileno() for each in listening.values()))

@@ -220,9 +220,8 @@ class HostNames:
         if self._stamp is None:
             return ()
         services = tuple(trimmed(each) for each in self._services)
-        subnet = (self._knows_all, self._subnet) if self._subnet else ()  # the release before knows of none
         egress = [(self._known.egress, self._is_egress_certain)] if self._has_egress else []
-        return (self._stamp, False, services), (self._clients, *subnet), (self._nodes,), *egress
+        return (self._stamp, False, services), (self._clients, self._knows_all, self._subnet), (self._nodes,), *egress
 
     # What it is told
 

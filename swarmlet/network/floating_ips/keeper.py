@@ -18,7 +18,6 @@ from swarmlet._util.waiting import wait_at_most
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import ObservedState, VipStatus
-from swarmlet.model.releases.versions import ADDED
 from swarmlet.model.state import ClusterState
 from swarmlet.network.floating_ips.binding import Binding, CannotHold
 from swarmlet.network.floating_ips.calls import VipCalls
@@ -42,8 +41,6 @@ def why_ineligible(address: str, node: NodeId, state: ClusterState, observed: Ob
     """What the cluster has against this node holding the address; empty where it has nothing."""
     if node not in state.nodes:
         return "the node has not joined a cluster yet"
-    if state.level < ADDED["NodeFacts.vips"].level:
-        return "not all nodes are upgraded yet"
     for other in observed.nodes.values():
         if other.address.host == address and other.id in state.nodes:
             return f"it is the address of {other.name}: choose a free one"

@@ -4,7 +4,7 @@ Rules:
 - It keeps two capabilities, both for the network, and can gain no others. Its helpers, its successors, Envoy, `nft`
   and `ip` inherit just those (capabilities(7), the ambient set).
 - It owns one directory, `traffic` in the data directory. It can't enter the data directory, so it holds its own as its
-  working directory. A symbolic link leads agents of all releases to its socket.
+  working directory. A symbolic link leads the agent to its socket.
 - Root opens nothing in that directory and follows no link there.
 - Where only root can read swarmlet or Python, the process keeps the right to read all files, and says so.
 """
@@ -25,7 +25,7 @@ from swarmlet.network.protocol.messages import SOCKET_NAME, Start
 
 USER = 65_521
 """And group. Neither Debian nor systemd gives this number to an account (https://systemd.io/UIDS-GIDS)."""
-DIRECTORY_NAME, LINKS_NAME = "traffic", "traffic.links"
+DIRECTORY_NAME = "traffic"
 HERE = Path()
 TUN, OWN_TUN = Path("/dev/net/tun"), Path("tun")
 
@@ -46,8 +46,6 @@ def drop_privileges(directory: Path, start: Start) -> Path:
     if start.setup.containers:
         _copy_tun(directory)
     os.chdir(directory / DIRECTORY_NAME)
-    if start.ready >= 0:
-        _take_sockets_of(os.getppid())
     reading = () if _is_installed_for_all() else (CAP_DAC_READ_SEARCH,)
     _become_user({CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, *reading} & _capabilities("CapPrm"))
     return HERE
@@ -85,18 +83,12 @@ def _is_installed_for_all() -> bool:
 
 
 def _make_own_directory(data: Path) -> None:
-    """Takes along what a process of an earlier release has in the data directory: that one can still be found."""
+    """Create the process's directory, and the link by which the agent finds its socket."""
     own, socket, link = data / DIRECTORY_NAME, data / SOCKET_NAME, data / f"{SOCKET_NAME}.{os.getpid()}"
     own.mkdir(exist_ok=True)
     os.chown(own, USER, USER)
-    with suppress(FileNotFoundError):
-        os.chown(data / LINKS_NAME, USER, USER)
-        (data / LINKS_NAME).replace(own / LINKS_NAME)
     if not socket.is_symlink():
         link.unlink(missing_ok=True)
-        with suppress(FileNotFoundError):
-            link.hardlink_to(socket)
-            link.replace(own / SOCKET_NAME)
         link.symlink_to(Path(DIRECTORY_NAME, SOCKET_NAME))
         link.replace(socket)
 
@@ -109,26 +101,6 @@ def _copy_tun(data: Path) -> None:
             os.mknod(copy, stat.S_IFCHR | 0o600, TUN.stat().st_rdev)
             os.chown(copy, USER, USER)
             copy.replace(data / DIRECTORY_NAME / OWN_TUN)
-
-
-def _take_sockets_of(predecessor: int) -> None:
-    """Of one that ran as root, and of its Envoy: only sockets of one user can share a port (socket(7))."""
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
-            parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1]
-            if predecessor != 1 and predecessor in (int(process.name), int(parent)):
-                for descriptor in (process / "fd").iterdir():
-                    _take_socket(descriptor)
-
-
-def _take_socket(descriptor: Path) -> None:
-    with suppress(FileNotFoundError):  # it was closed
-        held = os.open(descriptor, os.O_PATH)  # its number may be a file's in a moment
-        try:
-            if stat.S_ISSOCK(os.fstat(held).st_mode):
-                os.chown(f"/proc/self/fd/{held}", USER, USER)
-        finally:
-            os.close(held)
 
 
 def _become_user(kept: Collection[int]) -> None:

@@ -11,11 +11,12 @@ import msgpack
 import structlog
 
 from swarmlet.model.ids import NodeId
-from swarmlet.network.host.privileges import LINKS_NAME
 from swarmlet.network.links.choice import LinkKind, LinkRoster
 from swarmlet.network.links.probing import LinkPath
 
 log = structlog.get_logger()
+
+LINKS_NAME = "traffic.links"
 
 
 class LinkMemory(NamedTuple):

@@ -14,8 +14,6 @@ from typing import Any, NamedTuple
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.network.protocol.table import ANY_PORT
 
-EGRESS_SINCE = 7
-"""The feature level from which on nodes have a policy: below it no file can ask for a node's port."""
 DNS_PORT = 53
 ANY_NODE, OWN_NODE = "", "own"
 

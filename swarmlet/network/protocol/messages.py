@@ -22,7 +22,7 @@ import structlog
 
 from swarmlet.model.ids import Address, NodeId
 
-FORMAT = 6
+FORMAT = 1
 """Of what an agent tells; another number for each change of it."""
 ALIVE_EVERY_S = 5.0
 SOCKET_NAME = "traffic.sock"
@@ -40,9 +40,7 @@ class ControlKind(StrEnum):
     UPDATE = "update"
     """of the table (`table.Update`)"""
     PEERS = "peers"
-    """places of other nodes (`relay_ports`): those that are new or have moved"""
-    LEVEL = "level"
-    """the cluster's feature level (`model.releases.versions`)"""
+    """relay addresses of other nodes: those that are new or have moved"""
     SILENT = "silent"
     """a node that nobody hears of: its host may be lost"""
     CERTIFICATES = "certificates"
@@ -89,7 +87,7 @@ class ControlKind(StrEnum):
     COUNTED = "counted"
     """requests to canaries since the last poll: answers `CANARIES`, once for each process"""
     ALIVE = "alive"
-    """every `ALIVE_EVERY_S`; older releases never say it"""
+    """every `ALIVE_EVERY_S`"""
     USED = "used"
     """a service that sleeps otherwise"""
     SHOWN = "shown"
@@ -155,7 +153,7 @@ class Start(NamedTuple):
     certificates: tuple[bytes, bytes]
     table: bytes = b""
     """Of the process that it succeeds, as an update; empty where there is none."""
-    peers: tuple[tuple[NodeId, str, int, int], ...] = ()
+    peers: tuple[tuple[NodeId, str, int], ...] = ()
     listeners: tuple[tuple[str, int, int], ...] = ()
     """Address, port, and the descriptor that listens there."""
     ready: int = -1
@@ -166,8 +164,6 @@ class Start(NamedTuple):
     """What the process before it was told of services, and of clients."""
     shared: tuple[tuple[str, int], ...] = ()
     """UDP ports that the process before it has until this one is ready."""
-    level: int = 0
-    """The cluster's feature level."""
     rules: tuple[Any, ...] = ()
     """What the process before it was told of the ingress (`ControlKind.INGRESS`)."""
     host_certificates: tuple[Any, ...] = ()

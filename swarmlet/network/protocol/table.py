@@ -116,8 +116,6 @@ class PortProblem(NamedTuple):
 RoutesByPort = Mapping[PublishedAddress, Route]
 BACKEND = "@"
 """Begins the host of a published address for which nobody listens: that of a service's port, for the ingress."""
-ENDPOINT_FIELDS, ROUTE_FIELDS = 5, 3
-"""That all releases know."""
 ANY_PORT = 0
 """Of a published address: it is a service's virtual one. Of an endpoint: all of the task's ports answer there."""
 HERE = PublishedAddress("", 0)
@@ -160,7 +158,7 @@ class Update(NamedTuple):
 
 
 def trimmed(record: Any) -> tuple[Any, ...]:
-    """A named tuple without those of its last fields that say nothing: releases before this one know fewer."""
+    """Return a named tuple without its trailing default values, so that an unused new field is never sent."""
     fields = tuple(record)
     while fields and record._field_defaults.get(record._fields[len(fields) - 1], fields) == fields[-1]:
         fields = fields[:-1]
@@ -168,12 +166,11 @@ def trimmed(record: Any) -> tuple[Any, ...]:
 
 
 def _told(route: Route | None) -> tuple[Any, ...] | None:
-    """With the fields that the first release had, in any case."""
     if route is None:
         return None
-    service, _, *others = route[: max(ROUTE_FIELDS, len(trimmed(route)))]
+    service, _, *others = trimmed(route)
     others = [trimmed(each) if isinstance(each, Choice) else each for each in others]
-    return service, tuple(each[: max(ENDPOINT_FIELDS, len(trimmed(each)))] for each in route.endpoints), *others
+    return service, tuple(map(trimmed, route.endpoints)), *others
 
 
 def at_port(route: Route, port: int) -> Route:
@@ -197,7 +194,7 @@ def callers_at(callers: tuple[AllowedCaller, ...] | None, *ports: int) -> tuple[
 def _route(
     service: ServiceId,
     endpoints: tuple[Any, ...],
-    unheard: tuple[TaskId, ...],
+    unheard: tuple[TaskId, ...] = (),
     callers: tuple[Any, ...] | None = None,
     sleeps: bool = False,
     choice: tuple[Any, ...] = (),

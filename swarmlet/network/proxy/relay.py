@@ -7,7 +7,6 @@ endpoint. The local connections are paid for by the relays' account. A caller th
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NamedTuple
@@ -27,7 +26,6 @@ from swarmlet.network.proxy.udp.relay import NearSide, NearTask
 CONNECT_TIMEOUT_S = 2.5
 """Less than the other end waits for the answer."""
 
-DRAIN_POLL_S = 0.05
 BAD_HEADER = "the relay's header is not a task and a port"
 NOT_ALLOWED = "its service does not let this caller in"
 NOBODY_LISTENS = "the task does not listen there"
@@ -75,11 +73,9 @@ class RelayHeader(NamedTuple):
     target_port: int
     protocol: str = TCP
     client: str = ""
-    """Its address; empty where the task is to see this node. Releases before feature level 5 understand no other."""
+    """Its address; empty where the task is to see this node."""
     caller: str = ""
-    """The service whose task calls by a name or a task's own address. This and what follows came with level 7."""
-    has_addresses: bool = False
-    """Each datagram begins with its client's address."""
+    """The service whose task calls by a name or a task's own address."""
     idle_s: float = 0.0
     """Of UDP flows, where their service names a time."""
 
@@ -103,7 +99,7 @@ def decode_header(header: bytes) -> RelayHeader:
             return RelayHeader(TaskId(task), target_port, TCP, client)
         case (str(task), int(target_port), "tcp", str(client), str(caller)) if is_ip_address(client):
             return RelayHeader(TaskId(task), target_port, TCP, client, caller)
-        case (str(), int(), "udp", "", str(), True) | (str(), int(), "udp", "", str(), True, float()):
+        case (str(), int(), "udp", "", str()) | (str(), int(), "udp", "", str(), float()):
             return RelayHeader(*found)
     raise RelayRefused("?", BAD_HEADER)
 
@@ -177,12 +173,6 @@ class RelayServer:
         for far in list(self._datagrams_passed_on):
             far.reset()
 
-    async def drain(self, within_s: float) -> None:
-        """Returns when all have ended, or the time is up."""
-        until = time.monotonic() + within_s
-        while self._pipes and time.monotonic() < until:  # noqa: ASYNC110 - once in an agent's life
-            await asyncio.sleep(DRAIN_POLL_S)
-
     async def close(self) -> None:
         """Ends all relays to local tasks."""
         self._closed = True
@@ -201,11 +191,11 @@ class RelayServer:
         if address is None:
             raise RelayRefused(task, f"does not serve port {target_port} on this node")
         if self._closed:
-            raise RelayRefused(task, "this agent is stopping")
+            raise RelayRefused(task, "this process is stopping")
         if protocol == UDP:
             find = partial(self._local_endpoint, task, target_port, protocol)
             admits = partial(self.admits, asked)
-            near = NearTask(self._near_side, find, admits, asked.idle_s, has_addresses=asked.has_addresses)
+            near = NearTask(self._near_side, find, admits, asked.idle_s)
             self._datagrams.add(near)
             return near
         if not self.admits(asked, client):

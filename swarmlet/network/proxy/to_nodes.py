@@ -10,8 +10,7 @@ from swarmlet.cluster.transport.sockets import lacks_resources
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.network.proxy.detours import Detours
-from swarmlet.network.proxy.relay import BAD_HEADER, NotPassedOn, OpenRelay, RelayRefused, encode_onward
-from swarmlet.network.proxy.relay_ports import RelayPorts
+from swarmlet.network.proxy.relay import NotPassedOn, OpenRelay, RelayRefused, encode_onward
 
 Factory = Callable[[], asyncio.Protocol]
 
@@ -19,14 +18,13 @@ Factory = Callable[[], asyncio.Protocol]
 class ToNodes:
     def __init__(self, own: NodeId, living: Callable[[], Collection[NodeId]]) -> None:
         """`living`: nodes whose tasks serve."""
-        self.ports, self._detours, self._living = RelayPorts(), Detours(own, Random()), living  # nosec B311 # no secret
+        self._detours, self._living = Detours(own, Random()), living  # nosec B311 # no secret
+        self.addresses: dict[NodeId, Address] = {}
+        """Where each node's traffic process accepts relays. Nodes that left stay in it: some bytes each."""
         self.open_straight: OpenRelay
-        """`PeerNetwork.open_relay`, of the network that asks `address`."""
+        """`PeerNetwork.open_relay`, of the network that reads `addresses`."""
         self.unencrypted: set[NodeId] = set()
         """Nodes to which the latest relay was so, on a part of the way at least."""
-
-    def address(self, node: NodeId) -> Address | None:
-        return self.ports.address(node, time.monotonic())
 
     async def open_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         """Raises `SwarmletError`."""
@@ -38,12 +36,12 @@ class ToNodes:
     async def _open_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         until = time.monotonic() + timeout_s
         if self._detours.is_needed(node, time.monotonic()) and node in (living := self._living()):
-            for third in self._detours.thirds(node, self.ports.places, living, time.monotonic()):
+            for third in self._detours.thirds(node, self.addresses, living, time.monotonic()):
                 left_s = max(until - time.monotonic(), 0.0)
                 try:
                     found = await self._straight(third, encode_onward(node, header), factory, left_s * 0.8)
                 except RemoteError as refused:
-                    if refused.code == RelayRefused.__name__ and BAD_HEADER not in refused.message:
+                    if refused.code == RelayRefused.__name__:
                         raise  # the node itself has said so
                 except SwarmletError:
                     continue  # the next one may reach it
@@ -61,20 +59,14 @@ class ToNodes:
         return await self._straight(node, header, factory, timeout_s)
 
     async def _straight(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
-        began_at = time.monotonic()
         try:
             found = await self.open_straight(node, header, factory, timeout_s)
         except RemoteError:
-            self._reached(node, began_at)
+            self._detours.reached(node)
             raise
         except PeerUnavailable as error:  # not a time-out: a task that hangs may be the reason
             if not lacks_resources(error):
-                self.ports.failed(node, began_at, time.monotonic())
                 self._detours.failed(node, time.monotonic())
             raise
-        self._reached(node, began_at)
-        return found
-
-    def _reached(self, node: NodeId, began_at: float) -> None:
-        self.ports.answered(node, began_at)
         self._detours.reached(node)
+        return found

@@ -9,7 +9,7 @@ from swarmlet.cluster.transport.time_limits import TimeLimits
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.network.protocol.table import TCP, UDP, RoutedEndpoint
 from swarmlet.network.proxy.call_notes import Reason
-from swarmlet.network.proxy.relay import BAD_HEADER, NOBODY_LISTENS, OpenRelay, RelayHeader, encode_header
+from swarmlet.network.proxy.relay import NOBODY_LISTENS, OpenRelay, RelayHeader, encode_header
 from swarmlet.network.proxy.tasks_here import TasksHere
 
 
@@ -22,10 +22,6 @@ class ToTasks:
         """Told of each use of a service that sleeps otherwise."""
         self.on_refused: Callable[[str, str, int, Reason, int], None] = lambda *_refusal: None
         """As `CallNotes.refused`."""
-        self.tells_clients = False
-        """Whether all nodes understand whose connection a relay is for."""
-        self.tells_callers = False
-        """And which service calls, and whose each datagram is."""
         self.caller_at: Callable[[str], str] = lambda _address: ""
         """The service whose task on this node has an address."""
 
@@ -40,39 +36,25 @@ class ToTasks:
         if endpoint.local_address is not None:
             await self._limits.within(timeout_s, self.here.connect(endpoint.local_address, protocol, client))
         else:
-            client = client if self.tells_clients else ""
             asked = RelayHeader(endpoint.task, endpoint.target_port, TCP, client, self._caller(endpoint, client))
             try:
                 await self._open_relay(endpoint.node, encode_header(asked), lambda: protocol, timeout_s)
             except RemoteError as refused:
                 if NOBODY_LISTENS in refused.message:
                     raise ConnectionRefusedError(errno.ECONNREFUSED, refused.message) from refused
-                if not asked.client or BAD_HEADER not in refused.message:
-                    raise
-                # Its traffic process is of the release before, which has yet to find a successor.
-                header = encode_header(asked._replace(client="", caller=""))
-                await self._open_relay(endpoint.node, header, lambda: protocol, timeout_s)
+                raise
 
     def datagrams_header(self, endpoint: RoutedEndpoint, client: str, idle_s: float) -> RelayHeader:
         """Clients with equal headers share a relay."""
-        if not self.tells_callers:
-            return RelayHeader(endpoint.task, endpoint.target_port, UDP)
         caller = self._caller(endpoint, client)
-        return RelayHeader(endpoint.task, endpoint.target_port, UDP, "", caller, has_addresses=True, idle_s=idle_s)
+        return RelayHeader(endpoint.task, endpoint.target_port, UDP, "", caller, idle_s)
 
     async def open_datagrams(
         self, node: NodeId, asked: RelayHeader, factory: Callable[[], asyncio.Protocol], timeout_s: float
-    ) -> bool:
-        """Returns whether the other end expects clients' addresses. Raises `SwarmletError` and `OSError`."""
-        try:
-            await self._open_relay(node, encode_header(asked), factory, timeout_s)
-        except RemoteError as refused:
-            if not asked.has_addresses or BAD_HEADER not in refused.message:
-                raise
-            asked = RelayHeader(*asked[:3])  # as for connections
-            await self._open_relay(node, encode_header(asked), factory, timeout_s)
-        return asked.has_addresses
+    ) -> None:
+        """Raises `SwarmletError` and `OSError`."""
+        await self._open_relay(node, encode_header(asked), factory, timeout_s)
 
     def _caller(self, endpoint: RoutedEndpoint, client: str) -> str:
         """Nobody at published ports, whose endpoints have no own address: callers need no common network there."""
-        return self.caller_at(client) if self.tells_callers and endpoint.own_address else ""
+        return self.caller_at(client) if endpoint.own_address else ""

@@ -27,7 +27,7 @@ from swarmlet.cluster.pki.peer_gate import PeerGate
 from swarmlet.cluster.pki.peer_tls import PeerContexts
 from swarmlet.errors import SwarmletError
 from swarmlet.model.dirty import changed
-from swarmlet.model.ids import KeyId, NodeId, ServiceId, TaskId
+from swarmlet.model.ids import Address, KeyId, NodeId, ServiceId, TaskId
 from swarmlet.model.loopback import is_loopback_vip
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
@@ -39,7 +39,6 @@ from swarmlet.network.ingress.measures import Measured
 from swarmlet.network.links.choice import LinkReport, LinkRoster
 from swarmlet.network.loopback.plan import LoopbackVip
 from swarmlet.network.protocol.directory import NamedService
-from swarmlet.network.protocol.egress import EGRESS_SINCE
 from swarmlet.network.protocol.messages import (
     ALIVE_EVERY_S,
     RULES_MENDED,
@@ -54,7 +53,6 @@ from swarmlet.network.protocol.messages import (
 )
 from swarmlet.network.protocol.table import HERE, PortProblem, PublishedAddress, RoutesByPort, Stamp, Update, trimmed
 from swarmlet.network.proxy.call_notes import CallNoteRequests
-from swarmlet.network.proxy.relay_ports import PeerPlace
 from swarmlet.network.routing.egress_policy import EgressBuilder
 from swarmlet.network.routing.relay_sources import RelaySources
 from swarmlet.network.routing.routes import RouteTable, RouteTableBuilder, clients_here, route_to_all_here
@@ -92,12 +90,11 @@ class Traffic:
         self._directory, self._setup, self._contexts = directory, setup, contexts
         self._keys, self._lineage = keys, lineage
         self._routes, self._table = RouteTableBuilder(setup.node), RouteTable()
-        self._egress, self.sources = EgressBuilder(setup.node), RelaySources()
+        self._egress, self._sources = EgressBuilder(setup.node), RelaySources()
         self._here_from: tuple[object, ...] = ()
         self._here = route_to_all_here(ClusterState(), ObservedState(), setup.node)
         self._clients: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
         """Whose task has which address here, whether these are all, and their subnet."""
-        self._told_level = 0
         self._named: tuple[NamedService, ...] = ()
         self._told_services: tuple[tuple[Any, ...], ...] = ()
         """As they are told."""
@@ -257,9 +254,6 @@ class Traffic:
         if self._process is not None:
             self._tell_nodes(self._process, observed.nodes)
             self._tell_sources(self._process, state)
-            if state.level != self._told_level:
-                self._told_level = state.level
-                write(self._process, ControlKind.LEVEL, state.level)
             if self._setup.virtual:
                 self._tell_egress(self._process, state, observed)
                 self._tell_names(self._process, Stamp(self._lineage(), state.revision))
@@ -272,7 +266,7 @@ class Traffic:
 
     def _tell_sources(self, process: asyncio.StreamWriter, state: ClusterState) -> None:
         if self._is_certain:
-            self._tell_if_new(process, ControlKind.GUARDED, *self.sources.of(state))
+            self._tell_if_new(process, ControlKind.GUARDED, *self._sources.of(state))
 
     def _tell_roster(self, process: asyncio.StreamWriter, state: ClusterState, observed: ObservedState) -> None:
         if self.roster is not None:
@@ -309,9 +303,8 @@ class Traffic:
 
     def _tell_egress(self, process: asyncio.StreamWriter, state: ClusterState, observed: ObservedState) -> None:
         """Before the clients: a task that is known without its policy would be refused."""
-        if state.level >= EGRESS_SINCE:
-            policy = self._egress.update(state, observed, self._table, self.ingress_ports)
-            self._tell_if_new(process, ControlKind.EGRESS, policy, self._is_certain)
+        policy = self._egress.update(state, observed, self._table, self.ingress_ports)
+        self._tell_if_new(process, ControlKind.EGRESS, policy, self._is_certain)
 
     def _tell_names(self, process: asyncio.StreamWriter, stamp: Stamp) -> None:
         """Services first: clients are found among them."""
@@ -338,8 +331,8 @@ class Traffic:
             node, known = nodes.get(id_), before.get(id_)
             if node is None or id_ == self._setup.node:
                 continue
-            if known is None or _place(known) != _place(node):
-                moved.append((id_, *_place(node)))
+            if known is None or known.address != node.address:
+                moved.append((id_, *_relay_address(node)))
             if node.liveness is Liveness.DEAD and (known is None or known.liveness is not Liveness.DEAD):
                 write(process, ControlKind.SILENT, id_)
         if moved:
@@ -351,7 +344,7 @@ class Traffic:
         while True:
             reader, writer = await self._connect()
             self._start_problem, connected_at = "", time.monotonic()
-            self._process_id, self._is_expected = _peer_of(writer), True  # to say who it is
+            self._process_id, self._is_expected = _peer_of(writer), True
             try:
                 async for kind, what in read_all(reader):
                     self._on_message(writer, kind, what)
@@ -435,8 +428,6 @@ class Traffic:
                     self._needs_pass.set()  # else there will be a pass as soon as this agent knows more
             case ControlKind.FENCED:
                 self._is_fenced.set()
-            case ControlKind.ALIVE:
-                self._is_expected = True
             case _:
                 self._on_news(kind, what)
 
@@ -475,12 +466,10 @@ class Traffic:
                 each.set_result(ports)
 
     def _on_setup(self, process: asyncio.StreamWriter, setup: tuple[Any, ...]) -> None:
-        self._is_expected = False
         self._outdated = process if setup != self._setup else None
         self._ask_for_successor()
         if setup[0].partition("/")[2] == self._setup.version.partition("/")[2]:
             self._process, self._told, self._nodes, self._told_names = process, None, {}, {}
-            self._told_level = 0
             self.renew_certificates()
             self.tell_gate(self._contexts.gate)
             if self.certificates is not None:
@@ -494,7 +483,6 @@ def _peer_of(writer: asyncio.StreamWriter) -> int:
     return int(CREDENTIALS.unpack(credentials)[0])
 
 
-def _place(node: ObservedNode) -> PeerPlace:
-    """A traffic process listens one above its agent, which tells of the port where there is one."""
-    relay_port = node.address.port + 1
-    return PeerPlace(node.address.host, relay_port if relay_port in node.ports.agent else 0, node.address.port)
+def _relay_address(node: ObservedNode) -> Address:
+    """A traffic process listens one port above its agent."""
+    return Address(node.address.host, node.address.port + 1)

@@ -10,7 +10,7 @@ Rules:
   both reached on theirs.
 - A service's ports are those of its spec and of its running tasks: a port of the old revision answers until its last
   task stops.
-- Two services can't share a port of the same address. Admission sees to it; where an earlier version let both in, the
+- Two services can't share a port of the same address. Admission sees to it; should both be stored anyway, the
   service that was made first keeps it, whoever is changed later, and the other one's claim is reported.
 - No port is published at an address that the cluster gives to services or tasks: it would get their connections.
 - The ingress gets to healthy tasks alone, as published ports do: by a route for each port at which it asks a service.
@@ -378,8 +378,8 @@ def clients_here(
 ) -> tuple[dict[str, ServiceId], bool]:
     """Whose tasks have which addresses on this node, and whether these are all.
 
-    After its start an agent has yet to find what runs here. `statuses`: as the agent itself has them. In what all nodes
-    are told something may be missing, for the sake of older ones.
+    After its start an agent has yet to find what runs here. `statuses`: as the agent itself has them, since
+    gossip omits fields above the cluster's feature level.
     """
     seen = {id_: status for id_, status in statuses.items() if not status.out_of_sight}
     found = {status.address: status.service for status in seen.values() if status.address}

@@ -15,7 +15,6 @@ from swarmlet.model.state import ClusterState
 from swarmlet.network.links.offers import is_encrypted
 from swarmlet.network.protocol.callers import may_call
 from swarmlet.network.protocol.directory import ALL_TASKS, DOMAIN, NODES, Directory, NamedService
-from swarmlet.network.protocol.egress import EGRESS_SINCE
 from swarmlet.network.protocol.table import ANY_PORT, NO_ROUTE, TCP, UDP, PublishedAddress, Route, at_port
 from swarmlet.network.routing.egress_policy import EgressBuilder
 from swarmlet.network.routing.routes import RouteTable
@@ -64,7 +63,6 @@ class _Trace:
         self._table = RouteTable.of(state, observed, task.node)
         self._directory = Directory(self._table.named)
         self._egress = EgressBuilder(task.node).update(state, observed, self._table, ingress_ports)
-        self._are_nodes_closed = state.level >= EGRESS_SINCE
         node, subnet = observed.nodes.get(task.node), state.subnet_of(task.node)
         self._own_node = [*([node.address.host] if node else []), *([str(ip_address(subnet) + 1)] if subnet else [])]
         """Its addresses, the containers' gateway last."""
@@ -212,7 +210,7 @@ class _Trace:
     def _to_node(self) -> Step:
         """At a TCP port that no service publishes."""
         to, service = Address(*self._to), self._task.service
-        if self._client is None or not self._are_nodes_closed:
+        if self._client is None:
             return Step("port", f"no service publishes port {to.port}: whatever else listens there on the node answers")
         for protocol, which in ((TCP, "port"), (UDP, "UDP port")):
             if found := self._egress.opening(service, to, protocol, is_own_node=to.host in self._own_node):

@@ -181,7 +181,6 @@ class HostRules:
         names = rules(self._virtual, port, wanted.datagrams, self._containers, subnet)
         yield NAMES, "ip", "", names, NO_PARTS
         yield SEEN, "ip", "_foreign", foreign(subnet, self._containers) if subnet else "", NO_PARTS
-        yield SEEN, "ip", "_answers", "", NO_PARTS  # what releases before feature level 7 had in its place
         # Fences for some tasks are better than none: after a boot, the first ones run before all are known.
         self._writes_fences = self._writes_fences or wanted.knows_all or not self.table("ip", "_tasks").exists()
         if self._writes_fences:

@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeVar
 from swarmlet.cluster.pki.join_tokens import BadJoinToken, TokenText
 from swarmlet.cluster.pki.keyring import KeyFileError, KeyRing, load_ring, load_token
 from swarmlet.cluster.pki.trust_file import BadTrustFile, load_trust
-from swarmlet.cluster.raft.storage.errors import DirectoryDamaged, DirectoryOwned
+from swarmlet.cluster.raft.storage.errors import DirectoryDamaged, DirectoryOwned, UnsupportedDirectoryFormat
 from swarmlet.cluster.raft.storage.identity import check_owner, read_identity
 from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import Address
@@ -132,7 +132,7 @@ def check_data_dir(config: Config) -> None:
             "data_dir",
             f'belongs to {error.what} {error.owner!r}: set {error.what} = "{error.owner}", or give this node its own',
         ) from error
-    except DirectoryDamaged as error:
+    except (DirectoryDamaged, UnsupportedDirectoryFormat) as error:
         raise config.error("data_dir", f"can't be used: {error}") from error
     except OSError as error:
         raise config.error("data_dir", f"can't be used: {error.strerror or error}") from error

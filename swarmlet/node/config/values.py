@@ -219,10 +219,7 @@ FilePath = Annotated[Path, PlainValidator(parse_path)]
 SocketPath = Annotated[Path | None, PlainValidator(parse_socket)]
 Name = Annotated[str, AfterValidator(_check_name)]
 Zone = Annotated[str, AfterValidator(lambda value: value and _check_name(value))]
-RuntimeKind = Annotated[
-    Literal["podman", "process"],
-    BeforeValidator(lambda value: "podman" if value == "auto" else value),  # what files of the first versions may say
-]
+RuntimeKind = Literal["podman", "process"]
 Url = Annotated[str, AfterValidator(_check_url)]
 PodmanSocket = Annotated[str, AfterValidator(_check_podman_socket)]
 

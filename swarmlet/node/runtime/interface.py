@@ -76,8 +76,6 @@ class ContainerNetwork(Struct, frozen=True):
     link_prefix: str = ""
     """What their links' own addresses (MAC) begin with, by which the kernel knows them from their first packet on;
     empty: the engine's own choice."""
-    forwards_dns: bool = False
-    """The name server asks a template's own servers (`dns`) itself, so containers are not told of them."""
 
 
 ENGINES_CHOICE = ContainerNetwork()

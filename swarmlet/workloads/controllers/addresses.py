@@ -68,7 +68,7 @@ def _given(
 ) -> list[Transaction]:
     """`field`: of such an object, its owner. `places`: those of the range that can be given."""
     table = state.tables[prefix]
-    if not range_ or state.level < KINDS[prefix].since:
+    if not range_:
         return []
     outside = [each for address, each in table.objects.items() if not is_within(address, range_)]
     without = set(owners) - table.by[field].keys() | {getattr(each.value, field) for each in outside}
@@ -89,8 +89,6 @@ def _given(
 
 def _releases(state: ClusterState, prefix: str, owners: Collection[str], range_: str) -> Iterator[Transaction]:
     """Of owners that are gone. Garbage collection would delete their addresses without a trace."""
-    if state.level < KINDS[RELEASED].since:
-        return
     (of,) = KINDS[prefix].owners
     owned = state.tables[prefix].by[of.field]
     for owner in sorted(owned.keys() - owners):

@@ -2,8 +2,8 @@
 task: those that it asks for by their ids, and the first free ones besides. `node.devices` has the last word.
 
 Rules: where numbers fit, names do: whoever holds a name is counted, too. Nothing is chosen of a kind that the node only
-counts, nor while tasks hold some of which nobody knows which (they were placed before the node named them, or by an
-older leader): then the node chooses, as it does for those.
+counts, nor while tasks hold some of which nobody knows which (they were placed before the node named them):
+then the node chooses, as it does for those.
 
 Decision record 0065.
 """

@@ -6,7 +6,6 @@ Rules:
 - No value is decrypted here.
 """
 
-import re
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 
@@ -14,12 +13,8 @@ from msgspec.structs import replace
 
 from swarmlet.cluster.pki.envelope import Envelope
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.model.ids import ServiceId, StackName, service_id
-from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import Service
-from swarmlet.model.releases.features import NeedsUpgrade
 from swarmlet.model.secrets import (
-    OWNER_MARK,
     SECRET_VALUES,
     SECRETS,
     Sealed,
@@ -36,7 +31,6 @@ from swarmlet.workloads.admission.refusals import RefusalKind, named
 from swarmlet.workloads.controllers.stacks.commands import with_value
 
 ID_BYTES = 12
-TARGET_CHARS_MAX = 130
 NOTHING = Transaction((), ())
 
 
@@ -64,18 +58,16 @@ class SecretWrites:
         known += [(each, vault.envelope(state, each)) for each in readable]
         return next((value.id for value, other in known if other.has_value_of(envelope)), None)
 
-    def set(self, secret: Secret, envelope: Envelope, was_clear: bool = False) -> str:
+    def set(self, secret: Secret, envelope: Envelope) -> str:
         """Makes it the secret's current value, and returns its id."""
         id_ = self.find(secret.id, envelope)
         if id_ is None:
             id_ = secrets.token_hex(ID_BYTES)
-            self.write_version(secret, id_, envelope, was_clear=was_clear)
+            self.write_version(secret, id_, envelope)
         self._secrets[secret.id] = self.use(secret).model_copy(update={"current": id_})
         return id_
 
-    def write_version(
-        self, secret: Secret, id_: str, envelope: Envelope, signal: int = 0, was_clear: bool = False
-    ) -> None:
+    def write_version(self, secret: Secret, id_: str, envelope: Envelope, signal: int = 0) -> None:
         _, seal = self._sealing = self._sealing or self._vault.sealing(self._state)
         secret = self.use(secret)
         value = SecretValue(
@@ -86,7 +78,6 @@ class SecretWrites:
             text=envelope.text,
             value_key=seal(envelope.value_key),
             signal=signal,
-            was_clear=was_clear,
         )
         self._values.append((value, envelope))
         self._secrets[secret.id] = secret.model_copy(update={"versions": value.version})
@@ -108,48 +99,18 @@ class SecretWrites:
 def sealed_stack(state: ClusterState, writes: SecretWrites, spec: StackSpec, sent: Mapping[str, Envelope]) -> StackSpec:
     """With references in the place of its files' contents. `sent`: what came sealed, by the secret's id.
 
-    An external secret that the stack can't have gets no reference, and admission refuses it. Raises `NeedsUpgrade`.
+    An external secret that the stack can't have gets no reference, and admission refuses it.
     """
-    if state.level < KINDS[SECRETS].since:
-        if sent or any(file.is_external for each in spec.services.values() for file in each.template.files):
-            raise NeedsUpgrade("an external or sealed secret", KINDS[SECRETS].since)
-        return spec
 
-    def sealed(service: ServiceId, file: FileMount) -> FileMount:
+    def sealed(file: FileMount) -> FileMount:
         if file.is_external:
             stored = state.tables[SECRETS].objects.get(file.secret_id)
             return file.referring(file.source, writes.use(stored.value).current) if stored else file
         envelope = sent.get(file.secret_id) or Envelope.of(file.content)
-        if (kept := _of_older_release(state, writes, service, file, envelope)) is not None:
-            return kept
         return file.referring(file.source, writes.set(Secret(kind=file.kind, name=file.source), envelope))
 
-    services = {
-        name: each.with_files(sealed(service_id(StackName(spec.name), name), file) for file in each.template.files)
-        for name, each in spec.services.items()
-    }
+    services = {name: each.with_files(map(sealed, each.template.files)) for name, each in spec.services.items()}
     return spec.model_copy(update={"services": services})
-
-
-def _of_older_release(
-    state: ClusterState, writes: SecretWrites, service: ServiceId, file: FileMount, envelope: Envelope
-) -> FileMount | None:
-    """The same file as an older release deployed it, whether it is sealed by now or not: its tasks are to stay."""
-    secret = secret_by_target(service, file)
-    if (id_ := writes.find(secret.id, envelope)) is not None:
-        return file.referring(writes.use(secret).name, id_)
-    stored = state.services.get(service)
-    for each in stored.value.spec.template.files if stored else ():
-        if not each.value and each.target == file.target and envelope.has_value_of(Envelope.of(each.content)):
-            return file.model_copy(update={"source": each.source, "content_base64": each.content_base64})
-    return None
-
-
-def secret_by_target(service: ServiceId, file: FileMount) -> Secret:
-    """Older releases did not store a file's name, so it is called after its service and its path."""
-    stack, _, name = service.partition(".")
-    path = re.sub(r"[^A-Za-z0-9_.-]", "-", file.target.lstrip("/"))[-TARGET_CHARS_MAX:]
-    return Secret(kind=file.kind, name=OWNER_MARK.join((stack, name, path)))
 
 
 def created(state: ClusterState, writes: SecretWrites, secret: Secret, envelope: Envelope) -> Transaction:
@@ -169,9 +130,6 @@ def rotated(state: ClusterState, writes: SecretWrites, id_: str, envelope: Envel
     current = secret.current
     if not signal:
         current = writes.set(secret, envelope)
-    elif state.tables[SECRET_VALUES].objects[current].value.was_clear:
-        message = "may be on the disks of containers that an older release made: rotate it once without --signal"
-        raise _refused(secret, "secret-on-disk", message)
     elif writes.find(id_, envelope) != current:
         writes.write_version(secret, current, envelope, signal)
     change = replace(NOTHING, reason=f"rotate {secret.kind} {secret.name}")

@@ -17,7 +17,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from msgspec.structs import replace
 
 from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault, recipients_of
-from swarmlet.model.kinds import KINDS
 from swarmlet.model.secrets import STATE_KEYS, StateKey
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, write
@@ -30,7 +29,7 @@ _cipher = lru_cache(maxsize=16)(AESSIV)
 
 
 def encrypts(state: ClusterState) -> bool:
-    return state.has_certificates and state.level >= KINDS[STATE_KEYS].since
+    return state.has_certificates
 
 
 def current_key(state: ClusterState, vault: Vault) -> StateKey | None:

@@ -2,7 +2,6 @@
 
 Rules:
 - A value that the service has, or had, is stored as it was then: the same file changes nothing.
-- Sealing or opening a template that is already stored keeps its revision, so no task is replaced.
 - A node gets the values of its own tasks, and keeps them in memory while it has these tasks. So it can make
   a container again while no voter answers. To restart a container it needs nothing.
 """
@@ -18,7 +17,6 @@ from swarmlet._util.waiting import Signal, listening
 from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.errors import SwarmletError
-from swarmlet.model.bonds import with_same_revision
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId, service_id
 from swarmlet.model.objects import SERVICES, Task
 from swarmlet.model.sealed_fields import (
@@ -58,7 +56,7 @@ def sealed_fields(
 ) -> dict[str, object]:
     """An update of the template that seals what it has in clear."""
     update: dict[str, object] = {}
-    for field, value in to_be_sealed(template, state.level).items():
+    for field, value in to_be_sealed(template).items():
         text = state_keys.encrypt(state, vault, key, _place(service, field), msgpack.encode(value, order="sorted"))
         update |= as_sealed(field, value, b64encode(text).decode())
     return update
@@ -79,7 +77,7 @@ def _as_stored_before(state: ClusterState, vault: Vault, service: ServiceId, wan
     known = [state.services[service].value.spec.template] if service in state.services else []
     known += [each.value.spec.template for _, each in sorted(state.history.get(service, {}).items(), reverse=True)]
     update: dict[str, object] = {}
-    for field, value in to_be_sealed(wanted, state.level).items():
+    for field, value in to_be_sealed(wanted).items():
         if same := next((each for each in known if _readable(state, vault, service, each, field) == value), None):
             update |= {name: getattr(same, name) for name in (field.value, field.twin)}
     return update
@@ -107,7 +105,7 @@ def opened_fields(vault: Vault, state: ClusterState, service: ServiceId, templat
 def opened_spec(state: ClusterState, vault: Vault, service: ServiceId, spec: ServiceSpec) -> ServiceSpec:
     """To be shown, and never to be stored. Where this node can't open them, the values stay sealed."""
     update = opened_fields(vault, state, service, spec.template)
-    return spec.model_copy(update={"template": with_same_revision(spec.template, update)}) if update else spec
+    return spec.model_copy(update={"template": spec.template.model_copy(update=update)}) if update else spec
 
 
 def _readable(
@@ -120,8 +118,7 @@ def _readable(
 
 
 def _place(service: ServiceId, field: PrivateField) -> str:
-    """Environments were sealed first, when the service alone named the place."""
-    return SERVICES + service + ("" if field is PrivateField.ENVIRONMENT else f"/{field}")
+    return f"{SERVICES}{service}/{field}"
 
 
 class TemplateDelivery:
@@ -143,7 +140,7 @@ class TemplateDelivery:
         return task.template.model_copy(update=as_opened(values))
 
     async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: Signal) -> None:
-        """Also fetches those of tasks that ran before this agent did, or before they were sealed."""
+        """Also fetches those of tasks that ran before this agent did."""
         with listening(changed) as woken:
             while True:
                 woken.clear()

@@ -140,7 +140,7 @@ async def test_policies_of_other_stacks_and_services_are_no_change(peer: Peer) -
     told = await evidence_after(
         peer,
         a_revision(1, outcome="healthy", baseline={"policy": {"level": "baseline"}}),
-        SecurityPolicy(scope=CLUSTER_SCOPE, legacy_stacks=["bank"]),
+        SecurityPolicy(scope=CLUSTER_SCOPE, level="baseline"),
         SecurityPolicy(scope="bank", level="restricted"),
         SecurityPolicy(scope="shop", exceptions=[{"rule": "limits", "service": "db", "owner": "ada", "ends_at": 99}]),
     )

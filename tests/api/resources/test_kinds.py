@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet.cluster.raft import write_gate
 from swarmlet.cluster.recovery.backup_file import read_backup
 from swarmlet.cluster.store import Store
 from swarmlet.model.frozen import Stored, encode
@@ -12,7 +13,7 @@ from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.kinds import KINDS, OF_SERVICE, Kind
 from swarmlet.model.objects import Service
 from swarmlet.model.pieces import joined
-from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel, NeedsUpgrade
+from swarmlet.model.releases.features import NeedsUpgrade
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Delete, Transaction, put
@@ -36,7 +37,7 @@ CAR = Toy(name="car", service=APP.id)
 
 @pytest.fixture(autouse=True)
 def _toys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(KINDS, TOYS, Kind(TOYS, Toy, owners=(OF_SERVICE,), since=LEVEL))  # type: ignore[arg-type]
+    monkeypatch.setitem(KINDS, TOYS, Kind(TOYS, Toy, owners=(OF_SERVICE,)))  # type: ignore[arg-type]
 
 
 async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp_path: Path) -> None:
@@ -64,10 +65,12 @@ async def test_it_is_stored_watched_listed_backed_up_and_goes_with_its_owner(tmp
         assert state.tables[TOYS].objects == {}
 
 
-async def test_it_is_withheld_while_a_member_does_not_understand_it(tmp_path: Path) -> None:
+async def test_it_is_withheld_while_a_member_does_not_understand_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_gate, "LEVEL", LEVEL + 1)
+    monkeypatch.setitem(KINDS, TOYS, Kind(TOYS, Toy, since=LEVEL + 1))  # type: ignore[arg-type]
     async with a_peer(tmp_path) as peer:
-        peer.consensus.replica.state.put(FEATURE_LEVEL, encode(FeatureLevel(level=LEVEL - 1)), 0)
-
         with pytest.raises(NeedsUpgrade, match="an object under 'toys/' can't be used before all nodes are upgraded"):
             await peer.consensus.submit(Transaction((), (put(CAR.key, CAR),)))
 

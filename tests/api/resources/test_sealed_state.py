@@ -25,7 +25,6 @@ from swarmlet.model.frozen import Stored
 from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
-from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.revisions import Revision
 from swarmlet.model.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.secrets import STATE_KEYS, BackupRecipients
@@ -37,7 +36,6 @@ from swarmlet.workloads.controllers.changes.garbage_collection import collected
 from swarmlet.workloads.controllers.stacks.differences import field_changes
 from swarmlet.workloads.secrets import state_keys
 from swarmlet.workloads.secrets.calls import KeysRefused
-from swarmlet.workloads.secrets.keeper import sealed_afterwards
 from swarmlet.workloads.secrets.templates import TemplateDelivery, opened_fields, value_of
 from tests.api.api_builders import NODE, a_peer, an_api
 
@@ -74,11 +72,7 @@ class Voter:
     async def tidy(self) -> None:
         """As a leader does."""
         state, vault = self.state, self.vault
-        while (
-            change := vault.tended(state)
-            or sealed_afterwards(state, vault, 0)
-            or next(iter(collected(state, ())), None)
-        ):
+        while change := vault.tended(state) or next(iter(collected(state, ())), None):
             assert (await self.consensus.submit(change)).succeeded
 
     def shows_value(self) -> bool:
@@ -115,43 +109,11 @@ async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> N
         value_of(voter.state, voter.vault, ServiceId("blog.web"), voter.template(), PrivateField.ENVIRONMENT)
 
 
-async def test_what_was_stored_in_clear_is_sealed_and_keeps_its_revision(voter: Voter) -> None:
-    revisions = (await voter.deploy())["revisions"]
-    await voter.write(voter.a_task())
-    await voter.api.put("/v1/kv/old", data="as before")
-    await voter.adopt()
-    assert (await voter.deploy())["changed"] == [] and voter.shows_value()
-
-    await voter.tidy()
-
-    assert not voter.shows_value()
-    assert {id_: each.value.spec.template.revision() for id_, each in voter.state.services.items()} == revisions
-    assert voter.state.tasks[TaskId("t")].value.template == voter.template()
-    assert (await voter.deploy())["changed"] == []
-    assert await voter.read("kv/old") == "as before"
-
-
-async def test_commands_stay_in_clear_until_all_nodes_can_open_them(voter: Voter) -> None:
-    await voter.adopt()
-    await voter.write(FeatureLevel(level=9))
-    revisions = (await voter.deploy())["revisions"]
-    await voter.tidy()
-    template = voter.state.services[INIT].value.spec.template
-    assert template.command == ("--password", VALUE) and template.sealed_environment
-
-    await voter.write(FeatureLevel(level=10))
-    await voter.tidy()
-
-    again = await voter.deploy()
-    assert not voter.shows_value() and (again["changed"], again["revisions"]) == ([], revisions)
-
-
 @pytest.mark.parametrize(
     "rule", ["!('bad' in service.command)", "!('bad' in service.entrypoint)", "service.labels.token != 'bad'"]
 )
 async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, rule: str) -> None:
     await voter.adopt()
-    await voter.write(FeatureLevel(level=10))
     voter.state.unseal = partial(opened_fields, voter.vault)
     wanted = {"expression": f"service.name != 'init' || {rule}"}
     await voter.api.put("/v1/policies/shop/rules/good", json=wanted, raise_for_status=True)

@@ -17,17 +17,12 @@ from typer.testing import CliRunner
 from swarmlet.api.client.sealing import sealed
 from swarmlet.api.peer import Peer
 from swarmlet.cli import main
-from swarmlet.model.frozen import encode
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
-from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
-from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, VALUE_BYTES_MAX
 from swarmlet.workloads.admission import DesiredChange, Refused, admitted
-from swarmlet.workloads.compose import ComposeSource, Given, parse_stack
 from swarmlet.workloads.controllers.changes.garbage_collection import collected
-from swarmlet.workloads.controllers.stacks.commands import deploy
-from swarmlet.workloads.secrets.keeper import forgotten, sealed_afterwards
+from swarmlet.workloads.secrets.keeper import forgotten
 from tests.api.api_builders import a_peer, an_api, cli_environment
 
 OWN = "services: {web: {image: web:1, secrets: [key]}}\nsecrets: {key: {environment: KEY}}\n"
@@ -55,11 +50,7 @@ class Desk:
 
     async def tidy(self) -> None:
         """As a leader does."""
-        while change := (
-            sealed_afterwards(self.state, self.peer.vault, 0.0)
-            or next(iter(collected(self.state, ())), None)
-            or forgotten(self.state)
-        ):
+        while change := (next(iter(collected(self.state, ())), None) or forgotten(self.state)):
             assert (await self.peer.consensus.submit(change)).succeeded
 
     def web(self, stack: str = "shop") -> Service:
@@ -67,9 +58,6 @@ class Desk:
 
     def stored(self) -> bytes:
         return b"".join(self.peer.consensus.store.view().pieces())
-
-    def be_at(self, level: int) -> None:
-        self.state.put(FEATURE_LEVEL, encode(FeatureLevel(level=level)), 0)
 
 
 @pytest_asyncio.fixture
@@ -138,26 +126,6 @@ async def test_a_value_that_a_deploy_takes_up_again_is_not_forgotten_by_a_leader
     await desk.deploy("shop", OWN, "one")
 
     assert late is not None and not (await desk.peer.consensus.submit(late)).succeeded
-
-
-async def test_what_an_older_release_stored_is_sealed_and_stays_the_same_revision(desk: Desk) -> None:
-    waits = "depends_on: {init: {condition: service_completed_successfully}}}, init: {image: x:1, secrets: [key]}}"
-    compose = OWN.replace("[key]}}", f"[key], {waits}")
-    spec = parse_stack("shop", Given((ComposeSource("c", compose),), {"KEY": VALUE})).spec
-    desk.be_at(7)
-    await desk.peer.consensus.submit(deploy(desk.state, spec, 0.0, salt="old"))
-    desk.be_at(LEVEL)
-    before = {id_: each.value.revision for id_, each in desk.state.services.items()}
-    assert "nothing changed" in await desk.deploy("shop", compose) and ENCODED.encode() in desk.stored()
-
-    await desk.tidy()
-
-    assert ENCODED.encode() not in desk.stored()
-    assert {id_: each.value.spec.template.revision() for id_, each in desk.state.services.items()} == before
-    assert "nothing changed" in await desk.deploy("shop", compose)
-    assert "was stored in clear" in await desk.typed("secret list")
-    assert "without --signal" in await desk.typed("secret rotate shop:web:run-secrets-key --signal HUP", "new")
-    assert "changed: shop.init, shop.web" in await desk.deploy("shop", compose, "new")
 
 
 async def test_t6_4_the_store_has_nothing_to_try_guesses_against(desk: Desk) -> None:

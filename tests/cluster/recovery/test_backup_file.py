@@ -1,5 +1,6 @@
 """The file of a backup: whatever is not exactly what was written is refused, and never left half written."""
 
+import json
 import zlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -16,6 +17,7 @@ from swarmlet.cluster.recovery.backup_file import (
     read_backup,
     save,
 )
+from swarmlet.model.releases.versions import BACKUP_FORMAT
 
 HEAD = BackupHead("c", "node1", revision=7, index=9, term=2, taken_at=1.5, version="0.1")
 PIECES = [b"one", b"", b"three" * 1000]
@@ -89,14 +91,14 @@ def test_another_file_is_no_backup(read: Callable[[bytes], Read]) -> None:
             read(content)
 
 
-def test_a_backup_of_a_newer_format_is_refused_with_what_to_do(read: Callable[[bytes], Read]) -> None:
-    content = b"".join(parts()).replace(b'"format": 1', b'"format": 3')
-    kind, length, _ = FRAME.unpack_from(content, len(MAGIC))
-    frame = content[len(MAGIC) + FRAME.size :][:length]
-    checksum = zlib.crc32(frame, zlib.crc32(bytes((kind,))))
+@pytest.mark.parametrize(("found", "writer"), [(1, "an older"), (2, "an older"), (BACKUP_FORMAT + 1, "a newer")])
+def test_a_backup_of_another_format_is_refused_with_what_to_do(
+    read: Callable[[bytes], Read], found: int, writer: str
+) -> None:
+    head = json.dumps({"format": found, **HEAD.shown()}).encode()
 
-    with pytest.raises(BadBackup, match="it is of format 3, this version reads 2"):
-        read(MAGIC + FRAME.pack(kind, length, checksum) + frame)
+    with pytest.raises(BadBackup, match=rf"by {writer} version .*\(format {found}; .*use the version that wrote it"):
+        read(MAGIC + a_frame(1, head))
 
 
 def test_a_backup_that_breaks_off_leaves_what_was_there(tmp_path: Path) -> None:

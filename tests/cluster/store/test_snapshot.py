@@ -150,7 +150,7 @@ def test_foreign_bytes_are_refused_with_a_typed_error(data: bytes) -> None:
         Store.restore(data)
 
 
-def test_the_hash_of_a_state_is_what_earlier_releases_make_of_it() -> None:
+def test_the_hash_of_a_state_changes_only_with_its_format() -> None:
     """During an upgrade replicas of two releases compare theirs, and one that differs is taken for damaged."""
     transactions = []
     for index, number in enumerate((0, 127, 128, 2**16, 2**32, 2**63 - 1), start=1):

@@ -14,7 +14,6 @@ from swarmlet.cluster.transport.rpc import server as rpc_server
 from swarmlet.cluster.transport.rpc.bundles import BODY_BYTES_MAX, CALLS_MAX, Bundler, decode_bundle
 from swarmlet.cluster.transport.rpc.handlers import INTERNAL_ERROR
 from swarmlet.cluster.transport.rpc.requests import UNREADABLE
-from swarmlet.cluster.transport.rpc.server import RpcServer
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from tests.cluster.transport.transport_builders import ALICE, BOB, DEADLINE_S, a_cluster, until
@@ -84,16 +83,6 @@ async def test_each_call_of_a_bundle_counts_against_what_a_peer_may_have_running
         await asyncio.gather(*answers)
         await pair.begin(b"4", b"5")
         assert await pair.alice.begin_call(BOB, "echo", b"room again") == b"room again"
-
-
-async def test_a_peer_of_an_older_release_is_asked_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RpcServer, "features", frozenset())
-    async with a_pair() as pair:
-        first, second = await pair.begin(b"1", b"2")
-        pair.held[b"1"].set_result(b"one")
-
-        assert await first == b"one"
-        assert not second.done()
 
 
 async def test_a_refusal_or_a_fault_is_that_of_one_call() -> None:

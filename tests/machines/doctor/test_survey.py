@@ -46,10 +46,10 @@ def test_only_voters_may_have_links_tried() -> None:
     assert RIGHTS[TRY_LINKS] is PeerKind.VOTER
 
 
-async def test_an_older_release_is_called_so_and_still_tells_the_time() -> None:
+async def test_a_node_that_cannot_try_its_links_still_tells_the_time() -> None:
     found = await surveyed({CLOCK: A_TIME})
 
-    assert found.problem == "it runs an older release" and found.ahead_s is not None
+    assert "has no method" in found.problem and found.ahead_s is not None
 
 
 async def test_a_time_that_is_no_number_and_links_that_nobody_asked_about_are_left_out() -> None:

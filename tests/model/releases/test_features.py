@@ -11,42 +11,42 @@ from pydantic import Field
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.releases.features import NeedsUpgrade, at_level
 from swarmlet.model.releases.versions import ADDED, LEVEL, Added, Instead
-from tests.model.stored_schema import GOSSIPED, stored_schema
+from tests.model.stored_schema import GOSSIPED, incompatibilities, stored_schema
 
-RECORDED: dict[str, Any] = json.loads((Path(__file__).parents[1] / "data/stored_schema.json").read_text())
-"""Of the release before this one, whose nodes may be in a cluster with this one's."""
-
-
-def test_older_releases_can_read_every_stored_and_gossiped_model_or_the_difference_is_registered() -> None:
-    now = stored_schema()
-    faults = [
-        f"{key} no longer leads to {kind}" for key, kind in RECORDED["kinds"].items() if now["kinds"].get(key) != kind
-    ]
-
-    for model, before in RECORDED["models"].items():
-        after = now["models"].get(model)
-        if after is None:
-            faults.append(f"{model}: older nodes still write it; it can be neither removed nor renamed")
-            continue
-        faults += [f"{model}.{name}: older nodes still write it, and read it" for name in before.keys() - after.keys()]
-        for name, shape in after.items():
-            faults += _faults(f"{model}.{name}", before.get(name), shape)
-
-    assert not faults, "see swarmlet/model/releases/versions.py:\n" + "\n".join(faults)
+RELEASED_SCHEMA = Path(__file__).parents[1] / "released_schema.json"
+"""Of the latest release. It does not exist until the first one is tagged."""
 
 
-def _faults(name: str, before: Any, after: Any) -> list[str]:
-    row = ADDED.get(name)
-    if before == after:
-        return [f"{name} is registered as new, but is as it was"] if row else []
-    if before is None:
-        faults = [f"{name} needs a default: older nodes write objects without it"] if "required" in after else []
-        return faults if row else [*faults, f"{name} is new: register it in ADDED, '{name}': Added({LEVEL}, …)"]
-    if before.get("default") != after.get("default"):
-        return [f"{name} has another default: it is never written, so older nodes would read theirs"]
-    if row is None or row.is_new is None:
-        return [f"{name} takes other values than before: say in ADDED which are new, Added({LEVEL}, …, is_new=…)"]
-    return []
+def test_the_models_are_compatible_with_the_latest_release() -> None:
+    if RELEASED_SCHEMA.exists():
+        assert incompatibilities(json.loads(RELEASED_SCHEMA.read_text()), stored_schema(), ADDED) == []
+    else:
+        assert (LEVEL, ADDED) == (1, {}), "nothing is released: change the models without a new feature level"
+
+
+PORT = {"type": "integer", "default": 80}
+
+
+@pytest.mark.parametrize(
+    ("fields", "added", "fault"),
+    [
+        ({"port": PORT}, {}, None),
+        ({"port": PORT, "name": {"default": ""}}, {"Leaf.name": Added(2, "a name")}, None),
+        ({"port": PORT, "name": {"default": ""}}, {}, "Leaf.name is new"),
+        ({"port": PORT, "name": {"required": True}}, {"Leaf.name": Added(2, "a name")}, "Leaf.name needs a default"),
+        ({}, {}, "Leaf.port: older nodes still write it"),
+        ({"port": PORT | {"default": 81}}, {}, "Leaf.port has another default"),
+        ({"port": PORT | {"type": "number"}}, {}, "Leaf.port takes other values"),
+    ],
+)
+def test_an_incompatible_change_of_a_model_is_found(
+    fields: dict[str, Any], added: dict[str, Added], fault: str | None
+) -> None:
+    released, now = ({"kinds": {}, "models": {"Leaf": shape}} for shape in ({"port": PORT}, fields))
+
+    found = incompatibilities(released, now, added)
+
+    assert [text.startswith(str(fault)) for text in found] == ([True] if fault else [])
 
 
 def test_what_is_registered_exists_and_has_a_stand_in_where_it_is_gossiped() -> None:

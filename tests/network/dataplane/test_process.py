@@ -135,10 +135,10 @@ async def test_a_relay_port_that_was_taken_is_had_as_soon_as_it_is_free(host: Ho
     with socket.create_server(host.setup.relays):
         host.start()
         async with host.agent() as (_, said):
-            await heard(said, ControlKind.REPORT, "relays from other nodes go through the agent")
+            await heard(said, ControlKind.REPORT, "other nodes cannot reach")
 
     async with host.agent() as (_, said):
-        while "relays from other nodes" in str(await heard(said, ControlKind.REPORT)):
+        while "other nodes cannot reach" in str(await heard(said, ControlKind.REPORT)):
             pass
         with socket.create_connection(host.setup.relays):
             pass

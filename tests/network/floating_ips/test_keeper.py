@@ -13,7 +13,6 @@ from swarmlet.cluster.raft.voter_clocks import CLOCK
 from swarmlet.model import objects
 from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState
-from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.state import ClusterState
 from swarmlet.network.floating_ips.binding import Binding, KernelBinding
 from swarmlet.network.floating_ips.calls import VipCalls, keep_voters_connected
@@ -152,16 +151,15 @@ async def test_an_agent_without_root_says_so_and_goes_on(tmp_path: Path, monkeyp
             await until(lambda: "does not run as root" in "".join(host.keeper.problems()))
 
 
-def test_a_node_is_eligible_as_an_undrained_member_of_an_upgraded_cluster() -> None:
+def test_a_node_is_eligible_as_an_undrained_member() -> None:
     seen, state = an_observed_node("a"), ClusterState()
     node = objects.Node(id=seen.id, name="a", status=objects.NodeStatus.UP, status_since=0)
 
-    def why(stored: objects.Node | FeatureLevel, address: str = ADDRESS) -> str:
+    def why(stored: objects.Node, address: str = ADDRESS) -> str:
         state.put(stored.key, encode(stored), state.revision + 1)
         return why_ineligible(address, seen.id, state, ObservedState({seen.id: seen}))
 
-    assert "not joined" in why(FeatureLevel(level=5))
-    assert "upgraded" in why(node)
-    assert why(FeatureLevel(level=6)) == ""
+    assert "not joined" in why_ineligible(ADDRESS, seen.id, state, ObservedState())
+    assert why(node) == ""
     assert "address of a" in why(node, seen.address.host)
     assert why(node.model_copy(update={"drain": objects.Drain(since=0)})) == DRAINED

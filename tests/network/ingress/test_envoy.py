@@ -208,23 +208,6 @@ async def test_a_successor_whose_envoy_does_not_start_takes_nothing_over(host: H
         assert (await ask(setup.http_port)).endswith(b"ok")
 
 
-async def test_an_envoy_without_root_takes_over_from_one_that_ran_as_root(host: Host) -> None:
-    host.setup = host.setup._replace(http_port=a_free_port(), has_envoy=True)
-    first = host.start(stays_root=True)
-    async with a_service() as web, asyncio.timeout(6 * DEADLINE_S):
-        async with host.agent() as (agent, said):
-            tell(agent, an_endpoint("a", web.address))
-            await until(lambda: is_listening(host.setup.http_port))
-            write(agent, ControlKind.SUCCEED, (*host.setup,), command(host.directory), environment())
-            await heard(said, ControlKind.LOG, "traffic_process_drains")
-        await until(lambda: first.poll() is not None)
-
-        assert (await ask(host.setup.http_port)).endswith(b"ok")
-        async with host.agent() as (_, said):
-            _, successor = await heard(said, ControlKind.SETUP)
-            os.kill(successor, signal.SIGTERM)
-
-
 async def test_the_engine_can_be_changed_there_and_back(host: Host) -> None:
     host.setup = host.setup._replace(http_port=a_free_port())
     host.start()

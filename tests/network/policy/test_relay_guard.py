@@ -39,7 +39,6 @@ def a_guard(callers: tuple[AllowedCaller, ...] | None = None) -> RelayGuard:
 def call_from_another_network(nodes: TwoNodes, task: Address) -> RelayGuard:
     guard, tasks = a_guard(), nodes.proxy.tasks
     guard.learn_clients({"127.0.0.1": BLOG_WEB.id}, is_whole=True)
-    tasks.tells_clients = tasks.tells_callers = True
     nodes.relay_server.admits, tasks.caller_at, nodes.serving[TASK, 80] = guard.admits, guard.caller_at, task
     return guard
 

@@ -1,7 +1,6 @@
 """How a table follows another, and which port of a peer relays are asked at: rules, tried with anything."""
 
 import msgpack
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,7 +19,6 @@ from swarmlet.network.protocol.table import (
     Stamp,
     Update,
 )
-from swarmlet.network.proxy.relay_ports import PeerPlace, RelayPorts
 from tests.network.traffic_builders import ALICE, BOB
 
 PORTS = [
@@ -77,12 +75,12 @@ def test_an_update_arrives_as_it_was_sent(update: Update) -> None:
     assert Update.unpack(update.pack()) == update
 
 
-def test_a_release_before_understands_what_it_can_know() -> None:
-    """It read just these fields, and may be gone back to before the cluster's level rises."""
+def test_trailing_default_fields_are_not_sent() -> None:
+    """So a process of the previous release can read a table that uses nothing new."""
     route = Route(ServiceId("shop.web"), (RoutedEndpoint(ALICE, TASKS[0], 80, None),))
     packed = msgpack.unpackb(Update(Stamp(OURS, 1), True, True, {PORTS[3]: route}).pack())
 
-    assert packed[-1] == [[["", 80, "tcp"], ["shop.web", [[ALICE, "a", 80, None, False]], []]]]
+    assert packed[-1] == [[["", 80, "tcp"], ["shop.web", [[ALICE, "a", 80, None]]]]]
 
 
 def test_a_restarted_task_does_not_keep_its_old_address_until_it_is_healthy() -> None:
@@ -151,72 +149,3 @@ def test_a_difference_is_taken_by_whom_knows_what_it_differs_from() -> None:
     assert table.take(whole)
     table.expect_sender()
     assert not table.take(change)
-
-
-def test_where_the_proper_port_does_not_answer_the_agent_is_asked_for_a_while() -> None:
-    ports = RelayPorts()
-    assert ports.address(BOB, 0.0) is None
-    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
-    ports.learn(BOB, PeerPlace("10.0.0.2", 0, 8421))
-    assert ports.address(BOB, 0.0) == ("10.0.0.2", 8422), "an agent that has just started has not told it yet"
-
-    ports.failed(BOB, 0.0, 0.0)
-    assert ports.address(BOB, 0.1) == ("10.0.0.2", 8421)
-    ports.failed(BOB, 0.1, 0.2)
-    assert ports.address(BOB, 0.3) == ("10.0.0.2", 8422)
-
-
-@pytest.mark.parametrize("failures", range(1, 12))
-def test_a_second_after_a_host_is_back_no_relay_goes_by_its_agent(failures: int) -> None:
-    ports = RelayPorts()
-    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
-    for number in range(failures):
-        ports.failed(BOB, 2.0 * number, 2.0 * number + 2.0)
-    back_at = 2.0 * failures
-
-    ports.answered(BOB, back_at)
-
-    assert ports.address(BOB, back_at + 1.0) == ("10.0.0.2", 8422)
-
-
-def test_a_port_behind_a_firewall_is_tried_ever_more_seldom_until_it_answers() -> None:
-    ports, tried_at = RelayPorts(), []
-    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
-
-    for now in range(200):
-        if ports.address(BOB, now) == ("10.0.0.2", 8422):
-            tried_at.append(now)
-            ports.failed(BOB, now, now)
-        ports.answered(BOB, now)
-    assert tried_at == [0, 1, 3, 7, 15, 31, 63, 123, 183]
-
-    ports.answered(BOB, 300.0)
-    ports.failed(BOB, 301.0, 301.0)
-    assert ports.address(BOB, 302.0) == ("10.0.0.2", 8422)
-
-
-def test_relays_that_fail_together_change_the_port_once() -> None:
-    ports = RelayPorts()
-    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
-
-    for began_at in (0.0, 0.1, 0.2, 0.3):
-        ports.failed(BOB, began_at, began_at + 2.0)
-
-        assert ports.address(BOB, began_at + 2.0) == ("10.0.0.2", 8421)
-
-
-def test_a_port_that_answers_others_meanwhile_is_busy_and_is_not_left() -> None:
-    ports = RelayPorts()
-    ports.learn(BOB, PeerPlace("10.0.0.2", 8422, 8421))
-
-    ports.answered(BOB, 1.0)
-    ports.failed(BOB, 0.0, 2.0)
-
-    assert ports.address(BOB, 2.0) == ("10.0.0.2", 8422)
-
-
-def test_an_agent_of_the_release_before_is_asked_itself() -> None:
-    ports = RelayPorts()
-    ports.learn(BOB, PeerPlace("10.0.0.2", 0, 8421))
-
-    assert ports.address(BOB, 0.0) == ("10.0.0.2", 8421)

@@ -55,7 +55,7 @@ async def test_an_idle_connection_is_reset_and_its_time_counts_from_the_last_byt
         await until(lambda: all(each.is_closing() for each in a.writers))
 
 
-def test_a_choice_without_anything_new_is_told_as_the_release_before_reads_it() -> None:
+def test_trailing_default_fields_of_a_choice_are_not_sent() -> None:
     table = a_table(80, Backend(b"a"), Choice(prefers_near=True))
     ((_, route),) = msgpack.unpackb(Update(Stamp(("log", 1, ""), 1), True, True, table).pack())[-1]
     assert route[-1] == [False, 0.0, True]

@@ -161,6 +161,8 @@ def test_a_header_that_no_proxy_sends_is_refused(header: bytes) -> None:
     [
         RelayHeader(TaskId("t1"), 8080),
         RelayHeader(TaskId("t1"), 53, "udp"),
+        RelayHeader(TaskId("t1"), 53, "udp", caller="shop.web"),
+        RelayHeader(TaskId("t1"), 53, "udp", idle_s=30.0),
         RelayHeader(TaskId("t1"), 8080, client="192.0.2.1"),
     ],
 )

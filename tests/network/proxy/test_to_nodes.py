@@ -18,7 +18,6 @@ from swarmlet.model.ids import Address, NodeId, TaskId
 from swarmlet.network.proxy import detours
 from swarmlet.network.proxy.detours import AGAIN, Detours
 from swarmlet.network.proxy.relay import RelayHeader, RelayServer, encode_header
-from swarmlet.network.proxy.relay_ports import PeerPlace
 from swarmlet.network.proxy.to_nodes import ToNodes
 from tests.network.traffic_builders import ALICE, BOB, CAROL, a_backend
 
@@ -51,14 +50,12 @@ async def three_nodes(serving: Address) -> AsyncIterator[ToNodes]:
             unencrypted_networks=("127.0.0.0/8",) if node != BOB else (),
         )
 
-    alice, bob, carol = network(ALICE, to_nodes.address), network(BOB), network(CAROL)
+    alice, bob, carol = network(ALICE, to_nodes.addresses.get), network(BOB), network(CAROL)
     bob.on_relay(RelayServer(lambda task, *_: serving if task == TASK else None, ConnectionBudget.of(1_024)))
     carol.on_relay(RelayServer(lambda *_: None, ConnectionBudget.of(1_024), open_relay=carol.open_relay))
     async with alice, bob, carol:
         addresses.update({BOB: bob.address, CAROL: carol.address})
-        nowhere = a_free_port()
-        to_nodes.ports.learn(BOB, PeerPlace("127.0.0.1", nowhere, nowhere))
-        to_nodes.ports.learn(CAROL, PeerPlace("127.0.0.1", carol.address.port, carol.address.port))
+        to_nodes.addresses.update({BOB: Address("127.0.0.1", a_free_port()), CAROL: carol.address})
         to_nodes.open_straight = alice.open_relay
         yield to_nodes
 

@@ -18,7 +18,6 @@ from swarmlet.network.dataplane.launch import command, environment
 from swarmlet.network.protocol.messages import ControlKind, write
 from swarmlet.network.protocol.table import UDP, USUAL, Choice, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
 from swarmlet.network.proxy.proxy import Proxy
-from swarmlet.network.proxy.relay import BAD_HEADER, RelayRefused, decode_header
 from swarmlet.network.proxy.udp_carrier import AGAIN_S
 from tests.network.traffic_builders import ALICE, BOB, DEADLINE_S, WEB, a_proxy, an_endpoint, no_relay, until
 from tests.network.traffic_host import Host, heard
@@ -343,11 +342,8 @@ async def test_silent_clients_and_unused_relays_cost_nothing(connect: Connect, m
         assert (await connect(port).ask(b"?"))[2] == b"?"
 
 
-@pytest.mark.parametrize("stays_root", [False, True])
-async def test_a_port_answers_all_along_while_one_process_succeeds_another(
-    host: Host, connect: Connect, stays_root: bool
-) -> None:
-    port, first = a_free_port(), host.start(stays_root=stays_root)
+async def test_a_port_answers_all_along_while_one_process_succeeds_another(host: Host, connect: Connect) -> None:
+    port, first = a_free_port(), host.start()
     async with an_echo("a") as a, host.agent() as (agent, said):
         table = Update(Stamp(("log", 1, ""), 1), True, True, a_table(port, an_endpoint("a", a.address)))
         write(agent, ControlKind.UPDATE, table.pack())
@@ -386,7 +382,7 @@ async def test_both_nodes_keep_a_flow_as_long_as_its_service_says(
         monkeypatch.setattr(f"swarmlet.network.proxy.{name}", 0.01)
     patient, usual, task = a_free_port(), a_free_port(), an_endpoint("t1", node=BOB)
     async with an_echo("bob") as bob, two_nodes() as nodes:
-        nodes.serving[task.task, 80], nodes.proxy.tasks.tells_callers = bob.address, True
+        nodes.serving[task.task, 80] = bob.address
         near = a_table(usual, an_endpoint("t2", bob.address), choice=Choice(udp_idle_s=0.1))
         nodes.proxy.update(a_table(patient, task, choice=Choice(udp_idle_s=600.0)) | near)
         client = connect(patient)
@@ -417,19 +413,3 @@ async def test_many_datagrams_wait_for_a_relay_and_those_beyond_are_counted(conn
         may_open.set()
 
         assert {name for name, _, _ in await asking} == {"bob"}
-
-
-async def test_a_process_of_the_release_before_gets_datagrams_without_addresses(connect: Connect) -> None:
-    port = a_free_port()
-    async with an_echo("bob") as bob, two_nodes() as nodes:
-
-        async def as_before(sender: NodeId, header: bytes) -> asyncio.Protocol:
-            if decode_header(header).has_addresses:
-                raise RelayRefused("?", BAD_HEADER)
-            return await nodes.relay_server(sender, header)
-
-        nodes.bob.on_relay(as_before)
-        nodes.serving[TaskId("t1"), 80], nodes.proxy.tasks.tells_callers = bob.address, True
-        nodes.proxy.update(a_table(port, an_endpoint("t1", node=BOB)))
-
-        assert (await connect(port).ask(b"?"))[2] == b"?"

@@ -9,11 +9,10 @@ from msgspec.structs import replace
 from swarmlet.model.ids import Address
 from swarmlet.model.objects import Service, Subnet, VirtualAddress
 from swarmlet.model.observed import HostPorts, NodeFacts, ObservedState, VipStatus
-from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.network.protocol.egress import EGRESS_SINCE, EgressPolicy
+from swarmlet.network.protocol.egress import EgressPolicy
 from swarmlet.network.routing.egress_policy import EgressBuilder
 from swarmlet.network.routing.routes import RouteTable
 from swarmlet.network.routing.tracing import Destination, Step, trace
@@ -43,7 +42,7 @@ SERVICES = [
 TASKS = {each.spec.name: a_task(each.spec.name, ALICE, each.spec.template, each.id) for each in SERVICES}
 
 
-def a_cluster(level: int = EGRESS_SINCE) -> tuple[ClusterState, ObservedState]:
+def a_cluster() -> tuple[ClusterState, ObservedState]:
     addresses = [VirtualAddress(address=f"10.211.0.{at}", service=each.id) for at, each in enumerate(SERVICES, 5)]
     subnet = Subnet(subnet="10.210.1.0", node=ALICE)
     statuses = [a_status(TASKS[name], (at, Address("127.0.0.1", at))) for name, at in (("web", 80), ("exporter", 9100))]
@@ -52,11 +51,11 @@ def a_cluster(level: int = EGRESS_SINCE) -> tuple[ClusterState, ObservedState]:
         id_: replace(node, address=Address(HOSTS[id_], 8421), ports=HostPorts(agent=(8420,)), facts=facts)
         for id_, node in observed_nodes({ALICE: statuses, BOB: []}).nodes.items()
     }
-    return a_state(*SERVICES, *TASKS.values(), *addresses, subnet, FeatureLevel(level=level)), ObservedState(nodes)
+    return a_state(*SERVICES, *TASKS.values(), *addresses, subnet), ObservedState(nodes)
 
 
-def traced(service: str, to: str, level: int = EGRESS_SINCE) -> list[Step]:
-    return trace(*a_cluster(level), TASKS[service], Destination.of(to), (80, 443))
+def traced(service: str, to: str) -> list[Step]:
+    return trace(*a_cluster(), TASKS[service], Destination.of(to), (80, 443))
 
 
 @pytest.mark.parametrize(
@@ -88,10 +87,6 @@ def test_a_port_of_a_node_is_open_only_where_asked(service: str, to: str, said: 
 
     assert any(said in step.says for step in steps), steps
     assert steps[-1].passes is arrives
-
-
-def test_nodes_are_open_until_all_of_them_are_upgraded() -> None:
-    assert traced("web", "a.node:22", EGRESS_SINCE - 1)[-1].passes
 
 
 def test_the_traffic_process_reads_the_policy_that_its_agent_wrote() -> None:

@@ -2,21 +2,25 @@
 
 import os
 import signal
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
-from swarmlet.node.runtime.interface import ContainerId, Runtime
+from swarmlet.model.service.container import FileMount
+from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, Runtime
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from swarmlet.node.runtime.process.folder import ContainerFolder
 from swarmlet.node.runtime.process.runtime import ProcessRuntime
+from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles
 from tests.node.runtime import podman_service
 from tests.node.runtime.fake_runtime import FakeRuntime
 from tests.node.runtime.podman_service import TEST_IMAGE, PodmanService
-from tests.node.runtime.runtime_builders import World
+from tests.node.runtime.runtime_builders import WithFiles, World
 
 NODE = NodeId("00000000000000aa")
 
@@ -105,3 +109,18 @@ def _podman_world(service: PodmanService, folder: Path) -> World:
     return World(
         "podman", runtime(), TEST_IMAGE, runtime, lambda: runtime("other"), *itself, lambda _: service.lose_power()
     )
+
+
+@pytest.fixture
+def with_files() -> Iterator[WithFiles]:
+    """Add configs and secrets to a container's spec, and write their contents to a tmpfs as a node does."""
+    with tempfile.TemporaryDirectory(dir=SHARED_MEMORY) as folder:
+        files = SecretFiles(Path(folder, "node"), for_processes=False)
+
+        def add(spec: ContainerSpec, contents: dict[FileMount, bytes]) -> ContainerSpec:
+            for file, content in contents.items():
+                files.write(spec.task, "", file, content)
+            template = spec.template.model_copy(update={"files": tuple(contents)})
+            return replace(spec, template=template, files_dir=str(files.files_of(spec.task)))
+
+        yield add

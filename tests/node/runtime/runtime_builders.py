@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import PublishedPort, TaskTemplate
 from swarmlet.node.runtime.interface import (
     Container,
@@ -107,3 +108,11 @@ def processes() -> list[tuple[int, str]]:
             with contextlib.suppress(OSError):
                 found.append((int(process.name), (process / "cmdline").read_text().replace("\0", " ")))
     return found
+
+
+WithFiles = Callable[[ContainerSpec, dict[FileMount, bytes]], ContainerSpec]
+"""The fixture `with_files`."""
+
+
+def a_file(target: str, **options: Any) -> FileMount:
+    return FileMount(target=target, content_base64="", source="file", value=target, **options)

@@ -1,6 +1,5 @@
 """What a container may do where its service says nothing, tried from inside: docs/security/hardening.md."""
 
-import base64
 import os
 import resource
 from typing import Any
@@ -8,12 +7,22 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.model.service.container import ContainerOptions, FileMount, Security, Ulimit
+from swarmlet.model.service.container import ContainerOptions, Security, Ulimit
 from swarmlet.model.spec import Mount, MountKind, Resources, TaskTemplate
 from swarmlet.node.runtime.interface import ContainerSpec, ContainerState
 from swarmlet.node.runtime.podman import defaults
 from swarmlet.node.runtime.podman.defaults import DefaultLimits, with_defaults
-from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, seen, started, texts
+from tests.node.runtime.runtime_builders import (
+    WithFiles,
+    World,
+    a_file,
+    a_spec,
+    all_lines,
+    eventually,
+    seen,
+    started,
+    texts,
+)
 
 MIB, GIB = 1 << 20, 1 << 30
 LIMITS = (
@@ -104,12 +113,12 @@ async def test_the_limits_of_a_service_win(podman: World) -> None:
     assert list(map(int, found.split())) == [4_194_304, 4096 * GIB, 100, 200]
 
 
-async def test_t9_5_root_of_a_user_namespace_is_nobody_on_its_node(podman: World) -> None:
-    config = FileMount(target="/config", content_base64=base64.b64encode(b"readable\n").decode())
+async def test_t9_5_root_of_a_user_namespace_is_nobody_on_its_node(podman: World, with_files: WithFiles) -> None:
     script = "cat /proc/self/uid_map /config; head -c 0 /shadow 2>&1"
     shadow = Mount(kind=MountKind.BIND, source="/etc/shadow", target="/shadow", read_only=True)
+    specs = [a_spec(podman, script, options=OWN_USERS, mounts=(shadow,)) for _ in range(2)]
 
-    one, other = [await said(podman, script, options=OWN_USERS, files=(config,), mounts=(shadow,)) for _ in range(2)]
+    one, other = [await output_of(podman, with_files(spec, {a_file("/config"): b"readable\n"})) for spec in specs]
 
     assert len({"0", one.split()[1], other.split()[1]}) == 3
     assert one.split()[2:4] == ["65536", "readable"] and one.endswith("Permission denied")

@@ -182,7 +182,7 @@ async def test_host_gateway_is_the_node(podman: World, mode: NetworkMode, addres
 
 
 async def test_the_nodes_name_server_is_the_only_one_and_names_are_asked_as_they_are(podman: World) -> None:
-    network = replace(SUBNET, name_server="10.211.0.1", forwards_dns=True)
+    network = replace(SUBNET, name_server="10.211.0.1")
     options = ContainerOptions(dns=("192.0.2.53",), dns_search=("corp.example",), dns_options=("timeout:1",))
 
     lines = await lines_of(podman, "/etc/resolv.conf", network, options)

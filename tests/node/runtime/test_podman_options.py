@@ -16,7 +16,6 @@ from lab.ports import a_free_port
 from swarmlet.model.service.container import (
     ContainerOptions,
     Device,
-    FileMount,
     Logging,
     Namespace,
     NetworkMode,
@@ -28,7 +27,18 @@ from swarmlet.model.signals import signal_number
 from swarmlet.model.spec import Mount, MountKind
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, ContainerState, ImageUnavailable
 from tests.node.runtime.podman_service import PodmanService
-from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, seen, shell, started, texts
+from tests.node.runtime.runtime_builders import (
+    WithFiles,
+    World,
+    a_file,
+    a_spec,
+    all_lines,
+    eventually,
+    seen,
+    shell,
+    started,
+    texts,
+)
 
 # A root without CAP_SYS_RESOURCE may lower limits but not raise them: both are set, lest the engine raised one.
 LIMITS = (Ulimit(name="nofile", soft=100, hard=200), Ulimit(name="nproc", soft=300, hard=400))
@@ -54,10 +64,6 @@ def inspected(engine: PodmanService, container_id: ContainerId) -> dict[str, Any
     with engine.client() as client:
         found: dict[str, Any] = client.api.get(f"/containers/{container_id}/json").json()
         return found
-
-
-def a_file(target: str, content: bytes = b"content", **how: Any) -> FileMount:
-    return FileMount(target=target, content_base64=base64.b64encode(content).decode(), **how)
 
 
 SCRIPT = """\
@@ -174,18 +180,19 @@ async def test_an_init_process_reaps_and_passes_the_stop_signal_on(podman: World
 
 
 async def test_files_are_there_read_only_with_their_owner_and_permissions(
-    podman: World, podman_engine: PodmanService, tmp_path: Path
+    podman: World, podman_engine: PodmanService, with_files: WithFiles
 ) -> None:
-    files = (
-        a_file("/etc/app/conf.d/app.conf", b"a: 1\n"),
-        a_file("/run/secrets/key", b"top\0\xffsecret", uid=1000, gid=1001, mode=0o440, secret=True),
-    )
-    spec = a_spec(
-        podman,
-        "stat -c '%a %u:%g' /etc/app/conf.d/app.conf /run/secrets/key; cat /etc/app/conf.d/app.conf; "
-        "od -An -tx1 /run/secrets/key; for at in /etc/app/conf.d/app.conf /run/secrets/key; do "
-        "(echo x >> $at) 2>/dev/null || echo no; done",
-        files=files,
+    spec = with_files(
+        a_spec(
+            podman,
+            "stat -c '%a %u:%g' /etc/app/conf.d/app.conf /run/secrets/key; cat /etc/app/conf.d/app.conf; "
+            "od -An -tx1 /run/secrets/key; for at in /etc/app/conf.d/app.conf /run/secrets/key; do "
+            "(echo x >> $at) 2>/dev/null || echo no; done",
+        ),
+        {
+            a_file("/etc/app/conf.d/app.conf"): b"a: 1\n",
+            a_file("/run/secrets/key", uid=1000, gid=1001, mode=0o440, secret=True): b"top\0\xffsecret",
+        },
     )
     container_id = await started(podman, spec)
     await ended(podman, container_id)
@@ -193,22 +200,6 @@ async def test_files_are_there_read_only_with_their_owner_and_permissions(
     printed = texts(await all_lines(podman.runtime, container_id))
     assert printed == ["444 0:0", "440 1000:1001", "a: 1", " 74 6f 70 00 ff 73 65 63 72 65 74", "no", "no"]
     assert base64.b64encode(b"top\0\xffsecret").decode() not in json.dumps(inspected(podman_engine, container_id))
-    folder = tmp_path / "state-test" / "files"
-    assert (folder.stat().st_mode & 0o777, [each.name for each in folder.iterdir()]) == (0o700, [spec.task])
-
-    await podman.runtime.start(container_id)
-    await podman.runtime.remove(container_id)
-
-    assert list(folder.iterdir()) == []
-
-
-async def test_files_of_a_container_that_could_not_be_made_are_removed(podman: World, tmp_path: Path) -> None:
-    nowhere = (Mount(kind=MountKind.BIND, source="/no/such/folder", target="/data", create_source=False),)
-
-    with pytest.raises(ContainerFailed, match="does not exist on this node"):
-        await podman.runtime.create(a_spec(podman, mounts=nowhere, files=(a_file("/a"),)))
-
-    assert list((tmp_path / "state-test" / "files").iterdir()) == []
 
 
 async def test_a_missing_path_is_made_as_by_docker_and_known_from_then_on(podman: World, tmp_path: Path) -> None:
@@ -233,8 +224,8 @@ async def test_a_missing_file_is_no_directory(podman: World, tmp_path: Path) -> 
     assert not file.exists()
 
 
-async def test_a_container_that_was_made_before_keeps_its_files(podman: World) -> None:
-    spec = a_spec(podman, "cat /a", files=(a_file("/a", b"still here"),))
+async def test_a_container_that_was_made_before_keeps_its_files(podman: World, with_files: WithFiles) -> None:
+    spec = with_files(a_spec(podman, "cat /a"), {a_file("/a"): b"still here"})
     container_id = await podman.runtime.create(spec)
 
     with pytest.raises(ContainerFailed, match="already in use"):
@@ -243,18 +234,6 @@ async def test_a_container_that_was_made_before_keeps_its_files(podman: World) -
     await ended(podman, container_id)
 
     assert texts(await all_lines(podman.runtime, container_id)) == ["still here"]
-
-
-async def test_what_a_killed_agent_left_behind_goes_at_the_next_ones_first_look(podman: World, tmp_path: Path) -> None:
-    kept = a_spec(podman, files=(a_file("/a"),))
-    await started(podman, kept)
-    (tmp_path / "state-test" / "files" / "gone").mkdir()
-
-    another = podman.another()
-    await another.list()
-    await another.close()
-
-    assert [each.name for each in (tmp_path / "state-test" / "files").iterdir()] == [kept.task]
 
 
 async def test_without_logging_there_is_no_output_to_read(podman: World) -> None:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.model.service.container import ContainerOptions, FileMount, Security
-from swarmlet.node.runtime.podman.files import TaskFiles
+from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles
 from tests.node.runtime.runtime_builders import World, a_spec, all_lines, eventually, started, texts
 
@@ -20,7 +20,7 @@ async def test_a_container_runs_its_file_cannot_write_it_and_sees_it_renewed(pod
     file = FileMount(target="/say", content_base64="", mode=0o777, source="say", value="v")
     script = SCRIPT.format("sh /say" if own_users else "/say")
     spec = a_spec(podman, script, files=(file,), options=ContainerOptions(security=Security(own_users=own_users)))
-    assert not own_users or "exec" not in TaskFiles(Path()).mounts(spec)[0]["options"], "refused where /run is noexec"
+    assert not own_users or "exec" not in file_mounts(spec)[0]["options"], "refused where /run is noexec"
 
     async def has_said(*words: str) -> bool:
         return texts(await all_lines(podman.runtime, container)) == list(words)

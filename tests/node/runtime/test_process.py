@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.service.container import ContainerOptions, FileMount, NetworkMode
+from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.spec import HealthCheck, HttpProbe, Mount, MountKind
 from swarmlet.node.runtime.interface import (
     ContainerFailed,
@@ -378,10 +378,6 @@ def _bytes_in(folder: Path) -> int:
         ({"options": ContainerOptions(hostname="box", dns=("192.0.2.1",))}, "hostname, dns"),
         ({"options": ContainerOptions(privileged=True)}, "privileged"),
         ({"options": ContainerOptions(network=NetworkMode.NONE)}, "network_mode: none"),
-        (
-            {"files": (FileMount(target="/a", content_base64="aHVzaA=="),)},
-            "configs and secrets before all nodes are upgraded",
-        ),
     ],
 )
 async def test_what_only_a_container_can_have_is_refused_by_name(

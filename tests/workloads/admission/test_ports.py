@@ -93,7 +93,7 @@ def test_a_rollback_by_itself_that_is_refused_pauses_the_rollout_and_says_why() 
 
 
 def test_what_a_service_holds_is_not_judged_again() -> None:
-    """Two services with one port, as an earlier version let them in: both can still be changed."""
+    """Two services with one port, stored without admission: both can still be changed."""
     cluster = a_cluster(publishing(80), publishing(81, name="shop"))
     state = cluster.state
     state.services[SHOP] = state.services[APP]

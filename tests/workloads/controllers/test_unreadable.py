@@ -1,9 +1,13 @@
 """A leader does nothing to what a newer agent wrote in a way that it can't read, and goes on with all else."""
 
+import pytest
+from msgspec.structs import replace
+
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Liveness
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.transaction import Put, Transaction
+from swarmlet.workloads.controllers.nodes import feature_level
 from swarmlet.workloads.controllers.nodes.feature_level import behind, problems, raised
 from tests.model.newer_builders import newer
 from tests.workloads.controllers.controllers_builders import (
@@ -15,6 +19,8 @@ from tests.workloads.controllers.controllers_builders import (
 )
 
 WEB, SHOP = ServiceId("web.app"), ServiceId("shop.app")
+
+NEXT_LEVEL = LEVEL + 1
 
 
 def two_stacks() -> FakeCluster:
@@ -62,21 +68,23 @@ def test_the_tasks_of_a_node_that_cant_be_read_are_not_taken_for_lost() -> None:
     assert not cluster.decide().transactions
 
 
-def test_the_level_rises_when_the_last_known_node_is_upgraded_and_never_sinks() -> None:
+def test_the_level_rises_when_the_last_known_node_is_upgraded_and_never_sinks(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = two_stacks()
-    cluster.level = LEVEL - 1
-    cluster.nodes[NodeId("n3")] = an_observed_node("n3", Liveness.DEAD, level=LEVEL - 1)
+    monkeypatch.setattr(feature_level, "LEVEL", NEXT_LEVEL)
+    for name in ("n1", "n2"):
+        cluster.nodes[NodeId(name)] = replace(cluster.nodes[NodeId(name)], level=NEXT_LEVEL)
+    cluster.nodes[NodeId("n3")] = an_observed_node("n3", Liveness.DEAD, level=LEVEL)
     assert raised(cluster.state, cluster.observed, ()) is None
     assert behind(cluster.state, cluster.observed) == ["n3"]
     assert "waits for n3, last seen with an older one" in problems(cluster.state, cluster.observed)[0]
 
-    cluster.nodes[NodeId("n3")] = an_observed_node("n3", level=LEVEL + 1)
+    cluster.nodes[NodeId("n3")] = an_observed_node("n3", level=NEXT_LEVEL + 1)
     assert raised(cluster.state, cluster.observed, [NodeId("a learner")]) is None
     change = raised(cluster.state, cluster.observed, [NodeId("n1")])
     assert change is not None and cluster.commit(change)
-    assert cluster.state.level == LEVEL
+    assert cluster.state.level == NEXT_LEVEL
 
-    cluster.nodes[NodeId("n1")] = an_observed_node("n1", level=LEVEL - 1)
+    cluster.nodes[NodeId("n1")] = an_observed_node("n1", level=LEVEL)
     assert raised(cluster.state, cluster.observed, ()) is None
     assert problems(cluster.state, cluster.observed) == [
         "n1 runs an older version than the cluster has agreed on, and can't read all that is written: upgrade it"

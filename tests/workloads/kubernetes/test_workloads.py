@@ -21,7 +21,6 @@ MEANS_NOTHING_THERE = {
         "ingress_ports",
         "bound_to",
         "salt",
-        "former_revisions",
     ],
     ContainerOptions: [],
 }

@@ -14,7 +14,7 @@ from swarmlet.cluster.gossip.core.codec import LIST_HEADER_BYTES, encode_message
 from swarmlet.cluster.gossip.core.events import SendDatagram
 from swarmlet.cluster.gossip.core.members import MemberEntry
 from swarmlet.cluster.gossip.core.messages import Message, Record, Verdict
-from swarmlet.cluster.gossip.core.settings import SENT_SIZE_BYTES_MAX
+from swarmlet.cluster.gossip.core.settings import DATAGRAM_SIZE_BYTES_MAX
 from swarmlet.cluster.gossip.core.shared import GossipPart, Shared
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address, Liveness
@@ -205,4 +205,4 @@ class Broadcaster(GossipPart):
     def _speak(self, version: int) -> None:
         self._version = version
         self._prefix = packet_prefix(self._local.cluster, self._local.node_id, version)
-        self._room_bytes = SENT_SIZE_BYTES_MAX - LIST_HEADER_BYTES - len(self._prefix)
+        self._room_bytes = DATAGRAM_SIZE_BYTES_MAX - LIST_HEADER_BYTES - len(self._prefix)

@@ -10,10 +10,8 @@ from msgspec import Struct
 
 from swarmlet.model.observed import Liveness
 
-DATAGRAM_SIZE_BYTES_MAX = 1350
-"""Of a payload that is taken: older releases send so much."""
-SENT_SIZE_BYTES_MAX = 1314
-"""Of one that is sent. With its seal (38) and the headers of UDP and IPv6 (48) it fits an MTU of 1,400."""
+DATAGRAM_SIZE_BYTES_MAX = 1314
+"""Of a payload. With its seal (38) and the headers of UDP and IPv6 (48) it fits an MTU of 1,400."""
 SIGNATURE_BYTES_MAX = 72
 EXCHANGE_SIZE_BYTES_MAX = 6 << 20
 """Of one exchange's payload; peers' streams carry frames of up to 8 MiB. Members and digests of the largest cluster and

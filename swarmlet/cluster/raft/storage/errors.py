@@ -49,6 +49,24 @@ class DirectoryOwned(SwarmletError):
         self.owner = owner
 
 
+class UnsupportedDirectoryFormat(SwarmletError):
+    """Another version of swarmlet wrote the data directory, in a format that this version cannot read."""
+
+    def __init__(self, path: Path, found: int, supported: int) -> None:
+        if found > supported:
+            writer, fix = "a newer", "Upgrade swarmlet on this host"
+        else:
+            writer = "an older"
+            fix = (
+                "Run the version that wrote it; or remove this node's containers, move the directory away, create a "
+                "new cluster with `swarmlet init` and `swarmlet join`, and deploy your stacks again"
+            )
+        super().__init__(
+            f"data directory {path} was written by {writer} version of swarmlet (format {found}; this version reads "
+            f"format {supported}) and was left unchanged. {fix}"
+        )
+
+
 class DirectoryDamaged(SwarmletError):
     def __init__(self, path: Path, problem: str) -> None:
         super().__init__(f"{path} can't be read: {problem}. Restore it, or {REJOIN}")

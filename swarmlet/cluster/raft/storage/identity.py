@@ -3,7 +3,7 @@
 Rules:
 - A node is an id made at its first start and kept in `identity.json`; never an address, never its name.
 - One agent at a time: the directory itself is locked (flock), which ends with the process, however it ends.
-- A directory of another cluster or node is refused and left as it is.
+- A directory of another cluster, node or format is refused and left as it is.
 - `peers.json` and `address.json` are hints and may be lost; `grant.json` is a promise and `generation.json` a count
   that must never go back, so neither may.
 - A node that has run starts again on a full disk, too: only a promise is not made then.
@@ -25,10 +25,16 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from swarmlet._util.atomic_file import sync_directory, write_atomically
-from swarmlet.cluster.raft.storage.errors import DirectoryDamaged, DirectoryInUse, DirectoryOwned, DirectoryUnusable
+from swarmlet.cluster.raft.storage.errors import (
+    DirectoryDamaged,
+    DirectoryInUse,
+    DirectoryOwned,
+    DirectoryUnusable,
+    UnsupportedDirectoryFormat,
+)
 from swarmlet.model.ids import NodeId, new_node_id
 from swarmlet.model.observed import Address
-from swarmlet.model.releases.versions import IDENTITY_FORMAT
+from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 
 IDENTITY_FILE, PEERS_FILE, GRANT_FILE = "identity.json", "peers.json", "grant.json"
 ADDRESS_FILE = "address.json"
@@ -46,14 +52,20 @@ class Identity(Struct, frozen=True):
 
 
 def read_identity(path: Path) -> Identity | None:
-    """Who a data directory belongs to; None when it is no node's yet. Writes nothing; raises `DirectoryDamaged`."""
+    """Who a data directory belongs to; None when it is no node's yet. Writes nothing.
+
+    Raises `DirectoryDamaged` and `UnsupportedDirectoryFormat`.
+    """
     file = path / IDENTITY_FILE
     plain = read_object(file)
     if plain is None:
         return None
+    found = plain.get("format")
+    if isinstance(found, int) and found != DATA_DIRECTORY_FORMAT:
+        raise UnsupportedDirectoryFormat(path, found, DATA_DIRECTORY_FORMAT)
     fields = [plain.get(name) for name in ("node_id", "name", "cluster")]
-    if plain.get("format") != IDENTITY_FORMAT or not all(isinstance(field, str) and field for field in fields):
-        raise DirectoryDamaged(file, f"it is no identity of format {IDENTITY_FORMAT}")
+    if found != DATA_DIRECTORY_FORMAT or not all(isinstance(field, str) and field for field in fields):
+        raise DirectoryDamaged(file, f"it is no identity of format {DATA_DIRECTORY_FORMAT}")
     node_id, name, cluster = (str(field) for field in fields)
     return Identity(NodeId(node_id), name, cluster)
 
@@ -201,7 +213,7 @@ def _make_directory(path: Path) -> None:
 
 def _found(path: Path, cluster: str, node_name: str) -> Identity:
     identity = Identity(new_node_id(SystemRandom()), node_name, cluster)
-    write_object(path / IDENTITY_FILE, {"format": IDENTITY_FORMAT, **asdict(identity)})
+    write_object(path / IDENTITY_FILE, {"format": DATA_DIRECTORY_FORMAT, **asdict(identity)})
     return identity
 
 

@@ -16,7 +16,6 @@ from swarmlet.cluster.transport.rpc.bundles import BODY_BYTES_MAX, Bundler
 from swarmlet.cluster.transport.rpc.duplex import DuplexStream
 from swarmlet.cluster.transport.rpc.requests import MESSAGE_BYTES_MAX, Form, decode_refusal, encode_request
 from swarmlet.cluster.transport.rpc.session import Session
-from swarmlet.model.releases.versions import BUNDLED_CALLS
 
 TOO_MUCH = "this peer has too much to do"
 OPEN_REQUESTS_MAX = 4096
@@ -32,8 +31,7 @@ class RpcClient(Session):
         self._calls: dict[Stream, asyncio.Future[bytes]] = {}
         self._items: dict[Stream, DuplexStream] = {}
         self._notifications: dict[tuple[str, Urgency], Stream] = {}
-        self._bundler: Bundler | None = None
-        """From when the peer has said that it takes bundles."""
+        self._bundler = Bundler(partial(self.call, form=Form.BUNDLE))
         self.has_answered = False
         self._ended: PeerUnavailable | None = None
         """Why it can't be asked any more."""
@@ -91,7 +89,7 @@ class RpcClient(Session):
 
     def call_bundled(self, method: str, body: bytes) -> asyncio.Future[bytes]:
         """As `call`, but with this turn's others of the method where that can be."""
-        if self._bundler is None or len(body) > BODY_BYTES_MAX:
+        if len(body) > BODY_BYTES_MAX:
             return self.call(method, body)
         return self._bundler.call(method, body)
 
@@ -143,8 +141,6 @@ class RpcClient(Session):
 
     def on_event(self, event: Event) -> None:
         if isinstance(event, Agreed):
-            if BUNDLED_CALLS in event.features:
-                self._bundler = Bundler(partial(self.call, form=Form.BUNDLE))
             return  # whoever says hello has answered nothing yet
         self.has_answered = True
         match event:

@@ -2,7 +2,7 @@
 
 Rules:
 - It begins as a request for items that leaves its stream open. The first item is empty and says that the handler
-  accepts. The asker sends nothing before that, so a peer of an older release only refuses an unknown method.
+  accepts. The asker sends nothing before that.
 - A message keeps its room in the window until it is taken: a slow reader holds up its own stream, and fills no memory.
 """
 

@@ -30,7 +30,6 @@ from swarmlet.cluster.transport.rpc.handlers import CallHandler, Handlers, as_re
 from swarmlet.cluster.transport.rpc.requests import Form, checked, decode_request, encode_refusal
 from swarmlet.cluster.transport.rpc.session import Session
 from swarmlet.model.ids import NodeId
-from swarmlet.model.releases.versions import BUNDLED_CALLS
 
 RUNNING_MAX = 1024
 """Calls and streams that one peer may have running here at once; the last bundle may go beyond."""
@@ -38,8 +37,6 @@ RUNNING_MAX = 1024
 
 class RpcServer(Session):
     """Takes over an accepted connection."""
-
-    features = frozenset({BUNDLED_CALLS})
 
     def __init__(
         self,

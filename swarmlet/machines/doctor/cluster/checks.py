@@ -130,7 +130,7 @@ def _links(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
         told = f"{_listed(sources)} can't reach {name} at {protocol} port {port}"
         fix = f"let {protocol} port {port} of {name} pass the firewalls of the hosts and of the network"
         told += ", though the other direction works" if is_one_way else ""
-        yield Flaw("warning" if offset else "failure", told, fix)  # traffic falls back to the agent's port
+        yield Flaw("failure", told, fix)
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -17,8 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.voter_clocks import CLOCK, SECONDS
-from swarmlet.cluster.transport import CallFailed, PeerNetwork, RemoteError
-from swarmlet.cluster.transport.rpc.handlers import UNKNOWN_METHOD
+from swarmlet.cluster.transport import CallFailed, PeerNetwork
 from swarmlet.cluster.transport.sockets import takes_connections
 from swarmlet.machines.doctor.cluster.facts import LinkTrial, NodeSurvey
 from swarmlet.model.ids import Address, NodeId
@@ -54,8 +53,7 @@ class Surveyor:
             answer = await self._network.call(node, TRY_LINKS, msgspec.msgpack.encode(others), ANSWER_WITHIN_S)
             links = msgspec.msgpack.decode(answer[:ANSWER_BYTES_MAX], type=dict[NodeId, LinkTrial])
         except CallFailed as error:
-            is_older = isinstance(error, RemoteError) and error.code == UNKNOWN_METHOD
-            return replace(found, problem="it runs an older release" if is_older else str(error)[:PROBLEM_CHARS_MAX])
+            return replace(found, problem=str(error)[:PROBLEM_CHARS_MAX])
         except (msgspec.DecodeError, struct.error, UnicodeError, RecursionError):
             return replace(found, problem="its answer is malformed")
         return replace(found, links={other: links[other] for other in others if other in links})

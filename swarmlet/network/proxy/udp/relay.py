@@ -2,8 +2,7 @@
 
 A relay is a stream of bytes, encrypted like any other. Datagrams that it has no room for are dropped, and counted.
 
-Where the relay's header says so, each datagram to the task begins with its client's IPv4 address. Each one does, since
-the task's node may forget a client at any time.
+Every datagram to the task begins with its client's IPv4 address, since the task's node may forget a client at any time.
 """
 
 import asyncio
@@ -26,7 +25,8 @@ HEAD = struct.Struct("!IH")
 REFUSED = 0xFFFF
 """In place of a length, which no datagram has: nobody listens at the task."""
 NUMBERS = 1 << 32
-NO_ADDRESS = bytes(4)
+ADDRESS_BYTES = 4
+NO_ADDRESS = bytes(ADDRESS_BYTES)
 WAITING_MAX, WAITING_BYTES_MAX = 2_000, 1 << 20
 """Datagrams, while the relay is being opened: all clients of a task that has gone, or was asleep, come at once."""
 TICK_S = 5.0
@@ -84,8 +84,7 @@ class Framed(asyncio.Protocol):
         raise NotImplementedError
 
 
-OpenRelay = Callable[[Callable[[], asyncio.Protocol]], Awaitable[bool]]
-"""Returns whether the other end expects clients' addresses."""
+OpenRelay = Callable[[Callable[[], asyncio.Protocol]], Awaitable[None]]
 
 
 class FarTask(Framed):
@@ -94,7 +93,6 @@ class FarTask(Framed):
     def __init__(self, open_relay: OpenRelay, scope: TaskScope, on_dropped: Callable[[], None]) -> None:
         super().__init__(on_dropped)
         self._last = self._waiting_bytes = 0
-        self._has_addresses = False
         self._talks: dict[int, FarTalk] = {}
         self._waiting: list[tuple[int, bytes, bytes]] | None = []
         """None: it is open."""
@@ -115,7 +113,7 @@ class FarTask(Framed):
 
     def send(self, number: int, address: bytes, datagram: bytes) -> None:
         if self._waiting is None:
-            self.tell(number, address + datagram if self._has_addresses else datagram)
+            self.tell(number, address + datagram)
         elif len(self._waiting) < WAITING_MAX and self._waiting_bytes < WAITING_BYTES_MAX:
             self._waiting.append((number, address, datagram))
             self._waiting_bytes += len(datagram)
@@ -141,7 +139,7 @@ class FarTask(Framed):
 
     async def _open(self, open_relay: OpenRelay) -> None:
         try:
-            self._has_addresses = await open_relay(lambda: self)
+            await open_relay(lambda: self)
         except (OSError, SwarmletError):
             self._end()
             return
@@ -208,14 +206,11 @@ class NearTask(Framed):
         find: Callable[[], Address | None],
         admits: Callable[[str], bool],
         idle_s: float,
-        *,
-        has_addresses: bool,
     ) -> None:
         """`find`: where the task answers now; another address after each restart of its container. `admits`: whether
         the client at an address may begin a flow."""
         super().__init__(side.on_dropped)
         self._side, self._find, self._admits = side, find, admits
-        self._address_bytes = len(NO_ADDRESS) if has_addresses else 0
         self._talks: Flows[int, NearTalk] = Flows(idle_s)
         self._timer: asyncio.TimerHandle | None = None
 
@@ -231,7 +226,7 @@ class NearTask(Framed):
             talk.close()
 
     def on_datagram(self, number: int, datagram: bytes | None) -> None:
-        if datagram is None or len(datagram) < self._address_bytes:
+        if datagram is None or len(datagram) < ADDRESS_BYTES:
             return  # which only tasks say
         now = asyncio.get_running_loop().time()
         address, talk = self._find(), self._talks.said(number, now)
@@ -239,11 +234,11 @@ class NearTask(Framed):
             self._end(number)
             talk = None
         if talk is None and address is not None:
-            packed = datagram[: self._address_bytes]
+            packed = datagram[:ADDRESS_BYTES]
             client = socket.inet_ntoa(packed) if any(packed) else ""
             talk = self._begin(number, address, client, now) if self._admits(client) else None
         if talk is not None:
-            talk.socket.send(datagram[self._address_bytes :])
+            talk.socket.send(datagram[ADDRESS_BYTES:])
         else:
             self.tell(number, None)
 

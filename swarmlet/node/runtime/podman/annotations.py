@@ -34,10 +34,8 @@ def declared_label(template: TaskTemplate) -> dict[str, str]:
 
 
 def check_annotations(container: Inspection) -> None:
-    """Raises `ContainerFailed`. One that an earlier release made has no label, and passes."""
-    if DECLARED_LABEL not in container.labels:
-        return
-    allowed = {*OF_THE_ENGINE, *json.loads(container.labels[DECLARED_LABEL])}
+    """Raise `ContainerFailed` for a runtime annotation that the service did not declare."""
+    allowed = {*OF_THE_ENGINE, *json.loads(container.labels.get(DECLARED_LABEL, "[]"))}
     for name in sorted(container.annotations.keys() - allowed):
         if name.startswith(FOR_RUNTIMES):
             raise ContainerFailed(

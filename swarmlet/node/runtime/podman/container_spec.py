@@ -120,9 +120,9 @@ def name_resolution(spec: ContainerSpec) -> dict[str, Any]:
     if not network.name_server:
         return {}
     of_container, of_pod = {"base_hosts_file": "none"}, {"hostsFile": "none"}  # since Podman 5.0, and 5.4
-    servers = [network.name_server] if network.forwards_dns or not options.dns else list(options.dns)
     ndots = [] if any(each.startswith("ndots:") for each in options.dns_options) else ["ndots:0"]
-    return {"dns_server": servers, "dns_option": [*options.dns_options, *ndots], **of_container, **of_pod}
+    # The name server forwards to the template's own `dns` servers, so the container is not given them.
+    return {"dns_server": [network.name_server], "dns_option": [*options.dns_options, *ndots], **of_container, **of_pod}
 
 
 def on_bridge(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:

@@ -65,7 +65,7 @@ from swarmlet.node.runtime.podman.endings import Endings, why_not_run
 from swarmlet.node.runtime.podman.engine import Engine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
 from swarmlet.node.runtime.podman.execs import Execs
-from swarmlet.node.runtime.podman.files import TaskFiles
+from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.podman.guard import Guard
 from swarmlet.node.runtime.podman.host_paths import HostPaths
 from swarmlet.node.runtime.podman.ledger import Observation, state_of
@@ -103,7 +103,7 @@ class PodmanRuntime:
         workers: int = 4,
         containers_dir: Path | None = None,
     ) -> None:
-        """`state_dir` is for configs and secrets, leases and guards, and what tasks mount; it is this node's alone."""
+        """`state_dir` is for leases and guards, and what tasks mount; it is this node's alone."""
         self._cluster = cluster
         self._node_id = node_id
         self._engine = Engine(socket_url, workers)
@@ -111,12 +111,9 @@ class PodmanRuntime:
         self._full_names = short_names.RecentFullNames(self._engine)
         self._execs = Execs(self._engine)
         self._sessions: PodmanSessions | None = None
-        self._files = TaskFiles(state_dir / "files")
         self._paths = HostPaths(state_dir / "paths")
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
         self._guard = Guard(state_dir / "guard", state_dir / LEASES_DIR)
-        self._files_swept = False
-        self._creating: set[TaskId] = set()
         self._pods = Pods(self._engine, cluster, node_id)
         self._host: EngineHost | None = None
         self._forwards: dict[int, tuple[ContainerId, int]] = {}
@@ -147,26 +144,16 @@ class PodmanRuntime:
             raise ImageUnavailable(image, str(refused)) from None
 
     async def create(self, spec: ContainerSpec) -> ContainerId:
-        self._creating.add(spec.task)
         try:
             if spec.template.exclusive:
                 await asyncio.to_thread(self._guard.install)
                 await asyncio.to_thread(self._leases.prepare, spec.task)
-            if any(not file.value for file in spec.template.files):
-                await asyncio.to_thread(self._files.write, spec.task, spec.template.files)
             return await self._create(spec)
-        except _MadeBefore:
-            raise
-        except (ContainerFailed, HostLacks):
-            await asyncio.to_thread(self._files.remove, spec.task)
-            raise
         except OSError as error:
             raise HostLacks(f"a task's files can't be written: {error.strerror}") from None
-        finally:
-            self._creating.discard(spec.task)
 
     async def _create(self, spec: ContainerSpec) -> ContainerId:
-        mounts = self._files.mounts(spec)
+        mounts = file_mounts(spec)
         guard: dict[str, Any] = {}
         if spec.template.exclusive:
             mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.payload()
@@ -193,7 +180,7 @@ class PodmanRuntime:
                 if "already in use" not in str(refused):
                     raise
                 if await self._is_of(spec.name, spec.task):
-                    raise _MadeBefore(str(refused)) from None
+                    raise ContainerFailed(str(refused)) from None
                 # A stranger's, or the remains of one in the engine's storage: neither is ours to remove.
                 log.warning("container_name_taken", name=spec.name, task=spec.task, reason=str(refused))
                 container_id = await self._make(
@@ -303,10 +290,8 @@ class PodmanRuntime:
             known = self._observer.ledger.last(container_id) or known
             await self._delete(container_id)
             await self._observer.refresh(container_id)
-        if known is not None:
-            await asyncio.to_thread(self._files.remove, known.task)
-            if known.pod:
-                await self._pods.left(known.pod)
+        if known is not None and known.pod:
+            await self._pods.left(known.pod)
 
     async def _delete(self, container_id: ContainerId) -> None:
         """One that went wrong (its monitor or its network is gone) may take two calls: the first one clears that up."""
@@ -323,10 +308,6 @@ class PodmanRuntime:
         except (ContainerFailed, NoSuchContainer) as odd:
             log.warning("podman.pods_unclear", reason=str(odd))
         rows = [row for row in await self._listing.rows() if self._is_ours(row.labels)]
-        if not self._files_swept:  # of an agent that was killed between writing files and making their container
-            self._files_swept = True
-            tasks = {TaskId(row.labels[TASK_LABEL]) for row in rows}
-            await asyncio.to_thread(self._files.keep_only, tasks | self._creating)
         vanished = self._observer.ledger.known() - {ContainerId(row.id) for row in rows}
         found = await asyncio.gather(*(self._seen(row) for row in rows), *(self._vanished(one) for one in vanished))
         return [container for container in found if container is not None]
@@ -450,10 +431,6 @@ def _signal_process(seen: Observation, number: int) -> bool:
     except OSError:
         return False
     return True
-
-
-class _MadeBefore(ContainerFailed):
-    """This very container is there: the answer that told of it was lost. It needs its files."""
 
 
 def _create_failure(spec: ContainerSpec, message: str) -> str:

@@ -34,7 +34,6 @@ def refuse_unsupported(template: TaskTemplate) -> None:
         "read_only": template.read_only,
         "cap_add": template.cap_add,
         "cap_drop": template.cap_drop,
-        "configs and secrets before all nodes are upgraded": [file for file in template.files if not file.value],
     }
     named = [key for key, value in refused.items() if value]
     unset = ContainerOptions(security=Security(may_gain_privileges=template.options.security.may_gain_privileges))

@@ -1,4 +1,4 @@
-"""Changes of policies as transactions: what admins ask for, and what an upgraded cluster begins with."""
+"""Changes of policies as transactions."""
 
 from collections.abc import Sequence
 from typing import TypeVar
@@ -8,7 +8,6 @@ from swarmlet.model.policy import (
     CLUSTER_SCOPE,
     ENTRIES_MAX,
     POLICIES,
-    POLICIES_SINCE,
     CelRule,
     ImageSigner,
     PolicyException,
@@ -17,12 +16,7 @@ from swarmlet.model.policy import (
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Compare, Delete, Transaction, put
 from swarmlet.workloads.admission.policies.cel_tree import InvalidExpression
-from swarmlet.workloads.admission.policies.enforcement import (
-    BUILT_IN_RULES,
-    PolicyChecker,
-    effective_policy,
-    stored_policy,
-)
+from swarmlet.workloads.admission.policies.enforcement import BUILT_IN_RULES, effective_policy, stored_policy
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, Refused, unknown
 
 EXPRESSIONS_CHARS_MAX = 20_000
@@ -32,12 +26,7 @@ Named = TypeVar("Named", CelRule, ImageSigner)
 
 def configure(state: ClusterState, scope: str, **settings: object) -> Transaction:
     """Set the level, the registries or the requirements; None inherits one again."""
-    made = _written(state, scope, f"set {', '.join(settings)}", **settings)
-    legacy = stored_policy(state, CLUSTER_SCOPE).legacy_stacks
-    if "level" in settings and scope in legacy:
-        others = tuple(each for each in legacy if each != scope)
-        return made.plus(_written(state, CLUSTER_SCOPE, "", legacy_stacks=others))
-    return made
+    return _written(state, scope, f"set {', '.join(settings)}", **settings)
 
 
 def add_rule(state: ClusterState, scope: str, rule: CelRule) -> Transaction:
@@ -90,14 +79,6 @@ def revoke(state: ClusterState, stack: str, service: str, rule: str) -> Transact
         known = [f"{each.rule} for {each.service or 'the stack'}" for each in before]
         raise unknown("exception", POLICIES + stack, f"{rule} for {service or 'the stack'}", known)
     return _written(state, stack, f"revoke the exception from {rule}", exceptions=after)
-
-
-def at_upgrade(state: ClusterState, level: int) -> Transaction:
-    """To be written together with a new feature level: no stack loses what it ran with."""
-    if not state.level < POLICIES_SINCE <= level:
-        return Transaction((), ())
-    stacks = sorted({each.service.partition(".")[0] for each in PolicyChecker(state).of_running()})
-    return _written(state, CLUSTER_SCOPE, "", legacy_stacks=tuple(stacks)) if stacks else Transaction((), ())
 
 
 def _written(state: ClusterState, scope: str, what: str, /, **changes: object) -> Transaction:

@@ -20,7 +20,6 @@ from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import (
     CLUSTER_SCOPE,
     POLICIES,
-    POLICIES_SINCE,
     PolicyException,
     SecurityLevel,
     SecurityPolicy,
@@ -68,10 +67,6 @@ class PolicyFinding(Struct, frozen=True):
         return AdmissionRefusal(f"policy:{self.rule}", SERVICES + self.service, told, key=self.key)
 
 
-def is_enforced(state: ClusterState) -> bool:
-    return state.feature_level is None or state.level >= POLICIES_SINCE
-
-
 def stored_policy(state: ClusterState, scope: str) -> SecurityPolicy:
     found = state.tables[POLICIES].objects.get(scope)
     return found.value if found else SecurityPolicy(scope=scope)
@@ -81,10 +76,9 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
     """The stack's own on top of the cluster's."""
     cluster = stored_policy(state, CLUSTER_SCOPE)
     own = SecurityPolicy(scope=stack) if stack == CLUSTER_SCOPE else stored_policy(state, stack)
-    inherited = SecurityLevel.PRIVILEGED if stack in cluster.legacy_stacks else cluster.level
     return own.model_copy(
         update={
-            "level": own.level or inherited or SecurityLevel.BASELINE,
+            "level": own.level or cluster.level or SecurityLevel.BASELINE,
             "registries": cluster.registries if own.registries is None else own.registries,
             "required": cluster.required if own.required is None else own.required,
             "signers": cluster.signers + own.signers,
@@ -173,7 +167,7 @@ def policy_keys(review: Review) -> set[str]:
 
 def _judged(review: Review) -> dict[ServiceId, ServiceSpec]:
     state, change = review.state, review.change
-    if change.restarts or change.rotates_to or not change.services or not is_enforced(state):
+    if change.restarts or change.rotates_to or not change.services:
         return {}
     wanted = dict(change.services)
     if change.declares:
@@ -191,5 +185,5 @@ def _judged(review: Review) -> dict[ServiceId, ServiceSpec]:
 
 def _declared(spec: ServiceSpec) -> ServiceSpec:
     """Without what the cluster changes by itself."""
-    template = spec.template.model_copy(update={"salt": "", "bound_to": {}, "former_revisions": {}})
+    template = spec.template.model_copy(update={"salt": "", "bound_to": {}})
     return spec.model_copy(update={"template": template, "replicas": 0})

@@ -4,27 +4,16 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from swarmlet.model.observed import ObservedState
-from swarmlet.model.policy import CLUSTER_SCOPE
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.admission.policies.enforcement import is_enforced, stored_policy
+from swarmlet.workloads.admission.policies.enforcement import stored_policy
 from swarmlet.workloads.admission.refusals import named
 
 WARNED_BEFORE_S = 7 * 24 * 3600
 
 
-def gaps(state: ClusterState, observed: ObservedState) -> Iterator[str]:
-    if not is_enforced(state):
-        yield "no policy is enforced until all nodes are upgraded"
+def gaps(observed: ObservedState) -> Iterator[str]:
     if bare := sorted(each.name for each in observed.nodes.values() if each.facts and each.facts.runtime == "process"):
         yield f"no level confines tasks on {named(bare)}: they are plain processes there"
-
-
-def legacy(state: ClusterState, stack: str) -> Iterator[str]:
-    if stack in stored_policy(state, CLUSTER_SCOPE).legacy_stacks:
-        yield (
-            f"'{stack}' is privileged, since it needed that before there were policies: "
-            f"see 'swarmlet policy set --stack {stack} --level baseline --dry-run'"
-        )
 
 
 def ending_exceptions(state: ClusterState, stack: str, now: float) -> Iterator[str]:

@@ -9,26 +9,24 @@ from collections.abc import Collection
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.releases.features import FeatureLevel
-from swarmlet.model.releases.versions import LEVEL, LEVEL_OF_THE_SILENT
+from swarmlet.model.releases.versions import FIRST_LEVEL, LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, write
-from swarmlet.workloads.admission.policies.commands import at_upgrade
 
 
 def raised(state: ClusterState, observed: ObservedState, members: Collection[NodeId]) -> Transaction | None:
     """The change to the level that all understand by now; None where it is that. `members`: of the consensus."""
     everybody = _known(state, observed) | set(members)
-    level = min((level_of(observed, node) for node in everybody), default=LEVEL_OF_THE_SILENT)
-    if min(level, LEVEL) <= state.level:
+    level = min((level_of(observed, node) for node in everybody), default=FIRST_LEVEL)
+    if state.feature_level is not None and min(level, LEVEL) <= state.level:
         return None
     raised = FeatureLevel(level=min(level, LEVEL))
-    written = write(raised, state.feature_level, f"all nodes understand feature level {level}")
-    return written.plus(at_upgrade(state, raised.level))
+    return write(raised, state.feature_level, f"all nodes understand feature level {level}")
 
 
 def level_of(observed: ObservedState, node: NodeId) -> int:
     found = observed.nodes.get(node)
-    return found.level if found else LEVEL_OF_THE_SILENT
+    return found.level if found else FIRST_LEVEL
 
 
 def behind(state: ClusterState, observed: ObservedState) -> list[str]:

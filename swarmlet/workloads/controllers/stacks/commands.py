@@ -72,13 +72,12 @@ def _salted(state: ClusterState, service: ServiceId, wanted: ServiceSpec, salt: 
     before = [stored.value.spec.template] if stored else []
     before += [each.value.spec.template for _, each in sorted(state.history.get(service, {}).items(), reverse=True)]
     same = next((each for each in before if _declared(each) == _declared(wanted.template)), None)
-    kept = {"salt": same.salt, "former_revisions": same.former_revisions} if same else {"salt": salt}
-    template = wanted.template.model_copy(update=kept)
+    template = wanted.template.model_copy(update={"salt": same.salt if same else salt})
     return wanted.model_copy(update={"template": template})
 
 
 def _declared(template: TaskTemplate) -> TaskTemplate:
-    return template.model_copy(update={"salt": "", "bound_to": {}, "former_revisions": {}})
+    return template.model_copy(update={"salt": "", "bound_to": {}})
 
 
 def _wanted(stack: StackName, wanted: ServiceSpec, before: Mapping[ServiceId, Versioned[Service]]) -> Service:

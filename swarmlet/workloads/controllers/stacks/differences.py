@@ -121,7 +121,7 @@ def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[
 
 
 def _plain(spec: ServiceSpec) -> dict[str, Any]:
-    internal = {"salt", "former_revisions", *(each.twin for each in PrivateField)}
+    internal = {"salt", *(each.twin for each in PrivateField)}
     plain = spec.model_dump(mode="json", exclude={"template": internal, "ingress": True})
     return {**plain, "ingress": dict(map(_route, spec.ingress))}
 

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from swarmlet.cluster.gossip.core.settings import SENT_SIZE_BYTES_MAX
+from swarmlet.cluster.gossip.core.settings import DATAGRAM_SIZE_BYTES_MAX
 from swarmlet.cluster.gossip.encryption import pair_seal
 from swarmlet.cluster.gossip.encryption.handshake import FIELD_BYTES, PREFIX_BYTES, PairKind, hello
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
@@ -75,7 +75,7 @@ def test_one_handshake_serves_both_directions(wire: Wire) -> None:
 
 
 def test_a_full_datagram_fits_an_mtu_of_1400_under_either_seal() -> None:
-    assert 40 + 8 + max(seal.OVERHEAD_BYTES, pair_seal.OVERHEAD_BYTES) + SENT_SIZE_BYTES_MAX <= 1400
+    assert 40 + 8 + max(seal.OVERHEAD_BYTES, pair_seal.OVERHEAD_BYTES) + DATAGRAM_SIZE_BYTES_MAX <= 1400
 
 
 @pytest.mark.parametrize("restarted", "ab")

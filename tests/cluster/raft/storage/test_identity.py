@@ -9,10 +9,17 @@ from pathlib import Path
 import pytest
 
 from swarmlet.cluster.raft.storage import DataDirectory
-from swarmlet.cluster.raft.storage.errors import DirectoryDamaged, DirectoryInUse, DirectoryOwned, DirectoryUnusable
+from swarmlet.cluster.raft.storage.errors import (
+    DirectoryDamaged,
+    DirectoryInUse,
+    DirectoryOwned,
+    DirectoryUnusable,
+    UnsupportedDirectoryFormat,
+)
 from swarmlet.cluster.raft.storage.identity import Identity, read_identity
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
+from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 
 A, B = NodeId("aaaa"), NodeId("bbbb")
 
@@ -100,7 +107,10 @@ def test_a_directory_of_another_cluster_or_node_is_refused_and_left_as_it_is(
     opened(path).close()
 
 
-@pytest.mark.parametrize("content", ["", "[]", "{}", '{"format": 1, "node_id": "", "name": "node1", "cluster": "c"}'])
+@pytest.mark.parametrize(
+    "content",
+    ["", "[]", "{}", json.dumps({"format": DATA_DIRECTORY_FORMAT, "node_id": "", "name": "node1", "cluster": "c"})],
+)
 def test_a_damaged_identity_is_never_replaced(path: Path, content: str) -> None:
     opened(path).close()
     (path / "identity.json").write_text(content)
@@ -114,9 +124,9 @@ def test_a_damaged_identity_is_never_replaced(path: Path, content: str) -> None:
 def test_an_identity_of_a_later_format_is_not_guessed_at(path: Path) -> None:
     opened(path).close()
     file = path / "identity.json"
-    file.write_text(json.dumps({**json.loads(file.read_text()), "format": 2}))
+    file.write_text(json.dumps({**json.loads(file.read_text()), "format": DATA_DIRECTORY_FORMAT + 1}))
 
-    with pytest.raises(DirectoryDamaged, match="it is no identity of format 1"):
+    with pytest.raises(UnsupportedDirectoryFormat, match=r"by a newer version .* Upgrade swarmlet on this host"):
         opened(path)
 
 

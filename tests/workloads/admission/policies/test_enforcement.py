@@ -2,14 +2,12 @@
 
 import msgpack
 import pytest
-from msgspec.structs import replace
 
 from swarmlet.model.observed import Liveness
-from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES_SINCE, CelRule, PolicyException, SecurityLevel
+from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, PolicyException, SecurityLevel
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.admission.policies import commands, notices
+from swarmlet.workloads.admission.policies import commands
 from swarmlet.workloads.controllers.jobs import begin as jobs
-from swarmlet.workloads.controllers.nodes.feature_level import raised
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, refused
@@ -117,20 +115,3 @@ def test_t7_7_a_node_that_cannot_read_the_policy_admits_nothing() -> None:
 
     with refused("needs-upgrade"):
         stacks.deploy(state, written().spec, 0.0)
-
-
-def test_an_upgrade_locks_no_stack_out_and_says_so() -> None:
-    cluster = FakeCluster(is_privileged=False, level=POLICIES_SINCE - 1)
-    cluster.add_node("n1")
-    cluster.deploy(written(*PRIVILEGED).spec)
-    cluster.deploy(written(stack="plain").spec)
-    assert "no policy is enforced" in next(notices.gaps(cluster.state, cluster.observed))
-
-    cluster.nodes["n1"] = replace(cluster.nodes["n1"], level=POLICIES_SINCE)
-    assert cluster.commit(raised(cluster.state, cluster.observed, ()))
-
-    cluster.deploy(written("command: [new]", *PRIVILEGED).spec)
-    assert "'web' is privileged" in next(notices.legacy(cluster.state, "web"))
-    assert [*refusals_of(cluster, written(*PRIVILEGED, stack="plain"))] == ["privileged"]
-    set_level(cluster, None, "web")
-    assert [*refusals_of(cluster, written(*PRIVILEGED))] == ["privileged"]

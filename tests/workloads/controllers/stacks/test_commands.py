@@ -4,6 +4,7 @@ import pytest
 
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
+from swarmlet.model.releases.versions import ADDED, LEVEL, Added, Instead
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import DependencyCondition, ExposedPort, Mode, PublishedPort, StackSpec
 from swarmlet.model.state import ClusterState
@@ -181,14 +182,27 @@ def test_a_revision_tells_nothing_of_its_secrets_and_the_same_file_is_still_the_
     assert set(one.spec.template.bound_to.values()).isdisjoint(other.spec.template.bound_to.values())
 
 
-def test_the_same_file_changes_nothing_while_older_nodes_keep_a_part_of_it_out() -> None:
+def test_the_same_file_changes_nothing_while_older_nodes_keep_a_part_of_it_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ADDED, "TaskTemplate.exposed_ports", Added(LEVEL + 1, "expose", instead=Instead.DEFAULT))
     spec = a_stack(a_service(template=a_template().model_copy(update={"exposed_ports": (ExposedPort(target=80),)})))
     cluster = FakeCluster()
-    cluster.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=6)),)))
     assert cluster.commit(stacks.deploy(cluster.state, spec, START, salt="1f"))
 
     assert not cluster.state.services[APP].value.spec.template.exposed_ports
     assert stacks.deploy(cluster.state, spec, START, salt="2e").operations == ()
+
+
+def test_a_field_above_the_feature_level_is_refused_until_the_level_rises(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ADDED, "TaskTemplate.exposed_ports", Added(LEVEL + 1, "expose"))
+    spec = a_stack(a_service(template=a_template().model_copy(update={"exposed_ports": (ExposedPort(target=80),)})))
+    cluster = FakeCluster()
+    with pytest.raises(Refused, match="expose can't be used before all nodes are upgraded"):
+        stacks.deploy(cluster.state, spec, START)
+
+    cluster.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=LEVEL + 1)),)))
+
+    assert cluster.commit(stacks.deploy(cluster.state, spec, START))
+    assert cluster.state.services[APP].value.spec.template.exposed_ports
 
 
 def test_a_version_that_comes_back_is_the_revision_that_it_was() -> None:
