@@ -104,7 +104,7 @@ class DeathRecorder:
         if journal.sample_at is None:
             journal.plan_sample(time.monotonic())
             self._run_began.set()
-        if isinstance(event, events.ProbeAnswered) and event.run == known.run:
+        if isinstance(event, events.ProbeAnswered) and event.run == known.run.number:
             journal.probed(event, time.time())
         if isinstance(known.busy, events.StopContainer) and known.busy.grace_s and journal.kill_at is None:
             journal.kill_at = time.monotonic() + known.busy.grace_s

@@ -88,8 +88,8 @@ class SnapshotTaker:
         self._found: dict[str, Any] = {
             "restarts": known.restarts.count,
             "image": known.task.template.image,
-            "image_id": known.image_id,
-            "image_digest": known.image_digest or known.task.image_digest,
+            "image_id": known.image.id,
+            "image_digest": known.image.digest or known.task.image_digest,
             "dependencies": () if self._is_unseen else sources.dependencies(known.task)[:ITEMS_MAX],
         }
 

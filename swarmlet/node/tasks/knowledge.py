@@ -16,7 +16,6 @@ from enum import StrEnum
 from msgspec import Struct
 
 from swarmlet.model.evidence import EndedBy
-from swarmlet.model.exclusive import STOP_AHEAD_S
 from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Endpoint
@@ -37,8 +36,11 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks import events
-from swarmlet.node.tasks.health import HealthTracker, ProbeVerdict, check_of
+from swarmlet.node.tasks.health import ProbeVerdict
+from swarmlet.node.tasks.lease import TaskLease
 from swarmlet.node.tasks.restarts import CANT_BE_RUN, Restarts, end_in_words
+from swarmlet.node.tasks.retries import OperationRetries
+from swarmlet.node.tasks.run import CurrentRun
 
 
 class TaskGoal(StrEnum):
@@ -62,6 +64,16 @@ class RunEnd(Struct, frozen=True):
         return self.by is not EndedBy.NOT_STARTED
 
 
+class TaskImage(Struct):
+    is_present: bool = False
+    digest: str = ""
+    """Of the image as it was pulled for this task."""
+    id: str = ""
+    """Of the image that the container was created from, according to the engine's listing."""
+    check: HealthCheck | None = None
+    """The health check built into the container's image."""
+
+
 class TaskKnowledge:
     def __init__(self, task_id: TaskId, settings: NodeSettings, absent: bool) -> None:
         self.task_id = task_id
@@ -76,22 +88,13 @@ class TaskKnowledge:
         self.address = ""
         self.exit_code: int | None = None
         self.last_end: RunEnd | None = None
-        self.image_digest = ""
-        """Of the image as it was fetched for this task."""
-        self.image_id = ""
-        """Of the image that the container was made from, as a listing says it."""
-        self.image_check: HealthCheck | None = None
-        """The own one of the image that the container was made from."""
+        self.image = TaskImage()
         self.doubt = not absent
         """`container` and `state` are to be checked by a listing before they are acted upon."""
 
         self.busy: events.OperationEffect | None = None
         """The operation that is out."""
-        self.retry_at: float | None = None
-        """An operation failed; the next one waits until then."""
-        self.failure_reason = ""
-        """Why the last operation failed; empty since one succeeded."""
-        self.image_here = False
+        self.retries = OperationRetries(settings)
         self.start_uncertain = False
         """A start was asked for and whether it happened is not known yet."""
         self._starts_refused = 0
@@ -100,35 +103,16 @@ class TaskKnowledge:
         """It has never run: nothing is lost with it."""
         self.stop_returned = False
         """A stop was carried out and the end of the run is still to be seen."""
-        self.unwell = False
-        """It is being stopped because its health check failed."""
-        self.lease_until = float("-inf")
-        """An exclusive task may run until then."""
+        self.lease = TaskLease()
         self.blocked_by: TaskId | None = None
         """Whose container must have ended before this one may start."""
-        self.lapsing = False
-        """It is being stopped because its lease runs out."""
 
         self.restarts = Restarts(settings, task_id)
-        self.health: HealthTracker | None = None
-        """Of the present run; None while there is none."""
-        self.readiness: HealthTracker | None = None
-        """Likewise, of a task that has a readiness probe."""
-        self.run = 0
-        """Numbers the runs, so that a late answer of a probe is known as such."""
+        self.run = CurrentRun(settings)
 
         self._settings = settings
-        self._running_since = 0.0
-        self._proven = False
-        """Its last run lasted long enough for the next one to be trusted from its start, or another task's did."""
         self._settled_at = float("-inf")
         self._hinted = False
-        self._had_lapsed = False
-        """Its lease ran out during this run, if only for a moment."""
-        self._image_failures = 0
-        self._call_failures = 0
-        self._lacks = 0
-        """How often in a row its node lacked something to make or start it."""
 
     @property
     def wants_to_run(self) -> bool:
@@ -138,11 +122,6 @@ class TaskKnowledge:
     def is_beyond_start(self) -> bool:
         """The engine has refused each start of this container; it may well start a new one."""
         return self._is_unused and self._starts_refused >= self._settings.made_anew_after
-
-    @property
-    def lacks_image(self) -> bool:
-        """It could not be had at the last few tries."""
-        return self._image_failures >= self._settings.image_lacking_after
 
     @property
     def held_ports(self) -> frozenset[int]:
@@ -158,8 +137,7 @@ class TaskKnowledge:
                 self._told(event, now)
             case events.Found():
                 if self.busy is None and event.asked_at > self._settled_at:
-                    if self._call_failures and not self._image_failures:
-                        self.retry_at, self.failure_reason = None, ""
+                    self.retries.engine_responded()
                     self._found(event.container, now)
             case events.Inspected():
                 self._inspected(event, now)
@@ -182,13 +160,11 @@ class TaskKnowledge:
             case events.Assigned():
                 self._assigned(event)
             case events.Leased():
-                self._had_lapsed |= self.lease_until <= now
-                self.lease_until = max(self.lease_until, event.until)
+                self.lease.extend(event.until, now)
             case events.Blocked():
                 self.blocked_by = event.by
             case events.RetryAsked():
-                self.retry_at = None
-                self._image_failures = self._call_failures = 0
+                self.retries.retry_now()
                 self.restarts.retry(now)
 
     def _assigned(self, event: events.Assigned) -> None:
@@ -197,16 +173,16 @@ class TaskKnowledge:
             self.wanted = TaskGoal.GONE
         else:
             assert event.task.id == self.task_id
-            self._proven |= self.task is None and event.is_proven
+            self.run.is_proven |= self.task is None and event.is_proven
             self.task = event.task
             self.wanted = TaskGoal.RUN if event.task.desired is Desired.RUN else TaskGoal.STOP
         if self.wanted is not before:
-            self.retry_at = None  # the failure was one of something else
-            self.failure_reason = self.failure_reason if self.doubt else ""
+            self.retries.due_at = None  # the failure was one of something else
+            self.retries.reason = self.retries.reason if self.doubt else ""
 
     def _probe_answered(self, event: events.ProbeAnswered, now: float) -> None:
-        tracker = self.readiness if event.readiness else self.health
-        if event.run != self.run or tracker is None:
+        tracker = self.run.readiness if event.readiness else self.run.health
+        if event.run != self.run.number or tracker is None:
             return
         tracker.answered(event.verdict, event.message, now)
         check = tracker.check
@@ -217,20 +193,20 @@ class TaskKnowledge:
     def _operation_returned(self, event: events.ImageReady | events.Created | events.Returned, now: float) -> None:
         operation, self.busy = self.busy, None
         assert operation is not None, f"{event} answers nothing"
-        self.failure_reason = ""
-        self._call_failures = 0
+        self.retries.call_succeeded()
         self._settled_at = now
         match event, operation:
             case events.ImageReady(), _:
-                self.image_here = True
-                self.image_digest = event.digest
-                self._image_failures = 0
+                self.image.is_present = True
+                self.image.digest = event.digest
+                self.retries.image_succeeded()
             case events.Created(), _:
                 self.container = event.container
                 self.state = ContainerState.CREATED
-                self.image_check = event.image_check
-                self.image_id = ""
-                self._starts_refused = self._lacks = 0
+                self.image.check = event.image_check
+                self.image.id = ""
+                self._starts_refused = 0
+                self.retries.resources_succeeded()
                 self._is_unused = True
             case _, events.StartContainer():
                 self._runs(now)
@@ -246,38 +222,35 @@ class TaskKnowledge:
         operation, self.busy = self.busy, None
         assert operation is not None, f"{event} answers nothing"
         self._settled_at = now
-        self.failure_reason = event.message
+        self.retries.reason = event.message
         hinted, self._hinted = self._hinted, False
         is_start = isinstance(operation, events.EnsureImage | events.CreateContainer | events.StartContainer)
         if is_start and issubclass(event.kind, ImageUnavailable | HostLacks | ContainerFailed):
             self.last_end = RunEnd(now, event.message, EndedBy.NOT_STARTED)
         if issubclass(event.kind, ImageUnavailable):
-            self.image_here = False
-            self._image_failures += 1
-            self.retry_at = now + self._settings.image.delay_s(self._image_failures)
+            self.image.is_present = False
+            self.retries.image_failed(now)
         elif issubclass(event.kind, HostLacks) and isinstance(
             operation, events.CreateContainer | events.StartContainer
         ):
             self.start_uncertain = False
-            self._lacks += 1
-            self.retry_at = now + self._settings.engine.delay_s(self._lacks)
+            self.retries.resources_failed(now)
         elif issubclass(event.kind, ContainerFailed) and isinstance(
             operation, events.CreateContainer | events.StartContainer
         ):
             self._start_refused(operation, event.message, now)
         elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.StartContainer):
-            self.failure_reason = ""
+            self.retries.reason = ""
             self._forget_container()  # it did not run: another is made at once
         else:
-            self._call_failures += 1
-            self.retry_at = now + self._settings.engine.delay_s(self._call_failures)
+            self.retries.call_failed(now)
             self.doubt = self.doubt or hinted or not isinstance(operation, events.EnsureImage)
 
     def _start_refused(
         self, operation: events.CreateContainer | events.StartContainer, message: str, now: float
     ) -> None:
         self.start_uncertain = False
-        self.failure_reason = ""
+        self.retries.reason = ""
         if isinstance(operation, events.CreateContainer):
             self.doubt = True  # its name may be taken by a container that an unanswered call has made
         else:
@@ -288,7 +261,7 @@ class TaskKnowledge:
     def _inspected(self, event: events.Inspected, now: float) -> None:
         assert isinstance(self.busy, events.Inspect), f"{event} answers nothing"
         self.busy = None
-        self.failure_reason = ""
+        self.retries.reason = ""
         if self._hinted:  # something happened while the listing was made: it may be older than that
             self._hinted = False
         else:
@@ -300,8 +273,8 @@ class TaskKnowledge:
             self._vanished(now)
             return
         self.container = container.id
-        self.image_check = container.image_check
-        self.image_id = container.image_id
+        self.image.check = container.image_check
+        self.image.id = container.image_id
         match container.state:
             case ContainerState.CREATED:
                 self.state, self._is_unused = ContainerState.CREATED, True
@@ -319,9 +292,8 @@ class TaskKnowledge:
             self.doubt = False
         elif self.stop_returned:  # the engine contradicts itself: stop it again, but not in a hot loop
             self.stop_returned = False
-            self._call_failures += 1
-            self.failure_reason = "the engine said it was stopped, yet it runs"
-            self.retry_at = now + self._settings.engine.delay_s(self._call_failures)
+            self.retries.reason = "the engine said it was stopped, yet it runs"
+            self.retries.call_failed(now)
         self.endpoints, self.address = container.endpoints, container.address
 
     def _start_seen(self, event: ContainerEvent, now: float) -> None:
@@ -339,7 +311,7 @@ class TaskKnowledge:
             self._hinted = True
         elif self.state is ContainerState.RUNNING:
             stopping = isinstance(self.busy, events.StopContainer)
-            if stopping or now - self._running_since >= self._settings.exit_doubt_s:
+            if stopping or now - self.run.started_at >= self._settings.exit_doubt_s:
                 self._ended(event.exit_code, event.exit_reason, now)
             else:
                 self.doubt = True
@@ -352,39 +324,39 @@ class TaskKnowledge:
         self.state = ContainerState.RUNNING
         self.start_uncertain = False
         self.stop_returned = False
-        self._starts_refused = self._lacks = 0
+        self._starts_refused = 0
+        self.retries.resources_succeeded()
         self._is_unused = False
         self.restarts.forget_end()
-        self.run += 1
-        self._had_lapsed = False
-        self._running_since = now
+        self.lease.begin_run()
         self.endpoints, self.address = (), ""
         self.doubt, self._hinted = self._hinted, False
-        if self.task is not None:
-            check = check_of(self.task.template, self._settings, self.image_check)
-            self.health = HealthTracker(check, self._settings, now, self._proven, adopted=adopted)
-            readiness = self.task.template.readiness
-            self.readiness = (
-                HealthTracker(readiness, self._settings, now, called="readiness check") if readiness else None
-            )
-            if self._settings.has_names or target_ports(self.task.template) or self.task.template.exposed_ports:
-                self.doubt = True  # its addresses are new with each start
+        template = self.task.template if self.task is not None else None
+        self.run.begin(template, self.image.check, now, adopted)
+        if template is not None and (self._settings.has_names or target_ports(template) or template.exposed_ports):
+            self.doubt = True  # its addresses are new with each start
 
     def _ended(self, exit_code: int | None, reason: str, now: float) -> None:
         self.state, self._is_unused = ContainerState.EXITED, False
         self.exit_code = exit_code
         self.start_uncertain = False
-        if exit_code == LAPSED and (self._had_lapsed or self.lease_until <= now + STOP_AHEAD_S):
-            self.lapsing = self.task is not None and self.task.template.exclusive
-        why = self.health.message if self.unwell and self.health is not None else end_in_words(exit_code, reason)
+        if exit_code == LAPSED and self.lease.may_have_expired(now):
+            self.lease.is_stopping_task = self.task is not None and self.task.template.exclusive
+        why = (
+            self.run.health.message
+            if self.run.is_stopping_unhealthy and self.run.health is not None
+            else end_in_words(exit_code, reason)
+        )
         self.last_end = RunEnd(now, why, self._stopped_for(), exit_code)
         cant_be_run = exit_code in CANT_BE_RUN
-        self._count_end(failed=self.unwell or exit_code != 0, why=why, now=now, unrunnable=cant_be_run)
+        self._count_end(
+            failed=self.run.is_stopping_unhealthy or exit_code != 0, why=why, now=now, unrunnable=cant_be_run
+        )
 
     def _stopped_for(self) -> EndedBy | None:
-        if self.lapsing:
+        if self.lease.is_stopping_task:
             return EndedBy.LEASE
-        if self.unwell:
+        if self.run.is_stopping_unhealthy:
             return EndedBy.HEALTH_CHECK
         return None if self.wants_to_run else EndedBy.STOP
 
@@ -398,17 +370,14 @@ class TaskKnowledge:
     def _forget_container(self) -> None:
         self.state = None
         self.container = None
-        self.image_here = False
+        self.image.is_present = False
         self.start_uncertain = False
 
     def _count_end(
         self, failed: bool, why: str, now: float, *, unrunnable: bool = False, refused: bool = False
     ) -> None:
-        healthy_for_s = self.health.healthy_for_s(now) if self.health else 0.0
-        self._proven = self.health is not None and now - self._running_since >= self._settings.steady_s
-        self.health = None
-        self.readiness = None
-        lapsed, self.lapsing, self.unwell = self.lapsing, False, False
+        healthy_for_s = self.run.end(now)
+        lapsed, self.lease.is_stopping_task = self.lease.is_stopping_task, False
         self.stop_returned = False
         self.endpoints, self.address = (), ""
         # One without a lease did not fail, whatever its restart policy: it goes on when it has one again.

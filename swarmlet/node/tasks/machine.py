@@ -71,8 +71,8 @@ class TaskMachine:
         if isinstance(known.busy, events.EnsureImage) and not known.wants_to_run:
             self._effects.append(events.CancelOperation())
             known.busy = None
-        if known.busy is None and not self._waits_until(known.retry_at, now):
-            known.retry_at = None
+        if known.busy is None and not self._waits_until(known.retries.due_at, now):
+            known.retries.due_at = None
             self._choose(now)
         self._advance_probes(now)
 
@@ -101,7 +101,7 @@ class TaskMachine:
             self._begin(events.RemoveContainer(known.container))
             return
         known.restarts.begun()
-        if known.state is None and not known.image_here:
+        if known.state is None and not known.image.is_present:
             template = task.template
             self._begin(events.EnsureImage(template.image, template.pull_policy, task.image_digest, template.signed_by))
         elif known.state is None:
@@ -116,12 +116,12 @@ class TaskMachine:
         known = self.known
         if not known.wants_to_run or known.task is None or not known.task.template.exclusive:
             return False
-        return not self._waits_until(known.lease_until - STOP_AHEAD_S, now)
+        return not self._waits_until(known.lease.until - STOP_AHEAD_S, now)
 
     def _must_be_restarted(self) -> bool:
         known = self.known
         assert known.task is not None
-        unhealthy = known.health is not None and known.health.health is Health.UNHEALTHY
+        unhealthy = known.run.health is not None and known.run.health.health is Health.UNHEALTHY
         # Where no restart would follow, a task that still does something is better than none.
         return unhealthy and known.restarts.allowed(known.task.template.restart)
 
@@ -132,15 +132,15 @@ class TaskMachine:
         if since is not None and self._waits_until(since + (own_s or self._settings.drain_s), now):
             return
         assert known.container is not None
-        known.lapsing = self._lapses
-        known.unwell = known.wants_to_run and not self._lapses
+        known.lease.is_stopping_task = self._lapses
+        known.run.is_stopping_unhealthy = known.wants_to_run and not self._lapses
         grace_s = known.task.template.stop_grace_period_s if known.task else self._settings.orphan_grace_s
         grace_s = min(grace_s, LAPSE_GRACE_S) if self._lapses else grace_s
         self._begin(events.StopContainer(known.container, grace_s))
 
     def _advance_probes(self, now: float) -> None:
         known = self.known
-        health, readiness = known.health, known.readiness
+        health, readiness = known.run.health, known.run.readiness
         if health is None or not known.wants_to_run:
             return
         if health.steady_at is not None and not self._waits_until(health.steady_at, now):
@@ -163,13 +163,15 @@ class TaskMachine:
             endpoint = next((found for found in known.endpoints if found.target_port == port), None)
             if endpoint is None and (known.doubt or isinstance(known.busy, events.Inspect)):
                 return  # its addresses are being asked for
-        if known.unwell or self._waits_until(tracker.probe_at, now):
+        if known.run.is_stopping_unhealthy or self._waits_until(tracker.probe_at, now):
             return
         assert known.container is not None
         tracker.probe_at = None
-        is_readiness = tracker is known.readiness
+        is_readiness = tracker is known.run.readiness
         self._effects.append(
-            events.RunProbe(known.run, check.probe, known.container, endpoint, check.timeout_s, is_readiness, greets)
+            events.RunProbe(
+                known.run.number, check.probe, known.container, endpoint, check.timeout_s, is_readiness, greets
+            )
         )
 
     def _begin(self, operation: events.OperationEffect) -> None:
@@ -205,8 +207,8 @@ class TaskMachine:
             return None
         phase = self._phase()
         told = phase is Phase.RUNNING and not self._lapses
-        health = known.health.health if told and known.health else Health.UNKNOWN
-        readiness = known.readiness.health if known.readiness else Health.HEALTHY
+        health = known.run.health.health if told and known.run.health else Health.UNKNOWN
+        readiness = known.run.readiness.health if known.run.readiness else Health.HEALTHY
         unready = phase is Phase.RUNNING and readiness is not Health.HEALTHY
         self._never_served = self._never_served and (health is not Health.HEALTHY or unready)
         return TaskStatus(
@@ -215,7 +217,7 @@ class TaskMachine:
             revision=known.task.revision,
             phase=phase,
             health=health,
-            early=health is Health.HEALTHY and known.health is not None and known.health.is_early,
+            early=health is Health.HEALTHY and known.run.health is not None and known.run.health.is_early,
             unready=unready,
             endpoints=known.endpoints if health is Health.HEALTHY and not unready else (),
             address=known.address if phase in (Phase.RUNNING, Phase.STOPPING) else "",
@@ -224,9 +226,9 @@ class TaskMachine:
             crash_looping=known.wants_to_run and known.restarts.crash_loop_until is not None,
             parked=phase is Phase.BACKOFF and known.restarts.parked,
             exit_code=known.exit_code,
-            image_id=known.image_id,
-            image_digest=known.image_digest,
-            lacks_image=image_key(known.task.template.image) if known.lacks_image else "",
+            image_id=known.image.id,
+            image_digest=known.image.digest,
+            lacks_image=image_key(known.task.template.image) if known.retries.lacks_image else "",
             never_served=self._never_served,
             out_of_sight=phase is Phase.PENDING and known.doubt and not self._never_served,
         )
@@ -249,8 +251,8 @@ class TaskMachine:
 
     def _message(self, phase: Phase) -> str:
         known = self.known
-        if known.failure_reason:
-            return known.failure_reason
+        if known.retries.reason:
+            return known.retries.reason
         if self._lapses and phase in (Phase.PENDING, Phase.RUNNING):
             return "no leader has confirmed that it may run here: it waits for its lease"
         if known.blocked_by is not None and phase is Phase.PENDING:
@@ -262,5 +264,5 @@ class TaskMachine:
             return f"{failure}; {reason}" if failure else reason
         if phase in (Phase.BACKOFF, Phase.EXITED):
             return known.restarts.message
-        messages = [tracker.message for tracker in (known.health, known.readiness) if tracker is not None]
+        messages = [tracker.message for tracker in (known.run.health, known.run.readiness) if tracker is not None]
         return next((message for message in messages if message), "")

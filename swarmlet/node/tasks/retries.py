@@ -1,0 +1,51 @@
+"""Backoff after a failed operation on a task's image or container. Pure. Crashes are handled by `restarts`."""
+
+from swarmlet.node.settings import NodeSettings
+
+
+class OperationRetries:
+    """Counts consecutive failures by cause, and schedules the next attempt."""
+
+    def __init__(self, settings: NodeSettings) -> None:
+        self.due_at: float | None = None
+        """No operation may begin before this time."""
+        self.reason = ""
+        """Why the last operation failed. Empty after a success."""
+        self._settings = settings
+        self._image_failures = self._call_failures = self._resource_failures = 0
+
+    @property
+    def lacks_image(self) -> bool:
+        """True if the image was unavailable on each of the last few attempts."""
+        return self._image_failures >= self._settings.image_lacking_after
+
+    def image_failed(self, now: float) -> None:
+        self._image_failures += 1
+        self.due_at = now + self._settings.image.delay_s(self._image_failures)
+
+    def image_succeeded(self) -> None:
+        self._image_failures = 0
+
+    def resources_failed(self, now: float) -> None:
+        """Record that the host lacked something needed to create or start the container."""
+        self._resource_failures += 1
+        self.due_at = now + self._settings.engine.delay_s(self._resource_failures)
+
+    def resources_succeeded(self) -> None:
+        self._resource_failures = 0
+
+    def call_failed(self, now: float) -> None:
+        self._call_failures += 1
+        self.due_at = now + self._settings.engine.delay_s(self._call_failures)
+
+    def call_succeeded(self) -> None:
+        self.reason, self._call_failures = "", 0
+
+    def engine_responded(self) -> None:
+        """End a backoff that was caused only by the engine being unreachable."""
+        if self._call_failures and not self._image_failures:
+            self.due_at, self.reason = None, ""
+
+    def retry_now(self) -> None:
+        self.due_at = None
+        self._image_failures = self._call_failures = 0

@@ -1,0 +1,39 @@
+"""The current run of a task's container, from its start to its exit, with its health checks. Pure."""
+
+from swarmlet.model.spec import HealthCheck, TaskTemplate
+from swarmlet.node.settings import NodeSettings
+from swarmlet.node.tasks.health import HealthTracker, check_of
+
+
+class CurrentRun:
+    def __init__(self, settings: NodeSettings) -> None:
+        self.number = 0
+        """Increases with each run, so that late probe results of an earlier run can be ignored."""
+        self.started_at = 0.0
+        self.health: HealthTracker | None = None
+        """None between runs."""
+        self.readiness: HealthTracker | None = None
+        """None between runs, and for a task without a readiness probe."""
+        self.is_stopping_unhealthy = False
+        """The container is being stopped because its health check failed."""
+        self.is_proven = False
+        """The previous run, or another task's, lasted long enough for the next one to be trusted from its start."""
+        self._settings = settings
+
+    def begin(self, template: TaskTemplate | None, image_check: HealthCheck | None, now: float, adopted: bool) -> None:
+        """Begin a run. An orphaned container has no template and is not probed."""
+        self.number += 1
+        self.started_at = now
+        if template is not None:
+            settings, readiness = self._settings, template.readiness
+            check = check_of(template, settings, image_check)
+            self.health = HealthTracker(check, settings, now, self.is_proven, adopted=adopted)
+            self.readiness = HealthTracker(readiness, settings, now, called="readiness check") if readiness else None
+
+    def end(self, now: float) -> float:
+        """End the run, and return for how many seconds it was healthy."""
+        healthy_for_s = self.health.healthy_for_s(now) if self.health else 0.0
+        self.is_proven = self.health is not None and now - self.started_at >= self._settings.steady_s
+        self.health = self.readiness = None
+        self.is_stopping_unhealthy = False
+        return healthy_for_s
