@@ -7,7 +7,7 @@ from aiohttp import web
 from swarmlet.api.access.rights import Right, Scope, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, would, write
+from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, read, would, write
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
 from swarmlet.api.transactions import level_settled
@@ -59,6 +59,7 @@ async def import_certificate(request: web.Request) -> web.Response:
     host = request.match_info["host"].lower()
     if is_dry_run(request):
         CheckedCertificate.of((host,), wanted.certificate.encode(), wanted.key.encode(), time.time())
+        await read(request)  # like other dry runs, this one honours `?consistency`
         return would(request, f"import a certificate for {host}")
     await level_settled(peer)
     await peer.imports.take(host, wanted.certificate.encode(), wanted.key.encode(), time.time())

@@ -96,3 +96,11 @@ async def test_the_dry_run_of_an_import_checks_the_certificate_and_keeps_nothing
         assert (await (await api.put(f"/v1/dry-run/certificates/{SHOP}", json=FILES)).json())["changes"]
         assert (await api.put("/v1/dry-run/certificates/b.example.org", json=FILES)).status == 422
         assert peer.consensus.store.revision == before
+
+
+async def test_the_dry_run_of_a_removal_keeps_the_certificate(tmp_path: Path) -> None:
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        await api.put(f"/v1/certificates/{SHOP}", json=FILES)
+
+        assert (await api.delete(f"/v1/dry-run/certificates/{SHOP}")).status == 200
+        assert peer.consensus.replica.state.tables[CERTIFICATES].objects
