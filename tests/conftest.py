@@ -4,14 +4,9 @@ import sys
 
 import pytest
 import structlog
-from hypothesis import HealthCheck, settings
 
 from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.output import Output, choose
-
-# Hypothesis would fail an example for its time, or for that of its making: both are the machine's business.
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("untimed")
 
 # Left alone, structlog prints to whatever `sys.stdout` is at the moment. While a command runs, that is the command's
 # output, and a peer in the same process would write its events into it. pytest captures the descriptor all the same.

@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 
 from lab.hosts import Host, NamespaceHost, make_hosts
 from lab.release import PRESENT, Release
+from lab.workers import DEADLINE_FACTOR, STALL_TOLERATED_S
 from lab.workspace import Workspace, end_process, run, start_time
 from swarmlet.cluster.identity.founding import found_cluster
 from swarmlet.cluster.pki.join_tokens import TokenTerms
@@ -29,6 +30,7 @@ SWARMLET = PRESENT.program
 EXAMPLE = ROOT / "scripts/lab/hello.yaml"
 EVENT_BEGINS = re.compile(r"^(?=\d{4}-\d\d-\d\dT)", re.MULTILINE)
 """Where an agent's log begins its next event; the lines of a stack belong to the event before."""
+STALL = re.compile(r"event_loop_stalled.*?duration_s\W+([\d.]+)")
 READY_DEADLINE_S = 20.0
 TOKENS_VALID_S = 366 * 86_400
 POLL_S = 0.02
@@ -48,6 +50,7 @@ class NotInTime(AssertionError):
 
 def eventually(what: str, condition: Callable[[], Any], timeout_s: float = 10.0, pause_s: float = POLL_S) -> Any:
     """Wait until the condition gives something true, and give that. A condition may fail while things settle."""
+    timeout_s *= DEADLINE_FACTOR
     deadline = time.monotonic() + timeout_s
     last: object = None
     while time.monotonic() < deadline:
@@ -158,11 +161,11 @@ class Agent:
 
     def _wait(self) -> None:
         assert self.process is not None
-        self.process.wait(timeout=15)
+        self.process.wait(timeout=15 * DEADLINE_FACTOR)
         self.process = None
 
     def request(self, method: str, path: str, body: object = None, timeout_s: float = 10.0) -> Any:
-        connection = _UnixConnection(self.socket, timeout_s)
+        connection = _UnixConnection(self.socket, timeout_s * DEADLINE_FACTOR)
         try:
             content = None if body is None else json.dumps(body).encode()
             connection.request(method, path, body=content, headers={"Content-Type": "application/json"})
@@ -340,10 +343,13 @@ class Cluster:
         for agent in self.agents:
             if agent.log_file.exists():
                 text = agent.log_file.read_text(errors="replace")
-                found += [
-                    f"{agent.name}: {event}" for event in EVENT_BEGINS.split(text) if "event_loop_stalled" in event
-                ]
+                found += [f"{agent.name}: {event}" for event in EVENT_BEGINS.split(text) if _is_stall(event)]
         return found
+
+
+def _is_stall(event: str) -> bool:
+    found = STALL.search(event)
+    return float(found[1]) > STALL_TOLERATED_S if found else "event_loop_stalled" in event
 
 
 def _write_secret(file: Path, text: str) -> None:

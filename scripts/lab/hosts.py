@@ -16,6 +16,7 @@ from pathlib import Path
 
 from lab import image
 from lab.bridge import filter_bridges
+from lab.workers import LOOPBACK_NETWORK
 from lab.workspace import Workspace, end_supervised, end_traffic, kill_monitored, lose_secrets, run
 
 PODMAN_PACKAGES = (
@@ -29,7 +30,7 @@ PODMAN_PACKAGES = (
     "iproute2",
     "conmon",
 )
-SOCKET_DEADLINE_S = 20.0
+SOCKET_DEADLINE_S = 60.0
 EMPTY_AT_BOOT = ("/run/containers", "/run/netns", "/run/runc")
 """What engines keep in memory of containers beside their own folders: another one's must not be seen, a host that is
 started anew must have lost it."""
@@ -294,12 +295,12 @@ class LinkedHost(NamespaceHost):
 
 
 class LoopbackHost(Host):
-    """A host for anybody: 127.0.0.N, plain processes, no isolation."""
+    """A host for anybody: a loopback address, plain processes, no isolation."""
 
     runtime = "process"
 
     def __init__(self, workspace: Workspace, index: int) -> None:
-        super().__init__(workspace, index, f"127.0.0.{index}")
+        super().__init__(workspace, index, f"{LOOPBACK_NETWORK}.{index}")
         workspace.record("state", path=str(self.directory))
         image.build_directory(self.directory / "images")
 

@@ -5,9 +5,12 @@ import socket
 from contextlib import suppress
 from itertools import cycle, islice
 
+from lab.workers import WORKER_COUNT, WORKER_INDEX
 from swarmlet.model.ids import Address
 
-_PORTS = cycle(random.sample(range(12_000, 30_000, 3), 6_000))
+_OWN_PORTS = range(12_000, 30_000, 3)[WORKER_INDEX % WORKER_COUNT :: WORKER_COUNT]
+"""Disjoint from those of other test workers."""
+_PORTS = cycle(random.sample(_OWN_PORTS, len(_OWN_PORTS)))
 """In turn, since one that was given out may not be bound yet; three apart, since a peer takes the next two, too."""
 
 

@@ -16,6 +16,8 @@ from itertools import pairwise
 from pathlib import Path
 
 PREFIX = "swarmlet-lab-"
+PARENT = Path(tempfile.gettempdir() if len(tempfile.gettempdir()) <= 16 else "/tmp")
+"""Where labs are created. Podman refuses a runroot of more than 50 characters, so a long TMPDIR is ignored."""
 PROCESS_END_DEADLINE_S = 10.0
 CGROUPS, CGROUP_END_DEADLINE_S = Path("/sys/fs/cgroup"), 2.0
 
@@ -47,7 +49,7 @@ class Workspace:
     @classmethod
     def create(cls) -> "Workspace":
         sweep()
-        unfinished = Path(tempfile.mkdtemp(prefix=f"new-{PREFIX}"))
+        unfinished = Path(tempfile.mkdtemp(prefix=f"new-{PREFIX}", dir=PARENT))
         unfinished.chmod(0o711)  # traffic processes load programs from here, and not as root
         cls(unfinished).own(os.getpid())
         # Found by others from now on, and then it has an owner.
@@ -216,7 +218,7 @@ def end_supervised(state: Path) -> None:
 def sweep(everything: bool = False) -> list[Path]:
     """Remove the labs of runs that were killed before they could clean up; with `everything`, kept ones too."""
     swept = []
-    for path in Path(tempfile.gettempdir()).glob(PREFIX + "*"):
+    for path in PARENT.glob(PREFIX + "*"):
         try:
             owner = json.loads((path / "owner").read_text())
         except (FileNotFoundError, ValueError):

@@ -36,7 +36,7 @@ from swarmlet.workloads.leader.leadership import Leadership
 Disk = tuple[Path, int]
 """A directory and the size that a log in it may have."""
 RING = KeyRing((ClusterKey(b"k" * 32),))
-DEADLINE_S = 20.0
+DEADLINE_S = 60.0
 RAFT = RaftSettings(heartbeat_interval_s=0.05, election_timeout_min_s=0.3, election_timeout_max_s=0.6)
 
 

@@ -14,10 +14,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from lab.cluster import EXAMPLE, SWARMLET, Agent, Cluster, cluster, eventually
+from lab.workers import LOOPBACK_NETWORK
 from swarmlet.cluster.pki.host_certificates import key_pem, new_key, signing_request
 
-VOTER, WORKER = "https://127.0.0.1:8420", "http://127.0.0.2:8420"
-"""All agents here connect from the voter's address, so the worker gets no certificate."""
+VOTER, WORKER = f"https://{LOOPBACK_NETWORK}.1:8420", f"http://{LOOPBACK_NETWORK}.2:8420"
+"""All agents here connect from 127.0.0.1, which is not the worker's address, so the worker gets no certificate."""
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +48,7 @@ def test_a_deployer_works_through_a_worker_until_the_token_is_revoked(pair: Clus
     assert "via node2" in voter.cli("audit").stdout
 
     task = voter.get("/v1/tasks?node=node1")["items"][0]["id"]
-    with closing(http.client.HTTPConnection("127.0.0.2", 8420, timeout=60)) as connection:
+    with closing(http.client.HTTPConnection(f"{LOOPBACK_NETWORK}.2", 8420, timeout=60)) as connection:
         connection.request("GET", f"/v1/tasks/{task}/logs?follow=1", headers={"Authorization": f"Bearer {token}"})
         lines = connection.getresponse()
         assert lines.status == 200 and task.encode() in lines.readline()
@@ -91,7 +92,7 @@ def test_a_voter_that_dies_leaves_no_client_of_a_worker_waiting_or_misled(pair: 
     pair.deploy("last", "services: {web: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: global}}}")
     pair.wait_converged("last", 60, pair.agents[1])
     task = voter.get("/v1/tasks?node=node1&stack=last")["items"][0]["id"]
-    reading, writing = (http.client.HTTPConnection("127.0.0.2", 8420, timeout=90) for _ in range(2))
+    reading, writing = (http.client.HTTPConnection(f"{LOOPBACK_NETWORK}.2", 8420, timeout=90) for _ in range(2))
     with closing(reading), closing(writing):
         reading.request("GET", f"/v1/tasks/{task}/logs?follow=1", headers=headers)
         lines = reading.getresponse()

@@ -1,4 +1,4 @@
-"""Every test of this package runs on both event loops that an agent may have."""
+"""These tests run on uvloop, the event loop of the agent and the proxy."""
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
@@ -14,9 +14,7 @@ from tests.network.traffic_host import Host
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    if "engine" in getattr(item, "fixturenames", ()):
-        return {"uvloop": uvloop.new_event_loop}  # it runs twice already, and the traffic process has no other loop
-    return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
+    return {"uvloop": uvloop.new_event_loop}
 
 
 @pytest.fixture(params=["at once", "after a wait"])

@@ -17,7 +17,7 @@ from swarmlet.network.proxy.proxy import Proxy
 
 ALICE, BOB, CAROL = (NodeId(letter * 16) for letter in "abc")
 WEB = ServiceId("shop.web")
-DEADLINE_S = 10.0
+DEADLINE_S = 30.0
 ANY_PORT = Address("127.0.0.1", 0)
 
 

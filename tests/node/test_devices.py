@@ -15,6 +15,7 @@ from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, Contai
 from swarmlet.node.shared_answers import Inventory
 from tests.node.node_builders import NODE, a_task
 from tests.node.runtime.fake_runtime import FakeRuntime
+from tests.tiers import scaled
 
 GPUS = ("vendor.com/gpu=0", "vendor.com/gpu=1", "vendor.com/gpu=2")
 OFFERED = {"gpu": dict(zip("012", GPUS, strict=True)), "stick": {"left": "/dev/ttyUSB0"}}
@@ -134,7 +135,7 @@ async def test_whoever_gave_it_what_another_container_holds_is_not_given_and_wha
     assert given_.has(await given_.create("b", gpu=1)) == (GPUS[0],)
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(wishes=st.lists(st.sampled_from([1, 2, 3, ALL_DEVICES]), max_size=6))
 def test_whatever_comes_at_once_no_two_have_the_same(wishes: list[int]) -> None:
     async def made() -> list[tuple[str, ...]]:

@@ -24,7 +24,7 @@ from swarmlet.node.tasks.machine import TaskMachine
 from tests.node.node_builders import NODE, a_task, stopped
 from tests.node.runtime.fake_runtime import FakeRuntime
 
-DEADLINE_S = 10.0
+DEADLINE_S = 30.0
 QUICK = NodeSettings(
     restart=Backoff(0.01, 0.1),
     image=Backoff(0.01, 0.05),

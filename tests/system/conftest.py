@@ -1,21 +1,66 @@
-"""Three hosts with real Podman, made once for the module that asks for them, and watched for event-loop stalls."""
+"""Three hosts with real Podman for each module that asks for them, watched for event-loop stalls.
+
+Modules marked `shared_cluster` reuse one cluster per worker. They may leave stacks and volumes, which are removed, and
+may kill or restart agents, after which the cluster is replaced. They must change nothing else: no node labels,
+policies, images or firewall rules.
+"""
 
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from lab.cluster import Cluster, cluster
-from lab.hosts import why_no_namespaces
+from lab.cluster import Cluster, cluster, eventually
+from lab.hosts import NamespaceHost, why_no_namespaces
+from lab.workspace import run
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    reason = why_no_namespaces()
-    if reason is None:
-        return
-    for item in items:
-        if "cluster" in item.keywords:
-            item.add_marker(pytest.mark.skip(reason=reason))
+def pytest_runtest_setup() -> None:
+    if reason := why_no_namespaces():
+        pytest.skip(reason)
+
+
+class SharedCluster:
+    """A worker's cluster, started on first use and again after a module has disturbed it."""
+
+    def __init__(self, cleanup: ExitStack) -> None:
+        self._cleanup = cleanup
+        self._cluster: Cluster | None = None
+
+    @contextmanager
+    def borrow(self) -> Iterator[Cluster]:
+        """Lend the cluster to one module, and keep it only if it is intact and could be emptied."""
+        made, self._cluster = self._cluster, None
+        if made is None:
+            self._cleanup.close()
+            made = self._cleanup.enter_context(cluster(3, "podman"))
+            made.start()
+        processes = [agent.process for agent in made.agents]
+        yield made
+        assert made.stalls() == [], "no agent's event loop may stall"
+        if [agent.process for agent in made.alive()] == processes:
+            _empty(made)
+            self._cluster = made
+        else:
+            self._cleanup.close()
+
+
+def _empty(made: Cluster) -> None:
+    first = made.agents[0]
+    for stack in first.get("/v1/stacks")["items"]:
+        first.request("DELETE", f"/v1/stacks/{stack['name']}")
+    eventually("no stack is left", lambda: not any(agent.get("/v1/stacks")["items"] for agent in made.agents), 60)
+    for host in made.hosts:
+        assert isinstance(host, NamespaceHost)
+        eventually("no container is left", lambda host=host: not run(*host.podman(), "ps", "-aq").strip(), 60, 0.2)
+        run(*host.podman(), "volume", "prune", "--force")
+
+
+@pytest.fixture(scope="session")
+def shared_cluster() -> Iterator[SharedCluster]:
+    with ExitStack() as cleanup:
+        yield SharedCluster(cleanup)
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +70,13 @@ def images() -> Path | None:
 
 
 @pytest.fixture(scope="module")
-def three_hosts(images: Path | None) -> Iterator[Cluster]:
+def three_hosts(
+    request: pytest.FixtureRequest, shared_cluster: SharedCluster, images: Path | None
+) -> Iterator[Cluster]:
+    if request.node.get_closest_marker("shared_cluster"):
+        with shared_cluster.borrow() as made:
+            yield made
+        return
     with cluster(3, "podman", images=images) as made:
         made.start()
         yield made

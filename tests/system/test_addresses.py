@@ -6,7 +6,7 @@ from lab.cluster import Agent, cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.workspace import run
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 
 def give_addresses(agent: Agent, *addresses: str) -> None:

@@ -20,7 +20,7 @@ from lab.cluster import Cluster, ask, eventually, kill_container
 from lab.distribution import CantBeHad
 from tests.system.test_names import on
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 FILES = Path(__file__).parent / "applications"
 SETTLED_WITHIN_S = 60.0

@@ -8,7 +8,7 @@ import pytest
 from lab.cluster import Cluster, ask, eventually
 from tests.system.test_names import on
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.shared_cluster]
 
 FILE = """\
 x-demo: &demo

@@ -25,7 +25,7 @@ from tests.system.one_service import (
     the_task,
 )
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 FOR_RISC_V = b"\x7fELF\x02\x01\x01" + bytes(9) + b"\x02\x00\xf3\x00\x01\x00\x00\x00" + bytes(200)
 WEB = {"command": ["web"], "ports": [f"{PORT}:8080"]}
@@ -57,6 +57,7 @@ def wait_serving_again(cluster: Cluster) -> None:
     eventually("it serves again", is_back, 30)
 
 
+@pytest.mark.cluster
 def test_out_of_memory_is_told_as_that(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, greedy = three_hosts.agents[1], ["sh", "-c", "sleep 0.3; exec busybox dd if=/dev/zero of=/dev/null bs=64M"]
 
@@ -170,6 +171,7 @@ def test_different_images_by_one_tag_are_told_with_their_nodes(three_hosts: Clus
     eventually("all nodes are named", lambda: all(f"on {agent.name}" in told() for agent in three_hosts.agents))
 
 
+@pytest.mark.cluster
 def test_a_revision_keeps_the_image_that_it_began_with_when_its_tag_moves_on(
     three_hosts: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

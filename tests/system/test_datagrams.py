@@ -17,7 +17,7 @@ from lab.cluster import Cluster, eventually
 from lab.workspace import run
 from tests.system.test_names import WITH_PYTHON, a_service, container_of, on
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
 
 FLOWS_A_WAY, PORT = 125, 8125
 ECHO = f"""
@@ -116,6 +116,7 @@ def test_no_flow_is_black_holed_after_a_service_slept_and_a_look_up_wakes_it_too
     eventually("it wakes", lambda: not has_no_task(three_hosts), 30)
 
 
+@pytest.mark.cluster
 def test_no_flow_is_black_holed_after_a_scale_to_zero_and_back(three_hosts: Cluster) -> None:
     with answered_flows(three_hosts) as ways:
         three_hosts.agents[0].cli("scale", "flows.echo", "0")

@@ -16,7 +16,7 @@ from swarmlet.api.schema.deaths import DeathsView, SnapshotView
 from swarmlet.model.evidence import EndedBy, RefusalReason, TaskSnapshot
 from swarmlet.monitoring.crashes.signal_trace import HOST_PID_NAMESPACE, INSTANCE
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 PATIENCE_S = 90
 PASSWORD = "correct-horse-battery"
@@ -88,6 +88,7 @@ def first_death(cluster: Cluster, service: str) -> SnapshotView:
     return death
 
 
+@pytest.mark.cluster
 def test_a_crash_is_recorded_with_its_last_lines_names_and_refused_connections(shop: Cluster) -> None:
     death = first_death(shop, "web").record
 
@@ -159,6 +160,7 @@ def test_a_living_task_gives_the_same_facts(shop: Cluster) -> None:
     assert now.memory_history and any("No space left" in each.text for each in now.lines)
 
 
+@pytest.mark.cluster
 def test_the_commands_show_the_record_and_the_whole_previous_run(shop: Cluster) -> None:
     agent, task = shop.agents[2], first_death(shop, "web").task
 

@@ -10,7 +10,7 @@ import pytest
 
 from lab.cluster import Agent, Cluster, NotYet, cluster, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 STICKS = {"node1": 2, "node2": 1}
 SERVICE = """\
@@ -70,6 +70,7 @@ def given(cluster: Cluster) -> list[str]:
     return sorted(found)
 
 
+@pytest.mark.cluster
 def test_each_task_gets_its_own_device_and_the_next_one_waits(hosts: Cluster, tmp_path: Path) -> None:
     agent = hosts.agents[0]
     everyone = sorted(name for each in hosts.agents for name in names(each))

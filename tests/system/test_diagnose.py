@@ -10,7 +10,7 @@ from lab.cluster import Cluster, NotYet, eventually
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts
 from swarmlet.monitoring.diagnosis.findings import findings_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
 
 WITHIN_S = 90.0
 UNSET = "needs an environment variable that is not set"
@@ -21,6 +21,7 @@ def a_service(script: str, **keys: Any) -> dict[str, Any]:
     return {"image": "swarmlet-demo:latest", "pull_policy": "never", "stop_grace_period": "0s", **program, **keys}
 
 
+@pytest.mark.cluster
 def test_a_chain_is_followed_to_its_root_from_any_peer(three_hosts: Cluster, tmp_path: Path) -> None:
     db = a_service("cat /dev/zero > /data/wal", tmpfs=["/data:size=1m"], environment={"MOTTO": "hunter2"})
     three_hosts.deploy("shop", json.dumps({"services": {"db": db, "web": a_service("wget -O- http://db/")}}))

@@ -5,7 +5,7 @@ import pytest
 from lab import disk
 from lab.cluster import Agent, ask, cluster, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 DISK_MIB = 32
 PORT = 8080
@@ -78,6 +78,7 @@ def test_the_only_node_goes_on_with_its_tasks_when_its_agent_starts_on_a_full_di
         assert before["id"] in ask(agent.host.address, PORT)
 
 
+@pytest.mark.cluster
 def test_what_a_full_disk_keeps_from_starting_runs_elsewhere() -> None:
     with cluster(3, "linked") as made:
         asked, full = made.agents[0], made.agents[2]

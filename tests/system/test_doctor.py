@@ -13,7 +13,7 @@ from lab.hosts import CONTAINERS_CONF, Host
 from lab.workspace import run
 from soaking.machines import give_clock, set_clock
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 SETTLED_S = 60.0
 FINE = ("agent ok", "ports ok", "mtu ok", "\nnetworks ok", "kernel ok", "firewall ok", "podman networks ok")
@@ -104,6 +104,7 @@ def test_a_host_without_an_agent_before_and_after_it_is_spoilt() -> None:
         ), told
 
 
+@pytest.mark.cluster
 def test_the_ports_routes_and_networks_of_a_working_node_are_no_flaws() -> None:
     with cluster(1) as made:
         (host,) = made.hosts

@@ -11,7 +11,7 @@ from lab.workspace import run
 from tests.system.test_names import WITH_PYTHON, a_service, on
 from tests.system.test_reach import OWN_PROGRAM, SERVE, answering, outside
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 PYTHON, SETTLES_WITHIN_S = ("/usr/bin/python3", "-c"), 30
 CALL = """
@@ -74,6 +74,7 @@ def hears(hosts: Cluster, service: str, host: str, port: int, said: str) -> None
     eventually(what, lambda: called(hosts, service, host, port) == [said, said], SETTLES_WITHIN_S)
 
 
+@pytest.mark.cluster
 def test_a_task_is_refused_at_nodes_but_for_public_ports(hosts: Cluster) -> None:
     for node in hosts.addresses[:2]:
         hears(hosts, "plain", node, 8080, "out.web")
@@ -84,6 +85,7 @@ def test_a_task_is_refused_at_nodes_but_for_public_ports(hosts: Cluster) -> None
     hears(hosts, "plain", outside(hosts), OWN_PROGRAM, outside(hosts))
 
 
+@pytest.mark.cluster
 def test_a_task_reaches_the_ports_of_nodes_that_it_asks_for(hosts: Cluster) -> None:
     own, other, _ = hosts.addresses
     hears(hosts, "gateway", "host.docker.internal", 8080, "out.web")

@@ -22,7 +22,7 @@ from tests.system.one_service import (
     the_task,
 )
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 ENGINE_STOPPED_S = 90
 
@@ -98,6 +98,7 @@ def _problem_of(agent: Agent, asked: Agent) -> str:
     return "; ".join(asked.get(f"/v1/nodes/{agent.name}")["problems"])
 
 
+@pytest.mark.cluster
 def test_an_engine_that_is_killed_and_has_another_socket_afterwards_costs_no_task_anything(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:
@@ -234,6 +235,7 @@ def test_a_host_that_is_back_within_two_seconds_does_its_half_done_job_again(
     assert sorted(line for each in notes.iterdir() for line in each.read_text().split()) == ["begun", "begun", "done"]
 
 
+@pytest.mark.cluster
 def test_after_a_power_cut_a_container_starts_at_the_first_try(three_hosts: Cluster, tmp_path: Path) -> None:
     """The other agents end, too, so that nobody replaces the task meanwhile."""
     agent = three_hosts.leader()

@@ -13,7 +13,7 @@ FORMED_DEADLINE_S = 60.0
 """A command takes seconds to begin where three hosts share two processors with all else."""
 TOKEN = re.compile(r"swarmlet join (\S+)")
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 
 def typed(hosts: list[FreshHost], where: str, commands: str) -> str:

@@ -16,7 +16,7 @@ from lab.browsers import CLOSED, IN_FLIGHT_MAX, KEPT_MAX, Browsers
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.workspace import traffic_processes
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 NAME, PORT, RATE, REPLICAS = "shop.example.org", 8080, 300, 6
 ENGINES: dict[str, Sequence[str]] = {"embedded": (), "envoy": ("--set", "ingress.engine=envoy")}
@@ -60,7 +60,7 @@ def ask(address: str, name: str, path: str = "/", *, tls: bool = False) -> Answe
         return Answer(response.status, response.getheader("Location"), response.read().decode())
 
 
-@pytest.fixture(scope="module", params=ENGINES)
+@pytest.fixture(scope="module", params=["embedded", pytest.param("envoy", marks=pytest.mark.full)])
 def settings(request: pytest.FixtureRequest) -> Sequence[str]:
     return ENGINES[request.param]
 
@@ -103,6 +103,7 @@ def under_load(made: Cluster) -> Iterator[Browsers]:
     print(browsers)  # noqa: T201 - the figures, for `pytest -rP`
 
 
+@pytest.mark.cluster
 def test_every_host_answers_by_name_whoever_has_the_tasks(three_hosts: Cluster) -> None:
     tasks = {task["id"] for task in three_hosts.tasks("shop.web")}
 
@@ -119,6 +120,7 @@ def test_every_host_answers_by_name_whoever_has_the_tasks(three_hosts: Cluster) 
     assert "shop.web is asked at port 8080" in agent.cli("ingress", "trace", f"http://{NAME}/a").stdout
 
 
+@pytest.mark.alone
 def test_no_request_fails_during_a_rolling_update(three_hosts: Cluster) -> None:
     with under_load(three_hosts) as browsers:
         three_hosts.deploy("shop", shop(2))
@@ -127,6 +129,7 @@ def test_no_request_fails_during_a_rolling_update(three_hosts: Cluster) -> None:
     assert browsers.failures == []
 
 
+@pytest.mark.alone
 def test_no_request_fails_while_an_agent_restarts(three_hosts: Cluster, settings: Sequence[str]) -> None:
     agent = three_hosts.leader()
     with under_load(three_hosts) as browsers:
@@ -137,6 +140,7 @@ def test_no_request_fails_while_an_agent_restarts(three_hosts: Cluster, settings
     assert browsers.failures == []
 
 
+@pytest.mark.alone
 def test_no_request_fails_while_a_traffic_process_restarts(three_hosts: Cluster) -> None:
     agent = busiest(three_hosts)
     (before,) = traffic_processes(agent.data_directory)
@@ -148,6 +152,7 @@ def test_no_request_fails_while_a_traffic_process_restarts(three_hosts: Cluster)
     assert browsers.failures == []
 
 
+@pytest.mark.alone
 def test_no_request_fails_while_a_host_is_drained(three_hosts: Cluster) -> None:
     agent = busiest(three_hosts)
     with under_load(three_hosts) as browsers:
@@ -157,6 +162,7 @@ def test_no_request_fails_while_a_host_is_drained(three_hosts: Cluster) -> None:
     assert browsers.failures == []
 
 
+@pytest.mark.alone
 def test_only_requests_in_flight_to_a_lost_host_fail(three_hosts: Cluster, settings: Sequence[str]) -> None:
     lost = busiest(three_hosts)
 

@@ -20,7 +20,7 @@ from lab.isolation import Caller, Member, is_meant
 from lab.modes import DIRECT, MODES, cluster_in, traffic_stopped
 from lab.tasks import Container, a_service, deploy, echoing, program, virtual_ip
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.alone]
 
 SEED = 4
 PORTS = (53, 80, 443, 3306, 5432, 6379, 8080, 8421, 8423, 65535)

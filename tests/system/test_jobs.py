@@ -12,7 +12,7 @@ from lab.cluster import Agent, Cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.workspace import run
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
 
 HEAD = """services:
   work:
@@ -68,6 +68,7 @@ def containers(cluster: Cluster) -> list[str]:
     return found
 
 
+@pytest.mark.cluster
 def test_completions_are_reached_in_parallel_and_their_logs_outlive_them(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, other, _ = three_hosts.agents
 
@@ -86,6 +87,7 @@ def test_completions_are_reached_in_parallel_and_their_logs_outlive_them(three_h
     assert "run 2" in again.stdout and "has succeeded" in again.stdout
 
 
+@pytest.mark.cluster
 def test_a_completion_that_fails_is_tried_again_and_its_run_fails_in_the_end(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:

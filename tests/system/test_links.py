@@ -20,7 +20,7 @@ DIRECT, TRUSTING = ("--set", "proxy.direct=true"), ("--set", 'proxy.unencrypted_
 LARGE_BYTES = 10 << 20
 SECRET = "only-for-the-tasks"
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 
 @pytest.fixture(scope="module")
@@ -82,6 +82,7 @@ def traced(linked: Cluster, to: str) -> str:
     return str(linked.agents[0].get(f"/v1/tasks/{linked.tasks('shop.web')[0]['id']}/trace?to={to}"))
 
 
+@pytest.mark.cluster
 def test_neighbours_that_trust_each_other_get_a_route(linked: Cluster) -> None:
     one, two, _ = linked.agents
 

@@ -13,7 +13,7 @@ from soaking.faults import CLOCK_STEPS_S
 from tests.system.one_service import APP, PORT, deploy, restore
 
 pytestmark = [
-    pytest.mark.cluster,
+    pytest.mark.full,
     pytest.mark.skipif(
         shutil.which("cc") is None, reason="a host's own clock is built by: scripts/setup gcc libc6-dev"
     ),

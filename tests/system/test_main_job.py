@@ -12,7 +12,7 @@ from lab.cluster import EXAMPLE, Agent, ApiFailure, Cluster, ask, eventually, ki
 from lab.hosts import NamespaceHost
 from lab.workspace import run, secret_folders
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 WEB = "hello.web"
 REPLICAS = 6
@@ -50,6 +50,7 @@ def answering(address: str, requests: int = 60) -> set[str]:
     return {ask(address).split()[0] for _ in range(requests)}
 
 
+@pytest.mark.cluster
 def test_every_hosts_port_answers_from_all_tasks(hello: Cluster) -> None:
     wanted = {task["id"] for task in ready(hello, hello.agents[0])}
     assert len(wanted) == REPLICAS
@@ -60,12 +61,14 @@ def test_every_hosts_port_answers_from_all_tasks(hello: Cluster) -> None:
         eventually(f"{address} answers from all", lambda: seen.update(answering(address)) or seen >= wanted)  # noqa: B023
 
 
+@pytest.mark.cluster
 def test_tasks_are_spread_evenly(hello: Cluster) -> None:
     nodes = [task["node"] for task in hello.tasks(WEB)]
 
     assert {nodes.count(agent.name) for agent in hello.agents} == {REPLICAS // 3}
 
 
+@pytest.mark.cluster
 def test_a_killed_container_comes_back_as_the_same_task(hello: Cluster) -> None:
     first = hello.agents[0]
     victim = ready(hello, first)[0]
@@ -80,6 +83,7 @@ def test_a_killed_container_comes_back_as_the_same_task(hello: Cluster) -> None:
     eventually("the task is ready again", back)
 
 
+@pytest.mark.cluster
 def test_an_agent_that_crashes_adopts_its_containers_again(hello: Cluster) -> None:
     agent = hello.agents[1]
     assert isinstance(agent.host, NamespaceHost)
@@ -120,6 +124,7 @@ def test_the_agent_stops_and_its_containers_run_on(hello: Cluster) -> None:
     assert {task["id"] for task in hello.tasks() if task["node"] == agent.name} == tasks, "nothing was moved"
 
 
+@pytest.mark.cluster
 def test_containers_of_others_are_never_touched(hello: Cluster) -> None:
     host = hello.agents[0].host
     assert isinstance(host, NamespaceHost)
@@ -153,6 +158,7 @@ def test_containers_of_others_are_never_touched(hello: Cluster) -> None:
     run(*host.podman(), "rm", "-f", "--time", "0", "mine")
 
 
+@pytest.mark.cluster
 def test_a_lost_hosts_tasks_run_elsewhere_and_it_is_used_again(hello: Cluster) -> None:
     leader = hello.leader()
     lost = next(agent for agent in hello.agents if agent is not leader)
@@ -209,6 +215,7 @@ def leader_rounds(agent: Agent) -> float:
     return float(next(line for line in lines if 'name="rounds",part="leader"' in line).split()[-1])
 
 
+@pytest.mark.cluster
 def test_a_write_is_accepted_after_the_leader_is_killed(hello: Cluster) -> None:
     leader = hello.leader()
     survivor = next(agent for agent in hello.agents if agent is not leader)
@@ -262,6 +269,7 @@ def test_without_a_quorum_writes_are_refused_in_time_and_traffic_goes_on(hello: 
     alone.cli("deploy", "hello", str(EXAMPLE))
 
 
+@pytest.mark.cluster
 def test_any_peer_takes_a_write_and_every_peer_reads_it(hello: Cluster) -> None:
     for replicas, agent in zip((7, 5, 6), hello.agents, strict=True):
         revision = agent.request("PATCH", f"/v1/services/{WEB}", {"replicas": replicas})["revision"]
@@ -272,6 +280,7 @@ def test_any_peer_takes_a_write_and_every_peer_reads_it(hello: Cluster) -> None:
     hello.wait_converged("hello")
 
 
+@pytest.mark.cluster
 def test_logs_are_read_through_any_peer(hello: Cluster) -> None:
     (counter,) = hello.tasks("hello.counter")
     for agent in hello.agents:
@@ -289,6 +298,7 @@ def test_an_image_that_cant_be_had_stops_the_deploy_with_its_reason(hello: Clust
     hello.agents[0].cli("remove", "ghost")
 
 
+@pytest.mark.cluster
 def test_a_redeploy_changes_only_what_differs_and_keeps_serving(hello: Cluster, tmp_path: Path) -> None:
     before = {task["id"] for task in hello.tasks()}
     text = EXAMPLE.read_text()
@@ -324,6 +334,7 @@ def task_files(cluster: Cluster) -> list[Path]:
     return [each for folder in secret_folders(cluster.workspace.path) for each in folder.glob("*/files/*")]
 
 
+@pytest.mark.cluster
 def test_configs_secrets_and_options_reach_every_host_and_change_with_a_redeploy(
     hello: Cluster, tmp_path: Path
 ) -> None:
@@ -368,6 +379,7 @@ def test_the_command_tries_several_addresses_in_turn(hello: Cluster) -> None:
     assert {node["name"] for node in json.loads(listing)} == {other.name for other in hello.agents}
 
 
+@pytest.mark.cluster
 def test_a_removed_stack_is_gone_from_every_host(hello: Cluster) -> None:
     hello.agents[1].cli("remove", "hello")
 

@@ -20,7 +20,7 @@ from lab.workspace import run, traffic_processes
 ETH_P_ALL, SO_RCVBUFFORCE = 3, 33
 """linux/if_ether.h and asm-generic/socket.h"""
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 
 def a_service(node: str, *command: str, **keys: Any) -> dict[str, Any]:
@@ -59,6 +59,7 @@ def asked(cluster: Cluster, service: str, url: str) -> str:
     return on(cluster, service, "busybox", "timeout", "20", "wget", "-q", "-O", "-", url).partition(" ")[0]
 
 
+@pytest.mark.cluster
 def test_a_service_is_reached_by_its_name_on_another_host(three_hosts: Cluster) -> None:
     one, two, three = (agent.name for agent in three_hosts.agents)
     services = {
@@ -112,6 +113,7 @@ def is_overheard(agent: Agent, secret: str, say: Callable[[], object]) -> bool:
     return False
 
 
+@pytest.mark.cluster
 def test_nobody_between_the_hosts_hears_what_tasks_say(three_hosts: Cluster) -> None:
     asking = partial(asked, three_hosts, "shop.web", "http://db:5432/my-password")
     assert not is_overheard(three_hosts.agents[0], "my-password", asking)
@@ -185,6 +187,7 @@ print(at.recv(100).decode())
 """
 
 
+@pytest.mark.cluster
 def test_a_service_is_reached_by_datagrams_at_its_name(three_hosts: Cluster) -> None:
     one, two, _ = (agent.name for agent in three_hosts.agents)
     services = {
@@ -236,6 +239,7 @@ def test_tasks_on_one_host_meet_by_address_only_where_they_share_a_network(three
     assert answers(f"{three_hosts.addresses[0]}:8181"), "what is published is everybody's"
 
 
+@pytest.mark.cluster
 def test_a_service_that_names_its_callers_is_reached_by_them_alone(three_hosts: Cluster) -> None:
     one, two, _ = (agent.name for agent in three_hosts.agents)
     office = three_hosts.addresses[1]
@@ -299,6 +303,7 @@ def test_a_task_sees_its_clients_own_address_from_another_host(three_hosts: Clus
     assert asked.strip() == own.strip()
 
 
+@pytest.mark.cluster
 def test_a_service_that_sleeps_wakes_for_its_first_client(three_hosts: Cluster) -> None:
     one, two, _ = (agent.name for agent in three_hosts.agents)
     services = {

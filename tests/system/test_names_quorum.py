@@ -10,7 +10,7 @@ from lab.modes import DIRECT, MODES, cluster_in, wait_for_kernel_path
 from lab.tasks import IDLE, Container, a_service, containers, deploy, echoing, program, virtual_ip
 from lab.workspace import end_traffic
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 PORT, PUBLISHED, KINDS = 7000, 17000, (SOCK_STREAM, SOCK_DGRAM)
 PATIENCE_S = 30.0

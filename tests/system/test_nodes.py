@@ -13,7 +13,7 @@ from lab.hosts import NamespaceHost
 from lab.workspace import run
 from swarmlet.model.exclusive import KILL_S, LEASE_S, MARGIN_S
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 WEB = "hello.web"
 ONLY = "single.only"
@@ -64,6 +64,7 @@ def steady_requests(address: str) -> Iterator[list[str]]:
         asking.join()
 
 
+@pytest.mark.alone
 def test_a_drained_node_empties_without_one_failed_request(hello: Cluster) -> None:
     asked, drained = hello.agents[0], hello.agents[1]
     assert on(hello, drained)
@@ -176,6 +177,7 @@ def test_what_cant_leave_is_stopped_at_the_drains_deadline(hello: Cluster, tmp_p
     asked.cli("remove", "pinned")
 
 
+@pytest.mark.cluster
 def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Path) -> None:
     asked, drained, other = hello.agents
     compose = tmp_path / "compose.yaml"
@@ -200,6 +202,7 @@ def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Pa
     asked.cli("remove", "budget")
 
 
+@pytest.mark.cluster
 def test_a_cordoned_node_gets_nothing_new_and_keeps_what_it_has(hello: Cluster) -> None:
     asked, cordoned = hello.agents[0], hello.agents[2]
     before = {task["id"] for task in on(hello, cordoned)}
@@ -313,6 +316,7 @@ def replacement(cluster: Cluster, folder: Path, asked: Agent, before: dict) -> d
     return new
 
 
+@pytest.mark.cluster
 def test_an_exclusive_task_that_is_cut_off_ends_before_another_one_starts(hello: Cluster, tmp_path: Path) -> None:
     folder = tmp_path / "beats"
     before = deploy_single(hello, folder)

@@ -9,7 +9,7 @@ import yaml
 
 from lab.cluster import Cluster
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.shared_cluster]
 
 STACK = """
 services:

@@ -8,7 +8,7 @@ import pytest
 
 from lab.cluster import Agent, Cluster, ask, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
 
 COMMON = """    image: swarmlet-demo:latest
     pull_policy: never
@@ -55,6 +55,7 @@ def ready_at(cluster: Cluster, service: str, asked: Agent) -> dict[str, Any] | N
     return next((task for task in cluster.tasks(service, asked=asked) if task["ready"]), None)
 
 
+@pytest.mark.cluster
 def test_what_runs_before_ends_before_the_other_starts(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
 
@@ -89,6 +90,7 @@ def test_a_deploy_fails_with_what_runs_before(three_hosts: Cluster, tmp_path: Pa
     assert three_hosts.tasks("shop.web") == []
 
 
+@pytest.mark.cluster
 def test_a_pod_shares_localhost_and_is_started_elsewhere_as_a_whole(three_hosts: Cluster, tmp_path: Path) -> None:
     leader = three_hosts.leader()
     deploy(leader, tmp_path, FRONT)

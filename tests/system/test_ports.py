@@ -13,7 +13,7 @@ import pytest
 
 from lab.cluster import Agent, Cluster, ask, cluster, eventually, kill_container
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
 
 SERVICE = """
 services:
@@ -83,6 +83,7 @@ def service(cluster: Cluster, stack: str, name: str = "web") -> dict[str, Any]:
     return found
 
 
+@pytest.mark.cluster
 def test_a_port_without_a_number_gets_one_that_answers_on_every_host(three_hosts: Cluster, tmp_path: Path) -> None:
     done = asked(three_hosts, tmp_path, "one", 'ports: ["8080"]')
 
@@ -143,6 +144,7 @@ def test_a_program_on_its_hosts_own_network_has_its_port_for_itself(three_hosts:
     assert "tasks of 'one.web' listen there themselves" in other.stderr
 
 
+@pytest.mark.cluster
 def test_a_udp_port_answers_on_every_host_and_for_a_task_that_was_killed(three_hosts: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "one.yaml"
     file.write_text(ECHO)

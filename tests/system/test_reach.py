@@ -24,7 +24,7 @@ from lab.hosts import NamespaceHost
 from lab.workspace import run
 from tests.system.test_names import WITH_PYTHON
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 ROUNDS = 3
 STACKS, PORTS, PROTOCOLS = ("one", "two"), (80, 443), ("tcp", "udp")

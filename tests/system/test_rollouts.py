@@ -12,7 +12,7 @@ import pytest
 from lab.cluster import Cluster, ask, eventually
 from tests.system.one_service import in_container
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
 
 WEB = "roll.web"
 RATE = int(os.environ.get("SWARMLET_TEST_RATE", "200"))
@@ -72,6 +72,7 @@ class Roll:
         eventually(f"version {version} alone answers", lambda: self.versions() == {version}, 5)
 
 
+@pytest.mark.alone
 def test_thirty_replicas_are_updated_under_load_without_a_failed_request(three_hosts: Cluster, tmp_path: Path) -> None:
     pace = f"update_config: {{order: start-first, parallelism: {PARALLELISM}, failure_action: rollback}}"
     roll = Roll(three_hosts, tmp_path, replicas=30, deploy=pace)
@@ -89,6 +90,8 @@ def test_thirty_replicas_are_updated_under_load_without_a_failed_request(three_h
     assert roll.outcomes() == ["healthy", "healthy"]
 
 
+@pytest.mark.cluster
+@pytest.mark.alone
 def test_a_version_that_fails_is_rolled_back_and_its_deploy_says_so(three_hosts: Cluster, tmp_path: Path) -> None:
     roll = Roll(three_hosts, tmp_path, replicas=6, extension="rollout: {patience: 3s}")
     roll.deploy("1")
@@ -106,6 +109,7 @@ def test_a_version_that_fails_is_rolled_back_and_its_deploy_says_so(three_hosts:
     assert roll.outcomes() == ["healthy", "failed", "healthy"]
 
 
+@pytest.mark.cluster
 def test_a_canary_holds_at_its_step_until_it_is_resumed_and_is_gone_back_from(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:
@@ -155,6 +159,7 @@ def test_a_rollout_is_paused_goes_on_and_is_taken_back(three_hosts: Cluster, tmp
     assert roll.outcomes() == ["healthy", "aborted", "healthy"]
 
 
+@pytest.mark.alone
 def test_blue_green_switches_all_traffic_at_once(three_hosts: Cluster, tmp_path: Path) -> None:
     roll = Roll(three_hosts, tmp_path, replicas=6, extension="rollout: {strategy: blue-green}")
     roll.deploy("1")
@@ -172,6 +177,7 @@ def test_blue_green_switches_all_traffic_at_once(three_hosts: Cluster, tmp_path:
     roll.wait_only("2")
 
 
+@pytest.mark.alone
 def test_stop_first_starts_no_new_task_before_its_old_one_is_gone(three_hosts: Cluster, tmp_path: Path) -> None:
     roll = Roll(three_hosts, tmp_path, replicas=3, deploy="update_config: {order: stop-first}")
     roll.deploy("1")

@@ -7,7 +7,7 @@ import pytest
 
 from lab.cluster import Cluster, eventually
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.shared_cluster]
 
 BURN = (
     "trap 'exit 0' TERM; while :; do if [ -e /load/busy ]; then i=0; "

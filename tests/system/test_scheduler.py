@@ -13,7 +13,7 @@ from lab.cluster import Cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.workspace import run
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 SERVICE = """\
   {name}:
@@ -56,6 +56,7 @@ def verdicts(cluster: Cluster, service: str) -> dict[str, dict[str, dict[str, An
     return {node["node"]: {rule["rule"]: rule for rule in node["rules"]} for node in placement["nodes"]}
 
 
+@pytest.mark.cluster
 def test_labels_taints_and_neighbours_decide_where_tasks_run(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     agent.cli("node", "label", "node2", "disk=ssd")
@@ -105,6 +106,7 @@ def test_every_rule_explains_itself_for_a_task_and_for_one_that_has_no_place(
     agent.cli("remove", "why")
 
 
+@pytest.mark.cluster
 def test_an_important_task_displaces_no_more_than_it_needs(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     cpus = {node["name"]: node["cpus"] for node in agent.get("/v1/nodes")["items"]}

@@ -23,7 +23,7 @@ from swarmlet.node.runtime.secret_files import is_in_memory
 from swarmlet.workloads.secrets.calls import VALUE_KEYS
 from tests.system.planted_secrets import Planted, in_memory, on_disk, on_tmpfs, processes_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 COUNT, WITHIN_S = 20, 90
 HOST = "shop.example"
@@ -102,6 +102,7 @@ def values_in(container: Container) -> list[str]:
     return [container.file(f"/run/secrets/s{at}").read_text() for at in range(COUNT)]
 
 
+@pytest.mark.cluster
 def test_a_worker_gives_its_task_all_values_and_rotates_them_by_signal_or_by_rollout(shop: Shop) -> None:
     first, values = shop.container(), shop.planted.values
     assert values_in(first) == values[:COUNT]

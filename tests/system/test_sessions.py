@@ -38,7 +38,7 @@ from swarmlet.node.runtime.podman.engine import Engine
 from swarmlet.node.runtime.podman.sessions import copying
 from tests.system.one_service import host_of, in_container, pinned
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 APP, SAFE = "shop.app", "bank.safe"
 PATIENCE_S = 60
 STUBBORN = "trap '' HUP TERM PIPE; busybox setsid sleep 901 & sleep 902 & echo begun; exec env -i sleep 903"
@@ -126,6 +126,7 @@ def tools(script: str, **more: Any) -> DebugRequest:
     return DebugRequest(**{"image": image.NAME, "command": ("sh", "-c", script), **more})
 
 
+@pytest.mark.cluster
 def test_a_terminal_is_raw_follows_its_window_and_is_restored(lab: SessionLab) -> None:
     with at_a_terminal([SWARMLET, "exec", "-it", APP, "sh"], lab.env) as terminal:
         terminal.expect("# ")
@@ -148,6 +149,7 @@ def test_a_terminal_is_raw_follows_its_window_and_is_restored(lab: SessionLab) -
         assert not terminal.is_raw
 
 
+@pytest.mark.cluster
 def test_output_goes_on_after_the_end_of_the_input_and_is_exact(lab: SessionLab) -> None:
     data, script = os.urandom(8 << 20), 'cat; echo "$WORD $PWD" >&2; exit 255'
 
@@ -212,6 +214,7 @@ def test_a_session_ends_when_its_credential_is_revoked_and_is_in_the_audit_log(l
     assert "session begins: shop.app: sh" in records and "cut off" in records and "sleep" not in records
 
 
+@pytest.mark.cluster
 def test_sessions_need_their_own_right_in_the_tasks_stack(lab: SessionLab) -> None:
     operator = ApiClient(lab.address, lab.issue("operator", role="operator")).sessions
     guest = ApiClient(lab.address, lab.issue("guest", role="viewer", stacks=["shop"], rights=["exec"])).sessions
@@ -241,6 +244,7 @@ async def test_a_stolen_worker_opens_no_session(lab: SessionLab) -> None:
             await anext(thief.stream(id_of(lab.voter), API_SESSION, msgspec.msgpack.encode(forged)))
 
 
+@pytest.mark.cluster
 def test_attach_types_into_the_tasks_own_program_and_leaves_it_running(lab: SessionLab) -> None:
     with at_a_terminal([SWARMLET, "attach", "-it", "shop.console"], lab.env) as terminal:
         eventually("it is attached", lambda: terminal.is_raw, PATIENCE_S)
@@ -256,6 +260,7 @@ def test_attach_types_into_the_tasks_own_program_and_leaves_it_running(lab: Sess
 
 
 @pytest.mark.parametrize("target", [SAFE, "shop.member"])
+@pytest.mark.cluster
 def test_a_debug_container_has_the_network_and_the_processes_of_the_task(lab: SessionLab, target: str) -> None:
     script = "wget -qO- 127.0.0.1:8080; busybox pidof httpd; ls /proc/1/root/www; busybox grep Cap /proc/self/status"
 
@@ -294,6 +299,7 @@ def test_the_stacks_policy_holds_for_debug_and_for_another_user(lab: SessionLab)
             lab.sessions.debug(SAFE, tools("true", **{"image": f"localhost/{image.NAME}", **more}))
 
 
+@pytest.mark.cluster
 def test_a_tree_is_copied_into_a_task_and_back(lab: SessionLab, tmp_path: Path) -> None:
     tree, data = tmp_path / "tree", os.urandom(3_000_001)
     (tree / "empty").mkdir(parents=True)
@@ -393,6 +399,7 @@ def test_a_malformed_frame_ends_its_session(lab: SessionLab, frame: bytes) -> No
             session.read()
 
 
+@pytest.mark.cluster
 def test_a_forwarded_port_reaches_the_tasks_loopback_and_no_port_of_the_host(lab: SessionLab) -> None:
     server = ExecRequest(command=("httpd", "-f", "-p", "127.0.0.1:9000", "-h", "/www"))
     counter = ExecRequest(command=("nc", "-ll", "-p", "9001", "-e", "busybox", "wc", "-c"))

@@ -16,7 +16,7 @@ from swarmlet.node.runtime.interface import ImageUnavailable
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from tests.system.one_service import host_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 REFUSED = "Source image rejected: (?!.*sigstore disabled)|refused by this node's agent: .*signature"
 """Debian 12's Podman leaves it to the agent."""
 OWN_POLICY = '{"default": [{"type": "insecureAcceptAnything"}]}'
@@ -59,6 +59,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SigningLab]:
 
 
 @pytest.mark.parametrize("name", FORGERIES)
+@pytest.mark.cluster
 async def test_t8_2_a_host_refuses_a_forgery_although_it_has_the_image(
     lab: SigningLab, tmp_path: Path, name: str
 ) -> None:
@@ -105,6 +106,7 @@ async def test_t8_6_an_engine_that_reads_another_policy_is_noticed(lab: SigningL
         await lab._replace(containers_dir=tmp_path / "unread").ensure(Repository(lab.address).pinned, tmp_path)
 
 
+@pytest.mark.cluster
 def test_t8_3_what_was_verified_runs_although_the_tag_has_moved(lab: SigningLab, tmp_path: Path) -> None:
     agent, root = lab.cluster.agents[0], tmp_path / "root.tar"
     lab.podman("export", "--output", str(root), lab.podman("create", image.NAME, "true").strip())

@@ -10,7 +10,7 @@ import pytest
 from lab.cluster import ROOT, ask, eventually
 from lab.systemd import USER, USER_ID, SystemdHost, systemd_host, why_no_systemd
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 STACK = """
 services:
@@ -99,6 +99,7 @@ def used(host: SystemdHost) -> SystemdHost:
     return host
 
 
+@pytest.mark.cluster
 def test_the_agent_works_in_its_sandbox_and_tasks_and_traffic_outlive_it(used: SystemdHost) -> None:
     inside = "podman --remote exec $(podman --remote ps -q)"
 
@@ -120,6 +121,7 @@ def test_t9_8_an_agent_that_crashes_dumps_no_core_even_where_its_limit_allows_on
     assert "134" in said and "core" not in said
 
 
+@pytest.mark.cluster
 def test_t9_9_the_sandbox_refuses_what_root_may_do_outside(host: SystemdHost) -> None:
     host.path("/intruder.py").write_text(INTRUDER)
     program = f"{sys.executable} /intruder.py"

@@ -10,7 +10,7 @@ import pytest
 from lab.cluster import Cluster, eventually
 from tests.system.test_names import ECHO, WITH_PYTHON
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.shared_cluster, pytest.mark.alone]
 
 RATE, REPLICAS, FLOWS = 30, 6, 500
 TALKS = 4

@@ -18,7 +18,7 @@ from lab.workspace import run
 from swarmlet.model.releases.versions import LEVEL
 from tests.system.one_service import host_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.full, pytest.mark.alone]
 
 RATE = 200
 WRITE_PAUSE_S = 0.02

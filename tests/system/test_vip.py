@@ -8,7 +8,7 @@ import pytest
 from lab.cluster import Agent, Cluster, ask, cluster, eventually
 from lab.workspace import run
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.full
 
 WEB = """
 services:
@@ -48,6 +48,7 @@ def wait_served_by(hosts: Cluster, agent: Agent) -> None:
     eventually(f"{agent.name} alone serves", lambda: bound(hosts) == [agent] and ask(vip(hosts), 80), WITHIN_S, 0.1)
 
 
+@pytest.mark.cluster
 def test_only_the_named_nodes_answer_and_are_listed(hosts: Cluster) -> None:
     eventually("the address answers", lambda: ask(vip(hosts), 80), WITHIN_S)
     listed = f"DNS round robin: {' '.join(hosts.addresses[:2])}\nFloating address {vip(hosts)}: held by node"
@@ -77,6 +78,7 @@ def test_the_address_and_dns_leave_a_drained_node(hosts: Cluster) -> None:
     holder.cli("node", "uncordon", holder.name)
 
 
+@pytest.mark.cluster
 def test_the_address_leaves_a_lost_host(hosts: Cluster) -> None:
     hosts.wait_formed()
     holder, standby = holder_and_standby(hosts)

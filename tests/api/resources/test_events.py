@@ -24,7 +24,7 @@ from swarmlet.model.transaction import Delete, Put, Transaction
 from tests.api.api_builders import NODE, a_peer, an_api
 from tests.workloads.controllers.controllers_builders import APP, an_observed_node
 
-DEADLINE_S = 10.0
+DEADLINE_S = 30.0
 Frame = tuple[int | None, EventView]
 
 

@@ -20,6 +20,7 @@ from swarmlet.cluster.pki.seal import (
     ReplayWindow,
 )
 from swarmlet.model.observed import Address
+from tests.tiers import scaled
 
 OLD, NEW, FOREIGN = (ClusterKey(letter * 32) for letter in (b"o", b"n", b"f"))
 ALICE, BOB, EVE = (Address(f"10.0.0.{number}", 8421) for number in (1, 2, 66))
@@ -236,7 +237,7 @@ def test_what_is_remembered_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @given(st.lists(st.integers(0, 3 * WINDOW_SIZE), max_size=300))
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 def test_a_window_admits_each_counter_once_and_all_that_are_near(counters: list[int]) -> None:
     window, taken, highest = ReplayWindow(100), set(range(101)), 100
 
@@ -276,7 +277,7 @@ def test_a_removed_key_seals_nothing_any_more_whoever_has_it() -> None:
 
 
 @given(st.binary(max_size=120))
-@settings(max_examples=200)
+@settings(max_examples=scaled(200))
 def test_arbitrary_bytes_are_refused(datagram: bytes) -> None:
     opened = a_sealer().open(datagram, EVE, START)
 
@@ -285,7 +286,7 @@ def test_arbitrary_bytes_are_refused(datagram: bytes) -> None:
 
 
 @given(st.integers(0, 255), st.binary(max_size=60))
-@settings(max_examples=100)
+@settings(max_examples=scaled(100))
 def test_a_member_that_seals_nonsense_is_refused_too(kind: int, body: bytes) -> None:
     alice, bob = acquainted()
     nonsense = alice._sealed(kind, body, START)  # type: ignore[arg-type]  # no kind that there is
@@ -297,7 +298,7 @@ def test_a_member_that_seals_nonsense_is_refused_too(kind: int, body: bytes) -> 
 
 
 @given(st.data())
-@settings(max_examples=100)
+@settings(max_examples=scaled(100))
 def test_mutated_datagrams_are_refused_and_disturb_nobody(data: st.DataObject) -> None:
     alice, bob = acquainted()
     sealed = bytearray(alice.seal(b"some payload", BOB, START))

@@ -1,4 +1,4 @@
-"""Every test of this package runs on both event loops that an agent may have."""
+"""These tests run on uvloop, the event loop of the agent and the proxy."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -10,4 +10,4 @@ import uvloop
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
+    return {"uvloop": uvloop.new_event_loop}

@@ -15,7 +15,7 @@ KEY, FOREIGN_KEY = ClusterKey(b"k" * 32), ClusterKey(b"f" * 32)
 ALICE, BOB, CAROL = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
 ANY_PORT = Address("127.0.0.1", 0)
 LOOPBACK = "127.0.0.0/8"
-DEADLINE_S = 10.0
+DEADLINE_S = 30.0
 
 
 async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -> None:

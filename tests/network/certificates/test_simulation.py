@@ -8,6 +8,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.certificates import ACCOUNTS
 from swarmlet.network.certificates.core.problems import problems_of_certificates
 from tests.network.certificates.certificates_world import DAY_S, DIRECTORY, FAILURES_AN_HOUR_MAX, HOUR_S, World, run
+from tests.tiers import scaled
 from tests.workloads.controllers.certificates_builders import NOW
 
 EFFECTS = 40
@@ -32,7 +33,7 @@ def test_a_leader_that_ends_between_any_two_steps_leaves_one_order_and_one_certi
 
 
 @given(st.lists(st.integers(1, EFFECTS), max_size=8), st.booleans())
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 def test_any_number_of_leaders_get_one_certificate_a_host(lives: list[int], reuses_orders: bool) -> None:
     world = World()
     world.authority.reuses_orders = reuses_orders

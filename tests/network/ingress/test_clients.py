@@ -147,6 +147,7 @@ Promise.all(asked).then(all => document.body.textContent =
 
 
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no browser: scripts/setup chromium")
+@pytest.mark.cluster
 async def test_a_browser_loads_a_page_by_http_2(tmp_path: Path) -> None:
     answer = b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: %d\r\n\r\n%b" % (len(PAGE), PAGE)
     key = x509.load_pem_x509_certificate(PEM).public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)

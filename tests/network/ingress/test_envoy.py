@@ -47,7 +47,11 @@ from tests.network.traffic_builders import BOB, DEADLINE_S, WEB, an_endpoint, un
 from tests.network.traffic_host import Host, heard
 from tests.network.traffic_nodes import two_nodes
 
-pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.parametrize("engine", ["envoy"], indirect=True)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.usefixtures("engine"),
+    pytest.mark.parametrize("engine", ["envoy"], indirect=True),
+]
 HEAD_ENDS = b"\r\n\r\n"
 
 

@@ -36,7 +36,11 @@ from tests.network.ingress.ingress_builders import (
 from tests.network.ingress.test_envoy import shown
 from tests.network.traffic_builders import DEADLINE_S, until
 
-pytestmark = [pytest.mark.usefixtures("engine"), pytest.mark.parametrize("engine", ["envoy"], indirect=True)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.usefixtures("engine"),
+    pytest.mark.parametrize("engine", ["envoy"], indirect=True),
+]
 NEW = "new.example.org"
 NEW_CERTIFICATE = {NEW: (HostAuthority(AUTHORITY, KEY).sign([NEW], time.time()), False)}
 BY_ENVOY = b'for="127.0.0.1:'

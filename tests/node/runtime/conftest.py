@@ -37,7 +37,7 @@ def podman_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PodmanSe
         yield service
 
 
-@pytest.fixture(params=["fake", "process", "podman"])
+@pytest.fixture(params=["fake", "process", pytest.param("podman", marks=pytest.mark.engine)])
 async def world(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[World]:
     match request.param:
         case "fake":

@@ -153,7 +153,7 @@ class FakeRuntime:
                 return container_id
         return None
 
-    async def until(self, condition: Callable[[], bool], timeout_s: float = 5.0) -> None:
+    async def until(self, condition: Callable[[], bool], timeout_s: float = 30.0) -> None:
         """Wait until a condition on this runtime holds; raises `TimeoutError` when it does not in time."""
         async with asyncio.timeout(timeout_s):
             await self._wait_for(condition)

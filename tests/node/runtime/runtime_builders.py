@@ -22,7 +22,7 @@ from swarmlet.node.runtime.interface import (
     Runtime,
 )
 
-DEADLINE_S = 20.0
+DEADLINE_S = 60.0
 _numbers = itertools.count(1)
 
 

@@ -76,6 +76,7 @@ def image_id(engine: PodmanService, name: str) -> str:
         return found
 
 
+@pytest.mark.engine
 async def test_a_tag_that_has_moved_on_is_had_as_it_was_by_the_digest(
     engine: PodmanService, runtime: PodmanRuntime, registry: str
 ) -> None:
@@ -95,6 +96,7 @@ async def test_a_tag_that_has_moved_on_is_had_as_it_was_by_the_digest(
     assert image_id(engine, pinned(name, digest)) == old != image_id(engine, name)
 
 
+@pytest.mark.engine
 async def test_an_image_that_its_registry_does_not_have_is_told_from_one_that_can_t_be_had_now(
     engine: PodmanService, runtime: PodmanRuntime, registry: str
 ) -> None:
@@ -133,6 +135,7 @@ def a_container_of(image: str) -> ContainerSpec:
     return ContainerSpec(task, "bank.db", f"swarmlet-{task}", TaskTemplate(image=image, command=("/none",)))
 
 
+@pytest.mark.engine
 async def test_t8_7_another_stacks_image_does_not_pass_for_a_short_name(
     engine: PodmanService, runtime: PodmanRuntime, registry: str
 ) -> None:
@@ -159,6 +162,7 @@ def test_a_short_name_means_what_the_host_says() -> None:
 
 
 @pytest.mark.parametrize("name", ["run.oci.seccomp.plugins", "org.systemd.property.DeviceAllow"])
+@pytest.mark.engine
 async def test_t7_11_an_image_gives_no_orders_to_the_oci_runtime(
     engine: PodmanService, runtime: PodmanRuntime, registry: str, name: str
 ) -> None:

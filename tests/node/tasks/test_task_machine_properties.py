@@ -42,6 +42,7 @@ from tests.node.node_builders import (
     start_of,
     stopped,
 )
+from tests.tiers import scaled
 
 FAILURES = (ImageUnavailable, ContainerFailed, NoSuchContainer, ContainerRuntimeError)
 CHECKS = [None, an_http_check(retries=1), an_http_check(retries=2, interval_s=1.0)]
@@ -216,7 +217,7 @@ def _end_well(world: Hostile, wanted: str) -> None:
     world.check()
 
 
-@settings(max_examples=400)
+@settings(max_examples=scaled(400))
 @given(
     port=st.sampled_from([None, 80]),
     check=st.sampled_from(CHECKS),

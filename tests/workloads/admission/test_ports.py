@@ -19,6 +19,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import FREE_PORTS, AdmissionContext, DesiredChange, Refused, admitted
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import (
     APP,
     FakeCluster,
@@ -289,5 +290,7 @@ class PortLife(RuleBasedStateMachine):
         self.holders = holders
 
 
-PortLife.TestCase.settings = settings(max_examples=30, stateful_step_count=25, suppress_health_check=list(HealthCheck))
+PortLife.TestCase.settings = settings(
+    max_examples=scaled(30), stateful_step_count=25, suppress_health_check=list(HealthCheck)
+)
 TestPortLife = PortLife.TestCase

@@ -19,6 +19,7 @@ from swarmlet.model.spec import Mode
 from swarmlet.workloads.controllers.changes.garbage_collection import COLLECTED
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.view.task import SlotKey, slot_key
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.leader_builders import SlowLeaders
 
@@ -175,6 +176,6 @@ class ClusterLife(SlowLeaders):
 
 
 ClusterLife.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=30, suppress_health_check=list(HealthCheck)
+    max_examples=scaled(60), stateful_step_count=30, suppress_health_check=list(HealthCheck)
 )
 TestClusterLife = ClusterLife.TestCase

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from swarmlet.workloads.kubernetes.document import Notes
 from swarmlet.workloads.kubernetes.jobs import SCHEDULE_KEY, cron_of
+from tests.tiers import scaled
 
 MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
 
@@ -101,7 +102,7 @@ def fields(least: int, most: int) -> st.SearchStrategy[str]:
     return st.lists(terms, min_size=1, max_size=3).map(",".join)
 
 
-@settings(max_examples=100)
+@settings(max_examples=scaled(100))
 @given(fields(1, 28), fields(0, 7))
 def test_days_are_the_same_unless_it_is_noted(day: str, weekday: str) -> None:
     found, messages = converted(f"0 0 {day} * {weekday}")

@@ -10,6 +10,7 @@ from swarmlet.model.service.placement import Placement, Strategy
 from swarmlet.workloads.scheduler import ClusterCapacity, NodeAccount, Placed, PlacementRequest, Unplaceable
 from swarmlet.workloads.scheduler.rules import Refusing, Rules
 from swarmlet.workloads.scheduler.scores import SCORES
+from tests.tiers import scaled
 from tests.workloads.scheduler.scheduler_builders import (
     MIB,
     a_constraint,
@@ -75,7 +76,7 @@ def a_cluster(drawn: list[tuple[int, int, str, str, frozenset[str]]]) -> list[No
 clusters = st.lists(sizes, min_size=1, max_size=7).map(a_cluster)
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(nodes=clusters, wanted=rows)
 def test_the_ledger_decides_as_single_placements_do(nodes: list[NodeAccount], wanted: list[PlacementRequest]) -> None:
     one_by_one = copy.deepcopy(nodes)
@@ -88,7 +89,7 @@ def test_the_ledger_decides_as_single_placements_do(nodes: list[NodeAccount], wa
         assert ledger.place(request) == expected
 
 
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 @given(nodes=st.integers(1, 8), tasks=st.integers(0, 60))
 def test_the_spread_is_never_more_than_one_off_even(nodes: int, tasks: int) -> None:
     ledger = ClusterCapacity([a_node(f"n{i}", cpus=i + 1) for i in range(nodes)])
@@ -100,7 +101,7 @@ def test_the_spread_is_never_more_than_one_off_even(nodes: int, tasks: int) -> N
     assert max(counts) - min(counts) <= 1
 
 
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 @given(zones=st.lists(st.sampled_from("abc"), min_size=1, max_size=8), tasks=st.integers(0, 60))
 def test_over_domains_too_the_spread_is_never_more_than_one_off_even(zones: list[str], tasks: int) -> None:
     ledger = ClusterCapacity([a_node(f"n{i}", labels={"zone": zone}) for i, zone in enumerate(zones)])
@@ -115,7 +116,7 @@ def test_over_domains_too_the_spread_is_never_more_than_one_off_even(zones: list
     assert all(max(of_zone) - min(of_zone) <= 1 for of_zone in counts.values())
 
 
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 @given(nodes=clusters, wanted=rows)
 def test_no_node_is_promised_more_than_it_has(nodes: list[NodeAccount], wanted: list[PlacementRequest]) -> None:
     ledger = ClusterCapacity(nodes)

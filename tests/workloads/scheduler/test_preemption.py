@@ -9,6 +9,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.placement import Placement
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest
 from swarmlet.workloads.scheduler.preemption import Preemption, Resident
+from tests.tiers import scaled
 from tests.workloads.scheduler.scheduler_builders import a_node, a_request, away_from, nodes_of, refusal
 
 Residents = dict[NodeId, list[Resident]]
@@ -66,7 +67,7 @@ def fits_without(ledger: ClusterCapacity, node: NodeId, gone: tuple[Resident, ..
     return fits
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(cluster=full_clusters, request=important)
 def test_none_of_the_displaced_can_be_spared(
     cluster: tuple[ClusterCapacity, Residents], request: PlacementRequest
@@ -86,7 +87,7 @@ def test_none_of_the_displaced_can_be_spared(
         assert not fits_without(ledger, found.node, rest, request), "one fewer would have done"
 
 
-@settings(max_examples=200)
+@settings(max_examples=scaled(200))
 @given(cluster=full_clusters, request=important)
 def test_the_least_important_that_will_do_give_way_and_room_that_can_be_had_is_found(
     cluster: tuple[ClusterCapacity, Residents], request: PlacementRequest
@@ -114,7 +115,7 @@ rows = st.lists(st.tuples(important, st.integers(1, 4)), min_size=1, max_size=4)
 """As they come: several equal ones after each other."""
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(cluster=full_clusters, wanted=rows)
 def test_many_in_a_row_displace_the_same_as_one_at_a_time(
     cluster: tuple[ClusterCapacity, Residents], wanted: list[PlacementRequest]

@@ -7,6 +7,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.placement import NodePreference, Placement
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest
 from swarmlet.workloads.scheduler.rebalance import Move, moves
+from tests.tiers import scaled
 from tests.workloads.scheduler.scheduler_builders import (
     a_constraint,
     a_node,
@@ -67,7 +68,7 @@ def moved(found: Services, done: list[Move]) -> Services:
     return after
 
 
-@settings(max_examples=150)
+@settings(max_examples=scaled(150))
 @given(drawn=services)
 def test_it_ends_and_no_task_is_moved_back(drawn: list[tuple[Placement, int, Counts]]) -> None:
     ledger, found = a_cluster(drawn)
@@ -92,7 +93,7 @@ def test_it_ends_and_no_task_is_moved_back(drawn: list[tuple[Placement, int, Cou
             ledger.assign(node, request)
 
 
-@settings(max_examples=100)
+@settings(max_examples=scaled(100))
 @given(counts=st.lists(st.integers(0, 9), min_size=5, max_size=5))
 def test_a_lone_service_gets_even_in_no_more_moves_than_it_takes(counts: Counts) -> None:
     ledger, found = a_cluster([(Placement(), 0, counts)], zones=False)

@@ -56,6 +56,7 @@ from tests.cluster.gossip.core.gossip_builders import (
     datagram,
     node,
 )
+from tests.tiers import scaled
 
 ONE_OF_EACH: list[Message] = [
     Ping(1, node("b")),
@@ -206,7 +207,7 @@ def test_random_bytes_are_dropped(payload: bytes) -> None:
 
 
 @given(MESSAGES)
-@settings(max_examples=150)
+@settings(max_examples=scaled(150))
 def test_datagrams_of_any_shape_never_raise(messages: list[object]) -> None:
     core = a_core_with("b", "c")
 
@@ -216,7 +217,7 @@ def test_datagrams_of_any_shape_never_raise(messages: list[object]) -> None:
 
 
 @given(st.integers(0, 2000), st.integers(0, 255), st.booleans())
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 def test_a_flipped_or_cut_byte_never_raises(at: int, byte: int, cut: bool) -> None:
     for payload in (datagram("b", ONE_OF_EACH), encode_exchange(STATE, CLUSTER), BULK_BYTES):
         index = at % len(payload)
@@ -229,7 +230,7 @@ def test_a_flipped_or_cut_byte_never_raises(at: int, byte: int, cut: bool) -> No
 
 
 @given(st.lists(PLAIN, max_size=6))
-@settings(max_examples=100)
+@settings(max_examples=scaled(100))
 def test_exchanges_of_any_shape_never_raise(parts: list[object]) -> None:
     core = a_core_with("b")
     payload = msgpack.packb([1, CLUSTER, "id-b", *parts])

@@ -9,6 +9,7 @@ from msgspec.structs import fields
 from swarmlet.cluster.raft.core.codec import NUMBERS, VERSION, MessageInvalid, decode_message, encode_message
 from swarmlet.cluster.raft.core.durable import Entry, EntryKind, Membership
 from swarmlet.cluster.raft.core.messages import AppendEntries, Heartbeat, InstallSnapshot
+from tests.tiers import scaled
 
 INDEX = st.integers(0, 2**63 - 1)
 NODES = st.frozensets(st.text(max_size=4), max_size=3)
@@ -41,7 +42,7 @@ def test_foreign_bytes_are_refused_and_nothing_else_is_raised(data):
 
 
 @given(MESSAGES, st.data())
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 def test_a_mutated_message_is_refused_or_is_a_message(message, data):
     mutated = bytearray(encode_message(message))
     for _ in range(data.draw(st.integers(1, 3))):
@@ -57,7 +58,7 @@ PLAIN = st.recursive(ATOMS, lambda inner: st.lists(inner, max_size=6) | st.dicti
 
 
 @given(st.integers(0, max(NUMBERS.values()) + 1), st.lists(PLAIN, max_size=9))
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 def test_fields_of_any_kind_are_refused_or_are_a_message(number, values):
     with suppress(MessageInvalid):
         decode_message(msgpack.packb([VERSION, number, *values]))

@@ -13,7 +13,7 @@ from swarmlet.cluster.raft.storage import RaftStorage
 from swarmlet.cluster.raft.storage.progress import mark_path
 from swarmlet.model.ids import NodeId
 
-DEADLINE_S = 20.0
+DEADLINE_S = 60.0
 
 
 def an_entry(index: int, term: int = 1, data: bytes = b"data") -> Entry:

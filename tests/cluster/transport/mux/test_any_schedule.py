@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from swarmlet.cluster.transport.mux import Connection, Ended, Received, Reset, Stream, Urgency
+from tests.tiers import scaled
 
 PATTERN = random.Random(0).randbytes(3 << 20)
 """What is sent at position N of a stream is this from N on: enough to tell whether it arrives in order."""
@@ -180,6 +181,6 @@ class AnySchedule(RuleBasedStateMachine):
 
 
 AnySchedule.TestCase.settings = settings(
-    max_examples=100, stateful_step_count=60, suppress_health_check=list(HealthCheck)
+    max_examples=scaled(100), stateful_step_count=60, suppress_health_check=list(HealthCheck)
 )
 TestAnySchedule = AnySchedule.TestCase

@@ -10,6 +10,7 @@ from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import DependencyCondition, RestartCondition, RestartPolicy, StackSpec
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 
 MIGRATE = ServiceId("web.migrate")
@@ -291,7 +292,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 @given(STEPS)
 def test_no_new_revision_starts_before_a_run_for_it_has_ended_well(steps: list[tuple[str, object]]) -> None:
     cluster = FakeCluster.of("n1", "n2", "n3")

@@ -23,6 +23,7 @@ from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.controllers.jobs import begin as jobs
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import a_service, a_stack, a_template
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
 from tests.workloads.controllers.leader_builders import SlowLeaders
@@ -247,7 +248,9 @@ class JobLife(SlowLeaders):
             assert len(cluster.ready()) == 1
 
 
-JobLife.TestCase.settings = settings(max_examples=40, stateful_step_count=30, suppress_health_check=list(HealthCheck))
+JobLife.TestCase.settings = settings(
+    max_examples=scaled(40), stateful_step_count=30, suppress_health_check=list(HealthCheck)
+)
 TestJobLife = JobLife.TestCase
 
 
@@ -267,7 +270,7 @@ def life_of(cluster: JobCluster, change_leader: bool) -> tuple[object, ...]:
     return run.id, run.state, run.succeeded, run.failed, slots
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(
     completions=st.integers(1, 6),
     parallelism=st.integers(1, 6),

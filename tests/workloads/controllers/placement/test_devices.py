@@ -20,6 +20,7 @@ from swarmlet.model.spec import ALL_DEVICES, Resources, ServiceSpec
 from swarmlet.workloads.controllers import Situation
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.placement.allocations import explain_place
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.job_builders import WORK, JobCluster, a_job
 from tests.workloads.controllers.leader_builders import InterruptedLeaders
@@ -241,6 +242,6 @@ class DeviceLife(InterruptedLeaders):
 
 
 DeviceLife.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=20, suppress_health_check=list(HealthCheck)
+    max_examples=scaled(60), stateful_step_count=20, suppress_health_check=list(HealthCheck)
 )
 TestDeviceLife = DeviceLife.TestCase

@@ -18,6 +18,7 @@ from swarmlet.model.transaction import Compare, Transaction, put
 from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template
 
 WEB, SIDE = ServiceId("web.main"), ServiceId("web.side")
@@ -252,7 +253,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=50)
+@settings(max_examples=scaled(50))
 @given(STEPS, st.booleans())
 def test_whatever_happens_a_pod_is_whole_and_on_one_node_in_the_end(
     steps: list[tuple[str, object]], waits: bool

@@ -13,6 +13,7 @@ from swarmlet.model.service.autoscale import PrometheusMetric, ScalePolicy, Scal
 from swarmlet.workloads.controllers.scaling.autoscale import CHANGES_KEPT_MAX, SETTLE_S
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP, a_service, a_stack, refused
 from tests.workloads.controllers.scaling_builders import LOOK_S, ScaledCluster, a_scaled_stack, by_cpu
 
@@ -222,7 +223,7 @@ LOADS = st.lists(st.tuples(st.integers(1, 12), st.integers(0, 1_000)), min_size=
 """So many looks at so much load."""
 
 
-@settings(max_examples=25)
+@settings(max_examples=scaled(25))
 @given(LOADS, st.integers(1, 4), st.integers(0, 8), st.sampled_from([0, 15, 60, 300]))
 def test_bounds_and_windows_hold_whatever_the_load(
     loads: list[tuple[int, int]], least: int, more: int, window_s: int
@@ -241,7 +242,7 @@ def test_bounds_and_windows_hold_whatever_the_load(
                 assert cluster.replicas >= max(recent, default=0), "more was recommended within the window"
 
 
-@settings(max_examples=15)
+@settings(max_examples=scaled(15))
 @given(st.integers(0, 900), st.integers(1, 10), st.sampled_from([0.0, 0.03]), st.integers())
 def test_a_constant_load_comes_to_rest(load: int, replicas: int, noise: float, seed: int) -> None:
     cluster = ScaledCluster.with_service(by_cpu(replicas_max=20, scale_down=SHORT), replicas=replicas)
@@ -256,7 +257,7 @@ def test_a_constant_load_comes_to_rest(load: int, replicas: int, noise: float, s
     assert len(changes) <= (noise > 0), "noise may draw it over the tolerance's edge once, and never back"
 
 
-@settings(max_examples=15)
+@settings(max_examples=scaled(15))
 @given(LOADS)
 def test_a_new_leader_after_every_transaction_chooses_the_same_numbers(loads: list[tuple[int, int]]) -> None:
     """It knows what is agreed and what is observed, and nothing else."""

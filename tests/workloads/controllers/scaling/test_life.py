@@ -13,6 +13,7 @@ from swarmlet.model.service.autoscale import ScalePolicy, ScalingRules
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.controllers.scaling.autoscale import CHANGES_KEPT_MAX
 from swarmlet.workloads.controllers.scaling.pacing import LEVELS_MAX, MOVES_MAX
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP
 from tests.workloads.controllers.scaling_builders import LOOK_S, ScaledCluster, a_scaled_stack, by_cpu
 
@@ -89,5 +90,5 @@ class AutoscaledLife(RuleBasedStateMachine):
         assert len(self.cluster.ready()) == self.cluster.replicas
 
 
-AutoscaledLife.TestCase.settings = settings(max_examples=15, stateful_step_count=10)
+AutoscaledLife.TestCase.settings = settings(max_examples=scaled(15), stateful_step_count=10)
 TestAutoscaledLife = AutoscaledLife.TestCase

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from swarmlet.model.service.autoscale import SCALE_DOWN, SCALE_UP, Autoscale, Level, ScalePolicy, ScalingRules, Select
 from swarmlet.workloads.controllers.scaling.pacing import LEVELS_MAX, SLICES, limited, stabilized, with_level
+from tests.tiers import scaled
 
 SCALING = Autoscale(
     replicas_max=100,
@@ -70,7 +71,7 @@ def test_however_often_it_changes_levels_stay_bounded_and_cover_the_window(
         assert min([level.low for level in kept]) <= min(within, default=99)
 
 
-@settings(max_examples=100)
+@settings(max_examples=scaled(100))
 @given(
     st.lists(st.integers(1, 30), min_size=100, max_size=300),
     st.dictionaries(st.integers(0, 250), st.integers(1, 9), max_size=4),

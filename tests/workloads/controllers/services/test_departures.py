@@ -11,6 +11,7 @@ from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import MaxUnavailable, ServiceSpec, StackSpec
 from swarmlet.model.transaction import Compare, Transaction, put
 from swarmlet.workloads.controllers.nodes import commands as nodes
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.services.test_eviction import LifeWithDrains
 
@@ -148,6 +149,6 @@ class LifeOfPods(LifeWithDrains):
 
 
 LifeOfPods.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=30, suppress_health_check=list(HealthCheck)
+    max_examples=scaled(60), stateful_step_count=30, suppress_health_check=list(HealthCheck)
 )
 TestLifeOfPods = LifeOfPods.TestCase

@@ -18,6 +18,7 @@ from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.services import eviction
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.view.task import slot_key
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.test_simulation import NODES, ClusterLife
 
@@ -365,7 +366,7 @@ class LifeWithDrains(ClusterLife):
 
 
 LifeWithDrains.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=30, suppress_health_check=list(HealthCheck)
+    max_examples=scaled(60), stateful_step_count=30, suppress_health_check=list(HealthCheck)
 )
 TestLifeWithDrains = LifeWithDrains.TestCase
 

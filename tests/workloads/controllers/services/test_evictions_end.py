@@ -13,6 +13,7 @@ from swarmlet.model.spec import MaxUnavailable, Mode, Mount, MountKind, ServiceS
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.services.test_rollout_properties import asked, budgets, policies
 
@@ -48,7 +49,7 @@ def a_spec(version: str, replicas: int, policy: RolloutPolicy, budget: MaxUnavai
     )
 
 
-@settings(max_examples=100, suppress_health_check=list(HealthCheck))
+@settings(max_examples=scaled(100), suppress_health_check=list(HealthCheck))
 @given(
     replicas=st.integers(1, 6),
     policy=any_policy,
@@ -144,7 +145,7 @@ def test_a_task_that_never_served_uses_up_no_budget_of_a_drain(phase: Phase, nev
     assert (not [task for task in cluster.running() if task.node == N1]) is never_served
 
 
-@settings(max_examples=60, suppress_health_check=list(HealthCheck))
+@settings(max_examples=scaled(60), suppress_health_check=list(HealthCheck))
 @given(
     replicas=st.integers(1, 6),
     policy=any_policy,

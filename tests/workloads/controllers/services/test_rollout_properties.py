@@ -28,6 +28,7 @@ from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.leader_builders import InterruptedLeaders
 
@@ -263,7 +264,7 @@ class RolloutLife(InterruptedLeaders):
 
 
 RolloutLife.TestCase.settings = settings(
-    max_examples=40, stateful_step_count=25, suppress_health_check=list(HealthCheck)
+    max_examples=scaled(40), stateful_step_count=25, suppress_health_check=list(HealthCheck)
 )
 TestRolloutLife = RolloutLife.TestCase
 
@@ -397,7 +398,7 @@ def end_of(cluster: FakeCluster) -> object:
     )
 
 
-@settings(max_examples=30, suppress_health_check=list(HealthCheck))
+@settings(max_examples=scaled(30), suppress_health_check=list(HealthCheck))
 @given(steps=lives)
 def test_leaders_replaced_after_every_transaction_come_to_the_same_end(steps: list[Step]) -> None:
     assert end_of(live(steps, is_replaced=True)) == end_of(live(steps, is_replaced=False))

@@ -16,6 +16,7 @@ from swarmlet.workloads.controllers.voters import (
     next_change_s,
     voters_wanted,
 )
+from tests.tiers import scaled
 
 NOW = 1000.0
 
@@ -265,7 +266,7 @@ def test_without_the_list_the_rules_choose_again() -> None:
 nodes = st.sampled_from([NodeId(name) for name in "bcdefghij"])
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(
     voters=st.frozensets(nodes, max_size=6),
     learners=st.frozensets(nodes),
