@@ -50,7 +50,7 @@ LONG_EXAMPLES, SHORT_EXAMPLES = 100, 20
 
 
 def scaled(count: int) -> int:
-    """Return how many of a property test's `count` examples to run: all in the full tier, a fifth below it."""
+    """Return how many of `count` examples or seeds to run: all in the full tier, a fifth below it."""
     return max(1, count * settings().max_examples // LONG_EXAMPLES)
 
 
@@ -136,8 +136,8 @@ def _fail_unexpected_skip(report: Report, config: pytest.Config) -> Report:
 
 def _is_selected(item: pytest.Item, config: pytest.Config) -> bool:
     tiers = {tier_of(item)}
-    if is_hypothesis_test(getattr(item, "obj", None)):
-        tiers.add("full")  # again, with all its examples
+    if is_hypothesis_test(getattr(item, "obj", None)) or item.get_closest_marker("scaled"):
+        tiers.add("full")  # again, at full length
     if tiers.isdisjoint(config.option.tier or TIERS):
         return False
     return not config.option.area or not areas_of(item.path).isdisjoint(config.option.area)

@@ -3,9 +3,13 @@
 import json
 from contextlib import closing
 
+import pytest
+
 from lab import image
 from lab.cluster import Agent, cluster, eventually
 from lab.webhook import PATH, Webhook
+
+pytestmark = pytest.mark.cluster
 
 WITHIN_S = 90
 CRASHING = {"image": image.NAME, "command": ["/bin/sh", "-c", "exit 3"], "x-swarmlet": {"on_crash_loop": "page"}}

@@ -12,7 +12,7 @@ from lab.pebble import ISSUED, ORDERED, POLLED, CertificateAuthority, certificat
 from lab.workspace import end_traffic
 from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
 
-pytestmark = pytest.mark.skipif(why_no_authority() is not None, reason=str(why_no_authority()))
+pytestmark = [pytest.mark.cluster, pytest.mark.skipif(why_no_authority() is not None, reason=str(why_no_authority()))]
 
 HTTP_PORT, HTTPS_PORT = 8088, 8443
 SHOP, INTERNAL = "shop.example.org", "shop.internal"

@@ -19,6 +19,8 @@ from lab.cluster import EXAMPLE, Agent, Cluster, ask, cluster, eventually
 from lab.hosts import why_no_links
 from lab.workspace import traffic_processes
 
+pytestmark = [pytest.mark.full, pytest.mark.alone]
+
 FLOOD = """
 import resource, socket, sys
 resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)

@@ -20,7 +20,11 @@ SIZE, NETWORK = 8, "127.79"
 BURSTS, STALL_S, BETWEEN_S = 4, 1.5, 1.5
 DEATH_KNOWN_S = 10.0
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0 or why_no_namespaces() is not None, reason="needs root and nftables")
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.alone,
+    pytest.mark.skipif(os.geteuid() != 0 or why_no_namespaces() is not None, reason="needs root and nftables"),
+]
 
 
 @pytest.fixture

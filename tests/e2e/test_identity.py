@@ -24,7 +24,10 @@ from swarmlet.model.ids import Address
 DAY_S = 86_400
 WITHIN_S = 60.0
 
-pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="clocks of their own need a C compiler")
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(shutil.which("cc") is None, reason="clocks of their own need a C compiler"),
+]
 
 
 @pytest.fixture

@@ -5,7 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from lab.cluster import ROOT
+
+pytestmark = pytest.mark.cluster
 
 
 def test_t5_17_no_request_fails_the_agent_or_succeeds_without_its_right() -> None:

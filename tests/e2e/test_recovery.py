@@ -17,6 +17,8 @@ import pytest
 
 from lab.cluster import EXAMPLE, ROOT, SWARMLET, Agent, ApiFailure, Cluster, ask, cluster, eventually
 
+pytestmark = pytest.mark.cluster
+
 FILE_SYSTEM_BYTES = 8 * 1024 * 1024
 
 

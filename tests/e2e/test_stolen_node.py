@@ -25,6 +25,8 @@ from swarmlet.network.floating_ips.calls import VIP_LEASE
 from swarmlet.network.proxy.relay import RelayHeader, encode_header, encode_onward
 from swarmlet.workloads.secrets.calls import SEALED_FIELDS
 
+pytestmark = pytest.mark.cluster
+
 WITHIN_S = 60.0
 TERM = 1_000_000
 WEB = {"image": image.NAME, "command": ["web"], "stop_grace_period": "0s"}

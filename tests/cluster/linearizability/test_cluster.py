@@ -20,6 +20,8 @@ from lab.hosts import NamespaceHost, why_no_links
 from tests.cluster.linearizability.lin_clients import HttpClient
 from tests.cluster.linearizability.lin_register import check_register
 
+pytestmark = pytest.mark.cluster
+
 HOSTILE_S = float(os.environ.get("SWARMLET_LIN_SECONDS", "15"))
 SEED = int(os.environ.get("SWARMLET_LIN_SEED", "1"))
 CLIENTS = 6

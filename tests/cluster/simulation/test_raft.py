@@ -7,11 +7,13 @@ import pytest
 
 from tests.cluster.simulation.sim_profiles import PROFILES
 from tests.cluster.simulation.sim_schedule import Tally, run_schedule
+from tests.tiers import scaled
 
-SEEDS = 12
+SEEDS = scaled(12)
 
 
 @pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.scaled
 def test_no_schedule_breaks_an_invariant(profile: str):
     tally = Tally()
     for seed in range(SEEDS):

@@ -11,12 +11,14 @@ from tests.cluster.simulation.sim_profiles import PROFILES
 from tests.cluster.simulation.sim_schedule import run_schedule
 from tests.cluster.simulation.sim_server import SimServer
 from tests.cluster.simulation.sim_violation import Violation
+from tests.tiers import scaled
 
 LEASES = replace(SMALL, lease_reads=True)
-SEEDS = 8
+SEEDS = scaled(8)
 
 
 @pytest.mark.parametrize("profile", ["sleepers", "everything", "membership", "doubters"])
+@pytest.mark.scaled
 def test_no_schedule_with_leases_breaks_an_invariant(profile):
     reads = 0
     for seed in range(SEEDS):

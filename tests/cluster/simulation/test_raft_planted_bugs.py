@@ -11,6 +11,7 @@ from tests.cluster.simulation.sim_schedule import run_schedule
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
+@pytest.mark.full
 def test_a_planted_bug_is_found(bug: Planted):
     found = find(bug)
 
