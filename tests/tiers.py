@@ -4,6 +4,7 @@ A test is in the fast tier unless it is marked `cluster` or `full`. A marker on 
 Tests outside the selected tiers are deselected, so a skip always means that the machine lacks something.
 """
 
+import math
 import shutil
 import tempfile
 from collections.abc import Generator
@@ -51,7 +52,7 @@ LONG_EXAMPLES, SHORT_EXAMPLES = 100, 20
 
 def scaled(count: int) -> int:
     """Return how many of `count` examples or seeds to run: all in the full tier, a fifth below it."""
-    return max(1, count * settings().max_examples // LONG_EXAMPLES)
+    return math.ceil(count * settings().max_examples / LONG_EXAMPLES)
 
 
 def tier_of(item: pytest.Item) -> str:

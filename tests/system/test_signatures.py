@@ -59,7 +59,6 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SigningLab]:
 
 
 @pytest.mark.parametrize("name", FORGERIES)
-@pytest.mark.cluster
 async def test_t8_2_a_host_refuses_a_forgery_although_it_has_the_image(
     lab: SigningLab, tmp_path: Path, name: str
 ) -> None:
@@ -73,6 +72,7 @@ async def test_t8_2_a_host_refuses_a_forgery_although_it_has_the_image(
 
 
 @pytest.mark.parametrize("is_index", [False, True])
+@pytest.mark.cluster
 async def test_a_host_remembers_what_it_verified_and_by_which_key(
     lab: SigningLab, tmp_path: Path, is_index: bool
 ) -> None:
