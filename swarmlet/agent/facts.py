@@ -11,7 +11,6 @@ import structlog
 import swarmlet
 from swarmlet._util.waiting import listening, next_multiple_of, wait_at_most
 from swarmlet.agent.from_config import offered
-from swarmlet.agent.process_names import ProcessNames
 from swarmlet.cluster.gossip.formation import Formation
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
@@ -109,7 +108,7 @@ async def keep_address(config: Config, membership: Memberlist, data: DataDirecto
 
 
 async def tell_problems(
-    parts: tuple[NodeLoop | Formation | ProcessNames, ...],
+    parts: tuple[NodeLoop | Formation, ...],
     traffic: Traffic,
     consensus: Consensus,
     membership: Memberlist,

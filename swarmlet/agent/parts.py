@@ -233,7 +233,6 @@ class Agent:
             free_ports=range(self.config.proxy.free_ports[0], self.config.proxy.free_ports[1] + 1),
             is_worker=self.api.is_worker,
             http_ports=self.config.ingress.ports,
-            has_names=bool(self.config.proxy.virtual_addresses),
         )
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -275,7 +274,7 @@ class Agent:
             self._feed_membership(),
             keep_address(self.config, self.membership, self.data),
             tell_problems(
-                (self.node.loop, self.formation, self.proxy.process_names),
+                (self.node.loop, self.formation),
                 self.traffic,
                 self.consensus,
                 self.membership,

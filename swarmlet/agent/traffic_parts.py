@@ -7,7 +7,6 @@ from typing import Any
 import swarmlet
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_calls import TrafficCalls
-from swarmlet.agent.process_names import ProcessNames
 from swarmlet.cluster.identity.keyring import Keyring
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.peer_tls import PeerContexts
@@ -63,7 +62,6 @@ class TrafficParts:
             lambda: storage.lineage,
         )
         self.traffic.ingress_ports = config.ingress.ports
-        self.process_names = ProcessNames(config, node.runtime, self.traffic, consensus)
         if config.proxy.direct and node.ranges.tasks:
             self.traffic.roster = partial(roster_of, node.node_id, node.ranges.tasks, key, lambda: keyring.ring.primary)
         self.sleepers = Sleepers(consensus, partial(membership.publish, USES_KEY))
@@ -87,7 +85,6 @@ class TrafficParts:
             *(vip.run() for vip in self.vips),
             *([keep_voters_connected(consensus, node.network)] if self._config.ingress.vip else ()),
             self.canaries.run(lambda: consensus.replica.state, consensus.replica.changed),
-            self.process_names.run(),
             self.traffic.run(
                 lambda: consensus.replica.state,
                 membership.observed,
@@ -99,7 +96,7 @@ class TrafficParts:
 
     def problems(self) -> list[str]:
         of_vips = [problem for vip in self.vips for problem in vip.problems()]
-        return [*self.traffic.problems(), *of_vips, *self.process_names.problems()]
+        return [*self.traffic.problems(), *of_vips]
 
     def _why_no_vip(self, address: str) -> str:
         state, observed = self._node.consensus.replica.state, self._node.membership.observed()

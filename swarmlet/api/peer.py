@@ -132,8 +132,6 @@ class Peer(Struct, frozen=True):
     """Where the ports are picked from that are published at no number of their own."""
     http_ports: tuple[int, ...] = HTTP_PORTS
     """Where nodes answer for services that have an ingress."""
-    has_names: bool = True
-    """False where this node's configuration gives services no addresses."""
     is_worker: Callable[[], bool] = bool
     """Whether this node may not write desired state itself."""
 

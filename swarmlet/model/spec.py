@@ -68,7 +68,7 @@ class PublishedPort(Frozen):
 
 
 class ExposedPort(Frozen):
-    """Where other services call a task. Only plain processes need to be told: all ports of a container answer."""
+    """A port from Compose's `expose`. Rootless containers and plain processes are reachable only at declared ports."""
 
     target: Port
     protocol: Literal["tcp", "udp"] = "tcp"

@@ -6,11 +6,9 @@ from aiohttp import web
 
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
-from swarmlet.api.requests import PEER, ApiRoutes
+from swarmlet.api.requests import ApiRoutes
 from swarmlet.api.schema.services import NetworkMember
 from swarmlet.model.state import ClusterState
-from swarmlet.network.loopback.plan import LoopbackPlan
-from swarmlet.network.loopback.tracing import runs_processes
 
 routes = ApiRoutes()
 
@@ -18,14 +16,8 @@ routes = ApiRoutes()
 @routes.shows("/v1/networks")
 @needs(Right.READ, Scope.FILTERED)
 def list_networks(moment: Moment, request: web.Request) -> list[NetworkMember]:
-    """A node with plain processes says the addresses at which they call services there."""
-    peer, sees = request.app[PEER], principal_of(request).sees
-    members = [each for each in network_members(moment.state) if sees(each.service)]
-    if not runs_processes(moment.observed, peer.node_id):
-        return members
-    vips = LoopbackPlan(moment.state, peer.node_id).vips if peer.has_names else {}
-    addresses = {str(id_): vip.address for id_, vip in vips.items()}
-    return [each.model_copy(update={"address": addresses.get(each.service, "")}) for each in members]
+    sees = principal_of(request).sees
+    return [member for member in network_members(moment.state) if sees(member.service)]
 
 
 def network_members(state: ClusterState) -> list[NetworkMember]:

@@ -8,18 +8,16 @@ from aiohttp import web
 from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.queries import Flag, Query, ReadQuery, UnixTime, WholeNumber
-from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, is_dry_run, query, read, streamed, would
+from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber
+from swarmlet.api.requests import PEER, ApiRoutes, answer, is_dry_run, query, streamed, would
 from swarmlet.api.resources.nodes import nodes_called
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.services import GAP, LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
 from swarmlet.cluster.transport import PeerUnavailable
-from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.state import ClusterState
-from swarmlet.network.loopback.tracing import runs_processes, trace_process
 from swarmlet.network.routing.tracing import Destination, trace
 from swarmlet.node.loop import WAITING, NothingToRetry, UnknownTask
 from swarmlet.node.runtime.interface import LogLine
@@ -91,29 +89,19 @@ def _runs_elsewhere(request: web.Request) -> bool:
     return found is not None and found.value.node != peer.node_id
 
 
-@routes.get("/v1/tasks/{task}/trace", query=(ReadQuery, DestinationQuery), returns=TraceView)
+@routes.shows("/v1/tasks/{task}/trace", query=(DestinationQuery,), takes_long=True)
 @needs(Right.READ, Scope.STACK)
-async def trace_connection(request: web.Request) -> web.Response:
+def trace_connection(moment: Moment, request: web.Request) -> TraceView:
     """`to=HOST[:PORT]`: a name, or an address."""
-    moment = await read(request)
-    task, written = named_task(request, moment.state), query(request, DestinationQuery).to
+    task, to = named_task(request, moment.state), query(request, DestinationQuery).to
     try:
-        to = Destination.of(written)
+        steps = trace(moment.state, moment.observed, task, Destination.of(to), moment.http_ports)
     except ValueError as error:
         raise web.HTTPBadRequest(text=str(error)) from None
-    if runs_processes(moment.observed, task.node):
-        try:
-            carried, problem = await request.app[PEER].traffic(task.node), ""
-        except SwarmletError as error:
-            carried, problem = [], str(error)
-        moment, steps = await aside(
-            request, lambda at: trace_process(at.state, at.observed, task, to, carried, problem)
-        )
-    else:
-        moment, steps = await aside(request, lambda at: trace(at.state, at.observed, task, to, at.http_ports))
-    told = [TraceStep(**each._asdict()) for each in steps]
-    view = TraceView(task=task.id, destination=written, arrives=all(step.passes for step in steps), steps=told)
-    return answer(view, moment.state.revision)
+    arrives = all(step.passes for step in steps)
+    return TraceView(
+        task=task.id, destination=to, arrives=arrives, steps=[TraceStep(**step._asdict()) for step in steps]
+    )
 
 
 @routes.post("/v1/tasks/{task}/retry")

@@ -40,10 +40,8 @@ LOOKS_A_TURN = 128
 log = structlog.get_logger()
 
 
-def open_listener(
-    listen: Address, backlog: int = ACCEPT_BACKLOG, *, leaves_ipv4_free: bool = False, is_shared: bool = False
-) -> socket.socket:
-    """`leaves_ipv4_free`: `::` then means all IPv6 addresses alone. `is_shared`: with SO_REUSEPORT.
+def open_listener(listen: Address, backlog: int = ACCEPT_BACKLOG, *, leaves_ipv4_free: bool = False) -> socket.socket:
+    """`leaves_ipv4_free`: `::` then means all IPv6 addresses alone.
 
     Raises `CannotListen`, also when this process has no descriptor left for it.
     """
@@ -54,8 +52,6 @@ def open_listener(
         if leaves_ipv4_free and listener.family is socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if is_shared:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         listener.bind(listen)
         listener.listen(backlog)
     except (OSError, OverflowError) as error:

@@ -22,10 +22,9 @@ import structlog
 from swarmlet._util.connection_budget import Account, Grant
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.errors import CannotListen
-from swarmlet.cluster.transport.sockets import MayBeLost, refuse
+from swarmlet.cluster.transport.sockets import MayBeLost, open_listener, refuse
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId, ServiceId
-from swarmlet.network.loopback.sharing import PortOpener
 from swarmlet.network.protocol.directory import NamedService
 from swarmlet.network.protocol.shown import ShownPort
 from swarmlet.network.protocol.table import (
@@ -42,7 +41,7 @@ from swarmlet.network.proxy.connecting import ProxyCounters, ProxyListener, TcpP
 from swarmlet.network.proxy.relay import OpenRelay
 from swarmlet.network.proxy.socket_pipe import Poller
 from swarmlet.network.proxy.to_tasks import ToTasks
-from swarmlet.network.proxy.udp.sockets import Origin
+from swarmlet.network.proxy.udp.sockets import Origin, open_published
 from swarmlet.network.proxy.udp_carrier import Answer, DatagramCarrier
 from swarmlet.network.proxy.udp_listener import DatagramListener
 
@@ -88,7 +87,6 @@ class Proxy:
         self._account = account
         self._scope = TaskScope("proxy")
         self._poller = Poller()
-        self._opener = PortOpener()
         self._routes: dict[PublishedAddress, Route] = {}
         """Also of those ports of virtual addresses that somebody has asked for. Nobody listens for them here."""
         self._published: RoutesByPort = {}
@@ -361,7 +359,9 @@ class Proxy:
         grant = self._grant()
         address = self._address(published)
         try:
-            opened = self._opener.open(published, address, self._inherited.pop(address, None))
+            opened = self._inherited.pop(address, None) or open_listener(
+                address, leaves_ipv4_free=bool(published.host_address)
+            )
         except CannotListen:
             grant.let_go()
             raise
@@ -381,7 +381,9 @@ class Proxy:
         grant = self._grant()
         try:
             address = self._address(published)
-            opened = self._opener.open(published, address, is_shared=address in self._shared)
+            opened = open_published(
+                address, leaves_ipv4_free=bool(published.host_address), is_shared=address in self._shared
+            )
         except CannotListen:
             grant.let_go()
             raise

@@ -28,7 +28,6 @@ from swarmlet.cluster.pki.peer_tls import PeerContexts
 from swarmlet.errors import SwarmletError
 from swarmlet.model.dirty import changed
 from swarmlet.model.ids import Address, KeyId, NodeId, ServiceId, TaskId
-from swarmlet.model.loopback import is_loopback_vip
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.subnets import own_subnet
@@ -37,7 +36,6 @@ from swarmlet.network.dataplane.launch import KEPT_SUFFIX, OUTPUT_NAME, command,
 from swarmlet.network.ingress.canary_counter import CountsByTask
 from swarmlet.network.ingress.measures import Measured
 from swarmlet.network.links.choice import LinkReport, LinkRoster
-from swarmlet.network.loopback.plan import LoopbackVip
 from swarmlet.network.protocol.directory import NamedService
 from swarmlet.network.protocol.messages import (
     ALIVE_EVERY_S,
@@ -121,10 +119,6 @@ class Traffic:
         """Whether the process has said something since the last check, and whether it should have."""
         self._start_problem = ""
         self._missed_since = time.monotonic()
-        self.certain, self.has_table = asyncio.Event(), asyncio.Event()
-        """Set once this agent knows all that is agreed, and once it has told a process a table."""
-        self.loopback_vips: Callable[[], Mapping[ServiceId, LoopbackVip]] = dict
-        """Where this node's plain processes call services."""
         self.counters: dict[str, int] = {}
         self.served: tuple[Measured, ...] = ()
         """By the ingress."""
@@ -163,7 +157,6 @@ class Traffic:
     def be_certain(self) -> None:
         """This agent has made sure that it knows all that is agreed."""
         self._is_certain = True
-        self.certain.set()
         self._needs_pass.set()
 
     async def wait_for_fences(self) -> None:
@@ -202,11 +195,7 @@ class Traffic:
             raise NoTraffic("the traffic process does not answer") from None
 
     def port_problems(self) -> tuple[PortProblem, ...]:
-        """Of published ports."""
-        return tuple(each for each in self._port_problems if not is_loopback_vip(each.published.host_address))
-
-    def loopback_problems(self) -> tuple[PortProblem, ...]:
-        return tuple(each for each in self._port_problems if is_loopback_vip(each.published.host_address))
+        return self._port_problems
 
     def why_no_ingress(self) -> str:
         """What keeps this node from answering requests from outside; empty where nothing does."""
@@ -222,7 +211,7 @@ class Traffic:
         if not missing and self._has_ports.is_set() and self._process is None:
             missed_s = time.monotonic() - self._missed_since
             missing = NO_ANSWER if missed_s > PATIENCE_S else ""
-        others = self.port_problems(), self._table.conflicts, self._table.faults, self._problems
+        others = self._port_problems, self._table.conflicts, self._table.faults, self._problems
         return [*([missing] if missing else ()), *(str(problem) for each in others for problem in each)]
 
     # The table
@@ -233,7 +222,6 @@ class Traffic:
             self._full_pass_at, self._again = now + FULL_PASS_EVERY_S, list(state.services)
         again, self._again = self._again[:AGAIN_AT_ONCE], self._again[AGAIN_AT_ONCE:]
         is_whole = bool(again) and not self._again
-        again += self._routes.listen_at(self.loopback_vips())
         before, self._table = self._table, self._routes.update(state, observed, again)
         for fault in set(self._table.faults) - set(before.faults):
             log.error("routes_not_derived", service=fault.service, problem=fault.reason)
@@ -285,7 +273,6 @@ class Traffic:
             others = {published: routes.get(published) for published in changed(told, routes)}
         stamp = Stamp(self._lineage(), revision)
         write(process, ControlKind.UPDATE, Update(stamp, self._is_certain, told is None or is_whole, others).pack())
-        self.has_table.set()
 
     def _tell_ingress(self, process: asyncio.StreamWriter, state: ClusterState) -> None:
         """Rules after the routes that they lead to, and then the certificates of their hosts."""

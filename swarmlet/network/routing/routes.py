@@ -28,7 +28,6 @@ from msgspec import Struct, field
 
 from swarmlet.model.dirty import DirtySets
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId, service_id
-from swarmlet.model.loopback import is_loopback_vip
 from swarmlet.model.objects import ADDRESSES, SUBNETS, Desired, Task
 from swarmlet.model.observed import ZONE_LABEL, Health, Liveness, ObservedState, Phase, TaskStatus
 from swarmlet.model.revisions import NOBODY
@@ -37,7 +36,6 @@ from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.spec import Mode, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.network.ingress.rules import Rule
-from swarmlet.network.loopback.plan import LoopbackVip
 from swarmlet.network.protocol.directory import NamedService
 from swarmlet.network.protocol.table import (
     ANY_PORT,
@@ -108,12 +106,6 @@ class RouteTableBuilder:
         self._claims: dict[ServiceId, _Claims] = {}
         self._faults: dict[ServiceId, RouteFault] = {}
         self._table = RouteTable()
-        self._vips: Mapping[ServiceId, LoopbackVip] = {}
-
-    def listen_at(self, vips: Mapping[ServiceId, LoopbackVip]) -> list[ServiceId]:
-        """For plain processes. Returns the services that the next update has to derive again."""
-        before, self._vips = self._vips, vips
-        return [] if vips is before else [id_ for id_ in {*before, *vips} if before.get(id_) != vips.get(id_)]
 
     def update(self, state: ClusterState, observed: ObservedState, again: Collection[ServiceId] = ()) -> RouteTable:
         """The same object as before where nothing is another. `again`: derived anew, whether dirty or not."""
@@ -146,7 +138,7 @@ class RouteTableBuilder:
             self._claims.pop(service, None)
             return
         try:
-            routes = _routes_of(service, state, observed, self._local, self._vips.get(service))
+            routes = _routes_of(service, state, observed, self._local)
             rules = rules_of(service, state.services[service].value.spec)
             self._claims[service] = _Claims(state.services[service].created, routes, _named(service, state), rules)
         except Exception as error:  # noqa: BLE001 - whatever it is, it is this service's alone
@@ -189,12 +181,12 @@ def _is_of_cluster(host: str, state: ClusterState) -> bool:
 
 
 def _routes_of(
-    service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId, vip: LoopbackVip | None
+    service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId
 ) -> dict[PublishedAddress, Route]:
     spec = state.services[service].value.spec
     addresses, ports = state.tables[ADDRESSES].by["service"].get(service, {}), ingress_ports(spec)
     tasks = [each.value for each in state.tasks_of(service)]
-    if not (addresses or ports or vip or spec.template.ports or any(task.template.ports for task in tasks)):
+    if not (addresses or ports or spec.template.ports or any(task.template.ports for task in tasks)):
         return {}
     running = [task for task in tasks if task.desired is Desired.RUN and _has_traffic(state, task)]
     running.sort(key=lambda task: task.id)
@@ -213,12 +205,11 @@ def _routes_of(
         route = _balanced(route, spec.balancing, state, observed, local)
         route = _limited(route, spec.connections)
         routes[published] = route._replace(callers=callers_at(callers, *targets), sleeps=spec.idle_s > 0)
-    if addresses or ports or vip:
+    if addresses or ports:
         route = _virtual_route(service, running, state, observed, local)
         route = _balanced(route, spec.balancing, state, observed, local)._replace(sleeps=spec.idle_s > 0)
         named = _limited(route, spec.connections)
         routes |= {PublishedAddress(address, ANY_PORT): named._replace(callers=callers) for address in addresses}
-        routes |= {at: at_port(named, target) for at, target in vip.ports.items()} if vip else {}
         ready = route._replace(endpoints=tuple(each for each in route.endpoints if not each.is_unready))
         routes |= {backend(service, port): at_port(ready, port) for port in ports}
     return routes
@@ -274,7 +265,7 @@ def _published(newest: TaskTemplate, running: list[Task]) -> list[PublishedAddre
         PublishedAddress(port.host_address, port.published, port.protocol)
         for each in templates
         for port in each.published_ports
-        if port.published is not None and not is_loopback_vip(port.host_address)
+        if port.published is not None
     }
     return sorted(found)
 

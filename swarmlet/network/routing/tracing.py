@@ -79,6 +79,10 @@ class _Trace:
     def _all(self) -> Iterator[Step]:
         task, network = self._task, self._task.template.options.network
         where = f"{task.service}, task {task.id} on {self._tasks.name_of(task.node)}"
+        node = self._observed.nodes.get(task.node)
+        if node is not None and node.facts is not None and node.facts.runtime == "process":
+            problem = "it is a plain process, which has no service names: use a published port"
+            yield Step("task", f"{where}: {problem}", passes=False)
         if network is NetworkMode.NONE:
             yield Step("task", f"{where}: it has no network (network_mode: none)", passes=False)
         if network is NetworkMode.HOST:

@@ -8,7 +8,6 @@ without that: to show them it walks through the room of all connections, which t
 """
 
 import socket
-import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -16,13 +15,11 @@ from typing import NamedTuple
 
 from pyroute2 import DiagSocket, NetlinkError
 
-from swarmlet.model.loopback import is_loopback_vip
 from swarmlet.node.runtime.interface import LOOPBACK
 from swarmlet.node.runtime.processes import processes
 
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 TCP_LISTEN = 10
-IPV4_DIGITS = 8
 
 
 class ListeningSocket(NamedTuple):
@@ -31,10 +28,7 @@ class ListeningSocket(NamedTuple):
 
 
 def listening_sockets() -> list[ListeningSocket]:
-    """Blocks. Where the kernel tells it in neither way, none is known.
-
-    Listeners at the virtual addresses of plain processes are left out: they take no port from a service.
-    """
+    """Blocks. Where the kernel tells it in neither way, none is known."""
     with suppress(OSError, NetlinkError):
         # `DiagSocket` reports a kernel without sock_diag as one without listeners.
         if found := [*asked_of_the_kernel(socket.AF_INET), *asked_of_the_kernel(socket.AF_INET6)]:
@@ -50,7 +44,6 @@ def asked_of_the_kernel(family: int) -> list[ListeningSocket]:
         ListeningSocket(message["idiag_sport"], message["idiag_inode"])
         for message in messages
         if "idiag_inode" in message  # an error message has none
-        and (family != socket.AF_INET or not is_loopback_vip(message["idiag_src"]))
     ]
 
 
@@ -63,9 +56,7 @@ def read_from(tables: Iterable[Path]) -> Iterator[ListeningSocket]:
                 _number, local, _remote, state, *others = line.split()
                 if int(state, 16) != TCP_LISTEN:
                     break
-                host, _, port = local.partition(":")
-                if len(host) > IPV4_DIGITS or not is_loopback_vip(socket.inet_ntoa(struct.pack("=I", int(host, 16)))):
-                    yield ListeningSocket(int(port, 16), int(others[5]))
+                yield ListeningSocket(int(local.rpartition(":")[2], 16), int(others[5]))
 
 
 def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:

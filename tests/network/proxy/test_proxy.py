@@ -17,7 +17,6 @@ from lab.ports import a_free_port
 from swarmlet.cluster.transport.proxy_protocol import header
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address
-from swarmlet.network.loopback import sharing
 from swarmlet.network.protocol.table import ANY_PORT, PortProblem, PublishedAddress, Route
 from swarmlet.network.proxy import balancer, endpoints
 from swarmlet.network.proxy import proxy as proxying
@@ -404,14 +403,14 @@ async def test_one_port_that_fails_in_an_unforeseen_way_costs_the_others_nothing
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bad_port, port = sorted((a_free_port(), a_free_port()))
-    open_listener = sharing.open_listener
+    open_listener = proxying.open_listener
 
     def fail_once(address: Address, **options: bool) -> socket.socket:
         if address.port == bad_port and not proxy.problems():
             raise RuntimeError("nobody thought of this")
         return open_listener(address, **options)
 
-    monkeypatch.setattr(sharing, "open_listener", fail_once)
+    monkeypatch.setattr(proxying, "open_listener", fail_once)
     async with a_backend("1") as one, a_proxy({}) as proxy:
         routes = [a_table(each, an_endpoint("a", one.address)) for each in (bad_port, port)]
         proxy.update(routes[0] | routes[1])

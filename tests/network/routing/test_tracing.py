@@ -1,10 +1,11 @@
 """What is said of a connection that a task would make."""
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Desired, Service, Subnet, Task, VirtualAddress
-from swarmlet.model.observed import Health, Phase, TaskStatus
+from swarmlet.model.observed import Health, NodeFacts, Phase, TaskStatus
 from swarmlet.model.service.callers import Caller
 from swarmlet.network.routing.tracing import Destination, trace
 from tests.network.traffic_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
@@ -132,3 +133,13 @@ def test_a_call_to_a_sleeping_service_arrives() -> None:
     steps = trace(state, observed_nodes(STATUSES), TASKS[web.id], Destination.of("idle"))
 
     assert steps[-1].passes and "wakes" in steps[-1].says
+
+
+def test_a_plain_process_is_reported_to_have_no_service_names() -> None:
+    observed = observed_nodes(STATUSES)
+    facts = NodeFacts(name="a", version="0", runtime="process", cpus=1, memory_bytes=1 << 30)
+    nodes = {**observed.nodes, ALICE: replace(observed.nodes[ALICE], facts=facts)}
+
+    [step] = trace(STATE, replace(observed, nodes=nodes), TASKS[ServiceId("shop.web")], Destination.of("db:5432"))
+
+    assert not step.passes and "plain process" in step.says

@@ -22,23 +22,14 @@ LACKS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN)
 
 
 async def run_beside(
-    argv: tuple[str, ...],
-    environment: dict[str, str],
-    working_dir: str,
-    user: str,
-    timeout_s: float,
-    wrapper: tuple[str, ...] = (),
+    argv: tuple[str, ...], environment: dict[str, str], working_dir: str, user: str, timeout_s: float
 ) -> ExecResult:
-    """As a shell does, 127 for a command that doesn't exist and 126 for one that can't be run.
-
-    `wrapper`: a program that runs the command, and changes the user itself.
-    """
-    account = None if wrapper else account_of(user)
+    """As a shell does, 127 for a command that doesn't exist and 126 for one that can't be run."""
+    account = account_of(user)
     identity: dict[str, Any] = {"user": account[0], "group": account[1], "extra_groups": []} if account else {}
     name = secrets.token_hex(8)
     try:
         process = await asyncio.create_subprocess_exec(
-            *wrapper,
             *argv,
             env={**environment, MARK: name},
             cwd=working_dir,

@@ -9,7 +9,8 @@ import os
 import secrets
 import signal
 import subprocess
-from collections.abc import AsyncGenerator, Awaitable, Callable, Set
+import sys
+from collections.abc import AsyncGenerator, Set
 from contextlib import suppress
 from pathlib import Path
 
@@ -45,6 +46,7 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.runtime.lease_files import LEASES_DIR, UNTIL, LeaseFiles
 from swarmlet.node.runtime.listeners import free_ports
 from swarmlet.node.runtime.log_files import read_lines
+from swarmlet.node.runtime.process import supervisor
 from swarmlet.node.runtime.process.command import (
     account_of,
     command_of,
@@ -54,10 +56,10 @@ from swarmlet.node.runtime.process.command import (
 )
 from swarmlet.node.runtime.process.exec import run_beside
 from swarmlet.node.runtime.process.folder import ContainerFolder, Run, folders_in, format_ports
-from swarmlet.node.runtime.process.names import NO_NAMES, SUPERVISOR, TaskNames, hosts_file_wrapper
-from swarmlet.node.runtime.process.supervisor import NO_LEASE, STAY, WITH_HOSTS
+from swarmlet.node.runtime.process.supervisor import NO_LEASE, STAY
 from swarmlet.node.runtime.processes import ExitWatch, processes
 
+SUPERVISOR = (sys.executable, "-I", "-S", "-E", supervisor.__file__)
 START_TIMEOUT_S = 30.0
 KILL_WITHIN_S = 30.0
 
@@ -75,8 +77,6 @@ class _Held(Struct):
     exit_code: int | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     starting: asyncio.Task[str] | None = None
-    names: TaskNames | None = None
-    """None: an earlier agent started it, and no command has run beside it since."""
 
 
 class ProcessRuntime:
@@ -92,8 +92,6 @@ class ProcessRuntime:
         self._adopted = False
         self._fanout = EventFanout(connected=True)
         self._exits = ExitWatch(self._supervisor_ended)
-        self.names: Callable[[ContainerSpec], Awaitable[TaskNames]] | None = None
-        """Says how a process finds other services."""
 
     async def ping(self) -> None:
         """There is no engine that could be away."""
@@ -130,9 +128,6 @@ class ProcessRuntime:
     async def start(self, container_id: ContainerId) -> None:
         """A start that is under way goes on when its caller is cancelled, and whoever asks next waits for it."""
         held = self._find(container_id)
-        if not held.running and held.starting is None:
-            held.names = await self._names_of(held)
-            self._find(container_id)  # it may have been removed meanwhile
         if held.running:
             return
         if held.starting is None:
@@ -195,11 +190,8 @@ class ProcessRuntime:
         if not held.running or held.run is None:
             raise ContainerFailed(f"container {container_id} is not running")
         image = image_folder(self._images, held.spec.template.image)
-        names = held.names = held.names or await self._names_of(held)
-        environment = {**names.environment, **environment_of(held.spec, image, held.run.ports)}
-        user = held.spec.template.user
-        wrapper = hosts_file_wrapper(names.hosts_file, user) if names.hosts_file else ()
-        return await run_beside(argv, environment, self._working_dir(held, image), user, timeout_s, wrapper)
+        environment = environment_of(held.spec, image, held.run.ports)
+        return await run_beside(argv, environment, self._working_dir(held, image), held.spec.template.user, timeout_s)
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
         """Each was given a port that nobody had."""
@@ -250,24 +242,19 @@ class ProcessRuntime:
             raise NoSuchContainer(container_id)
         return self._held[container_id]
 
-    async def _names_of(self, held: _Held) -> TaskNames:
-        return await self.names(held.spec) if self.names is not None else NO_NAMES
-
     def _supervised(self, held: _Held) -> tuple[tuple[str, ...], dict[str, str]]:
         template = held.spec.template
         image = image_folder(self._images, template.image)
         uid, gid = account_of(template.user) or (STAY, STAY)
         ports = free_ports((*target_ports(template), *(port.target for port in template.exposed_ports)))
-        names = held.names or NO_NAMES
         number = held.run.number + 1 if held.run else 1
         lease = str(self._leases.folder_of(held.spec.task) / UNTIL) if template.exclusive else NO_LEASE
         argv = (
             *SUPERVISOR,
-            *((WITH_HOSTS, names.hosts_file) if names.hosts_file else ()),
             *(str(held.folder.path), str(number), str(uid), str(gid), self._working_dir(held, image)),
             *(format_ports(ports), str(LOG_BYTES_MAX), lease, *command_of(template)),
         )
-        return argv, {**names.environment, **environment_of(held.spec, image, ports)}
+        return argv, environment_of(held.spec, image, ports)
 
     def _working_dir(self, held: _Held, image: Path | None) -> str:
         template = held.spec.template

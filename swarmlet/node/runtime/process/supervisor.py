@@ -1,12 +1,9 @@
 """The small process beside each task's process: it outlives the agent, keeps the logs, and records the end.
 
-Started as `python -I -S -E supervisor.py [--hosts HOSTS] FOLDER RUN UID GID WORKING_DIR PORTS LOG_BYTES_MAX LEASE
-COMMAND…`, with the task's environment as its own; UID and GID are `-` to stay who it is, LEASE is `-` or the file of an
-exclusive task's lease, HOSTS is the file that the task sees as /etc/hosts. New arguments have to be optional: during an
-upgrade the old agent starts the new file. It imports the standard library's smallest parts only (13 ms to start, under
-3 MB of its own), and nothing of swarmlet.
-
-With `--beside HOSTS UID GID COMMAND…` it supervises nothing, and becomes the command: probes need the task's names.
+Started as `python -I -S -E supervisor.py FOLDER RUN UID GID WORKING_DIR PORTS LOG_BYTES_MAX LEASE COMMAND…`, with
+the task's environment as its own; UID and GID are `-` to stay who it is, LEASE is `-` or the file of an exclusive
+task's lease. It imports the standard library's smallest parts only (13 ms to start, under 3 MB of its own), and nothing
+of swarmlet.
 
 Rules:
 - It detaches first; what it writes to standard output before closing it is `ok`, or why the command can't run.
@@ -33,14 +30,9 @@ LEASE_LOOK_MS = 250
 LAPSED = 75
 """As `swarmlet.node.runtime.interface` says."""
 PR_SET_PDEATHSIG = 1
-BESIDE, WITH_HOSTS = "--beside", "--hosts"
-CANNOT_RUN = 126
-HOSTS = "/etc/hosts"
-CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
-MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000
 
 
-def main(arguments: list[str], hosts: str = "") -> None:
+def main(arguments: list[str]) -> None:
     folder, run, uid, gid, working_dir, ports, log_bytes_max, lease, *command = arguments
     if os.fork():
         os._exit(0)
@@ -57,7 +49,7 @@ def main(arguments: list[str], hosts: str = "") -> None:
     error_read, error_write = os.pipe()
     pid = os.fork()
     if pid == 0:
-        become_task(command, working_dir, uid, gid, (stdout_write, stderr_write, error_write), lease, hosts)
+        become_task(command, working_dir, uid, gid, stdout_write, stderr_write, error_write, lease)
     for fd in (stdout_write, stderr_write, error_write):
         os.close(fd)
     with os.fdopen(error_read, "rb") as said:
@@ -84,12 +76,12 @@ def main(arguments: list[str], hosts: str = "") -> None:
 
 
 def become_task(
-    command: list[str], working_dir: str, uid: str, gid: str, pipes: tuple[int, int, int], lease: str, hosts: str
+    command: list[str], working_dir: str, uid: str, gid: str, stdout: int, stderr: int, error_pipe: int, lease: str
 ) -> None:
     """In the child: never returns. Its last words go into the error pipe, which a successful exec closes."""
-    stdout, stderr, error_pipe = pipes
     try:
-        programs = programs_of(command)
+        # Before the user changes: he may not be able to read Python's library, from which this loads a part.
+        programs = [command[0]] if "/" in command[0] else [f"{at}/{command[0]}" for at in os.get_exec_path()]
         os.setsid()
         nothing = os.open("/dev/null", os.O_RDONLY)
         for source, target in ((nothing, 0), (stdout, 1), (stderr, 2)):
@@ -99,9 +91,12 @@ def become_task(
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
         os.chdir(working_dir)
-        if hosts:
-            mount_hosts(hosts)
-        become_user(uid, gid)
+        os.umask(0o022)  # as in a container; the agent's is for its own files
+        if gid != STAY:
+            os.setgroups([int(gid)])
+            os.setgid(int(gid))
+        if uid != STAY:
+            os.setuid(int(uid))
         if lease != NO_LEASE:
             die_with_parent()
         execute(programs, command)
@@ -112,58 +107,6 @@ def become_task(
         os.write(error_pipe, repr(error).encode())
     finally:
         os._exit(FAILED_TO_START)
-
-
-def become_command(arguments: list[str]) -> None:
-    """Never returns. Where the command can't be run, it ends as a shell does."""
-    hosts, uid, gid, *command = arguments
-    try:
-        programs = programs_of(command)
-        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-        mount_hosts(hosts)
-        become_user(uid, gid)
-        execute(programs, command)
-    except OSError as error:
-        os.write(2, f"{error.filename or command[0]}: {error.strerror}".encode())
-        os._exit(FAILED_TO_START if isinstance(error, FileNotFoundError) else CANNOT_RUN)
-
-
-def programs_of(command: list[str]) -> list[str]:
-    """Before the user changes: he may not be able to read Python's library, from which this loads a part."""
-    return [command[0]] if "/" in command[0] else [f"{at}/{command[0]}" for at in os.get_exec_path()]
-
-
-def become_user(uid: str, gid: str) -> None:
-    os.umask(0o022)  # as in a container; the agent's is for its own files
-    if gid != STAY:
-        os.setgroups([int(gid)])
-        os.setgid(int(gid))
-    if uid != STAY:
-        os.setuid(int(uid))
-
-
-def mount_hosts(path: str) -> None:
-    """For this process and its children alone; later mounts of the host still reach them. Raises `OSError`.
-
-    Others than root need a user namespace for it, in which they keep their ids (user_namespaces(7)).
-    """
-    import ctypes
-
-    def check(what: str, result: int) -> None:
-        if result:
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), what)
-
-    libc, uid, gid = ctypes.CDLL(None, use_errno=True), os.geteuid(), os.getegid()
-    check("unshare", libc.unshare(CLONE_NEWNS | (CLONE_NEWUSER if uid else 0)))
-    if uid:
-        for name, text in (("setgroups", "deny"), ("uid_map", f"{uid} {uid} 1"), ("gid_map", f"{gid} {gid} 1")):
-            try:
-                with open(f"/proc/self/{name}", "wb") as file:  # noqa: PTH123
-                    file.write(text.encode())
-            except OSError as error:
-                raise OSError(error.errno, error.strerror, name) from None
-    check("mount /", libc.mount(None, b"/", None, ctypes.c_ulong(MS_REC | MS_SLAVE), None))
-    check(f"mount {HOSTS}", libc.mount(os.fsencode(path), HOSTS.encode(), None, ctypes.c_ulong(MS_BIND), None))
 
 
 def execute(programs: list[str], command: list[str]) -> None:
@@ -301,9 +244,4 @@ def replace_file(path: str, content: bytes) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == BESIDE:
-        become_command(sys.argv[2:])
-    elif sys.argv[1] == WITH_HOSTS:
-        main(sys.argv[3:], sys.argv[2])
-    else:
-        main(sys.argv[1:])
+    main(sys.argv[1:])

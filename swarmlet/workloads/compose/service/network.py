@@ -40,7 +40,7 @@ _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{
 """RFC 1123 and RFC 1035, with `_` allowed as engines do."""
 _EXAMPLE = "10.0.0.53"
 EXPOSED_MAX = 64
-"""Ports of one service that are kept: a plain process gets a port of its node for each."""
+"""Ports of one service that are kept: a rootless container gets a port of its node for each."""
 KERNEL_NAME_MAX = 64
 """What sethostname(2) and setdomainname(2) take."""
 _RESOLVER_OPTION = matching(r"[a-z0-9-]+(:[0-9]+)?", "is no option of resolv.conf(5), write one like ndots:2")
