@@ -112,10 +112,10 @@ async def problem_middleware(request: web.Request, handler: Handler) -> web.Stre
     except Exception as error:
         if isinstance(error, web.HTTPException) and error.status < 400:
             raise
-        return answer_to(error, request.method, request.path)
+        return _error_response(error, request.method, request.path)
 
 
-def answer_to(error: Exception, method: str, path: str) -> web.Response:
+def _error_response(error: Exception, method: str, path: str) -> web.Response:
     """For the client whose request it has ended."""
     match error:
         case web.HTTPException():

@@ -1,7 +1,6 @@
 """Serves the API on its TCP address and on a Unix socket that only this agent's user can open.
 
-`access` says who may ask for what, `connections` how many may ask at once, `shortcut` what is answered
-without aiohttp.
+`access` says who may ask for what, `connections` how many may ask at once.
 """
 
 import asyncio
@@ -57,7 +56,6 @@ from swarmlet.api.resources import (
     tasks,
     voters,
 )
-from swarmlet.api.shortcut import Shortcut
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.observed import Address
 from swarmlet.node.config import ApiSettings
@@ -125,7 +123,6 @@ async def serve(
     )
     await runner.setup()
     assert runner.server is not None, "it is set up"
-    shortcut = Shortcut(app[PEER], app[GATE], runner.server)
     if NETWORK in app:
         app[NETWORK].on_stream(API_REQUEST, forwarded := ForwardedCalls(app[PEER], runner.server))
         app[NETWORK].on_duplex(API_SESSION, forwarded.session)
@@ -136,15 +133,15 @@ async def serve(
             door.open()
 
     try:
-        doors.append(ApiConnections(open_listener(listen), shortcut, account, app[GATE]))
+        doors.append(ApiConnections(open_listener(listen), runner.server, account, app[GATE]))
         if unix is not None:
             local = Account("local API clients", LOCAL_CONNECTIONS_MAX)
-            doors.append(ApiConnections(_private_socket(unix), shortcut, local))
+            doors.append(ApiConnections(_private_socket(unix), runner.server, local))
         yield open_doors
     finally:
         for door in doors:
             await door.close()
-        await asyncio.gather(shortcut.close(SHUTDOWN_S), runner.cleanup())
+        await runner.cleanup()
         if unix is not None:
             await asyncio.to_thread(unix.unlink, missing_ok=True)
 

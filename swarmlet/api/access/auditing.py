@@ -41,7 +41,7 @@ def record_request(
     audit.record(who, method, TOKEN_LIKE.sub("(token)", path), outcome, source, revision, reason)
 
 
-def record_failure(
+def _record_failure(
     audit: AuditLog,
     principal: Principal | None,
     source: str,
@@ -86,7 +86,7 @@ def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
     has_right = principal is not None and right is not None and principal.may_anywhere(right)
     may_change = has_right and request.method not in READING and not is_dry_run(request)
     if response is not None and response.status >= 400:
-        record_failure(*asked, response, may_change)
+        _record_failure(*asked, response, may_change)
         return False
     revision = int(response.headers.get(REVISION_HEADER, 0)) if response is not None else 0
     if response is None and principal is None and right is not None:

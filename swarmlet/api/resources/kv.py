@@ -14,15 +14,13 @@ made: any peer gives one, and none has to hold it at once.
 import asyncio
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Generic, TypeVar
+from collections.abc import Mapping
 
 from aiohttp import web
-from msgspec import Struct
 
 import swarmlet
 from swarmlet.api.access.rights import Right, needs
-from swarmlet.api.contracts import BYTES, JSON, PAYLOAD
+from swarmlet.api.contracts import BYTES
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
 from swarmlet.api.queries import Query, ReadQuery, WholeNumber, whole_number
@@ -45,7 +43,6 @@ CLIENT_PREFIX = "kv/"
 """Keeps the clients of this API apart from the agents' own, which the store remembers in the same table."""
 NONCE_BYTES = 16
 """Are encrypted before each value, so that nobody sees whether it is one that the key had before."""
-T = TypeVar("T")
 routes = ApiRoutes()
 
 
@@ -57,22 +54,6 @@ class PageQuery(Query):
 
 class RevisionQuery(Query):
     revision: WholeNumber | None = None
-
-
-class ObjectRequest(Struct, Generic[T]):
-    """About one object, by whichever way it came."""
-
-    method: str
-    key: str
-    query: T
-    headers: Mapping[str, str]
-    """Found by their names in any case."""
-    body: bytes
-
-
-class ObjectReply(Struct):
-    headers: Mapping[str, str]
-    body: bytes
 
 
 @routes.get("/v1/kv", query=(ReadQuery, PageQuery), returns=KeyListing)
@@ -148,34 +129,43 @@ async def backup(request: web.Request) -> web.StreamResponse:
     return response
 
 
-async def get_value(peer: Peer, call: ObjectRequest[ReadQuery]) -> ObjectReply:
-    await ensure_consistency(call.query, peer)
+@routes.get(ROOT + "{key:.+}", query=ReadQuery, returns=BYTES)
+@needs(Right.INSPECT, by_voter=True)
+async def read_object(request: web.Request) -> web.Response:
+    peer, name = request.app[PEER], request.match_info["key"]
+    await ensure_consistency(query(request, ReadQuery), peer)
     store = peer.consensus.store
-    found = store.get(PREFIX + call.key)
+    found = store.get(PREFIX + name)
     if found is None:
-        told = f"no object has the key '{call.key}': see 'swarmlet kv list'"
+        told = f"no object has the key '{name}': see 'swarmlet kv list'"
         raise NotFound(told, headers={REVISION_HEADER: str(store.revision)})
-    return ObjectReply(_headers(store.revision, found.modified_revision, BYTES), _opened(peer, found.key, found.value))
+    headers = {REVISION_HEADER: str(store.revision), "Content-Type": BYTES, "ETag": f'"{found.modified_revision}"'}
+    return web.Response(body=_opened(peer, found.key, found.value), headers=headers)
 
 
-async def write_value(peer: Peer, call: ObjectRequest[RevisionQuery]) -> ObjectReply:
+@routes.put(ROOT + "{key:.+}", body=BYTES, query=RevisionQuery)
+@routes.delete(ROOT + "{key:.+}", query=RevisionQuery)
+@needs(Right.DEPLOY)
+async def write_object(request: web.Request) -> web.Response:
     """Deleting what is not there is no error: a repeated deletion finds what the first one has done."""
-    key, is_put = PREFIX + call.key, call.method == "PUT"
-    wanted = wanted_revision(call.headers, call.query.revision)
+    peer, name = request.app[PEER], request.match_info["key"]
+    key, is_put = PREFIX + name, request.method == "PUT"
+    wanted = wanted_revision(request.headers, query(request, RevisionQuery).revision)
     transaction = Transaction(
         compares=() if wanted is None else (Compare(key, wanted),),
-        operations=(Put(key, await _sealed(peer, key, call.body)) if is_put else Delete(key),),
-        request=request_id(call.headers),
+        operations=(Put(key, await _sealed(peer, key, await request.read())) if is_put else Delete(key),),
+        request=request_id(request.headers),
     )
     result = await peer.consensus.submit(transaction)
     if not result.succeeded:
         if result.superseded:
-            raise Superseded(call.headers[REQUEST_HEADER])
+            raise Superseded(request.headers[REQUEST_HEADER])
         found = peer.consensus.store.get(key)
-        raise CompareFailed(call.key, wanted or 0, found.modified_revision if found else 0)
-    revision = result.revision
-    # A `WriteReply`; to make the model would take a tenth of a write.
-    return ObjectReply(_headers(revision, revision if is_put else None), b'{"revision":%d}' % revision)
+        raise CompareFailed(name, wanted or 0, found.modified_revision if found else 0)
+    response = answer(WriteReply(revision=result.revision), result.revision)
+    if is_put:
+        response.headers["ETag"] = f'"{result.revision}"'
+    return response
 
 
 async def _sealed(peer: Peer, key: str, value: bytes) -> bytes:
@@ -195,44 +185,6 @@ def _opened(peer: Peer, key: str, stored: bytes) -> bytes:
 def _size_bytes(peer: Peer, stored: bytes) -> int:
     is_clear = state_keys.key_of(peer.consensus.replica.state, stored) is None
     return len(stored) if is_clear else len(stored) - state_keys.OVERHEAD_BYTES - NONCE_BYTES
-
-
-OBJECT_HANDLERS: dict[str, Callable[[Peer, ObjectRequest[Any]], Awaitable[ObjectReply]]] = {
-    "GET": get_value,
-    "PUT": write_value,
-    "DELETE": write_value,
-}
-OBJECT_RIGHTS = {"GET": Right.INSPECT, "PUT": Right.DEPLOY, "DELETE": Right.DEPLOY}
-
-
-async def _of_object(request: web.Request, kind: type[Query]) -> web.Response:
-    """What is not plain enough for `api.shortcut`."""
-    key, body = request.match_info["key"], await request.read()
-    asked = ObjectRequest(request.method, key, query(request, kind), request.headers, body)
-    reply = await OBJECT_HANDLERS["GET" if asked.method == "HEAD" else asked.method](request.app[PEER], asked)
-    return web.Response(body=reply.body, headers=reply.headers)
-
-
-@routes.get(ROOT + "{key:.+}", query=ReadQuery, returns=BYTES)
-@needs(OBJECT_RIGHTS["GET"], by_voter=True)
-async def read_object(request: web.Request) -> web.Response:
-    return await _of_object(request, ReadQuery)
-
-
-@routes.put(ROOT + "{key:.+}", body=BYTES, query=RevisionQuery)
-@routes.delete(ROOT + "{key:.+}", query=RevisionQuery)
-@needs(OBJECT_RIGHTS["PUT"])
-async def write_object(request: web.Request) -> web.Response:
-    response = await _of_object(request, RevisionQuery)
-    response[PAYLOAD] = WriteReply
-    return response
-
-
-def _headers(revision: int, object_revision: int | None = None, content_type: str = JSON) -> dict[str, str]:
-    headers = {REVISION_HEADER: str(revision), "Content-Type": content_type}
-    if object_revision is not None:
-        headers["ETag"] = f'"{object_revision}"'
-    return headers
 
 
 def request_id(headers: Mapping[str, str]) -> RequestId | None:

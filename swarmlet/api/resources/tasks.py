@@ -89,7 +89,7 @@ def _runs_elsewhere(request: web.Request) -> bool:
     return found is not None and found.value.node != peer.node_id
 
 
-@routes.shows("/v1/tasks/{task}/trace", query=(DestinationQuery,), takes_long=True)
+@routes.shows("/v1/tasks/{task}/trace", query=DestinationQuery, takes_long=True)
 @needs(Right.READ, Scope.STACK)
 def trace_connection(moment: Moment, request: web.Request) -> TraceView:
     """`to=HOST[:PORT]`: a name, or an address."""

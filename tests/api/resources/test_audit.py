@@ -1,4 +1,4 @@
-"""What requests leave in the audit log, on aiohttp's way and on the short one."""
+"""What requests leave in the audit log."""
 
 import asyncio
 import json
@@ -12,15 +12,14 @@ from lab.ports import a_free_address
 from swarmlet._util.connection_budget import Account
 from swarmlet._util.waiting import listening
 from swarmlet.api.peer import Peer
-from swarmlet.api.resources import kv
 from swarmlet.api.server import make_app, serve
 from swarmlet.cluster.audit import log
 from swarmlet.cluster.audit.records import AuditQuery
+from swarmlet.model.transaction import Transaction
 from tests.api.api_builders import TOKEN, a_peer
 
 COMPOSE = {"compose": "services: {web: {image: 'web:1'}}"}
 SECRET = "planted0123456789abcdef"
-BOTH_WAYS = pytest.mark.parametrize("way", [{}, {"Not-Plain": "1"}], ids=["short", "aiohttp"])
 
 
 @pytest.fixture
@@ -64,12 +63,11 @@ async def test_refusals_and_backups_are_recorded_but_not_reads_and_plans(api: ai
     assert await recorded(api, "target", "outcome") == [("/v1/stacks/none", "refused"), ("/v1/backup", "read")]
 
 
-@BOTH_WAYS
-async def test_values_are_recorded_on_both_ways(api: aiohttp.ClientSession, way: dict[str, str]) -> None:
-    assert ("Server" in (await api.put("/v1/kv/a", headers=way)).headers) is bool(way)
-    await api.get("/v1/kv/a", headers=way)
-    await api.put("/v1/kv/a?revision=7", headers=way)
-    await api.get("/v1/kv/a", headers=way | {"Authorization": "Bearer wrong"})
+async def test_values_are_recorded(api: aiohttp.ClientSession) -> None:
+    await api.put("/v1/kv/a")
+    await api.get("/v1/kv/a")
+    await api.put("/v1/kv/a?revision=7")
+    await api.get("/v1/kv/a", headers={"Authorization": "Bearer wrong"})
 
     assert await recorded(api, "who", "outcome", "revision", "reason") == [
         ("token-file", "done", 1, ""),
@@ -78,18 +76,19 @@ async def test_values_are_recorded_on_both_ways(api: aiohttp.ClientSession, way:
     ]
 
 
-@BOTH_WAYS
 async def test_t5_3_hanging_up_hides_no_change(
-    api: aiohttp.ClientSession, peer: Peer, way: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    api: aiohttp.ClientSession, peer: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def write_as_the_client_leaves(peer: Peer, asked: kv.ObjectRequest) -> None:
-        await kv.write_value(peer, asked)
+    submit = peer.consensus.submit
+
+    async def write_as_the_client_leaves(transaction: Transaction) -> None:
+        await submit(transaction)
         asking.cancel()
         await asyncio.Future()
 
-    monkeypatch.setitem(kv.OBJECT_HANDLERS, "PUT", write_as_the_client_leaves)
+    monkeypatch.setattr(peer.consensus, "submit", write_as_the_client_leaves)
     with listening(peer.audit.written) as written:
-        asking = asyncio.ensure_future(api.put("/v1/kv/a", headers=way))
+        asking = asyncio.ensure_future(api.put("/v1/kv/a"))
         await asyncio.wait_for(written.wait(), 30)
 
     assert await recorded(api, "who", "outcome") == [("token-file", "unknown")]
