@@ -28,14 +28,14 @@ from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment,
 from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
 from swarmlet.network.protocol.table import HERE, PublishedAddress, Route, RoutedEndpoint, Stamp, Update
 
-HERE_HOST, THERE_HOST, BUSY_HOST, TRUSTED_HOST = "127.0.0.51", "127.0.0.52", "127.0.0.53", "127.0.0.54"
+HERE_HOST, THERE_HOST, BUSY_HOST = "127.0.0.51", "127.0.0.52", "127.0.0.53"
 BACKEND, HAPROXY = Address("127.0.0.50", 9100), Address("127.0.0.50", 9101)
-PUBLISHED, RELAYED, UNENCRYPTED = (Address(HERE_HOST, port) for port in (9102, 9103, 9104))
+PUBLISHED, RELAYED = (Address(HERE_HOST, port) for port in (9102, 9103))
 """Each leads to the task of another node."""
 RELAY_PORT = 8422
 BUSY = Address(BUSY_HOST, 9102)
 """Published by a host whose traffic may use two cores."""
-TASK, NODES = TaskId("task"), (NodeId("here"), NodeId("there"), NodeId("trusted"))
+TASK, NODES = TaskId("task"), (NodeId("here"), NodeId("there"))
 BIG_BYTES = 10 << 20
 DESCRIPTORS = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 OPENED = min(5_000, DESCRIPTORS // 8)
@@ -65,14 +65,10 @@ listen bench
 class Traffic:
     """One host's traffic process, and the agent's side of it."""
 
-    def __init__(
-        self, workspace: Workspace, node: NodeId, host: str, cores: int = 1, virtual: str = "", trusts: str = ""
-    ) -> None:
-        """`trusts`: the network to which it relays unencrypted."""
+    def __init__(self, workspace: Workspace, node: NodeId, host: str, cores: int = 1, virtual: str = "") -> None:
         self._directory = workspace.path / host
         self._directory.mkdir()
         setup = Setup("bench", node, host, Address(host, RELAY_PORT), 60.0, DESCRIPTORS, cores, virtual)
-        setup = setup._replace(unencrypted_networks=(trusts,) if trusts else ())
         credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), node)
         output = self._directory / OUTPUT_NAME
         self.process = launch(command(self._directory), environment(), Start(setup, credentials.pem), output)
@@ -160,7 +156,6 @@ def measure(here: Traffic, tunnel: Tunnel, rounds: int, seconds: int) -> list[Ro
             take("big", party, megabytes_per_s(at, seconds, 4))
         take("new, two cores", "swarmlet", requests_per_s(BUSY, seconds, "-H", "Connection: close"))
         take("relayed", "swarmlet", megabytes_per_s(RELAYED, seconds, 1))
-        take("relayed", "unencrypted", megabytes_per_s(UNENCRYPTED, seconds, 1))
         take("relayed", "wireguard-go", megabytes_per_s(tunnel.address, seconds, 1, tunnel.here))
 
     def beside(title: str, name: str, unit: str, at_least: float) -> list[Row]:
@@ -173,7 +168,6 @@ def measure(here: Traffic, tunnel: Tunnel, rounds: int, seconds: int) -> list[Ro
         return [*rows, Row(f"{title}, ratio", round(value, 3), "×", PEER, 1.0, bar, value >= at_least, rounded)]
 
     relayed, tunnelled = samples["relayed", "swarmlet"], samples["relayed", "wireguard-go"]
-    unencrypted = samples["relayed", "unencrypted"]
     two_cores, theirs = samples["new, two cores", "swarmlet"], samples["new", PEER]
     stream = "a stream from host to host"
     return [
@@ -183,7 +177,6 @@ def measure(here: Traffic, tunnel: Tunnel, rounds: int, seconds: int) -> list[Ro
         *beside("bodies of 10 MB", "big", "MB/s", 1.3),
         compared_row(stream, relayed, "MB/s", "", [], at_least=200),
         compared_row(f"{stream}, ratio", relayed, "MB/s", "wireguard-go", tunnelled, at_least_ratio=4),
-        compared_row(f"{stream}, unencrypted", unencrypted, "MB/s", "by TLS", relayed, at_least_ratio=1.3),
         row("memory with 5,000 open connections", [memory_of_5000_mb(here)], "MB", at_most=100),
     ]
 
@@ -200,21 +193,19 @@ async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
     there_config = workspace.path / "tunnel.conf"
     there_config.write_text(NGINX.format(directory=workspace.path, at=tunnel.address).replace("/nginx.pid", "/2.pid"))
     workspace.spawn([*tunnel.there, "nginx", "-c", str(there_config)], workspace.path / "tunnel.log")
-    here, there, trusted = NODES
+    here, there = NODES
     hosts = [
-        Traffic(workspace, here, HERE_HOST, trusts=TRUSTED_HOST),
+        Traffic(workspace, here, HERE_HOST),
         Traffic(workspace, there, THERE_HOST),
-        Traffic(workspace, trusted, TRUSTED_HOST, trusts="127.0.0.0/8"),
         Traffic(workspace, here, BUSY_HOST, cores=2),
     ]
-    places = [(there, THERE_HOST, RELAY_PORT), (trusted, TRUSTED_HOST, RELAY_PORT)]
-    published = zip((PUBLISHED, RELAYED, UNENCRYPTED), NODES, strict=True)
+    places = [(there, THERE_HOST, RELAY_PORT)]
+    published = zip((PUBLISHED, RELAYED), NODES, strict=True)
     try:
         await hosts[0].tell({PublishedAddress("", at.port): route(node) for at, node in published}, places)
-        for host, node in ((hosts[1], there), (hosts[2], trusted)):
-            await host.tell({HERE: Route(ServiceId(""), (RoutedEndpoint(node, TASK, BACKEND.port, BACKEND),))}, [])
-        await hosts[3].tell({PublishedAddress("", BUSY.port): route(here)}, [])
-        for at in (BACKEND, HAPROXY, PUBLISHED, RELAYED, UNENCRYPTED, BUSY):
+        await hosts[1].tell({HERE: Route(ServiceId(""), (RoutedEndpoint(there, TASK, BACKEND.port, BACKEND),))}, [])
+        await hosts[2].tell({PublishedAddress("", BUSY.port): route(here)}, [])
+        for at in (BACKEND, HAPROXY, PUBLISHED, RELAYED, BUSY):
             await asyncio.to_thread(eventually, f"{at} answers", partial(answers, at))
         return await asyncio.to_thread(measure, hosts[0], tunnel, rounds, seconds)
     finally:

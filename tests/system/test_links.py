@@ -143,7 +143,7 @@ def test_a_firewall_on_the_far_host_sends_connections_back_to_the_relays(linked:
     one, two, _ = linked.agents
 
     with firewall(two, "forward", "ct state new drop"):
-        wait_for_way(one, two, "unencrypted relay")
+        wait_for_way(one, two, "tls")
         assert answers(linked, "db")
         assert "no probe passes by route or vxlan" in str(one.get("/v1/status")["links"])
 

@@ -119,21 +119,6 @@ def test_nobody_between_the_hosts_hears_what_tasks_say(three_hosts: Cluster) -> 
     assert not is_overheard(three_hosts.agents[0], "my-password", asking)
 
 
-def test_unless_both_hosts_trust_the_network_between_them(three_hosts: Cluster) -> None:
-    asking = partial(asked, three_hosts, "shop.web", "http://db:5432/my-password")
-    web, db, _ = three_hosts.agents
-    network = f"{three_hosts.addresses[0].rpartition('.')[0]}.0/24"
-    for agent in (db, web):
-        assert not is_overheard(web, "my-password", asking)
-        agent.stop()
-        agent.start(three_hosts.addresses, "--set", f'proxy.unencrypted_networks=["{network}"]')
-        three_hosts.wait_formed()
-
-    eventually("somebody hears it", lambda: is_overheard(web, "my-password", asking), 60)
-    ways = {(each["service"], each["node"], each["state"]) for each in web.get("/v1/traffic")["items"]}
-    assert ("shop.db", db.name, "unencrypted") in ways
-
-
 def test_names_outlive_whoever_serves_them(three_hosts: Cluster) -> None:
     """The process that answers, the rules that lead there, and the agent that tells it."""
     (db,) = three_hosts.tasks("shop.db")

@@ -21,8 +21,7 @@ class LinkView(Schema):
 
     node: str
     way: str
-    """Through the kernel: `route`, `vxlan` (both in clear) or `wireguard`. Through the traffic processes: `tls` or
-    `unencrypted relay`; `relay` while the nodes have not told which."""
+    """Through the kernel: `route`, `vxlan` (both in clear) or `wireguard`. Through the traffic processes: `tls`."""
     mtu: int | None = None
     """Of a way through the kernel."""
     why_not_direct: str = ""
@@ -148,7 +147,7 @@ class CarriedView(Schema):
     state: str = ""
     """`passed over` after a failure; `silent` where nobody vouches for its node; `unready`; else it has its share:
     `direct` where the kernel has lately taken clients there (`proxy.direct`; they count in `connected` alone),
-    `unencrypted` where the way to its node is (`proxy.unencrypted_networks`), or empty."""
+    or empty."""
 
 
 class UnwantedTaintView(Request):

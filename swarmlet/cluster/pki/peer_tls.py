@@ -18,8 +18,6 @@ from swarmlet.model.ids import KeyId, NodeId
 
 CALLS, RELAYS = "swarmlet-calls", "swarmlet-relays"
 """What a connection is for. Whoever speaks `mux` says it by ALPN (RFC 7301); its own hello then agrees on a version."""
-UNENCRYPTED = "swarmlet-relays-unencrypted"
-"""Relays, on a connection whose encryption ends with the handshake (`transport.unencrypted`)."""
 JOIN = "swarmlet-join"
 """A host without a certificate asks for one (`transport.join_stream`)."""
 RELAY_ROLE = "relay"
@@ -82,13 +80,9 @@ class PeerContexts:
         self.server_context = _context(ssl.PROTOCOL_TLS_SERVER, chain_pem, trusted_pem)
         self.client_context = _context(ssl.PROTOCOL_TLS_CLIENT, chain_pem, trusted_pem)
         self.relay_context = _context(ssl.PROTOCOL_TLS_CLIENT, chain_pem, trusted_pem)
-        self.unencrypted_server_context = _context(ssl.PROTOCOL_TLS_SERVER, chain_pem, trusted_pem)
-        self.unencrypted_relay_context = _context(ssl.PROTOCOL_TLS_CLIENT, chain_pem, trusted_pem)
         self.server_context.set_alpn_protocols([CALLS, RELAYS])
         self.client_context.set_alpn_protocols([CALLS])
         self.relay_context.set_alpn_protocols([RELAYS])
-        self.unencrypted_server_context.set_alpn_protocols([UNENCRYPTED])
-        self.unencrypted_relay_context.set_alpn_protocols([UNENCRYPTED])
 
 
 def proof_of(connection: ssl.SSLObject | ssl.SSLSocket) -> Proof:
@@ -110,7 +104,7 @@ def peer_node_id(connection: ssl.SSLObject | ssl.SSLSocket) -> NodeId:
 
 
 def spoken_protocol(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
-    """`CALLS`, `RELAYS` or `UNENCRYPTED`. Raises `UnknownPeer`."""
+    """`CALLS` or `RELAYS`. Raises `UnknownPeer`."""
     protocol = connection.selected_alpn_protocol()
     if protocol is None:
         raise UnknownPeer("the peer speaks no protocol of this release")

@@ -81,14 +81,14 @@ async def first_bytes(accepted: socket.socket, timeout_s: float) -> bytes:
     """As soon as some have come; they are left there to be read. Raises `NothingSaid`, or `TimeoutError` when nothing
     comes."""
     async with asyncio.timeout(timeout_s):
-        await until_readable(accepted)
+        await _until_readable(accepted)
     said = accepted.recv(FIRST_BYTES_MAX, socket.MSG_PEEK)
     if not said:
         raise NothingSaid
     return said
 
 
-async def until_readable(connection: socket.socket) -> None:
+async def _until_readable(connection: socket.socket) -> None:
     """Or until the other end has gone."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(connection, readable.set)

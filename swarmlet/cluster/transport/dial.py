@@ -14,7 +14,6 @@ from contextlib import ExitStack, asynccontextmanager
 
 from swarmlet.cluster.pki.peer_gate import Barred
 from swarmlet.cluster.pki.peer_tls import Proof, proof_of
-from swarmlet.cluster.transport import unencrypted
 from swarmlet.cluster.transport.errors import ForeignPeer, NoConnection, PeerRefused, PeerUnavailable, Target, in_words
 from swarmlet.cluster.transport.protocol import PeerProtocol
 from swarmlet.errors import SwarmletError
@@ -63,14 +62,14 @@ async def dial(
     protocol: PeerProtocol,
     bars: Callable[[Proof], Barred | None],
     *,
-    is_encrypted: bool = True,
     is_patient: bool = True,
 ) -> None:
-    """Connects the protocol to the target. Raises `PeerUnavailable` within the two time-outs; `StaysEncrypted` where
-    the connection can't be without encryption. `is_patient`: else the handshake has no more time than the host."""
+    """Connects the protocol to the target. Raises `PeerUnavailable` within the two time-outs.
+
+    Unless `is_patient`, the handshake gets the same short timeout as the TCP connection.
+    """
     handshake_s = HANDSHAKE_TIMEOUT_S if is_patient else CONNECT_TIMEOUT_S
     undecided = _Undecided()
-    shake_hands = _shake_hands if is_encrypted else unencrypted.shake_hands
     failure: type[PeerUnavailable] = NoConnection
     missed = f"no connection to {address} within {CONNECT_TIMEOUT_S:g} s"
     try:
@@ -84,12 +83,10 @@ async def dial(
             if plain.is_closing():
                 raise ConnectionResetError("it closed the connection at once")
             async with asyncio.timeout(handshake_s):
-                transport, proof = await shake_hands(plain, context)
+                transport, proof = await _shake_hands(plain, context)
         except BaseException:
             plain.abort()
             raise
-    except unencrypted.StaysEncrypted:
-        raise
     except TimeoutError as error:
         raise failure(target, missed) from error
     except ssl.SSLCertVerificationError as error:

@@ -25,7 +25,6 @@ from swarmlet._util.connection_budget import ConnectionBudget, Grant
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.pki.peer_gate import Barred
 from swarmlet.cluster.pki.peer_tls import CALLS, JOIN, PeerContexts, Proof, UnknownPeer, proof_of
-from swarmlet.cluster.transport import unencrypted
 from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, NothingSaid, first_bytes
 from swarmlet.cluster.transport.dial import HANDSHAKE_TIMEOUT_S, SHUTDOWN_TIMEOUT_S
 from swarmlet.cluster.transport.errors import in_words
@@ -79,7 +78,7 @@ class InboundConnection(PeerProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         try:
-            self.proof = self.proof or proof_of(transport.get_extra_info("ssl_object"))
+            self.proof = proof_of(transport.get_extra_info("ssl_object"))
         except UnknownPeer:
             self.abort()
             return
@@ -127,12 +126,11 @@ class PeerListener:
         handlers: Handlers,
         scope: TaskScope,
         on_peer: Callable[[NodeId], None],
-        unencrypted_networks: unencrypted.TrustedNetworks,
     ) -> None:
         """`on_peer` hears of every peer that dials."""
         self.listener: socket.socket | None = None
         """Whoever owns this binds it, and sets it once."""
-        self._credentials, self._budget, self._unencrypted_networks = credentials, budget, unencrypted_networks
+        self._credentials, self._budget = credentials, budget
         self.handlers, self.scope, self.on_peer = handlers, scope, on_peer
         self._handshakes = Handshakes(budget.strangers.limit)
         self._under_way: dict[Handshake, InboundConnection] = {}
@@ -260,7 +258,7 @@ class PeerListener:
                 await self.on_join(connection.accepted, handshake.host)
                 self._drop(connection)
                 return
-            await self._take_over(connection, hello)
+            await self._take_over(connection)
         except NothingSaid:
             self.counters.knocks += 1
             self._drop(connection)
@@ -278,15 +276,9 @@ class PeerListener:
             if len(self._proven_hosts) > PROVEN_HOSTS_MAX:
                 del self._proven_hosts[next(iter(self._proven_hosts))]
 
-    async def _take_over(self, connection: InboundConnection, hello: bytes) -> None:
+    async def _take_over(self, connection: InboundConnection) -> None:
         """Raises `OSError` and `UnknownPeer` where it is no peer's."""
         loop, accepted = asyncio.get_running_loop(), connection.accepted
-        if unencrypted.is_asked_for(hello) and connection.handshake.host in self._unencrypted_networks:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-                context = self._credentials.unencrypted_server_context
-                connection.proof = await unencrypted.prove(accepted, context, is_server=True)
-            await loop.connect_accepted_socket(lambda: connection, accepted)
-            return
         await loop.connect_accepted_socket(
             lambda: connection,
             accepted,

@@ -11,7 +11,7 @@ Rules:
 
 import asyncio
 import socket
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing
 from random import SystemRandom
 from typing import Self
@@ -43,7 +43,6 @@ from swarmlet.cluster.transport.rpc import handlers
 from swarmlet.cluster.transport.rpc.handlers import Handlers, as_remote_error
 from swarmlet.cluster.transport.rpc.requests import checked
 from swarmlet.cluster.transport.sockets import end_lost, open_listener
-from swarmlet.cluster.transport.unencrypted import TrustedNetworks
 from swarmlet.model.ids import Address, KeyId, NodeId
 
 LINKS_MAX = 4096
@@ -87,10 +86,8 @@ class PeerNetwork:
         listen: Address,
         resolve: Callable[[NodeId], Address | None],
         budget: ConnectionBudget | None = None,
-        unencrypted_networks: Iterable[str] = (),
     ) -> None:
-        """`budget`: what the process may spend; without one, what every Linux process may. `unencrypted_networks`: on
-        which relays need no encryption."""
+        """`budget`: what the process may spend; without one, what every Linux process may."""
         self.node_id = node_id
         self._credentials, self._listen, self._resolve = credentials, listen, resolve
         self._budget = budget or ConnectionBudget.of(DESCRIPTORS_USUAL)
@@ -98,11 +95,8 @@ class PeerNetwork:
         self._handlers, self._dial_turns = Handlers(), DialTurns()
         self._scope = TaskScope("peers")
         self._links: dict[Target, PeerLink] = {}
-        networks = TrustedNetworks(unencrypted_networks)
-        self._relays = RelayPool(credentials, self._scope, self._budget.relays.limit // IDLE_RELAYS_PART, networks)
-        self.inbound = PeerListener(
-            credentials, self._budget, self._handlers, self._scope, self._on_inbound_peer, networks
-        )
+        self._relays = RelayPool(credentials, self._scope, self._budget.relays.limit // IDLE_RELAYS_PART)
+        self.inbound = PeerListener(credentials, self._budget, self._handlers, self._scope, self._on_inbound_peer)
         self._on_refused: Callable[[NodeId], None] | None = None
         self._closed = False
         self._counters = PeerCounters(self.inbound.counters, self._relays.counters)

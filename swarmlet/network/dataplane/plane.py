@@ -24,7 +24,7 @@ from swarmlet.network.ingress.canary_counter import CountsByTask
 from swarmlet.network.ingress.measures import Measured
 from swarmlet.network.policy.relay_guard import RelayGuard
 from swarmlet.network.protocol.messages import ControlKind, Setup, Start
-from swarmlet.network.protocol.shown import ShownPort, marked, together
+from swarmlet.network.protocol.shown import ShownPort, together
 from swarmlet.network.protocol.table import (
     ANY_PORT,
     BACKEND,
@@ -66,7 +66,6 @@ class DataPlane:
             start.setup.relays,
             self._nodes.addresses.get,
             self._budget,
-            start.setup.unencrypted_networks,
         )
         self._network.set_gate(PeerGate(*start.gate))
         self._nodes.open_straight = self._network.open_relay
@@ -279,7 +278,7 @@ class DataPlane:
     def show(self) -> list[ShownPort]:
         """What the proxy carries, and the kernel."""
         by_kernel = self._names.show() if self._names is not None else []
-        return marked(together((self.proxy.show(), by_kernel)), self._nodes.unencrypted)
+        return together((self.proxy.show(), by_kernel))
 
     # Now and then
 

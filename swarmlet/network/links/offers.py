@@ -23,9 +23,6 @@ from swarmlet.model.subnets import own_subnet
 from swarmlet.network.links.choice import LinkEnd, LinkNode, LinkReport, LinkRoster, trusts
 from swarmlet.network.links.packets import probe_address
 
-RELAYS = {True: "tls", False: "unencrypted relay", None: "relay"}
-"""By whether they are encrypted."""
-
 
 class WayToPeer(NamedTuple):
     way: str
@@ -55,9 +52,11 @@ def roster_of(
 
 
 def is_encrypted(observed: ObservedState, one: NodeId, other: NodeId) -> bool | None:
-    """What tasks of two nodes say to each other, by link or by relay. None where the nodes have not told enough."""
+    """Return False if the two nodes may use a plaintext link, or None if their settings are not known yet."""
     ends = {other: _end_of(observed, one), one: _end_of(observed, other)}
     for far, end in ends.items():
+        if end and not end.is_direct:
+            return True
         if end and far in observed.nodes and not trusts(end.trusted, observed.nodes[far].address.host):
             return True
     return False if all(ends.values()) else None
@@ -67,7 +66,7 @@ def way_to(observed: ObservedState, own: NodeId, peer: NodeId, reports: Mapping[
     """`reports`: of this node's traffic process."""
     end = _end_of(observed, own)
     kind, mtu, why = reports.get(peer, LinkReport(why_closed="no link is set up" if end and end.is_direct else ""))
-    return WayToPeer(kind or RELAYS[is_encrypted(observed, own, peer)], mtu or None, why)
+    return WayToPeer(kind or "tls", mtu or None, why)
 
 
 def _end_of(observed: ObservedState, id_: NodeId) -> LinkEnd | None:

@@ -1,6 +1,6 @@
 """What a proxy carries, as people are shown it."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 
@@ -13,7 +13,7 @@ class ShownEndpoint(NamedTuple):
     failed: int
     connect_ms: float
     state: str
-    """Why it is not asked like the others, else whether the way to it is unencrypted; empty where it is neither."""
+    """Why it is not asked like the others, or empty."""
 
 
 class ShownPort(NamedTuple):
@@ -30,19 +30,6 @@ def shown_ports(told: Iterable[tuple[Any, ...]]) -> list[ShownPort]:
     """As another process tells them."""
     found = (ShownPort(*each) for each in told)
     return [each._replace(endpoints=tuple(ShownEndpoint(*endpoint) for endpoint in each.endpoints)) for each in found]
-
-
-def marked(ports: Iterable[ShownPort], unencrypted: Collection[str]) -> list[ShownPort]:
-    """`unencrypted`: the nodes to which the way is."""
-    return [
-        port._replace(
-            endpoints=tuple(
-                each._replace(state=each.state or ("unencrypted" if each.node in unencrypted else ""))
-                for each in port.endpoints
-            )
-        )
-        for port in ports
-    ]
 
 
 def together(processes: Iterable[Iterable[ShownPort]]) -> list[ShownPort]:

@@ -23,17 +23,9 @@ class ToNodes:
         """Where each node's traffic process accepts relays. Nodes that left stay in it: some bytes each."""
         self.open_straight: OpenRelay
         """`PeerNetwork.open_relay`, of the network that reads `addresses`."""
-        self.unencrypted: set[NodeId] = set()
-        """Nodes to which the latest relay was so, on a part of the way at least."""
 
     async def open_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         """Raises `SwarmletError`."""
-        relay = await self._open_relay(node, header, factory, timeout_s)
-        is_encrypted = relay.get_extra_info("ssl_object") is not None
-        (self.unencrypted.discard if is_encrypted else self.unencrypted.add)(node)
-        return relay
-
-    async def _open_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         until = time.monotonic() + timeout_s
         if self._detours.is_needed(node, time.monotonic()) and node in (living := self._living()):
             for third in self._detours.thirds(node, self.addresses, living, time.monotonic()):

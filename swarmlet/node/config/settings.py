@@ -112,8 +112,8 @@ class ProxySettings(ConfigSection):
     other nodes. It is quicker; the task is then chosen by chance."""
     unencrypted_networks: tuple[values.Network, ...] = Field(default=(), strict=False, max_length=NETWORKS_MAX)
     """Networks between hosts, as in ["10.1.0.0/16"], on which nobody else listens, or where all is encrypted already.
-    What tasks on two nodes say to each other is not encrypted there, where both nodes name a network that has the other
-    one's address. Large transfers are quicker then."""
+    With `direct`, two nodes that each list the other's address use a plaintext link (a route or VXLAN) instead of
+    WireGuard. Relays are always encrypted."""
     cores: int = Field(default=1, ge=1, le=64)
     """How many processor cores may carry traffic at once. Each is a process of 30 MB; one alone carries some ten
     thousand requests, or a gigabyte, a second."""

@@ -14,7 +14,7 @@ from swarmlet.cluster.transport import dial as dialling
 from swarmlet.cluster.transport.dial import DIALS_AT_ONCE, DialTurns, dial
 from swarmlet.cluster.transport.errors import PeerUnavailable
 from swarmlet.cluster.transport.protocol import PeerProtocol
-from tests.cluster.transport.transport_builders import ALICE, BOB, KEY, LOOPBACK, a_cluster, until
+from tests.cluster.transport.transport_builders import ALICE, BOB, KEY, a_cluster, until
 
 TURNS_MAX = 400
 """More than a handshake on loopback takes."""
@@ -31,20 +31,16 @@ class Recording(PeerProtocol):
         self.heard.append("lost")
 
 
-@pytest.mark.parametrize("is_encrypted", [True, False])
-async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_that_was(is_encrypted: bool) -> None:
+async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_that_was() -> None:
     """Another dial is made for it then, and it must not take the end of the first connection for that of its own."""
     credentials = PeerCredentials(KeyRing((KEY,)), ALICE)
-    context = credentials.client_context if is_encrypted else credentials.unencrypted_relay_context
+    context = credentials.client_context
     called_off = 0
     async with a_cluster() as cluster:
-        cluster.unencrypted_networks = (LOOPBACK,)
         bob = await cluster.start(BOB)
         for turns in range(TURNS_MAX):
             protocol = Recording()
-            attempt = asyncio.create_task(
-                dial(BOB, bob.address, context, protocol, credentials.bars, is_encrypted=is_encrypted)
-            )
+            attempt = asyncio.create_task(dial(BOB, bob.address, context, protocol, credentials.bars))
             for _ in range(turns):
                 await asyncio.sleep(0)
             if attempt.done():

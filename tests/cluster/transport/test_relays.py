@@ -1,4 +1,4 @@
-"""Relays between agents: raw bytes with half-close, refusal and reuse, encrypted or not."""
+"""Relays between agents: raw bytes with half-close, refusal and reuse."""
 
 import asyncio
 import socket
@@ -14,13 +14,7 @@ from swarmlet.cluster.transport.relays import client
 from swarmlet.cluster.transport.relays.client import DIALS_PER_PEER_MAX
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
-from tests.cluster.transport.transport_builders import ALICE, BOB, DEADLINE_S, LOOPBACK, Cluster, a_cluster, until
-
-
-@pytest.fixture(autouse=True, params=[(), (LOOPBACK,)], ids=["encrypted", "unencrypted"])
-def _networks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "unencrypted_networks", request.param)
-
+from tests.cluster.transport.transport_builders import ALICE, BOB, DEADLINE_S, Cluster, a_cluster, until
 
 LARGE_BYTES = 20 << 20
 """More than the kernel takes at once."""

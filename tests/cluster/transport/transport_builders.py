@@ -14,7 +14,6 @@ from swarmlet.model.observed import Address
 KEY, FOREIGN_KEY = ClusterKey(b"k" * 32), ClusterKey(b"f" * 32)
 ALICE, BOB, CAROL = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
 ANY_PORT = Address("127.0.0.1", 0)
-LOOPBACK = "127.0.0.0/8"
 DEADLINE_S = 30.0
 
 
@@ -27,9 +26,8 @@ async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -
 class Cluster:
     """Some agents that know each other's addresses."""
 
-    unencrypted_networks: tuple[str, ...] = ()
     descriptors = DESCRIPTORS_USUAL
-    """Both of those that are started from now on."""
+    """The limit of agents that are started from now on."""
 
     def __init__(self) -> None:
         self.addresses: dict[NodeId, Address] = {}
@@ -37,10 +35,8 @@ class Cluster:
 
     def make(self, node_id: NodeId, key: ClusterKey = KEY, listen: Address = ANY_PORT) -> PeerNetwork:
         credentials = PeerCredentials(KeyRing((key,)), node_id)
-        budget, networks = ConnectionBudget.of(self.descriptors), self.unencrypted_networks
-        return PeerNetwork(
-            node_id, credentials, listen, self.addresses.get, budget=budget, unencrypted_networks=networks
-        )
+        budget = ConnectionBudget.of(self.descriptors)
+        return PeerNetwork(node_id, credentials, listen, self.addresses.get, budget=budget)
 
     async def start_old(self, node_id: NodeId) -> PeerNetwork:
         """An agent that offers no protocol by ALPN, as the first releases did."""

@@ -7,7 +7,7 @@ from swarmlet.cli.commands.status import link_lines
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.observed import LinkOffer, Liveness, NodeFacts, ObservedNode, ObservedState
 from swarmlet.network.links.choice import LinkEnd, LinkNode, LinkRoster, kinds_between
-from swarmlet.network.links.offers import way_to
+from swarmlet.network.links.offers import is_encrypted, way_to
 
 A, B = NodeId("a"), NodeId("b")
 LAN = ("10.1.0.0/16",)
@@ -46,17 +46,27 @@ def test_an_agent_that_is_behind_changes_offers_but_no_members() -> None:
 
 
 @pytest.mark.parametrize(
-    ("own", "peer", "way"),
-    [(LAN, LAN, "unencrypted relay"), (LAN, (), "tls"), ((), LAN, "tls"), ((), None, "tls"), (LAN, None, "relay")],
+    ("own", "peer", "is_direct", "expected"),
+    [
+        (LAN, LAN, True, False),
+        (LAN, LAN, False, True),
+        (LAN, (), True, True),
+        ((), LAN, True, True),
+        ((), None, True, True),
+        (LAN, None, True, None),
+    ],
 )
-def test_a_relay_is_called_encrypted_only_where_it_is(own: tuple[str], peer: tuple[str] | None, way: str) -> None:
+def test_only_a_link_between_nodes_that_trust_each_other_is_in_plaintext(
+    own: tuple[str], peer: tuple[str] | None, is_direct: bool, expected: bool | None
+) -> None:
     nodes = {}
     for id_, end, trusted in ((A, OWN, own), (B, PEER, peer)):
-        offer = None if trusted is None else LinkOffer(unencrypted_networks=trusted)
+        offer = None if trusted is None else LinkOffer(is_direct=is_direct, unencrypted_networks=trusted)
         facts = NodeFacts(name=id_, version="", runtime="", cpus=1, memory_bytes=1, link=offer)
         nodes[id_] = ObservedNode(id_, id_, Address(*end[:2]), Liveness.ALIVE, facts)
 
-    assert way_to(ObservedState(nodes), A, B, {}) == (way, None, "")
+    assert is_encrypted(ObservedState(nodes), A, B) is expected
+    assert way_to(ObservedState(nodes), A, B, {}).way == "tls"
 
 
 def test_status_has_one_line_for_all_nodes_that_are_reached_alike() -> None:

@@ -47,7 +47,6 @@ async def three_nodes(serving: Address) -> AsyncIterator[ToNodes]:
             credentials,
             Address("127.0.0.1", 0),
             resolve or addresses.get,  # type: ignore[arg-type]
-            unencrypted_networks=("127.0.0.0/8",) if node != BOB else (),
         )
 
     alice, bob, carol = network(ALICE, to_nodes.addresses.get), network(BOB), network(CAROL)
@@ -72,7 +71,6 @@ async def test_a_node_that_is_cut_off_is_reached_by_a_third(monkeypatch: pytest.
         word = Word()
         await ask(encode_header(RelayHeader(TASK, 80)), lambda: word, 3.0)
         assert await word.said == b"bob"
-        assert to_nodes.unencrypted == {BOB}, "as far as the third"
         datagrams = Word()
         await ask(encode_header(RelayHeader(TASK, 80, "udp")), lambda: datagrams, 3.0)
         with pytest.raises(RemoteError, match="task gone: does not serve port 80"):

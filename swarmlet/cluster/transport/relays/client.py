@@ -12,8 +12,6 @@ Rules:
   to be given up. So a connection that is made, or becomes idle, goes to the newest relay that waits (Maurer, "Fail at
   Scale", ACM Queue 2015: LIFO), and a dial goes on when the relay that caused it is gone.
 - One whose peer's host has vanished is ended when its bytes are unanswered for too long, or by `drop`.
-- On networks that people trust, connections are not encrypted (`unencrypted`). Where that fails, all to the peer are
-  for `ENCRYPTED_FOR_S`.
 """
 
 import asyncio
@@ -21,7 +19,6 @@ import time
 from collections.abc import Callable
 from math import inf
 
-import structlog
 from msgspec import Struct, field
 
 from swarmlet._util.task_scope import TaskScope
@@ -32,8 +29,6 @@ from swarmlet.cluster.transport.mux import Received, Stream
 from swarmlet.cluster.transport.relays.stream import RelayCarrier
 from swarmlet.cluster.transport.rpc.requests import Form, decode_refusal, encode_request
 from swarmlet.cluster.transport.sockets import least_round_trip_s
-from swarmlet.cluster.transport.unencrypted import StaysEncrypted, TrustedNetworks
-from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId
 
 IDLE_PER_PEER_MAX = 256
@@ -47,11 +42,8 @@ NEAR_S = 0.002
 """Below this round trip, a handshake spends more time computing than waiting."""
 TURNOVER_S = 0.5
 """After a relay has freed a connection, the next one is expected for this long."""
-ENCRYPTED_FOR_S = 60.0
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
-
-log = structlog.get_logger()
 
 
 class RelayClient(RelayCarrier):
@@ -63,11 +55,9 @@ class RelayClient(RelayCarrier):
         address: Address,
         on_idle: Callable[["RelayClient"], None],
         on_lost: Callable[["RelayClient"], None],
-        *,
-        is_encrypted: bool,
     ) -> None:
         super().__init__(has_dialled=True)
-        self.peer, self.address, self.is_encrypted = target, address, is_encrypted
+        self.peer, self.address = target, address
         self._on_idle, self._on_lost = on_idle, on_lost
         self.is_fresh = True
         """It has not idled yet."""
@@ -128,10 +118,6 @@ class RelayCounters(Struct):
     opened: int = 0
     reused: int = 0
     """Of `opened`: without a new connection."""
-    unencrypted: int = 0
-    """Of `opened`."""
-    stayed_encrypted: int = 0
-    """Connections that were to be unencrypted, and could not be."""
     refused: int = 0
 
 
@@ -165,15 +151,10 @@ class _Queue(Struct):
 class RelayPool:
     """All relay connections of this agent to its peers, in use or idle."""
 
-    def __init__(
-        self, credentials: PeerContexts, scope: TaskScope, idle_max: int, unencrypted_networks: TrustedNetworks
-    ) -> None:
+    def __init__(self, credentials: PeerContexts, scope: TaskScope, idle_max: int) -> None:
         """`scope` owns the dials."""
         self._credentials, self._scope = credentials, scope
         self._idle_max = idle_max
-        self._unencrypted_networks = unencrypted_networks
-        self._encrypted_until: dict[Address, float] = {}
-        """Of those in such networks, where it had to be."""
         self.connections: set[RelayClient] = set()
         self._idle: dict[NodeId, list[RelayClient]] = {}
         self._queues: dict[tuple[NodeId, Address], _Queue] = {}
@@ -194,16 +175,13 @@ class RelayPool:
             except RemoteError:
                 self.counters.refused += 1
                 raise
-            except PeerUnavailable as error:
+            except PeerUnavailable:
                 if is_fresh:
-                    if not client.is_encrypted:
-                        self._encrypt(target, address, error)
                     raise
                 # It had died unnoticed; so may have the others that idle.
                 continue
             self.counters.opened += 1
             self.counters.reused += not is_fresh
-            self.counters.unencrypted += not client.is_encrypted
             return transport
 
     async def _idle_or_fresh(self, target: NodeId, address: Address) -> RelayClient:
@@ -242,33 +220,17 @@ class RelayPool:
         self._dial_enough(queue)
 
     async def _dial_fresh(self, target: NodeId, address: Address) -> RelayClient:
-        is_encrypted, credentials = self._is_encrypted(address), self._credentials
-        fresh = RelayClient(target, address, self._free, self._forget, is_encrypted=is_encrypted)
+        credentials = self._credentials
+        fresh = RelayClient(target, address, self._free, self._forget)
         self.connections.add(fresh)
         try:
-            context = credentials.relay_context if is_encrypted else credentials.unencrypted_relay_context
             # A client waits, and there may be another way: by the agent's port, or by a third node.
-            await dial(target, address, context, fresh, credentials.bars, is_encrypted=is_encrypted, is_patient=False)
-        except StaysEncrypted as error:
-            self.connections.discard(fresh)
-            self._encrypt(target, address, error)
-            return await self._dial_fresh(target, address)
+            await dial(target, address, credentials.relay_context, fresh, credentials.bars, is_patient=False)
         except BaseException:
             fresh.abort()
             self.connections.discard(fresh)
             raise
         return fresh
-
-    def _is_encrypted(self, address: Address) -> bool:
-        """Whether the next connection there is."""
-        until = self._encrypted_until.get(address, 0.0)
-        return address.host not in self._unencrypted_networks or asyncio.get_running_loop().time() < until
-
-    def _encrypt(self, target: NodeId, address: Address, reason: SwarmletError) -> None:
-        self.counters.stayed_encrypted += 1
-        if address not in self._encrypted_until:  # one line is enough
-            log.warning("relays_stay_encrypted", peer=target, address=str(address), problem=str(reason))
-        self._encrypted_until[address] = asyncio.get_running_loop().time() + ENCRYPTED_FOR_S
 
     def expire(self, now: float) -> None:
         """Called now and then by the owner."""
@@ -297,7 +259,7 @@ class RelayPool:
         clients = self._idle.get(target, [])
         while clients:
             client = clients.pop()
-            if client.is_open and client.address == address and client.is_encrypted == self._is_encrypted(address):
+            if client.is_open and client.address == address:
                 return client
             client.close()
         return None
