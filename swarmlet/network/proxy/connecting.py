@@ -3,8 +3,6 @@
 Rules:
 - A client is not read before an endpoint is connected (`endpoints`), so attempts can be repeated without losing a byte.
   When none can be, it is reset, and at once where nobody will ever listen.
-- Where the chosen task is on this host and takes the connection at once, the two sockets are joined then and there
-  (`socket_pipe`). All other clients get an asyncio task, and transports (`pipe`).
 - A client is joined to an endpoint only after the attempt has returned. An attempt may be given up in the very turn in
   which its connection was made (a process that has stood still finds both waiting), and takes that connection with it.
 - All ports share one account of the process's budget; a client that finds it empty is reset at once. So is one beyond
@@ -13,7 +11,6 @@ Rules:
 
 import asyncio
 import socket
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -35,7 +32,6 @@ from swarmlet.network.proxy.balancer import EndpointLoad
 from swarmlet.network.proxy.endpoints import Endpoints
 from swarmlet.network.proxy.idle import IdleTimer
 from swarmlet.network.proxy.pipe import Pipe, join
-from swarmlet.network.proxy.socket_pipe import Poller, SocketPipe
 from swarmlet.network.proxy.sockets import original_destination
 from swarmlet.network.proxy.to_tasks import ToTasks
 
@@ -156,23 +152,20 @@ class ProxyListener(TcpPort):
         scope: TaskScope,
         account: Account,
         counters: ProxyCounters,
-        poller: Poller | None = None,
         *,
         port: int = 0,
     ) -> None:
-        """Without a `poller` no client is joined at once: it is of no use where the tasks are elsewhere."""
         super().__init__(account, counters)
-        self._tasks, self._scope, self._poller = tasks, scope, poller
+        self._tasks, self._scope = tasks, scope
         self._endpoints = Endpoints(route, first_turn, tasks, port)
         self._clients: dict[Pipe, Grant] = {}
         self._upstreams: dict[Pipe, tuple[EndpointLoad, Grant]] = {}
-        self._socket_pipes: dict[SocketPipe, tuple[EndpointLoad, Grant]] = {}
-        self._idle_timers: dict[Pipe | SocketPipe, IdleTimer] = {}
+        self._idle_timers: dict[Pipe, IdleTimer] = {}
         self.route = route
 
     @property
     def active(self) -> int:
-        return len(self._clients) + len(self._socket_pipes)
+        return len(self._clients)
 
     def update(self, route: Route) -> None:
         self.route = route
@@ -181,8 +174,8 @@ class ProxyListener(TcpPort):
     def show(self) -> tuple[ShownEndpoint, ...]:
         return self._endpoints.balancer.show(self._loop.time())
 
-    def connections(self) -> list[Pipe | SocketPipe]:
-        return [*self._clients, *self._upstreams, *self._socket_pipes]
+    def connections(self) -> list[Pipe]:
+        return [*self._clients, *self._upstreams]
 
     def abort(self) -> None:
         self.stop_accepting()
@@ -198,43 +191,10 @@ class ProxyListener(TcpPort):
         grant = self._grant_for(accepted, DESCRIPTORS_A_CLIENT)
         if grant is None:
             return
-        name = _name_of(accepted)
-        first = self._endpoints.balancer.choose(self._loop.time(), (), name, has_waited=False)
-        if first is not None:
-            first.active += 1  # from the choice on: many clients at once must not all choose the same endpoint
-            if self._join_at_once(accepted, name, first, grant):
-                return
         client = Pipe(self._client_lost, buffer_bytes=buffer_bytes(self._counters.active))
         self._clients[client] = grant
-        serving = self._scope.spawn(self._serve(client, accepted, name, first))
+        serving = self._scope.spawn(self._serve(client, accepted, _name_of(accepted)))
         serving.add_done_callback(lambda _: self._close_if_unowned(client, accepted))
-
-    def _join_at_once(self, accepted: socket.socket, name: str, load: EndpointLoad, grant: Grant) -> bool:
-        """False: nothing has happened to the client."""
-        endpoint, begun = load.endpoint, time.perf_counter()
-        if self._poller is None or endpoint.local_address is None or endpoint.target_port in endpoint.header_ports:
-            return False
-        upstream = self._tasks.here.connect_at_once(endpoint.local_address, name)
-        if upstream is None:
-            return False
-        self._endpoints.balancer.succeeded(load, time.perf_counter() - begun)
-        self._counters.connected += 1
-        if self.route.sleeps:
-            self._tasks.on_use(self.route.service)
-        pipe = SocketPipe(self._poller, accepted, upstream, self._socket_pipe_lost)
-        self._socket_pipes[pipe] = load, grant
-        if self.route.choice.idle_s:
-            self._idle_timers[pipe] = IdleTimer(accepted, self.route.choice.idle_s, pipe.reset)
-        pipe.start()
-        return True
-
-    def _socket_pipe_lost(self, pipe: SocketPipe) -> None:
-        if pipe in self._idle_timers:
-            self._idle_timers.pop(pipe).cancel()
-        load, grant = self._socket_pipes.pop(pipe)
-        load.active -= 1
-        self._counters.active -= 1
-        grant.let_go()
 
     def _close_if_unowned(self, client: Pipe, accepted: socket.socket) -> None:
         """Where serving ended before there was a transport, nobody else closes the socket."""
@@ -250,15 +210,11 @@ class ProxyListener(TcpPort):
             self._counters.active -= 1
             grant.let_go()
 
-    async def _serve(self, client: Pipe, accepted: socket.socket, name: str, first: EndpointLoad | None) -> None:
+    async def _serve(self, client: Pipe, accepted: socket.socket, name: str) -> None:
         try:
-            try:
-                await self._loop.connect_accepted_socket(lambda: client, accepted)
-            finally:
-                if first is not None:
-                    first.active -= 1  # its attempt counts it again
+            await self._loop.connect_accepted_socket(lambda: client, accepted)
             attempt = partial(self._connect, client, name)
-            if not await self._endpoints.connect(name, attempt, lambda: client.transport is not None, first=first):
+            if not await self._endpoints.connect(name, attempt, lambda: client.transport is not None):
                 self._counters.failed += 1
                 client.reset()
         except OSError:  # it had gone before it was taken over

@@ -39,7 +39,6 @@ from swarmlet.network.protocol.table import (
 )
 from swarmlet.network.proxy.connecting import ProxyCounters, ProxyListener, TcpPort
 from swarmlet.network.proxy.relay import OpenRelay
-from swarmlet.network.proxy.socket_pipe import Poller
 from swarmlet.network.proxy.to_tasks import ToTasks
 from swarmlet.network.proxy.udp.sockets import Origin, open_published
 from swarmlet.network.proxy.udp_carrier import Answer, DatagramCarrier
@@ -86,7 +85,6 @@ class Proxy:
         self.first_turn = zlib.crc32(local.encode())
         self._account = account
         self._scope = TaskScope("proxy")
-        self._poller = Poller()
         self._routes: dict[PublishedAddress, Route] = {}
         """Also of those ports of virtual addresses that somebody has asked for. Nobody listens for them here."""
         self._published: RoutesByPort = {}
@@ -268,7 +266,6 @@ class Proxy:
             listener.abort()
         self._listeners.clear()
         self._draining.clear()
-        self._poller.close()
         # Aborted transports tell their ends in the next turns of the loop.
         for _ in range(3):
             await asyncio.sleep(0)
@@ -404,7 +401,6 @@ class Proxy:
             self._scope,
             self._account,
             self.counters,
-            self._poller,
             port=published.port,
         )
 

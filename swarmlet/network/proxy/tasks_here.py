@@ -23,7 +23,6 @@ from swarmlet.network.protocol.callers import plain
 
 IP_BIND_ADDRESS_NO_PORT = 24
 """linux/in.h: any port, chosen for the very connection."""
-NONBLOCKING_STREAM = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 ANSWERED_WITHIN_S, AT_ONCE_S = 1.5, 0.05
 """It is on this host, but may have many clients at once: these are asked for again by the kernel after a second."""
 IN_A_ROW_MAX, AS_NODE_S = 3, 300.0
@@ -52,24 +51,6 @@ class TasksHere:
                 self._own = subnet.removesuffix("0/24")
                 network = IPv4Network(containers)
                 self._tasks = range(int(network[0]), int(network[-1]))
-
-    def connect_at_once(self, address: Address, client: str) -> socket.socket | None:
-        """None where it would take a wait, or fails: `connect` sees to all that.
-
-        Within one host the kernel has mostly done the whole handshake when the first call returns. The second one says
-        so (connect(2): EALREADY while it has not).
-        """
-        try:
-            as_client = self._socket_of(client, address, socket.SOCK_STREAM)
-            made = as_client or socket.socket(_family(address), NONBLOCKING_STREAM)
-        except OSError:  # no descriptor is left
-            return None
-        if made.connect_ex(address) != errno.EINPROGRESS or made.connect_ex(address):
-            made.close()
-            return None
-        if as_client is not None:
-            self._in_a_row, self._answered_at = 0, time.monotonic()
-        return made
 
     async def connect(self, address: Address, protocol: asyncio.Protocol, client: str = "") -> None:
         """Has no deadline of its own. Raises `OSError`."""

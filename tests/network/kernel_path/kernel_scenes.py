@@ -298,15 +298,28 @@ async def a_firewall_that_restores_an_old_map_is_corrected(host: SceneHost) -> N
     await until(lambda: listed("map endpoints").count(DB) == 1)
 
 
+class Asker(asyncio.Protocol):
+    """Does what `ask` does, as a protocol."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:
+        self.answer: asyncio.Future[tuple[int, ...]] = asyncio.get_running_loop().create_future()
+        self.port = transport.get_extra_info("sockname")[1]
+        transport.write(b"?")
+
+    def data_received(self, data: bytes) -> None:
+        self.answer.set_result(tuple(data))
+
+
 async def a_call_in_a_clients_name_does_not_disturb_its_own(host: SceneHost) -> None:
     """Both are from the same address and port to the same address and port."""
     own = await connect(WEB, to=at(FIRST), port=40_000)
     run("sysctl", "-w", "net.ipv4.ip_local_port_range=40000 40000")
 
-    foreign = host.proxy.tasks.here.connect_at_once(Address(at(FIRST), PORT), at(WEB))
+    foreign = Asker()
+    await host.proxy.tasks.here.connect(Address(at(FIRST), PORT), foreign, at(WEB))
 
-    assert foreign is not None and foreign.getsockname()[1] == own.getsockname()[1]
-    assert await ask(foreign) == await ask(own) == (FIRST, WEB)
+    assert foreign.port == own.getsockname()[1]
+    assert await asyncio.wait_for(foreign.answer, PATIENCE_S) == await ask(own) == (FIRST, WEB)
 
 
 async def a_flow_does_not_reach_the_next_owner_of_an_address(host: SceneHost) -> None:

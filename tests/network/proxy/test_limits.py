@@ -18,7 +18,6 @@ def a_table(port: int, backend: Backend, choice: Choice) -> RoutesByPort:
     return {PublishedAddress("", port): Route(WEB, (an_endpoint("a", backend.address),), choice=choice)}
 
 
-@pytest.mark.usefixtures("is_joined_at_once")
 async def test_a_client_beyond_the_limit_is_reset_until_another_one_leaves() -> None:
     port = a_free_port()
     async with a_backend("a") as a, a_proxy(a_table(port, a, Choice(connections_max=2))) as proxy:
@@ -37,7 +36,6 @@ async def test_a_client_beyond_the_limit_is_reset_until_another_one_leaves() -> 
         assert proxy.counters.over_limit == 1 and proxy.is_limited(PublishedAddress("", port))
 
 
-@pytest.mark.usefixtures("is_joined_at_once")
 async def test_an_idle_connection_is_reset_and_its_time_counts_from_the_last_byte() -> None:
     port = a_free_port()
     async with a_backend("a") as a, a_proxy(a_table(port, a, Choice(idle_s=IDLE_S))), asyncio.timeout(DEADLINE_S):

@@ -9,10 +9,7 @@ from lab.ports import a_free_port
 from swarmlet.cluster.transport.sockets import end_lost, refuse
 from swarmlet.model.observed import Address
 from swarmlet.network.proxy.pipe import Pipe
-from swarmlet.network.proxy.socket_pipe import SocketPipe
 from tests.network.traffic_builders import a_backend, a_proxy, a_table, an_endpoint, until
-
-pytestmark = pytest.mark.usefixtures("is_joined_at_once")
 
 
 async def test_a_client_that_is_gone_is_found_though_the_endpoint_ignores_its_end() -> None:
@@ -39,12 +36,11 @@ async def test_a_client_that_is_gone_is_found_though_the_endpoint_ignores_its_en
 async def test_one_connection_that_can_not_be_looked_at_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     looked = []
 
-    def fail(pipe: Pipe | SocketPipe) -> None:
+    def fail(pipe: Pipe) -> None:
         looked.append(pipe)
         raise RuntimeError("nobody thought of this")
 
     monkeypatch.setattr(Pipe, "end_if_lost", fail)
-    monkeypatch.setattr(SocketPipe, "end_if_lost", fail)
     port = a_free_port()
     async with a_backend("1") as one, a_proxy(a_table(port, an_endpoint("a", one.address))) as proxy:
         clients = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]

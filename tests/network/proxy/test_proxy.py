@@ -24,8 +24,6 @@ from swarmlet.network.proxy.pipe import reset
 from swarmlet.network.proxy.proxy import Proxy
 from tests.network.traffic_builders import DEADLINE_S, WEB, a_backend, a_proxy, a_table, an_endpoint, ask, until
 
-pytestmark = pytest.mark.usefixtures("is_joined_at_once")
-
 FLOODING = 40
 LARGE = bytes(range(256)) * (64 << 10)
 
@@ -150,7 +148,7 @@ async def test_what_leaves_the_table_keeps_its_connections_and_gets_no_new_ones(
         await writer.wait_closed()
 
 
-async def test_a_reader_that_does_not_read_stops_the_sender_and_grows_nothing(is_joined_at_once: bool) -> None:
+async def test_a_reader_that_does_not_read_stops_the_sender_and_grows_nothing() -> None:
     port = a_free_port()
     async with a_backend("") as one, a_proxy(a_table(port, an_endpoint("a", one.address))) as proxy:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -167,11 +165,7 @@ async def test_a_reader_that_does_not_read_stops_the_sender_and_grows_nothing(is
                 async with asyncio.timeout(0.5):
                     await writer.drain()
 
-        if is_joined_at_once:
-            (pipe,) = proxy.connections()
-            waiting_bytes = [len(side.unsent) for side in pipe._sides]
-        else:
-            waiting_bytes = [pipe.transport.get_write_buffer_size() for pipe in proxy.connections()]
+        waiting_bytes = [pipe.transport.get_write_buffer_size() for pipe in proxy.connections()]
         assert len(waiting_bytes) == 2
         assert max(waiting_bytes) <= 1 << 20
         writer.transport.abort()

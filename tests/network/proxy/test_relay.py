@@ -115,7 +115,6 @@ async def test_an_attempt_whose_time_is_up_as_it_succeeds_costs_the_client_nothi
             await asyncio.wait([attempt])
             raise TimeoutError
 
-        monkeypatch.setattr(nodes.proxy.tasks.here, "connect_at_once", lambda *_: None)
         monkeypatch.setattr(nodes.proxy.tasks, "connect", connect_too_late)
 
         assert await ask(port, b"hello") == b"task:hello"
