@@ -31,7 +31,7 @@ class Acceptor:
     def __init__(
         self, listener: socket.socket, on_accepted: Callable[[socket.socket, Any], None], batch_max: int = BATCH_MAX
     ) -> None:
-        self._listener, self._family, self._batch_max = listener, listener.family, batch_max
+        self._listener, self._batch_max = listener, batch_max
         self._on_accepted = on_accepted
         self._loop = asyncio.get_running_loop()
         self._pause: asyncio.TimerHandle | None = None
@@ -53,13 +53,11 @@ class Acceptor:
     def _accept_some(self) -> None:
         for _ in range(self._batch_max):
             try:
-                # `accept` is this and a new socket, but looks up two enums each time: some % of a short connection.
-                descriptor, source = self._listener._accept()  # type: ignore[attr-defined]
+                accepted, source = self._listener.accept()
             except OSError as error:
                 if error.errno not in NOBODY_THERE:
                     self._rest(error)
                 return
-            accepted = socket.socket(self._family, socket.SOCK_STREAM, 0, descriptor)
             accepted.setblocking(False)
             self._on_accepted(accepted, source)
             if self._listener.fileno() < 0:
