@@ -14,14 +14,23 @@ import math
 from collections import deque
 from collections.abc import Mapping, Set
 
+from msgspec import Struct
+
 from swarmlet.model.ids import TaskId
 from swarmlet.node.runtime.interface import Used
-from swarmlet.node.usage.metric_text import Labels, MetricReading
 
 WINDOW_S = 15.0
 
 Name = tuple[TaskId, str]
 """A task and the metric's key."""
+Labels = tuple[tuple[str, str], ...]
+
+
+class MetricReading(Struct, frozen=True):
+    """The series of one metric in one scrape of a task."""
+
+    counter: bool
+    series: Mapping[Labels, float]
 
 
 class CounterRate:

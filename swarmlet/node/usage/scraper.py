@@ -1,26 +1,37 @@
 """Asks this node's tasks for their own metrics over HTTP: with a deadline, a limit of size, no redirect, no cookie.
 
 A page that several metrics are on is asked for once. What fails is told in words, and counts as no figure.
+
+Tasks are untrusted. prometheus_client parses in a thread, and gets only the lines of the wanted metric, whose number
+and length are limited.
 """
 
 import asyncio
+import math
 from collections.abc import Mapping, Sequence
 
 import aiohttp
 from msgspec import Struct, field
 
+from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.service.autoscale import PrometheusMetric
-from swarmlet.node.usage.meter import Name
-from swarmlet.node.usage.metric_text import MetricReading, MetricUnreadable, read_metric
+from swarmlet.node.usage.meter import MetricReading, Name
 
 DEADLINE_S = 2.0
 PAGE_BYTES_MAX = 1 << 20
+SERIES_MAX = 1_000
+LINE_CHARS_MAX = 4_096
+CUMULATIVE_SUFFIXES = ("_count", "_sum", "_bucket")
 AT_ONCE_MAX = 16
 PROBLEM_CHARS_MAX = 100
 """It is gossiped with the figures."""
 HEADERS = {"Accept": "text/plain;version=0.0.4", "Accept-Encoding": "identity", "User-Agent": "swarmlet"}
+
+
+class MetricUnreadable(SwarmletError):
+    """A task's metric could not be fetched or parsed."""
 
 
 class Scraped(Struct):
@@ -100,3 +111,47 @@ def _read(page: str, metrics: Sequence[PrometheusMetric]) -> tuple[Mapping[str, 
         except MetricUnreadable as error:
             problem = problem or str(error)
     return readings, problem
+
+
+def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
+    """Extract the series that have the metric's labels from a page in Prometheus' text format. NaN is left out.
+
+    Raises:
+        MetricUnreadable: If the metric is absent, malformed, infinite or over a limit.
+    """
+    from prometheus_client.parser import text_string_to_metric_families  # only nodes that scrape need it
+
+    name = metric.name
+    try:
+        families = [found for found in text_string_to_metric_families(_lines_of(name, page)) if found.samples]
+        series = {
+            tuple(sorted(sample.labels.items())): float(sample.value)
+            for family in families
+            for sample in family.samples
+            if metric.labels.items() <= sample.labels.items() and not math.isnan(sample.value)
+        }
+    except (ValueError, IndexError, KeyError, OverflowError) as error:
+        raise MetricUnreadable(f"{name} can't be read: {error}") from None
+    if not series:
+        raise MetricUnreadable(f"there is no {name}{' with these labels' if families else ''}")
+    if not all(map(math.isfinite, series.values())):
+        raise MetricUnreadable(f"{name} is infinite")
+    is_counter = {
+        "counter": True,
+        "histogram": name.endswith(CUMULATIVE_SUFFIXES),
+        "summary": name.endswith(CUMULATIVE_SUFFIXES),
+        "unknown": name.endswith("_total"),
+    }.get(families[0].type, False)
+    return MetricReading(is_counter, series)
+
+
+def _lines_of(name: str, page: str) -> str:
+    """Return the metric's sample and TYPE lines, so that other metrics cost no time and cause no errors."""
+    family = name.rpartition("_")[0] if name.endswith(CUMULATIVE_SUFFIXES) else name
+    starts = (f"{name}{{", f"{name} ", f"{name}\t", f"# TYPE {name} ", f"# TYPE {family} ")
+    lines = [line for line in page.split("\n") if line.startswith(starts)]
+    if len(lines) > SERIES_MAX + any(line.startswith("#") for line in lines):
+        raise MetricUnreadable(f"{name} has more than {SERIES_MAX} series")
+    if any(len(line) > LINE_CHARS_MAX for line in lines):
+        raise MetricUnreadable(f"{name} has a line of more than {LINE_CHARS_MAX} characters")
+    return "\n".join(lines)

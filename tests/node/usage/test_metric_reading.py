@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from swarmlet.model.ids import TaskId
 from swarmlet.model.service.autoscale import PrometheusMetric
-from swarmlet.node.usage.meter import MetricMeter
-from swarmlet.node.usage.metric_text import SERIES_MAX, MetricReading, MetricUnreadable, read_metric
+from swarmlet.node.usage.meter import MetricMeter, MetricReading
+from swarmlet.node.usage.scraper import LINE_CHARS_MAX, SERIES_MAX, MetricUnreadable, read_metric
 
 PAGE = """\
 # HELP http_requests_total Requests.
@@ -72,6 +72,19 @@ def test_series_are_limited() -> None:
 
     with pytest.raises(MetricUnreadable, match="more than 1000 series"):
         read_metric(page, a_metric("many"))
+
+
+def test_the_length_of_a_line_is_limited() -> None:
+    page = 'long{text="' + "x" * LINE_CHARS_MAX + '"} 1\nshort 2\n'
+
+    assert total(a_metric("short"), page) == (False, 2)
+    with pytest.raises(MetricUnreadable, match="a line of more than"):
+        read_metric(page, a_metric("long"))
+
+
+def test_a_number_too_large_for_a_float_is_an_error() -> None:
+    with pytest.raises(MetricUnreadable):
+        read_metric("huge " + "9" * 400, a_metric("huge"))
 
 
 @given(st.text(max_size=400))
