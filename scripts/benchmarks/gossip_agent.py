@@ -1,6 +1,6 @@
 """An agent that gossips and does nothing else: the real driver, datagrams and streams, for `scripts/bench gossip`.
 
-    python -m benchmarks.gossip_start NAME ADDRESS KEY_FILE [JOIN]
+    python -m benchmarks.gossip_agent NAME ADDRESS KEY_FILE [JOIN]
 
 Logs as JSON on standard error, as an agent does; ends at SIGTERM, leaving.
 """
@@ -72,3 +72,7 @@ def main() -> None:
     configure_logging("info", "json")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_main(*sys.argv[1:]))
+
+
+if __name__ == "__main__":
+    main()

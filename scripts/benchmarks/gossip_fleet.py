@@ -115,7 +115,7 @@ class Fleet:
             argv = [
                 sys.executable,
                 "-m",
-                "benchmarks.gossip_start",
+                "benchmarks.gossip_agent",
                 f"n{number}",
                 f"{network}.0.{number}:8421",
                 str(key),

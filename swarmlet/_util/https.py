@@ -35,7 +35,7 @@ async def https_request(
     if not url.startswith("https://") and not or_plain:
         raise HttpsFailed(url, "it must begin with https://")
     try:
-        trusted = await asyncio.to_thread(trusting, ca)
+        trusted = await asyncio.to_thread(trusting, ca) if ca else True  # True: aiohttp's default context
         method, body = "GET" if content is None else "POST", bytearray()
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(ANSWER_WITHIN_S), trust_env=True) as session,

@@ -7,13 +7,9 @@ import asyncio
 import ctypes
 import faulthandler
 import gc
-import mimetypes
 import os
 import resource
 import sys
-from importlib import import_module
-from types import ModuleType
-from typing import cast
 
 from swarmlet._util.connection_budget import DESCRIPTORS_USED_MAX
 
@@ -26,43 +22,6 @@ either dies by its reference count or stays (log, store, history), and looking a
 TRIM_EVERY_S = 10.0
 STANDARD_ERROR = 2
 PR_SET_DUMPABLE = 4
-
-
-UNNEEDED = ("rich", "bcrypt", "frozenlist._frozenlist")
-"""What libraries take where they find it, and an agent has no use for: structlog paints tracebacks with rich,
-cryptography reads SSH keys with bcrypt, and aiohttp's few frozen lists would bring the library of C++ with them."""
-NO_AUTHORITIES = {"SSL_CERT_FILE": os.devnull, "SSL_CERT_DIR": os.devnull}
-"""What OpenSSL reads certificate authorities from. aiohttp does when it is imported, for requests to the web; an agent
-makes none, and they would be 1 MB of its memory."""
-
-
-LIBRARIES = ("aiohttp.web", "cryptography.x509", "pydantic.main", "structlog", "uvloop")
-"""Most of what an agent loads that is not its own."""
-
-
-def load_libraries() -> None:
-    """Before anything else imports them, and without those that they don't need."""
-    do_without(*UNNEEDED)
-    mimetypes.knownfiles = []  # aiohttp reads them for files that it serves, and an agent serves none
-    given = {name: os.environ.get(name) for name in NO_AUTHORITIES}
-    os.environ.update(NO_AUTHORITIES)
-    for name in LIBRARIES:
-        import_module(name)
-    for name, value in given.items():
-        if value is None:
-            del os.environ[name]
-        else:
-            os.environ[name] = value
-    gc.freeze()  # none of it is garbage
-
-
-def do_without(*modules: str) -> None:
-    """A None among the loaded modules makes an import fail as if the module were not installed.
-
-    https://docs.python.org/3/reference/import.html#the-module-cache
-    """
-    for name in modules:
-        sys.modules.setdefault(name, cast(ModuleType, None))
 
 
 def tune() -> None:

@@ -10,7 +10,6 @@ import gc
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from types import ModuleType
 
 FAILURE_STATUS, USAGE_STATUS = 1, 2
 COLLECT_AFTER = 200_000
@@ -32,17 +31,10 @@ def load_quickly() -> None:
     gc.set_threshold(COLLECT_AFTER)
     # Python collects all garbage once more as it ends, which would be a fifth of a short command's time.
     atexit.register(gc.freeze)
-    # Pydantic would look for its plugins among all installed packages, at each start: there are none for this.
-    loader = ModuleType("pydantic.plugin._loader")
-    vars(loader)["get_plugins"] = tuple
-    sys.modules[loader.__name__] = loader
 
 
 def run(config: Path, settings: Sequence[str]) -> int:
     """This host's agent, until it is told to stop; the process's exit status."""
-    from swarmlet._util import interpreter
-
-    interpreter.load_libraries()
     from swarmlet.agent.process import run_agent
     from swarmlet.node.config import Config, ConfigError
 

@@ -41,16 +41,9 @@ def test_what_has_come_since_is_kept_without_a_collection() -> None:
 
 def test_an_agent_has_nothing_loaded_that_it_has_no_use_for() -> None:
     program = """
-import os, sys
-before = dict(os.environ)
-from swarmlet._util import interpreter
-interpreter.load_libraries()
+import sys
 import swarmlet.agent.process
-from aiohttp import connector
-assert dict(os.environ) == before
-assert connector._SSL_CONTEXT_VERIFIED.cert_store_stats()["x509"] == 0
 assert not {"prometheus_client", "typer", "yaml", "dnslib", "h2"} & sys.modules.keys()
-assert sys.modules["rich"] is sys.modules["bcrypt"] is None
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 

@@ -18,7 +18,6 @@ finally:
 """
 UNUSED = (
     "typer",
-    "rich",
     "podman",
     "requests",
     "swarmlet.cli.main",

@@ -8,15 +8,13 @@ from pathlib import Path
 import uvloop
 
 from swarmlet._util import interpreter
+from swarmlet.network.dataplane.helpers import help_out
+from swarmlet.network.dataplane.process import TrafficProcess
+from swarmlet.network.host.privileges import drop_privileges
+from swarmlet.network.protocol.messages import Start
 
 
 def main() -> None:
-    interpreter.do_without("rich")  # structlog paints tracebacks with it, for terminals
-    from swarmlet.network.dataplane.helpers import help_out
-    from swarmlet.network.dataplane.process import TrafficProcess
-    from swarmlet.network.host.privileges import drop_privileges
-    from swarmlet.network.protocol.messages import Start
-
     start = Start.unpack(sys.stdin.buffer.read())
     directory = drop_privileges(Path(sys.argv[1]), start)
     interpreter.forbid_core_dumps()
