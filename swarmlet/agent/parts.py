@@ -67,6 +67,7 @@ from swarmlet.network.certificates.records import AgreedRecords
 from swarmlet.node.config import Config, advertised_address
 from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.watchdog import Watchdog
+from swarmlet.workloads.admission.policies.cel_extra import cel_problems
 from swarmlet.workloads.controllers.nodes import feature_level
 from swarmlet.workloads.controllers.outcome import ControllerSettings
 from swarmlet.workloads.controllers.voters import VoterSettings
@@ -129,6 +130,7 @@ class Agent:
             config.raft.snapshot_every,
             config.store.size_max,
         )
+        self.consensus.replica.state.local_node_name = config.name
         self.consensus.on_silent = self.membership.miss
         self.catch_up = TrustCatchUp(self.trust, self.consensus, self.network, lambda: self.storage.lineage)
         self.auditing = AuditParts(config, self.audit, self.network)
@@ -336,7 +338,7 @@ class Agent:
 
     def _problems(self) -> list[str]:
         problems = [*self.node.problems(), *self.proxy.problems(), *self.state_guard.problems()]
-        problems += self.identity.problems()
+        problems += self.identity.problems() + cel_problems(self.consensus.replica.state)
         problems += self._budget.problems(asyncio.get_running_loop().time())
         problems += self.catch_up.problems() + self.consensus.problems()
         problems += self.consensus.replica.problems() + self.auditing.problems()

@@ -49,7 +49,9 @@ class ClusterState:
     unreadable: dict[str, Unreadable]
     """Objects that a newer agent has written, by key. What could be read of them is in its table, like any other."""
 
-    def __init__(self, unseal: Unseal | None = None) -> None:
+    def __init__(self, unseal: Unseal | None = None, local_node_name: str = "") -> None:
+        self.local_node_name = local_node_name
+        """The node that holds this copy, for errors about what that node lacks. It is not replicated."""
         self.unseal = unseal
         """For policies, which judge commands and labels wherever a change is made of this state."""
         self.revision, self.unreadable, self.references = 0, {}, References()
@@ -154,7 +156,7 @@ class ClusterState:
 
     def copy(self) -> "ClusterState":
         """One that may be changed."""
-        other = ClusterState(self.unseal)
+        other = ClusterState(self.unseal, self.local_node_name)
         other.revision = self.revision
         other.unreadable.update(self.unreadable)
         other.references.take_over(self.references)

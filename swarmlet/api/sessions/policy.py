@@ -29,7 +29,7 @@ async def admit_user(state: ClusterState, task: Task, user: str) -> None:
     """What the task breaks already does not count. Raises `Refused`."""
     before = await _findings(state, task, task.template, {})
     after = await _findings(state, task, task.template.model_copy(update={"user": user}), {})
-    _refuse([each for each in after if each not in before or each.key == "user"])
+    _refuse([each for each in after if each not in before or each.key == "user" or not each.is_evaluated])
 
 
 async def admit_debug(state: ClusterState, task: Task, wanted: DebugRequest) -> TaskTemplate:

@@ -145,7 +145,7 @@ class Replica:
 
     def reset(self, store: Store) -> None:
         """Start over from a store that was replaced as a whole (a snapshot was installed)."""
-        self.state = ClusterState(self.state.unseal)
+        self.state = ClusterState(self.state.unseal, self.state.local_node_name)
         for prefix in KINDS:
             for found in store.scan(prefix):
                 self._put(found.key, found.value, found.modified_revision, found.created_revision)

@@ -27,6 +27,8 @@ async def keep_rules_compiled(consensus: Consensus) -> None:
 
 
 def _compile(expressions: Set[str]) -> None:
-    from swarmlet.workloads.admission.policies.cel_rules import compile_ahead
-
+    try:
+        from swarmlet.workloads.admission.policies.cel_rules import compile_ahead
+    except ImportError:
+        return  # admission and `status` report the missing extra
     compile_ahead(expressions)

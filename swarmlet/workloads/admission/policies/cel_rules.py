@@ -6,7 +6,7 @@ Rules:
 - All rules share one budget for each service. The cheapest run first; a rule that does not fit is not run, and
   refuses the service. The budget counts steps, not time, so all nodes come to the same verdict.
 
-Import this module only where there are rules: the library is 15 MB.
+Import this module only where there are rules: the library is 15 MB, and optional (see `cel_extra`).
 """
 
 import re

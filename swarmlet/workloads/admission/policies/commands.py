@@ -15,9 +15,10 @@ from swarmlet.model.policy import (
 )
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Compare, Delete, Transaction, put
+from swarmlet.workloads.admission.policies.cel_extra import NEEDS_CEL, missing_cel_message
 from swarmlet.workloads.admission.policies.cel_tree import InvalidExpression
 from swarmlet.workloads.admission.policies.enforcement import BUILT_IN_RULES, effective_policy, stored_policy
-from swarmlet.workloads.admission.refusals import AdmissionRefusal, Refused, unknown
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused, unknown
 
 EXPRESSIONS_CHARS_MAX = 20_000
 """Of one policy: a new leader compiles them all when it first needs them."""
@@ -31,8 +32,11 @@ def configure(state: ClusterState, scope: str, **settings: object) -> Transactio
 
 def add_rule(state: ClusterState, scope: str, rule: CelRule) -> Transaction:
     """In the place of one of the same name."""
-    from swarmlet.workloads.admission.policies.cel_rules import check_rules
-
+    try:
+        from swarmlet.workloads.admission.policies.cel_rules import check_rules
+    except ImportError as error:
+        refusal = AdmissionRefusal(NEEDS_CEL, POLICIES + scope, missing_cel_message(state), RefusalKind.IN_THE_WAY)
+        raise Refused(refusal) from error
     if rule.name in BUILT_IN_RULES:
         raise _invalid(scope, f"'{rule.name}' is a built-in rule, write another name")
     rules = _with(stored_policy(state, scope).rules, rule)

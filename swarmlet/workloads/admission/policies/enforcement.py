@@ -27,6 +27,7 @@ from swarmlet.model.policy import (
 from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec, autoscaled
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.change import NOTHING_KNOWN, AdmissionContext, Review
+from swarmlet.workloads.admission.policies.cel_extra import NEEDS_CEL, missing_cel_message
 from swarmlet.workloads.admission.policies.requirements import (
     REGISTRIES,
     REQUIREMENTS,
@@ -55,11 +56,16 @@ class PolicyFinding(Struct, frozen=True):
     message: str
     exception: PolicyException | None
     """The one for it that ends last; it may have ended."""
+    is_evaluated: bool = True
+    """False if this node lacks the CEL library. The rule then counts as broken."""
 
     def is_allowed(self, now: float) -> bool:
         return self.exception is not None and now < self.exception.ends_at
 
     def refusal(self) -> AdmissionRefusal:
+        if not self.is_evaluated:
+            message = f"'{self.service}' is under the policy rule {self.rule}, but {self.message}"
+            return AdmissionRefusal(NEEDS_CEL, SERVICES + self.service, message, RefusalKind.IN_THE_WAY)
         ended = f" The exception of {self.exception.owner} has ended." if self.exception else ""
         command = f"swarmlet policy allow {self.service} {self.rule} --owner NAME --for 30d"
         told = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{ended}"
@@ -106,9 +112,23 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
     def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
         policy = effective_policy(self.state, id_.partition(".")[0])
-        for rule, violation in self._violations(policy, self._opened(id_, spec) if policy.rules else spec):
+        spec = self._opened(id_, spec) if policy.rules else spec
+
+        def finding(rule: str, violation: RuleViolation, *, is_evaluated: bool = True) -> PolicyFinding:
             granted = (each for each in policy.exceptions if each.rule == rule and each.service in ("", spec.name))
-            yield PolicyFinding(id_, rule, *violation, max(granted, key=lambda each: each.ends_at, default=None))
+            exception = max(granted, key=lambda each: each.ends_at, default=None)
+            return PolicyFinding(id_, rule, *violation, exception, is_evaluated)
+
+        yield from (finding(*found) for found in self._built_in_violations(policy, spec))
+        if not policy.rules:
+            return
+        try:
+            from swarmlet.workloads.admission.policies import cel_rules
+        except ImportError:
+            missing = RuleViolation("", missing_cel_message(self.state))
+            yield from (finding(rule.name, missing, is_evaluated=False) for rule in policy.rules)
+        else:
+            yield from (finding(*found) for found in cel_rules.violations(policy.rules, policy.scope, spec))
 
     def of_running(self, is_wanted: Callable[[str], bool] = lambda _stack: True) -> Iterator[PolicyFinding]:
         for id_, each in sorted(self.state.services.items()):
@@ -122,7 +142,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
         template = spec.template.model_copy(update=self.state.unseal(self.state, id_, spec.template))
         return spec.model_copy(update={"template": template})
 
-    def _violations(self, policy: SecurityPolicy, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
+    def _built_in_violations(self, policy: SecurityPolicy, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
         assert policy.level is not None
         checks = {**LEVELS[policy.level], **{each.value: REQUIREMENTS[each] for each in policy.required or ()}}
         yield from ((rule, found) for rule, check in checks.items() for found in check(spec))
@@ -132,10 +152,6 @@ class PolicyChecker(Struct, frozen=True, dict=True):
             yield from ((HOST_PORTS, found) for found in opened_nodes(spec, self.context.addresses))
         yield from ((REGISTRIES, found) for found in from_registries(spec, policy.registries or ()))
         yield from ((SIGNATURE, found) for found in signed(spec, policy.signers, self.context.unverified))
-        if policy.rules:
-            from swarmlet.workloads.admission.policies import cel_rules
-
-            yield from cel_rules.violations(policy.rules, policy.scope, spec)
 
     def _borrowed_host_paths(self, spec: ServiceSpec) -> Iterator[RuleViolation]:
         """An engine keeps the options that a volume was made with, whoever names it later."""
