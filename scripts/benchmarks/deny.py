@@ -82,7 +82,7 @@ def measure(count: int, made: Cluster, mode: str) -> list[Row]:
 
 
 def main() -> int:
-    given = options("deny", __doc__, tasks=200)
+    given = options("deny", __doc__, tasks=100)
     return finish("deny", [row for mode in given.modes for row in in_mode(mode, partial(measure, given.tasks))])
 
 

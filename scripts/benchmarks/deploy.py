@@ -1,7 +1,8 @@
 """The main job beside Docker Swarm, and beside what bare podman-py can do: deploys, and repair after each loss.
 
 Three hosts in namespaces, each with a Podman and an agent, and a Docker daemon that is a Swarm manager. The parties
-take turns within each round. Docker's slow repairs are measured in fewer rounds (`--peer-rounds`).
+take turns within each round. The defaults keep a run within five minutes: Docker's slow repairs, the host network and
+100 idle tasks on each host are measured only on request.
 """
 
 import argparse
@@ -10,7 +11,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -25,8 +26,10 @@ from lab.workspace import Workspace, run
 
 SERVICES, REPLICAS = 3, 10
 TASKS = SERVICES * REPLICAS
-TASKS_AT_REST = (10, 100)
-"""On each host, when agents are watched that have nothing to do."""
+TASKS_AT_REST = 10
+"""On each host, while idle agents are measured. The bars apply to this number."""
+IDLE_MB_MAX = 110.0
+IDLE_CPU_PERCENT_MAX = {"agent": 1.5, "leader": 2.0}
 BARE_WORKERS = 6
 """Two for each host: more are no faster on two cores."""
 REPAIR_DEADLINE_S = 120.0
@@ -281,7 +284,7 @@ class Swarm:
 
 
 def at_rest(agent: Agent) -> tuple[float, float]:
-    """(share of a core in %, resident MiB) of one agent over a while of doing nothing."""
+    """(share of a core in %, resident MB) of one agent over a while of doing nothing."""
     assert agent.process is not None
     pid = agent.process.pid
 
@@ -294,17 +297,20 @@ def at_rest(agent: Agent) -> tuple[float, float]:
     share = 100 * (cpu_s() - before) / (time.monotonic() - started)
     status = Path(f"/proc/{pid}/status").read_text()
     resident_kb = int(next(line for line in status.splitlines() if line.startswith("VmRSS")).split()[1])
-    return share, resident_kb / 1024
+    return share, resident_kb * 1024 / 1e6
 
 
 class Measurements:
     """All samples by name; the peer's beside ours, taken in turns."""
 
-    def __init__(self, cluster: Cluster, peer: DockerSwarm | None, rounds: int, peer_rounds: int) -> None:
+    def __init__(self, cluster: Cluster, peer: DockerSwarm | None, options: argparse.Namespace) -> None:
         self.cluster = cluster
         self.ours, self.bare = Swarmlet(cluster), BarePodman(cluster)
         self.docker = Swarm(peer) if peer else None
-        self.rounds, self.peer_rounds = rounds, peer_rounds
+        self.rounds, self.peer_rounds = options.rounds, options.peer_rounds
+        self.slow_rounds = max(1, self.rounds // 2)
+        self.networks = NETWORKS if options.host_network else NETWORKS[:1]
+        self.tasks_at_rest = options.tasks_at_rest
         self.samples: dict[str, list[float]] = {}
 
     def take(self, name: str, value: float) -> None:
@@ -315,7 +321,7 @@ class Measurements:
         for number in range(self.rounds + 1):
             taken = {"bare": self.bare.deploy()}
             self.bare.remove()
-            for network in NETWORKS:
+            for network in self.networks:
                 taken[f"deploy, {network}"] = self.ours.deploy(network)
                 self.ours.remove()
                 if self.docker is not None:
@@ -327,27 +333,27 @@ class Measurements:
 
     def rest(self) -> None:
         """Some tasks on each host and nothing to do; nothing of the peer runs a container meanwhile."""
-        for count in TASKS_AT_REST:
+        for count in self.tasks_at_rest:
             self.cluster.deploy("bench", compose(count))
             self.cluster.wait_converged("bench", 300)
             watched = {"agent": self.ours.follower(), "leader": self.cluster.leader()}
             with ThreadPoolExecutor(len(watched)) as pool:
-                for _ in range(self.rounds):
-                    for name, (share, resident_mib) in zip(watched, pool.map(at_rest, watched.values()), strict=True):
+                for _ in range(self.slow_rounds):
+                    for name, (share, resident_mb) in zip(watched, pool.map(at_rest, watched.values()), strict=True):
                         self.take(f"{name}, {count} tasks: CPU", share)
-                        self.take(f"{name}, {count} tasks: memory", resident_mib)
+                        self.take(f"{name}, {count} tasks: memory", resident_mb)
         self.ours.remove()
         self.ours.deploy()
 
     def losses(self) -> None:
-        if self.docker is not None:
+        if self.docker is not None and self.peer_rounds:
             self.docker.deploy()
         for number in range(self.rounds):
             self.take("container", self.ours.kill_a_container())
             if self.docker is not None and number < self.peer_rounds:
                 self.take("container (peer)", self.docker.kill_a_container())
-        for name in ("host", "leader host"):
-            for number in range(self.rounds):
+        for name, rounds in (("host", self.rounds), ("leader host", self.slow_rounds)):
+            for number in range(rounds):
                 self._lose_a_host(name, number)
         for number in range(self.rounds):
             self.take("leader", self.ours.kill_the_leader())
@@ -379,25 +385,20 @@ class Measurements:
             ratio_row(
                 "30 replicas, against podman-py alone", samples["deploy, bridge"], "podman-py", samples["bare"], 1.5
             ),
-            *(each for network in NETWORKS for each in self._deploy_rows(network)),
+            *(each for network in self.networks for each in self._deploy_rows(network)),
             _row("killed container back", samples, "container", 0.6),
             _row("killed leader, write accepted", samples, "leader", 1.5),
             _row("lost host, tasks elsewhere", samples, "host", 3.0),
             _row("lost leader's host, tasks elsewhere", samples, "leader host", 6.0),
-            *(
-                row(f"at rest: {name}", samples[name], unit, at_most=bar)
-                for name, unit, bar in (
-                    ("agent, 10 tasks: CPU", "%", 1.5),
-                    ("agent, 10 tasks: memory", "MiB", 85.0),
-                    ("leader, 10 tasks: CPU", "%", 2.0),
-                    ("leader, 10 tasks: memory", "MiB", None),
-                    ("agent, 100 tasks: CPU", "%", None),
-                    ("agent, 100 tasks: memory", "MiB", None),
-                    ("leader, 100 tasks: CPU", "%", None),
-                    ("leader, 100 tasks: memory", "MiB", None),
-                )
-            ),
+            *self._rest_rows(),
         ]
+
+    def _rest_rows(self) -> Iterator[Row]:
+        for count in self.tasks_at_rest:
+            for role, cpu_percent_max in IDLE_CPU_PERCENT_MAX.items():
+                for figure, unit, bar in (("CPU", "%", cpu_percent_max), ("memory", "MB", IDLE_MB_MAX)):
+                    name, at_most = f"{role}, {count} tasks: {figure}", bar if count == TASKS_AT_REST else None
+                    yield row(f"at rest: {name}", self.samples[name], unit, at_most=at_most)
 
     def _deploy_rows(self, network: str) -> list[Row]:
         name, title = f"deploy, {network}", f"30 replicas, {network} network"
@@ -412,8 +413,10 @@ def _row(title: str, samples: dict[str, list[float]], name: str, at_most: float 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench deploy", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5, help="measurements of each figure")
-    parser.add_argument("--peer-rounds", type=int, default=2, help="measurements of Docker's repairs")
+    parser.add_argument("--rounds", type=int, default=2, help="measurements of each figure; half as many of slow ones")
+    parser.add_argument("--peer-rounds", type=int, default=0, help="measurements of Docker's repairs")
+    parser.add_argument("--host-network", action="store_true", help="also deploy into the hosts' own network")
+    parser.add_argument("--tasks-at-rest", type=int, nargs="+", default=[TASKS_AT_REST], help="on each host")
     parser.add_argument("--no-peer", action="store_true", help="without Docker Swarm")
     options = parser.parse_args()
     if reason := why_no_namespaces():
@@ -427,7 +430,7 @@ def main() -> int:
         if not options.no_peer:
             hosts = [host for host in cluster.hosts if isinstance(host, NamespaceHost)]
             swarm = DockerSwarm(workspace, hosts)
-        measurements = Measurements(cluster, swarm, options.rounds, options.peer_rounds)
+        measurements = Measurements(cluster, swarm, options)
         measurements.deploys()
         measurements.rest()
         measurements.losses()

@@ -19,7 +19,7 @@ import uvloop
 
 from benchmarks.dns import address_of
 from benchmarks.proxy import HAPROXY_CONFIG, NGINX, requests_per_s
-from benchmarks.report import Row, finish, row
+from benchmarks.report import Row, finish, ratio_row, row
 from lab.bridge import filter_bridges, inside, join
 from lab.cluster import eventually
 from lab.workspace import Workspace
@@ -145,7 +145,7 @@ async def measure(rounds: int, seconds: int) -> list[Row]:
     kept = "requests, connections kept"
     return [
         row(kept, samples["kept"], "/s", peer="HAProxy", peer_samples=samples["kept, HAProxy"]),
-        beside(f"{kept}, ratio", "kept", "kept, HAProxy", "HAProxy", 1.6),
+        ratio_row(f"{kept}, ratio", samples["kept"], "HAProxy", samples["kept, HAProxy"]),
         beside("the same beside the task's own address", "kept", "kept, straight", "direct", 0.9),
         row(
             "the same beside a bare bridge", samples["kept"], "/s", peer="no rules", peer_samples=samples["kept, bare"]

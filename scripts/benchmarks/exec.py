@@ -123,7 +123,7 @@ def forwarding(made: Cluster) -> list[Row]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--megabytes", type=int, default=1000)
+    parser.add_argument("--megabytes", type=int, default=300)
     megabytes = parser.parse_args().megabytes
     if reason := why_no_namespaces():
         sys.exit(reason)

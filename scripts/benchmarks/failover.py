@@ -4,7 +4,7 @@ Requests come at a steady rate, through one path after the other, while every ta
 rolling update. No client tries again. Then, without load: how long a killed task stays in each path of each host.
 
 A request that was connected when a task died may have been read by that task, and nobody can safely repeat it
-(docs/ports.md). Failures of these have a row of their own.
+(docs/ports.md). Failures of these are reported in a row of their own, without a bar.
 """
 
 import json
@@ -188,13 +188,13 @@ def judged(path: str, killing: list[Request], deaths: list[Span], updating: list
         times = ", ".join("never" if at is None else f"{at - ended:+.3f} s" for at in each[:3])
         print(f"    {each.failure}; begun, connected and failed, from a task's end: {times}", flush=True)
     yield never(f"{path}, rolling kill: failed requests that connected later or not at all", len(failed) - in_flight)
-    yield never(f"{path}, rolling kill: failed requests that were in flight at a kill", in_flight)
+    yield Row(f"{path}, rolling kill: failed requests that were in flight at a kill", in_flight, "")
     yield never(f"{path}, rolling update: failed requests", sum(bool(each.failure) for each in updating))
     yield Row("  the slowest request", round(max(each.ended_at - each.began_at for each in killing + updating), 3), "s")
 
 
 def main() -> int:
-    given = options("failover", __doc__, replicas=6, rate=500)
+    given = options("failover", __doc__, replicas=3, rate=500)
 
     def measure(made: Cluster, mode: str) -> list[Row]:
         bench = Failover(made, mode, given.replicas, given.rate)

@@ -28,8 +28,8 @@ ROUTES_MS_MAX = 1.0
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench fleet", description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--agents", type=int, default=100, help="real ones; 0: none")
-    parser.add_argument("--tasks", type=int, default=1_000, help="of the real agents")
+    parser.add_argument("--agents", type=int, default=50, help="real ones; 0: none")
+    parser.add_argument("--tasks", type=int, default=500, help="of the real agents")
     options = parser.parse_args()
     seed, rows = options.seed, []
     for nodes, tasks, pass_ms_max in FLEETS:

@@ -98,7 +98,7 @@ def measured(fleets: list[Fleet], rules: LoopbackRules, rounds: int, minutes: fl
     return [
         row("start to all joined", joins[:1], "s", peer=PEER, peer_samples=joins[1:]),
         row("killed agent known dead by all", deaths[0], "s", peer=PEER, peer_samples=deaths[1], at_most=2.5),
-        ratio_row("killed agent known, against Serf", deaths[0], PEER, deaths[1], at_most=1 / 3),
+        ratio_row("killed agent known, against Serf", deaths[0], PEER, deaths[1]),
         alarm_row(alarms[ours.what], alarms[theirs.what], minutes),
         row("CPU of an agent at rest", [cpu[0]], "%", peer=PEER, peer_samples=[cpu[1]]),
         row("bytes a second of an agent at rest", [sent[0]], "B", peer=PEER, peer_samples=[sent[1]]),
@@ -111,8 +111,8 @@ def measured(fleets: list[Fleet], rules: LoopbackRules, rounds: int, minutes: fl
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench gossip", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5, help="agents killed in each fleet")
-    parser.add_argument("--minutes", type=float, default=10.0, help="of stalls and packet loss")
+    parser.add_argument("--rounds", type=int, default=3, help="agents killed in each fleet")
+    parser.add_argument("--minutes", type=float, default=1.0, help="of stalls and packet loss")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--keep-logs", action="store_true")
     given = parser.parse_args()

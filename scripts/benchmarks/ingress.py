@@ -241,4 +241,4 @@ async def run(workspace: Workspace, rounds: int, seconds: int) -> list[Row]:
 
 
 if __name__ == "__main__":
-    sys.exit(main("ingress", __doc__, run, rounds=7, seconds=2))
+    sys.exit(main("ingress", __doc__, run, rounds=5, seconds=2))

@@ -1,6 +1,6 @@
 """Whether clients that misbehave make a traffic process leak descriptors: `scripts/bench leaks`, as root.
 
-For five minutes they come to published ports, virtual IPs, tasks on other hosts, the relays' own port and the name
+For a minute they come to published ports, virtual IPs, tasks on other hosts, the relays' own port and the name
 server. Then the same processes have to get back to the descriptors that they had before, as their idle times end.
 Both modes run at the same time, each on hosts of its own.
 """
@@ -197,7 +197,7 @@ def measure(seconds: int, rate: int, made: Cluster, mode: str) -> list[Row]:
 
 
 def main() -> int:
-    given = options("leaks", __doc__, seconds=300, rate=20)
+    given = options("leaks", __doc__, seconds=60, rate=20)
     with ThreadPoolExecutor() as threads:
         found = threads.map(partial(in_mode, measure=partial(measure, given.seconds, given.rate)), given.modes)
         return finish("leaks", [row for rows in found for row in rows])

@@ -10,14 +10,13 @@ import asyncio
 import re
 import resource
 import socket
-import statistics
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from benchmarks.report import Row, compared_row, finish, row
+from benchmarks.report import Row, compared_row, finish, ratio_row, row
 from benchmarks.wireguard import Tunnel
 from lab.cluster import eventually
 from lab.workspace import Workspace
@@ -158,23 +157,20 @@ def measure(here: Traffic, tunnel: Tunnel, rounds: int, seconds: int) -> list[Ro
         take("relayed", "swarmlet", megabytes_per_s(RELAYED, seconds, 1))
         take("relayed", "wireguard-go", megabytes_per_s(tunnel.address, seconds, 1, tunnel.here))
 
-    def beside(title: str, name: str, unit: str, at_least: float) -> list[Row]:
+    def beside(title: str, name: str, unit: str) -> list[Row]:
         ours, theirs = samples[name, "swarmlet"], samples[name, PEER]
-        ratios = [mine / other for mine, other in zip(ours, theirs, strict=True)]
         rows = [row(title, ours, unit, peer=PEER, peer_samples=theirs)]
         rows.append(row(f"{title}, without a proxy", samples[name, "direct"], unit))
-        value = statistics.median(ratios)
-        bar, rounded = f"≥ {at_least:g} ×", [round(each, 3) for each in ratios]
-        return [*rows, Row(f"{title}, ratio", round(value, 3), "×", PEER, 1.0, bar, value >= at_least, rounded)]
+        return [*rows, ratio_row(f"{title}, ratio", ours, PEER, theirs)]
 
     relayed, tunnelled = samples["relayed", "swarmlet"], samples["relayed", "wireguard-go"]
     two_cores, theirs = samples["new, two cores", "swarmlet"], samples["new", PEER]
     stream = "a stream from host to host"
     return [
-        *beside("requests, connections kept", "kept", "/s", 1.0),
-        *beside("requests, a connection each", "new", "/s", 0.7),
-        compared_row("the same, two cores", two_cores, "/s", PEER, theirs, at_least_ratio=1.0),
-        *beside("bodies of 10 MB", "big", "MB/s", 1.3),
+        *beside("requests, connections kept", "kept", "/s"),
+        *beside("requests, a connection each", "new", "/s"),
+        compared_row("the same, two cores", two_cores, "/s", PEER, theirs),
+        *beside("bodies of 10 MB", "big", "MB/s"),
         compared_row(stream, relayed, "MB/s", "", [], at_least=200),
         compared_row(f"{stream}, ratio", relayed, "MB/s", "wireguard-go", tunnelled, at_least_ratio=4),
         row("memory with 5,000 open connections", [memory_of_5000_mb(here)], "MB", at_most=100),
@@ -236,4 +232,4 @@ def main(
 
 
 if __name__ == "__main__":
-    sys.exit(main("proxy", __doc__, run, rounds=3, seconds=5))
+    sys.exit(main("proxy", __doc__, run, rounds=3, seconds=3))

@@ -42,18 +42,19 @@ def row(
     )
 
 
-def ratio_row(name: str, samples: list[float], peer: str, peer_samples: list[float], at_most: float) -> Row:
-    """A row of ratios pair by pair, as they were measured one after the other."""
+def ratio_row(
+    name: str, samples: list[float], peer: str, peer_samples: list[float], at_most: float | None = None
+) -> Row:
+    """Return the median of the ratios of samples that were measured in pairs. Without `at_most` it is only reported."""
     ratios = [ours / theirs for ours, theirs in zip(samples, peer_samples, strict=True)]
     value = statistics.median(ratios)
-    return Row(
-        name, round(value, 3), "×", peer, 1.0, f"≤ {at_most:g} ×", value <= at_most, [round(one, 3) for one in ratios]
-    )  # each of the samples rests on one of ours and one of the peer's
+    bar, met = ("", None) if at_most is None else (f"≤ {at_most:g} ×", value <= at_most)
+    return Row(name, round(value, 3), "×", peer, 1.0, bar, met, [round(ratio, 3) for ratio in ratios])
 
 
 def compared_row(
     name: str, samples: list[float], unit: str, peer: str, peer_samples: list[float], *,
-    at_least: float | None = None, at_least_ratio: float | None = None, at_most_ratio: float | None = None,
+    at_least: float | None = None, at_least_ratio: float | None = None,
 ) -> Row:  # fmt: skip
     """A row of medians beside the peer's; a bar is on the value itself, or on its ratio to the peer's."""
     value = statistics.median(samples)
@@ -63,8 +64,6 @@ def compared_row(
         bar, met = f"≥ {at_least:g} {unit}", value >= at_least
     elif at_least_ratio is not None:
         bar, met = f"≥ {at_least_ratio:g} ×", value / peer_value >= at_least_ratio if peer_value else None
-    elif at_most_ratio is not None:
-        bar, met = f"≤ {at_most_ratio:g} ×", value / peer_value <= at_most_ratio if peer_value else None
     return Row(
         name,
         round(value, 3),

@@ -114,7 +114,7 @@ def measure(made: Cluster, restarts: int) -> list[Row]:
 
 
 def main() -> int:
-    given = options("restarts", __doc__, has_modes=False, restarts=1000)
+    given = options("restarts", __doc__, has_modes=False, restarts=300)
     with cluster(3, "podman") as made:
         make_direct(made.agents[:2])
         made.start()

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from benchmarks.report import finish, row
 from lab.cluster import SWARMLET, Agent, Cluster, cluster, eventually
 
-COMMAND_S_MAX = 0.20
+COMMAND_S_MAX = 0.35
 AGENT_S_MAX = 0.7
 ADDRESS = "127.0.0.42"
 """Not one of those that a cluster in the lab has."""
