@@ -91,7 +91,7 @@ def test_the_soak_sees_an_exclusive_service_that_ran_twice(second_began: str, ov
 
 
 def test_after_a_power_cut_no_supervisor_notes_an_end_and_the_tasks_come_back_with_the_host() -> None:
-    with cluster(1, "process", shared_key=False) as one:
+    with cluster(1, "process") as one:
         one.start()
         (agent,) = one.agents
         one.deploy("hello", EXAMPLE.read_text())

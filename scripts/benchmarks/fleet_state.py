@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from swarmlet.cluster.raft.state_machine import Replica
 from swarmlet.cluster.store import Store
+from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import (
@@ -21,7 +22,7 @@ from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.spec import PublishedPort, Resources, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, put
+from swarmlet.model.transaction import Transaction, put, write
 from swarmlet.workloads.controllers.outcome import Situation
 from swarmlet.workloads.controllers.passes import Passes
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -42,6 +43,9 @@ class Fleet:
         self._index = 0
         self.nodes = {node.id: node for node in (_node(number, tasks // nodes) for number in range(nodes))}
         self.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=LEVEL)),), reason="begin"))
+        for node in self.nodes.values():
+            keys = PublicKeys(signing="", wrapping="")
+            self.commit(write(NodeIdentity(node=node.id, name=node.name, role=NodeRole.VOTER, keys=keys), None))
         for number in range(tasks // TASKS_PER_SERVICE // SERVICES_PER_STACK):
             self.commit(stacks.deploy(self.state, _stack(number), self.now))
         self._settle()

@@ -1,8 +1,8 @@
 """An agent that gossips and does nothing else: the real driver, datagrams and streams, for `scripts/bench gossip`.
 
-    python -m benchmarks.gossip_agent NAME ADDRESS KEY_FILE [JOIN]
+    python -m benchmarks.gossip_agent NAME ADDRESS DIRECTORY [JOIN]
 
-Logs as JSON on standard error, as an agent does; ends at SIGTERM, leaving.
+DIRECTORY holds the node's key and trust bundle. Logs as JSON on standard error; leaves at SIGTERM.
 """
 
 import asyncio
@@ -18,10 +18,12 @@ from swarmlet._util.logging import configure_logging
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
-from swarmlet.cluster.pki.keyring import KeyRing, load_ring
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
-from swarmlet.cluster.pki.seal import DatagramSealer
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.credentials import NodeCredentials
+from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.model.ids import NodeId
@@ -33,13 +35,14 @@ CLUSTER = "bench"
 class GossipAgent:
     """The parts of an agent that gossip needs, connected as in `swarmlet.agent`."""
 
-    def __init__(self, name: str, address: Address, ring: KeyRing) -> None:
+    def __init__(self, name: str, address: Address, directory: Path) -> None:
         node_id = NodeId(f"node-{name}")
-        self.network = PeerNetwork(node_id, PeerCredentials(ring, node_id), address, self._address_of)
-        sealer = DatagramSealer(ring, CLUSTER, asyncio.get_running_loop().time())
-        self.datagrams = DatagramEndpoint(address, sealer)
+        key, trust = NodeKey.load_or_make(directory), TrustStore(directory)
+        self.network = PeerNetwork(node_id, NodeCredentials(key, trust.bundle), address, self._address_of)
+        signers = GossipSigners(node_id, key, trust, time.time)
+        self.datagrams = DatagramEndpoint(address, PairSealer(signers, asyncio.get_running_loop().time()))
         local = Member(node_id, name, address, generation=int(time.time() * 1000))
-        gossip = Gossip(local, CLUSTER, GossipSettings(), SystemRandom(), time.monotonic())
+        gossip = Gossip(local, CLUSTER, GossipSettings(), SystemRandom(), time.monotonic(), signers)
         self.membership = Memberlist(gossip, self.datagrams, self.network)
         self._facts = NodeFacts(name=name, version="bench", runtime="none", cpus=1.0, memory_bytes=1)
 
@@ -61,10 +64,10 @@ def parsed(text: str) -> Address:
     return Address(host, int(port))
 
 
-async def _main(name: str, address: str, key_file: str, *join: str) -> None:
+async def _main(name: str, address: str, directory: str, *join: str) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    agent = GossipAgent(name, parsed(address), load_ring(Path(key_file)))
+    agent = GossipAgent(name, parsed(address), Path(directory))
     await agent.run(tuple(map(parsed, join)), stop)
 
 

@@ -16,7 +16,9 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from swarmlet.cluster.pki.keyring import generate_key
+from lab.certificates import LabCa
+from swarmlet.cluster.pki.trust_file import save_trust
+from swarmlet.model.ids import NodeId
 
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 POLL_S = 0.01
@@ -107,9 +109,13 @@ class Fleet:
 
     @classmethod
     def of_swarmlet(cls, size: int, network: str, directory: Path) -> "Fleet":
-        key = directory / "key"
-        key.write_text(generate_key() + "\n")
-        key.chmod(0o600)
+        authority, homes = LabCa(), {NodeId(f"node-n{n}"): directory / f"n{n}" for n in range(1, size + 1)}
+        for node, home in homes.items():
+            home.mkdir(exist_ok=True)
+            authority.key(node, home)
+            authority.identity(node, home.name)
+        for node, home in homes.items():
+            save_trust(home, authority.bundle(node))
         agents = []
         for number in range(1, size + 1):
             argv = [
@@ -118,7 +124,7 @@ class Fleet:
                 "benchmarks.gossip_agent",
                 f"n{number}",
                 f"{network}.0.{number}:8421",
-                str(key),
+                str(directory / f"n{number}"),
             ]
             argv += [f"{network}.0.1:8421"] if number > 1 else [f"{network}.0.2:8421"]
             agents.append(Agent(f"n{number}", argv, directory / f"swarmlet-n{number}.log", read_swarmlet))

@@ -21,10 +21,9 @@ from pathlib import Path
 
 from benchmarks.proxy import BIG_BYTES, DESCRIPTORS, NGINX, answers, main
 from benchmarks.report import Row, compared_row, ratio_row, row
+from lab.certificates import CA
 from lab.cluster import eventually
 from lab.workspace import Workspace
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.network.certificates.host_authority import HostAuthority, new_authority
 from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
@@ -121,7 +120,7 @@ class Ingress(Proxy):
         self._directory.mkdir()
         setup = Setup("bench", NODE, HOST, Address(HOST, HTTP[name] + 100), 60.0, DESCRIPTORS)
         setup = setup._replace(http_port=HTTP[name], https_port=HTTPS[name], has_envoy=name.startswith("envoy"))
-        credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), NODE)
+        credentials = CA.credentials(NODE)
         output = self._directory / OUTPUT_NAME
         process = launch(command(self._directory), environment(), Start(setup, credentials.pem), output)
         super().__init__(name, process)

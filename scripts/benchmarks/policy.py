@@ -42,7 +42,7 @@ from swarmlet.workloads.secrets.templates import opened_fields, sealed_templates
 
 SERVICES, RULES = 50, 100
 ADMITTED_MS_MAX, LOOP_MS_MAX = 100, 50
-VAULT = Vault(lambda: None, NodeKey.generate())
+VAULT = Vault(NodeKey.generate())
 DATA_KEY, _SECRET = VAULT.first(os.urandom(KEY_BYTES))
 STATE_KEY = StateKey(id="00" * ID_BYTES, secret=_SECRET, first_sealed_by=DATA_KEY.id)
 """The services are sealed, as in a cluster: opening them is part of the cost."""

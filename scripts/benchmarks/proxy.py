@@ -18,10 +18,9 @@ from pathlib import Path
 
 from benchmarks.report import Row, compared_row, finish, ratio_row, row
 from benchmarks.wireguard import Tunnel
+from lab.certificates import CA
 from lab.cluster import eventually
 from lab.workspace import Workspace
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
 from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path, write
@@ -68,7 +67,7 @@ class Traffic:
         self._directory = workspace.path / host
         self._directory.mkdir()
         setup = Setup("bench", node, host, Address(host, RELAY_PORT), 60.0, DESCRIPTORS, cores, virtual)
-        credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), node)
+        credentials = CA.credentials(node)
         output = self._directory / OUTPUT_NAME
         self.process = launch(command(self._directory), environment(), Start(setup, credentials.pem), output)
         eventually("it serves its agent", (self._directory / SOCKET_NAME).exists)

@@ -45,7 +45,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench removal", description=__doc__)
     parser.add_argument("--workers", type=int, default=3, help="3 unless given")
     workers = parser.parse_args().workers
-    with cluster(VOTERS + workers, "process", shared_key=False, workers=workers) as made:
+    with cluster(VOTERS + workers, "process", workers=workers) as made:
         made.start()
         made.deploy("bench", json.dumps({"services": {"web": WEB}}))
         made.wait_converged("bench")

@@ -137,7 +137,7 @@ def measure(made: Cluster, speed: int, rate: int) -> list[Row]:
 
 def main() -> int:
     given = options("renewal", __doc__, has_modes=False, speed=60_000, rate=100)
-    with cluster(4, "podman", shared_key=False, workers=1) as made:
+    with cluster(4, "podman", workers=1) as made:
         for agent in made.agents:
             give_clock(agent)
         made.start()

@@ -1,6 +1,5 @@
 """Agents on lab hosts, started from `configs/`, and questions to them through their Unix sockets."""
 
-import base64
 import http.client
 import json
 import os
@@ -90,8 +89,7 @@ def unix_connection(path: Path, timeout_s: float) -> http.client.HTTPConnection:
 class Agent:
     """One host's agent process."""
 
-    def __init__(self, host: Host, key: str, token: str, release: Release = PRESENT) -> None:
-        """`key`: the shared one; empty in a cluster with certificates."""
+    def __init__(self, host: Host, token: str, release: Release = PRESENT) -> None:
         self.host = host
         self.release = release
         """What `start` and `cli` run."""
@@ -99,9 +97,6 @@ class Agent:
         self.data_directory = host.directory / "data"
         self.socket = self.data_directory / "api.sock"
         self.log_file = host.directory / "agent.log"
-        self.key_file = host.directory / "cluster.key"
-        if key:
-            self.give_key(key)
         self.join_token = ""
         self.before_start: Callable[[], None] = lambda: None
         self.token_file = host.directory / "api.token"
@@ -112,17 +107,13 @@ class Agent:
         self.own_settings: dict[str, str] = {}
         """Configuration keys that it gets at every start."""
 
-    def give_key(self, text: str) -> None:
-        """Put a key file on its host, as somebody would copy it there."""
-        _write_secret(self.key_file, text)
-
     def settings(self, peers: list[str]) -> list[str]:
         """What differs from the file in `configs/`: paths in the lab, and the lab's addresses."""
-        shared = {"key_file": str(self.key_file), "bootstrap_expect": "3"}
         values = {
             "address": f"{self.host.address}:8421",
             "data_dir": str(self.data_directory),
-            **(shared if self.key_file.exists() else {"join_token": self.join_token}),
+            "bootstrap": "false",  # `Cluster` founds it, to get a token for each host
+            "join_token": self.join_token,
             "api.token_file": str(self.token_file),
             "join": json.dumps([f"{address}:8421" for address in peers if address != self.host.address]),
             **self.host.settings(),
@@ -199,22 +190,19 @@ class Cluster:
         release: Release = PRESENT,
         images: Path | None = None,
         *,
-        shared_key: bool = False,
         workers: int = 0,
     ) -> None:
-        """`images`: as of `NamespaceHost`. `shared_key`: in place of certificates. The last `workers` are no voters."""
+        """`images`: as of `NamespaceHost`. The last `workers` are no voters."""
         self.workspace = workspace
         self.runtime = runtime
-        shared_key = shared_key or release.configs != PRESENT.configs  # earlier releases know nothing else
-        key = base64.b64encode(secrets.token_bytes(32)).decode() + "\n" if shared_key else ""
         self.policy_level = "privileged" if runtime == "podman" and release is PRESENT else None
         """Set once the cluster has formed: the lab's containers mount their hosts' programs. None keeps the default."""
         self.hosts = make_hosts(workspace, count, runtime, images)
         self.token = secrets.token_hex(16)
         """Of the API of all agents, for requests over TCP."""
-        self.agents = [Agent(host, key, self.token, release) for host in self.hosts]
+        self.agents = [Agent(host, self.token, release) for host in self.hosts]
         self._roles = [NodeRole.VOTER] * (count - workers) + [NodeRole.NODE] * workers
-        self._is_founded = shared_key
+        self._is_founded = False
         for agent in self.agents:
             agent.before_start = self._found
 
@@ -397,13 +385,12 @@ def cluster(
     release: Release = PRESENT,
     images: Path | None = None,
     *,
-    shared_key: bool = False,
     workers: int = 0,
 ) -> Iterator[Cluster]:
     """A cluster that is gone when the block ends, however it ends."""
     workspace = Workspace.create()
     try:
-        made = Cluster(workspace, count, runtime, release, images, shared_key=shared_key, workers=workers)
+        made = Cluster(workspace, count, runtime, release, images, workers=workers)
         try:
             yield made
         except BaseException:

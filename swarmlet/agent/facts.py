@@ -9,9 +9,8 @@ from math import inf
 import structlog
 
 import swarmlet
-from swarmlet._util.waiting import listening, next_multiple_of, wait_at_most
+from swarmlet._util.waiting import next_multiple_of
 from swarmlet.agent.from_config import offered
-from swarmlet.cluster.gossip.formation import Formation
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.storage import DataDirectory
@@ -40,20 +39,12 @@ log = structlog.get_logger()
 
 
 class Facts:
-    def __init__(self, config: Config, consensus: Consensus, membership: Memberlist) -> None:
+    def __init__(self, config: Config, membership: Memberlist) -> None:
         self._config, self._offered = config, offered(config)
-        self._consensus, self._membership = consensus, membership
+        self._membership = membership
         self._cache: CacheKeys = ((), ())
         self._is_new = True
         self._vips: dict[str, VipStatus] = {}
-
-    async def run(self) -> None:
-        """Once the cluster is formed nobody need wait for this node any longer."""
-        with listening(self._consensus.role_changed) as changed:
-            while not self._consensus.formed:
-                changed.clear()
-                await wait_at_most(changed, 1.0)
-        self.publish()
 
     def take_cache(self, cache: CacheKeys) -> None:
         self._cache = cache
@@ -86,7 +77,6 @@ class Facts:
                 images=self._cache[0],
                 volumes=self._cache[1],
                 is_new=self._is_new,
-                bootstrap_expect=0 if self._consensus.formed else config.bootstrap_expect,
                 takes_ingress=config.takes_ingress,
                 vips=self._vips,
                 link=LinkOffer(is_direct=config.proxy.direct, unencrypted_networks=config.proxy.unencrypted_networks),
@@ -108,7 +98,7 @@ async def keep_address(config: Config, membership: Memberlist, data: DataDirecto
 
 
 async def tell_problems(
-    parts: tuple[NodeLoop | Formation, ...],
+    parts: tuple[NodeLoop, ...],
     traffic: Traffic,
     consensus: Consensus,
     membership: Memberlist,

@@ -1,4 +1,4 @@
-"""The parts that give nodes their certificates: joins, renewal and the authority; and this node's own first join."""
+"""The parts that give nodes their certificates: joins, renewal and the authority; and this node's first start."""
 
 import asyncio
 import time
@@ -11,19 +11,18 @@ from swarmlet._util.waiting import wait_at_most
 from swarmlet.agent.peers import KnownPeers
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.identity.authority_keeper import RENEW, AuthorityKeeper
+from swarmlet.cluster.identity.founding import FIRST_TOKEN, JOIN_TOKEN_FILE, AlreadyMember, found_cluster
 from swarmlet.cluster.identity.join_client import JoinUnanswered
 from swarmlet.cluster.identity.join_server import JoinServer
 from swarmlet.cluster.identity.renewal import NodeRenewal
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.join_tokens import TokenText
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing, generate_key, load_or_make_ring
-from swarmlet.cluster.pki.lifecycle import alarms, without_certificate
+from swarmlet.cluster.pki.lifecycle import alarms
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.trust_file import load_trust
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.machines.install.joining import join_cluster
-from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import ObservedState
 from swarmlet.node.config import Config
 
@@ -56,21 +55,22 @@ class IdentityParts:
         trust, state = self._trust, self._consensus.replica.state
         # Where this node's own certificate or clock is at fault, what it thinks of the others' would mislead.
         problems = self.renewal.problems() or alarms(state, trust.current, self._consensus.node_id, time.time())
-        if trust.current.stage is TrustStage.CHANGING and (awaited := without_certificate(state)):
-            problems.append(f"the cluster key still counts: `swarmlet ca adopt` waits for {', '.join(awaited)}")
         return problems + trust.problems() + self.authority.problems()
 
 
-def as_member(config: Config, trust: TrustStore) -> Config:
-    """A member founds no second cluster, whatever its file still says."""
-    return config.model_copy(update={"bootstrap": False, "bootstrap_expect": 0}) if trust.roots else config
-
-
-def own_ring(config: Config) -> KeyRing:
-    """Of a node without `key_file`. With certificates nothing uses the ring: it is random, and is never saved."""
-    if load_trust(config.data_dir).stage is TrustStage.CERTIFICATES:
-        return KeyRing((ClusterKey.parse(generate_key()),))
-    return load_or_make_ring(config.cluster_key_path)
+def found_first(config: Config) -> None:
+    """Create the cluster if `bootstrap` is set and the data directory is blank."""
+    if not config.bootstrap:
+        return
+    token_file = config.data_dir / JOIN_TOKEN_FILE
+    try:
+        found_cluster(config.data_dir, config.cluster, config.name, [FIRST_TOKEN], token_file)
+    except AlreadyMember:
+        if not load_trust(config.data_dir).certificate:
+            remedy = "replace it with join and join_token, or empty the data directory to create a new cluster"
+            raise config.error("bootstrap", f"is set on a member that has lost its certificate: {remedy}") from None
+    else:
+        log.info("cluster_founded", join_token_file=str(token_file))
 
 
 async def join_first(config: Config, stop: asyncio.Event) -> None:

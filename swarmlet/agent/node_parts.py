@@ -90,7 +90,7 @@ class NodeParts:
         )
         self.sessions = NodeSessions(self.loop, runtime, data.path / "sessions")
         network.on_duplex(SESSION, self.sessions.serve)
-        self.facts = Facts(config, consensus, membership)
+        self.facts = Facts(config, membership)
         self.image_cache = ImageCacheLoop(runtime, lambda: self.loop.changes, self.facts.take_cache)
         self.usage = UsageLoop(
             runtime,
@@ -116,7 +116,6 @@ class NodeParts:
             self.usage.run(),
             self.image_cache.run(),
             self._feed_loop(traffic),
-            self.facts.run(),
             self.host_ports.run(),
         ]
 

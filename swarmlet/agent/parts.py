@@ -28,7 +28,7 @@ from swarmlet.agent.from_config import (
     raft_settings,
 )
 from swarmlet.agent.gossip_parts import gossip_of
-from swarmlet.agent.identity_parts import IdentityParts, as_member, own_ring
+from swarmlet.agent.identity_parts import IdentityParts
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_rights import PeerRights
 from swarmlet.agent.peers import KnownPeers
@@ -37,16 +37,12 @@ from swarmlet.agent.traffic_parts import TrafficParts
 from swarmlet.api.peer import Peer
 from swarmlet.api.resources.diagnose import verdict_of
 from swarmlet.cluster.audit.log import AuditLog
-from swarmlet.cluster.gossip.formation import Formation
 from swarmlet.cluster.gossip.twins import Twins
 from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
 from swarmlet.cluster.identity.catch_up import TrustCatchUp
-from swarmlet.cluster.identity.keyring import Keyring, KeyRotation
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.credentials import NodeCredentials
-from swarmlet.cluster.pki.keyring import KeyRing
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.seal import DatagramSealer
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.log_positions import LogPositionCalls
@@ -84,24 +80,20 @@ log = structlog.get_logger()
 class Agent:
     """The parts of one agent. `opened` builds and connects them; `run` runs them until it is told to stop."""
 
-    def __init__(self, config: Config, data: DataDirectory, ring: KeyRing, runtime: Runtime) -> None:
+    def __init__(self, config: Config, data: DataDirectory, runtime: Runtime) -> None:
         rng = SystemRandom()
         self.data, self.node_id = data, data.node_id
         self.key = NodeKey.load_or_make(data.path)
         self.trust = TrustStore(data.path)
-        self.config = config = as_member(config, self.trust)
+        self.config = config
         self.audit = AuditLog(data.path, config.name, config.audit.size_max)
         self.peers = KnownPeers(data, config.join)
-        now = asyncio.get_running_loop().time()
         ranges = address_ranges(config)
-        self._credentials = NodeCredentials(self.node_id, self.key, ring, self.trust.bundle)
-        self._sealer = DatagramSealer(ring, config.cluster, now)
+        self._credentials = NodeCredentials(self.key, self.trust.bundle)
         descriptors = interpreter.raise_descriptor_limit()
         self._budget = ConnectionBudget.of(descriptors)
         self.network = PeerNetwork(self.node_id, self._credentials, config.address, self._address_of, self._budget)
-        local, self.datagrams, self.membership = gossip_of(
-            config, data, self.key, self.trust, self._sealer, self.network
-        )
+        local, self.datagrams, self.membership = gossip_of(config, data, self.key, self.trust, self.network)
         self.twins = Twins(
             self.network,
             local.address,
@@ -110,15 +102,6 @@ class Agent:
             self.membership.twin_seen,
             data.save_address,
         )
-        self.keyring = Keyring(
-            ring,
-            config.cluster_key_path,
-            self.network,
-            self.membership,
-            self._renew_keys,
-            lambda: self.datagrams.counters.dropped_foreign,
-        )
-        self.keyring.stage = lambda: self.trust.current.stage
         finish_setting_aside(data.raft_log)
         self.storage = RaftStorage.open(data.raft_log)
         self.consensus = Consensus(
@@ -136,16 +119,12 @@ class Agent:
         self.auditing = AuditParts(config, self.audit, self.network)
         self.log_positions = LogPositionCalls(self.consensus, self.network)
         self.surveyor = Surveyor(self.network, self.membership)
-        self.rotation = KeyRotation(self.keyring, self.network, self.membership, lambda: self.consensus.replica)
-        self.formation = Formation(
-            config.bootstrap_expect, config.join, data, self.consensus, self.membership, self.network
-        )
         transfer = StateTransfer(self.consensus, self.network)
         self.state_guard = StateGuard(self.consensus, self.membership, transfer)
         self.state_refresh = StateRefresh(self.consensus, transfer)
         self.deaths = DeathQuorum(self.consensus, self.membership, self.network)
         self.hosts = HostProbes(self.membership, config.scheduling.agent_grace, lambda: self.consensus.votes)
-        vault = Vault(lambda: self.keyring.ring, self.key)
+        vault = Vault(self.key)
         self.secrets = SecretParts(config, vault, self.network, self.membership, self.consensus, self.audit)
         self.node = NodeParts(
             config, data, ranges, runtime, self.network, self.membership, self.consensus, self.secrets
@@ -166,13 +145,9 @@ class Agent:
             ),
             self.node.exclusive.leases,
         )
-        self.proxy = TrafficParts(
-            config, self.node, self._credentials, self.keyring, self.key, self.storage, descriptors
-        )
+        self.proxy = TrafficParts(config, self.node, self._credentials, self.key, self.storage, descriptors)
         self.traffic = self.proxy.traffic
-        self.rights = PeerRights(
-            self.trust, self.network, self.consensus, self.membership, self.traffic.tell_gate, self.audit
-        )
+        self.rights = PeerRights(self.trust, self.network, self.consensus, self.traffic.tell_gate, self.audit)
         authority = AuthorityKeeper(self.consensus, vault, self.trust, clocks)
         self.identity = IdentityParts(
             config.cluster, self.key, self.trust, self.consensus, self.network, authority, self.peers, self.audit
@@ -193,13 +168,12 @@ class Agent:
 
     @classmethod
     @asynccontextmanager
-    async def opened(cls, config: Config, ring: KeyRing | None, token: str | None) -> AsyncIterator["Agent"]:
+    async def opened(cls, config: Config, token: str | None) -> AsyncIterator["Agent"]:
         async with AsyncExitStack() as stack:
             data = stack.enter_context(DataDirectory.open(config.data_dir, config.cluster, config.name))
-            found_ring = ring or own_ring(config)
             runtime = open_runtime(config, data.path, data.node_id)
             stack.push_async_callback(runtime.close)
-            agent = cls(config, data, found_ring, runtime)
+            agent = cls(config, data, runtime)
             stack.push_async_callback(asyncio.to_thread, agent.storage.close)
             await agent.network.start()
             stack.push_async_callback(agent.network.close)
@@ -219,7 +193,6 @@ class Agent:
             membership=self.membership,
             log_positions=self.log_positions,
             surveyor=self.surveyor,
-            rotation=self.rotation,
             authority=self.identity.authority,
             logs=self.node.calls.logs,
             evidence=self.node.evidence.ask,
@@ -238,11 +211,7 @@ class Agent:
         )
 
     async def run(self, stop: asyncio.Event) -> None:
-        if not (self.consensus.formed or self.config.bootstrap or self.config.bootstrap_expect or self.config.join):
-            log.warning("nobody_to_join", hint="give join, bootstrap or bootstrap_expect in the configuration")
         log.info("agent_started", node=self.node_id, name=self.config.name, version=swarmlet.__version__)
-        if self.config.bootstrap and self.consensus.is_blank:
-            await self.consensus.bootstrap()
         await self.twins.check(self.data.last_address())
         await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
         self.node.facts.publish()
@@ -256,11 +225,9 @@ class Agent:
             self.rights.run(),
             self.catch_up.run(),
             self.auditing.run(),
-            self.keyring.run(),
             self.trust.run(self.consensus.replica),
             *self.identity.loops(self.membership.observed),
             self._feed_credentials(),
-            self.formation.run(),
             self.deaths.run(),
             self.hosts.run(),
             self.leadership.run(),
@@ -276,7 +243,7 @@ class Agent:
             self._feed_membership(),
             keep_address(self.config, self.membership, self.data),
             tell_problems(
-                (self.node.loop, self.formation),
+                (self.node.loop,),
                 self.traffic,
                 self.consensus,
                 self.membership,
@@ -321,15 +288,9 @@ class Agent:
         with listening(self.trust.changed) as changed:
             while True:
                 changed.clear()
-                if self._credentials.renew(self.keyring.ring, self.trust.bundle):
+                if self._credentials.renew(self.trust.bundle):
                     self.traffic.renew_certificates()
                 await changed.wait()
-
-    def _renew_keys(self, ring: KeyRing) -> None:
-        self._sealer.rotate(ring, asyncio.get_running_loop().time())
-        self._credentials.renew(ring, self.trust.bundle)
-        self.traffic.renew_certificates()
-        self.certificates.ring_changed.set()
 
     def _address_of(self, node: NodeId) -> Address | None:
         return self.membership.address(node) or self.peers.address(node)
@@ -349,7 +310,6 @@ class Agent:
             problems.append(str(foreign))
         if not self.consensus.formed:
             problems.append("this node does not belong to a cluster yet: no peer has added it")
-            problems += self.formation.problems()
         elif self.consensus.leader_id is None:
             problems.append("no leader: nothing can be changed until a majority of voters is back")
         problems += self.deaths.problems() + self.leadership.problems()

@@ -1,7 +1,7 @@
 """Who may ask an agent what. `RIGHTS` names every call, stream and notification; nobody may use another one.
 
 A peer is the node that its certificate names, once it has passed `security.peer_gate`. Its role is the one on record,
-not the one in its certificate, so a demotion counts at once. While a shared key counts, every member is a voter here.
+not the one in its certificate, so a demotion counts at once.
 Decision record 0168.
 """
 
@@ -14,15 +14,15 @@ from swarmlet.agent.evidence_parts import EVIDENCE
 from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION
 from swarmlet.cluster.audit import gathering
 from swarmlet.cluster.audit.log import AuditLog
-from swarmlet.cluster.gossip import formation, memberlist, stream_probes, twins
-from swarmlet.cluster.identity import authority_keeper, catch_up, keyring
+from swarmlet.cluster.gossip import memberlist, stream_probes, twins
+from swarmlet.cluster.identity import authority_keeper, catch_up
 from swarmlet.cluster.identity.api_certificates import API_CERTIFICATE
 from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.peer_gate import PeerGate
 from swarmlet.cluster.raft import consensus, log_positions, state_transfer, voter_clocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.machines.doctor.cluster.survey import TRY_LINKS
-from swarmlet.model.identity import NodeRole, TrustStage
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.network.floating_ips.calls import VIP_LEASE
 from swarmlet.network.routing import sleepers
@@ -38,8 +38,6 @@ class PeerKind(Flag):
     MEMBER = auto()
     VOTER = auto()
     """A member with that role, whether or not it votes now."""
-    KEY_HOLDER = auto()
-    """Has the shared key, in a cluster where that still counts."""
 
 
 RIGHTS = {
@@ -71,10 +69,6 @@ RIGHTS = {
     peer_calls.RETRY: PeerKind.VOTER,
     gathering.FIND: PeerKind.VOTER,
     peer_calls.TRAFFIC: PeerKind.VOTER,
-    formation.GRANT: PeerKind.KEY_HOLDER,
-    keyring.STATE: PeerKind.KEY_HOLDER | PeerKind.MEMBER,
-    keyring.FETCH: PeerKind.KEY_HOLDER | PeerKind.MEMBER,
-    keyring.TAKE: PeerKind.KEY_HOLDER | PeerKind.MEMBER,
 }
 """The caller has to be all that its line names."""
 
@@ -91,11 +85,10 @@ class PeerRights:
         trust: TrustStore,
         network: PeerNetwork,
         log: consensus.Consensus,
-        gossip: memberlist.Memberlist,
         tell_traffic: Callable[[PeerGate], None],
         audit: AuditLog,
     ) -> None:
-        self._trust, self._network, self._log, self._gossip = trust, network, log, gossip
+        self._trust, self._network, self._log = trust, network, log
         self._tell_traffic, self._audit = tell_traffic, audit
         network.permit(self.may_ask)
         log.may_lead = self.may_lead
@@ -119,7 +112,7 @@ class PeerRights:
         needed = RIGHTS.get(method)
         if needed is None:
             return False
-        return needed is PeerKind.CERTIFIED or peer == self._network.node_id or needed in self._standing(peer)
+        return peer == self._network.node_id or needed in WITH_ROLE[self._trusted.role_of(peer)]
 
     def may_lead(self, peer: NodeId) -> bool:
         """And campaign, and vote. A demoted voter may until it is replaced, as that may need its vote."""
@@ -128,15 +121,6 @@ class PeerRights:
             return role is NodeRole.VOTER or self._log.raft.membership.is_voter(peer)
         # It may have joined and won an election while this node was away.
         return peer not in self._trusted.identities and self._network.certified_roles(peer) == {NodeRole.VOTER}
-
-    def _standing(self, peer: NodeId) -> PeerKind:
-        role, log = self._trusted.role_of(peer), self._log
-        if self._trusted.stage is TrustStage.CERTIFICATES:
-            return WITH_ROLE[role]
-        is_known = (
-            peer in self._gossip.members() or peer in log.replica.state.nodes or peer in log.raft.membership.members
-        )
-        return PeerKind.KEY_HOLDER | WITH_ROLE[role if is_known else None]
 
     def _follow(self) -> None:
         """Rights and connections change in one step: nobody keeps a connection under an id that has got a key since."""

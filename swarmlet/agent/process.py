@@ -11,7 +11,7 @@ import uvloop
 from swarmlet._util import interpreter
 from swarmlet._util.logging import configure_logging
 from swarmlet._util.side_threads import start_side_threads
-from swarmlet.agent.identity_parts import join_first
+from swarmlet.agent.identity_parts import found_first, join_first
 from swarmlet.agent.parts import Agent
 from swarmlet.cluster.raft.log_filter import LogSuperseded
 from swarmlet.cluster.raft.storage import DataDirectory, LogProgress, set_log_aside
@@ -57,6 +57,7 @@ async def _run(config: Config) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+    await asyncio.to_thread(found_first, config)
     await join_first(config, stop)
     while not stop.is_set():
         superseded = await _run_until_superseded(config, stop)
@@ -70,10 +71,9 @@ async def _run(config: Config) -> None:
 
 async def _run_until_superseded(config: Config, stop: asyncio.Event) -> LogSuperseded | None:
     """Run until told to stop; or until the log has to be put aside, which it says."""
-    # Read for each start: the cluster's keys may have changed since the process began.
-    ring, token = await asyncio.to_thread(load_secrets, config)
+    token = await asyncio.to_thread(load_secrets, config)
     superseded: LogSuperseded | None = None
-    async with Agent.opened(config, ring, token) as agent:
+    async with Agent.opened(config, token) as agent:
         interpreter.settle()
         try:
             await agent.run(stop)

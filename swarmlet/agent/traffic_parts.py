@@ -7,7 +7,6 @@ from typing import Any
 import swarmlet
 from swarmlet.agent.node_parts import NodeParts
 from swarmlet.agent.peer_calls import TrafficCalls
-from swarmlet.cluster.identity.keyring import Keyring
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.peer_tls import PeerContexts
 from swarmlet.cluster.raft.storage import RaftStorage
@@ -29,7 +28,6 @@ class TrafficParts:
         config: Config,
         node: NodeParts,
         credentials: PeerContexts,
-        keyring: Keyring,
         key: NodeKey,
         storage: RaftStorage,
         descriptors: int,
@@ -58,12 +56,11 @@ class TrafficParts:
                 has_envoy=config.ingress.engine == "envoy",
             ),
             credentials,
-            lambda: keyring.ring.ids,
             lambda: storage.lineage,
         )
         self.traffic.ingress_ports = config.ingress.ports
         if config.proxy.direct and node.ranges.tasks:
-            self.traffic.roster = partial(roster_of, node.node_id, node.ranges.tasks, key, lambda: keyring.ring.primary)
+            self.traffic.roster = partial(roster_of, node.ranges.tasks, key)
         self.sleepers = Sleepers(consensus, partial(membership.publish, USES_KEY))
         network.on_call(WAKE, self.sleepers.on_wake)
         self.traffic.on_rules_mended = node.loop.check_network

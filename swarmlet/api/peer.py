@@ -11,7 +11,6 @@ from swarmlet.cluster.audit.gathering import AuditCalls
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
-from swarmlet.cluster.identity.keyring import KeyRotation
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.log_positions import LogPositionCalls
@@ -61,7 +60,7 @@ class Moment(Struct, frozen=True, dict=True):
         return Situation(self.state, self.observed, self.now, voters=self.voters)
 
     def node_name(self, node: NodeId) -> str:
-        if node in self.state.identities and self.state.has_certificates:
+        if node in self.state.identities:
             return self.state.identities[node].value.name
         if (observed := self.observed.nodes.get(node)) is not None:
             return observed.name
@@ -107,7 +106,6 @@ class Peer(Struct, frozen=True):
     membership: Memberlist
     log_positions: LogPositionCalls
     surveyor: Surveyor
-    rotation: KeyRotation
     authority: AuthorityKeeper
     logs: Logs
     evidence: Callable[[NodeId, EvidenceQuery], Awaitable[NodeEvidence]]

@@ -10,7 +10,6 @@ from pydantic import ValidationError
 from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem, RefusalView
 from swarmlet.cluster.pki.envelope import BadEnvelope
 from swarmlet.cluster.pki.host_certificates import CertificateRefused
-from swarmlet.cluster.pki.keyring import UnknownKey
 from swarmlet.cluster.pki.vault import NoDataKey
 from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken, TooManyWrites
 from swarmlet.cluster.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
@@ -65,7 +64,6 @@ STATUS_OF: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (InvalidRequestId, 400, "Bad request id"),
     (StoreFull, 507, "Store full"),
     (TransactionRefused, 413, "Too large"),
-    (UnknownKey, 404, "Not found"),
     (UnknownTask, 404, "Not found"),
     (NoContainerYet, 404, "No log yet"),
     (CertificateRefused, 422, "Refused"),

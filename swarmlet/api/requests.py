@@ -55,7 +55,7 @@ COMMITTED = re.compile(
     "|voters|recipients|oidc|silences|receivers/[^/]+$)"
 )
 """The beginnings of the paths that are written by `commit`."""
-CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/|keyring/)")
+CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/)")
 """Those of other changes with a dry run: their handlers stop after the checks, and answer by `would`."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
 View = TypeVar("View", bound=Callable[[Moment, web.Request], BaseModel | Sequence[BaseModel]])

@@ -45,12 +45,12 @@ PANELS = {
     ),
     "The cluster": (
         "identity.token_app", "identity.ca_app",
-        "certificates.cert_app", "kv.kv_app", "keyring.keyring_app",
+        "certificates.cert_app", "kv.kv_app",
         "backup.backup_app", "host.restore", "host.recover",
     ),
     "This host": (
         "install.init", "install.join", "host.agent", "doctor.doctor", "secrets.config_app",
-        "host.keygen", "host.version",
+        "host.version",
     ),
 }  # fmt: skip
 """Where the commands are below `commands`, in groups for `swarmlet --help`, in the order in which people come to need
@@ -58,7 +58,7 @@ them. A function is a command of its name, and `NAME_app` the commands below `sw
 SESSIONS = {"attach", "debug", "exec", "port-forward"}
 PLAIN = {*SESSIONS, "agent", "authority", "example", "get", "recover", "restore", "reveal"}
 """Commands that print the same for everybody. All others have `--output`."""
-ON_THIS_HOST = {"agent", "compose", "context", "init", "join", "keygen", "recover", "restore", "version"}
+ON_THIS_HOST = {"agent", "compose", "context", "init", "join", "recover", "restore", "version"}
 """Commands that ask no cluster. All others have `--context`."""
 OUTPUTS = {(): Output.TABLE, ("-o", "json"): Output.JSON, ("--output", "json"): Output.JSON}
 INTERRUPTED_STATUS = 128 + signal.SIGINT

@@ -25,8 +25,6 @@ class RootCa(Stored, key=ROOTS + "{id}"):
     private_key: Sealed
     first_sealed_by: DataKeyId
     """The vault replaces a data key when somebody has lost the right to it. That one may know this root's key."""
-    is_under_cluster_key: bool = False
-    """Made by `ca adopt`, while the shared key still opened the vault."""
     made_at: float
     retires_at: float | None = None
     """Set by a rotation: the end of the overlap."""

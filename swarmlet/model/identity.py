@@ -1,4 +1,4 @@
-"""Who the nodes are: their public keys and roles, and by what the cluster recognises its members."""
+"""Who the nodes are: their public keys and roles."""
 
 from enum import StrEnum
 from hashlib import sha256
@@ -8,7 +8,7 @@ from pydantic import Field
 from swarmlet.model.frozen import Frozen, Stored
 from swarmlet.model.ids import NodeId
 
-IDENTITIES, TRUST = "identities/", "trust/"
+IDENTITIES, REGISTRATION_LOCK = "identities/", "registration_lock/"
 
 
 class NodeRole(StrEnum):
@@ -48,16 +48,5 @@ def root_digest(certificate: str) -> str:
     return sha256(certificate.encode()).hexdigest()[:16]
 
 
-class TrustStage(StrEnum):
-    CLUSTER_KEY = "cluster-key"
-    """Whoever has the shared key is a member with all rights."""
-    CHANGING = "changing"
-    """Nodes are getting identities and certificates; the shared key still counts."""
-    CERTIFICATES = "certificates"
-    """A member is a node with an identity and a certificate of the cluster's authority."""
-
-
-class Trust(Stored, key=TRUST + "cluster"):
-    """Without this object the stage is `CLUSTER_KEY`. The stage never goes back."""
-
-    stage: TrustStage
+class RegistrationLock(Stored, key=REGISTRATION_LOCK + "cluster"):
+    """Every registration of a node rewrites this object, so two concurrent joins can't take the same name."""

@@ -18,8 +18,6 @@ StackName = NewType("StackName", str)
 ServiceId = NewType("ServiceId", str)
 RevisionHash = NewType("RevisionHash", str)
 """Names one immutable version of a service's task template (a prefix of its content's SHA-256)."""
-KeyId = NewType("KeyId", str)
-"""Names a cluster key: 12 hexadecimal digits."""
 
 API_PORT, PEER_PORT = 8420, 8421
 """Unless a node's configuration names others."""

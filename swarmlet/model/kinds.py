@@ -22,7 +22,7 @@ from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver,
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, CertificateInUse, JoinToken, RootCa
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.frozen import Frozen
-from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, Trust
+from swarmlet.model.identity import IDENTITIES, REGISTRATION_LOCK, NodeIdentity, RegistrationLock
 from swarmlet.model.oidc import OIDC, OidcProvider
 from swarmlet.model.policy import POLICIES, SecurityPolicy
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
@@ -143,7 +143,7 @@ KINDS: Mapping[str, Kind] = {
         Kind(JOB_RUNS, JobRun, owners=(OF_JOB,)),
         # A restored backup must not revive what was revoked since.
         Kind(CREDENTIALS, Credential, (Index("digest"), Index("root")), of_nodes=True),
-        Kind(TRUST, Trust),
+        Kind(REGISTRATION_LOCK, RegistrationLock),
         Kind(IDENTITIES, NodeIdentity, of_nodes=True),
         Kind(ROOTS, RootCa, sealed="private_key", of_nodes=True),
         Kind(NODE_CERTIFICATES, CertificateInUse, of_nodes=True),

@@ -210,8 +210,6 @@ class NodeFacts(Frozen):
     """Keys of what it has already (see `model.image_cache`)."""
     is_new: bool = False
     """Its agent has just started: of what it says nothing, that may run all the same."""
-    bootstrap_expect: int = 0
-    """How many nodes it waits for before a new cluster is formed; 0 once it belongs to one or never waits."""
     takes_ingress: bool = True
     """It answers HTTP from outside (`ingress.nodes`)."""
     vips: dict[str, VipStatus] = Field(default_factory=dict)

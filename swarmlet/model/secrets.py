@@ -12,7 +12,6 @@ from typing import NewType
 from pydantic import Field
 
 from swarmlet.model.frozen import Frozen, Stored
-from swarmlet.model.ids import KeyId
 
 DATA_KEYS, RECIPIENTS = "data_keys/", "recipients/"
 SECRETS, SECRET_VALUES = "secrets/", "secret_values/"
@@ -27,8 +26,6 @@ DataKeyId = NewType("DataKeyId", str)
 
 class DataKey(Stored, key=DATA_KEYS + "{id}"):
     id: DataKeyId
-    wrapped: dict[KeyId, str]
-    """By the cluster key under which it is encrypted; in base64."""
     for_nodes: dict[str, str] = Field(default_factory=dict)
     """By the public key of the voter for which it is encrypted (`PublicKeys.wrapping`); in base64."""
     for_people: dict[str, str] = Field(default_factory=dict)
@@ -36,7 +33,7 @@ class DataKey(Stored, key=DATA_KEYS + "{id}"):
 
     @property
     def holders(self) -> set[str]:
-        return {*self.wrapped, *self.for_nodes, *self.for_people}
+        return {*self.for_nodes, *self.for_people}
 
 
 class BackupRecipients(Stored, key=RECIPIENTS + "backup"):

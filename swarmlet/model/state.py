@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import Struct
 
 from swarmlet.model import objects
-from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, NodeRole, TrustStage
+from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
 from swarmlet.model.kinds import KINDS, Kind
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
@@ -69,15 +69,8 @@ class ClusterState:
         self.job_runs: Mapping[RunId, Versioned[JobRun]] = self.tables[JOB_RUNS].objects
         self.identities: Mapping[NodeId, Versioned[NodeIdentity]] = self.tables[IDENTITIES].objects
 
-    @property
-    def has_certificates(self) -> bool:
-        """Whether members are known by their identities alone, and no shared key counts."""
-        return any(each.value.stage is TrustStage.CERTIFICATES for each in self.tables[TRUST].objects.values())
-
     def role_of(self, node: NodeId) -> NodeRole | None:
-        """None for a node that is no member. While a shared key counts, every node has all rights."""
-        if not self.has_certificates:
-            return NodeRole.VOTER
+        """Return the node's role, or None if it is unknown or removed."""
         found = self.identities.get(node)
         return None if found is None or found.value.is_removed else found.value.role
 

@@ -1,15 +1,18 @@
 """Who may ask an agent what."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
+from lab.certificates import LabCa
 from lab.ports import a_free_address
 from swarmlet.agent.parts import Agent
 from swarmlet.agent.peer_rights import RIGHTS
 from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.cluster.gossip.twins import IDENTITY
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.identity.founding import found_cluster
+from swarmlet.cluster.pki.roots import signer_of
 from swarmlet.cluster.raft.consensus import SUBMIT
 from swarmlet.cluster.transport import NOT_PERMITTED, PeerNetwork, RemoteError
 from swarmlet.model.ids import Address, NodeId
@@ -20,19 +23,20 @@ CONFIG = """
 name = "node1"
 address = "{address}"
 data_dir = "{directory}/data"
-key_file = "{directory}/cluster.key"
 api.listen = "{api}"
 runtime.kind = "process"
 """
 
 
-async def test_whoever_has_the_key_but_is_unknown_may_ask_what_a_new_node_has_to_and_no_more(tmp_path: Path) -> None:
+async def test_an_unknown_node_with_a_certificate_may_ask_what_a_new_node_has_to_and_no_more(tmp_path: Path) -> None:
     address = a_free_address()
     text = CONFIG.format(address=address, api=a_free_address(), directory=tmp_path)
-    async with Agent.opened(Config.parse(ConfigFile(tmp_path / "node.toml", text)), None, None) as agent:
+    config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
+    await asyncio.to_thread(found_cluster, config.data_dir, config.cluster, config.name, ())
+    async with Agent.opened(config, None) as agent:
         agent.network.inbound.open()
         stranger = NodeId("f" * 16)
-        credentials = PeerCredentials(agent.keyring.ring, stranger)
+        credentials = LabCa(signer_of(agent.consensus.replica.state, agent.secrets.vault)).credentials(stranger)
         async with PeerNetwork(stranger, credentials, Address("127.0.0.1", 0), lambda _: address) as network:
             assert await network.call(agent.node_id, IDENTITY, b"", 5.0)
             with pytest.raises(RemoteError, match="does not know it") as refused:

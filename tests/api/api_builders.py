@@ -4,7 +4,6 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, closing
-from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -17,35 +16,34 @@ from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.identity.authority_keeper import AuthorityKeeper
-from swarmlet.cluster.identity.keyring import Keyring, KeyRotation
+from swarmlet.cluster.identity.founding import found_cluster
 from swarmlet.cluster.identity.trust_store import TrustStore
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
-from swarmlet.cluster.pki.seal import DatagramSealer
+from swarmlet.cluster.pki.credentials import NodeCredentials
+from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.cluster.raft.log_positions import LogPositionCalls
 from swarmlet.cluster.raft.storage import RaftStorage
+from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, read_identity, write_object
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.machines.doctor.cluster.survey import Surveyor
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
-from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Address
-from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
-from swarmlet.model.releases.versions import LEVEL
+from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 from swarmlet.network.certificates.imports import Imports
 from swarmlet.network.certificates.records import AgreedRecords
 from swarmlet.network.protocol.shown import ShownPort
 from swarmlet.node.runtime.interface import LogLine
 
-RING = KeyRing((ClusterKey(bytes(range(32))),))
 NODE = NodeId("node-1")
 ANY_PORT = Address("127.0.0.1", 0)
 TOKEN = "a-token-that-is-long-enough"
@@ -68,31 +66,32 @@ async def _no_retry(_task: Task) -> None:
     return
 
 
-def _renew(sealer: DatagramSealer, ring: KeyRing) -> None:
-    sealer.rotate(ring, asyncio.get_running_loop().time())
+def _found(directory: Path) -> None:
+    """Found a cluster as `swarmlet init` does, with a fixed node id."""
+    if read_identity(directory) is None:
+        directory.mkdir(parents=True, exist_ok=True)
+        identity = {"format": DATA_DIRECTORY_FORMAT, "node_id": NODE, "name": "node1", "cluster": "test"}
+        write_object(directory / IDENTITY_FILE, identity)
+        found_cluster(directory, "test", "node1", ())
 
 
 @asynccontextmanager
 async def a_peer(directory: Path) -> AsyncIterator[Peer]:
     """A cluster of one; again with all it had, where the directory was a peer's before."""
-    network = PeerNetwork(NODE, PeerCredentials(RING, NODE), ANY_PORT, lambda _: None)
+    await asyncio.to_thread(_found, directory)
+    key, trust = NodeKey.load_or_make(directory), TrustStore(directory)
+    vault, signers = Vault(key), GossipSigners(NODE, key, trust, time.time)
+    network = PeerNetwork(NODE, NodeCredentials(key, trust.bundle), ANY_PORT, lambda _: None)
     now = asyncio.get_running_loop().time()
-    sealer = DatagramSealer(RING, "test", now)
-    datagrams = DatagramEndpoint(ANY_PORT, sealer)
-    gossip = Gossip(Member(NODE, "node1", ANY_PORT, 1), "test", GossipSettings(), Random(1), now)
+    datagrams = DatagramEndpoint(ANY_PORT, PairSealer(signers, now))
+    gossip = Gossip(Member(NODE, "node1", ANY_PORT, 1), "test", GossipSettings(), Random(1), now, signers)
     with closing(RaftStorage.open(directory / "raft.db")) as storage:
         consensus = Consensus(NODE, RaftSettings(), storage, network, Random(1), snapshot_every=1_000)
         async with network:
-            if not consensus.formed:
-                await consensus.bootstrap()
             audit = AuditLog(directory, "node1")
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
             try:
-                # As its leader would raise it; not written, so that tests count their own revisions from 1.
-                consensus.replica.state.put(FEATURE_LEVEL, encode(FeatureLevel(level=LEVEL)), 0)
                 membership = Memberlist(gossip, datagrams, network)
-                renew = partial(_renew, sealer)
-                keyring = Keyring(RING, directory / "cluster.key", network, membership, renew, lambda: 0)
                 yield Peer(
                     cluster="test",
                     name="node1",
@@ -100,16 +99,13 @@ async def a_peer(directory: Path) -> AsyncIterator[Peer]:
                     membership=membership,
                     log_positions=LogPositionCalls(consensus, network),
                     surveyor=Surveyor(network, membership),
-                    rotation=KeyRotation(keyring, network, membership, lambda: consensus.replica),
-                    authority=AuthorityKeeper(
-                        consensus, Vault(lambda: keyring.ring), TrustStore(directory), VoterClocks(consensus, network)
-                    ),
+                    authority=AuthorityKeeper(consensus, vault, trust, VoterClocks(consensus, network)),
                     logs=_no_logs,
                     evidence=_no_evidence,
                     retry=_no_retry,
                     traffic=_no_traffic,
-                    vault=Vault(lambda: keyring.ring),
-                    imports=Imports(AgreedRecords(consensus), Vault(lambda: keyring.ring)),
+                    vault=vault,
+                    imports=Imports(AgreedRecords(consensus), vault),
                     problems=list,
                     audit=audit,
                     audit_calls=AuditCalls(audit, network),

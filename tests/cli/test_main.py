@@ -1,6 +1,5 @@
 """Commands are loaded one by one, and called without typer's parser where there is nothing to parse."""
 
-import json
 import os
 import subprocess
 import sys
@@ -94,10 +93,6 @@ def test_words_of_other_tools_lead_to_the_right_command(word: str, meant: str) -
 
 def test_the_version_is_an_option_too() -> None:
     assert CliRunner().invoke(main.app, ["--version"]).stdout == f"{swarmlet.__version__}\n"
-
-
-def test_programs_get_a_new_key_as_json() -> None:
-    assert json.loads(CliRunner().invoke(main.app, ["keygen", "-o", "json"]).stdout).keys() == {"key"}
 
 
 def test_who_asks_for_help_with_completion_gets_nothing_installed(tmp_path: Path) -> None:

@@ -78,8 +78,6 @@ def test_what_may_be_done_twice_is_sent_to_the_next_peer(raw_peer: RawPeers, ans
         ("remove shop", "DELETE /v1/stacks/shop", "swarmlet stacks"),
         ("job cancel r1", "POST /v1/runs/r1/cancel", "swarmlet job show r1"),
         ("node forget node1", "DELETE /v1/nodes/node1", "swarmlet nodes"),
-        ("keyring install", "POST /v1/keyring/keys", "swarmlet keyring list"),
-        ("keyring remove abc", "DELETE /v1/keyring/keys/abc", "swarmlet keyring list"),
         ("rebalance", "POST /v1/rebalance", "swarmlet rebalance --dry-run"),
     ],
 )

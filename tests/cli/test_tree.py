@@ -23,7 +23,7 @@ COMMANDS: dict[str, Any] = {
 }
 ONLY_READ = {
     "access roots", "backup verify", "cert authority", "compose check", "config check", "config example",
-    "config reveal", "events", "explain", "export kubernetes", "ingress trace", "inspect", "job logs", "keygen",
+    "config reveal", "events", "explain", "export kubernetes", "ingress trace", "inspect", "job logs",
     "kv get", "logs", "plan", "policy check", "policy show", "rollout status", "secret reveal", "status", "trace",
     "version", "whoami", "diagnose", "doctor", "export compose",
 }  # fmt: skip
@@ -47,7 +47,6 @@ DESTROYING = {
     "node drain": "--deadline 0",
     "backup recipients": "--none",
     "ca rotate": "",
-    "ca adopt": "",
 }
 """With the options that make them so."""
 

@@ -8,34 +8,37 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from lab.certificates import LabCa
 from lab.ports import a_free_address
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
 from swarmlet.cluster.gossip.memberlist import Memberlist
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
-from swarmlet.cluster.pki.seal import DatagramSealer
 from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.core.durable import Entry, EntryKind, RestoredState, bootstrap_state
 from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.cluster.raft.state_guard import StateGuard
 from swarmlet.cluster.raft.state_refresh import StateRefresh
 from swarmlet.cluster.raft.state_transfer import StateTransfer
-from swarmlet.cluster.raft.storage import RaftStorage
+from swarmlet.cluster.raft.storage import NO_LINEAGE, RaftStorage, new_lineage
 from swarmlet.cluster.raft.storage.log_database import SIZE_BYTES_MAX
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.cluster.store import encode_transaction
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
-from swarmlet.model.transaction import Put, Transaction
+from swarmlet.model.transaction import Put, Transaction, put
 from swarmlet.workloads.controllers.voters import DEFAULT_SETTINGS, VoterSettings
 from swarmlet.workloads.leader.death_quorum import DeathQuorum, HostProbes
 from swarmlet.workloads.leader.leadership import Leadership
 
 Disk = tuple[Path, int]
 """A directory and the size that a log in it may have."""
-RING = KeyRing((ClusterKey(b"k" * 32),))
+CA = LabCa()
+IDENTITIES = [CA.identity(NodeId(name * 16), name) for name in "abcdefg"]
+"""All nodes that a test may start. They are registered when the cluster is founded."""
 DEADLINE_S = 60.0
 RAFT = RaftSettings(heartbeat_interval_s=0.05, election_timeout_min_s=0.3, election_timeout_max_s=0.6)
 
@@ -50,6 +53,13 @@ def puts(prefix: str, count: int, size_bytes: int = 10) -> Transaction:
     return Transaction((), tuple(Put(f"{prefix}{number:04d}", b"x" * size_bytes) for number in range(count)))
 
 
+def _first_state(founder: NodeId) -> RestoredState:
+    first = bootstrap_state(founder)
+    registration = Transaction((), tuple(put(identity.key, identity) for identity in IDENTITIES))
+    entry = Entry(2, 1, EntryKind.NORMAL, encode_transaction(registration))
+    return RestoredState(first.hard_state, None, (*first.entries, entry))
+
+
 class Node:
     """One node; `run` is its life from start to stop. Its directory stays."""
 
@@ -61,19 +71,22 @@ class Node:
         snapshot_every: int,
         voter_settings: VoterSettings = DEFAULT_SETTINGS,
         log_size_max: int = SIZE_BYTES_MAX,
+        founds: bool = False,
     ) -> None:
         self.id, self.path = NodeId(name * 16), directory / f"{name}.db"
         address = addresses.setdefault(self.id, a_free_address())
-        self.network = PeerNetwork(self.id, PeerCredentials(RING, self.id), address, addresses.get)
+        self.network = PeerNetwork(self.id, CA.credentials(self.id), address, addresses.get)
         now = asyncio.get_running_loop().time()
-        sealer = DatagramSealer(RING, "test", now)
-        self.datagrams = DatagramEndpoint(address, sealer)
+        signers = CA.signers(self.id)
+        self.datagrams = DatagramEndpoint(address, PairSealer(signers, now))
         local = Member(self.id, name, address, generation=time.time_ns())
         settings = GossipSettings(probe_interval_s=0.1)
-        gossip = Gossip(local, "test", settings, random.Random(name), now)
+        gossip = Gossip(local, "test", settings, random.Random(name), now, signers)
         self.membership = Memberlist(gossip, self.datagrams, self.network)
         self.datagrams.on_unreachable = lambda _: None
         self.storage = RaftStorage.open(self.path, log_size_max)
+        if founds and self.storage.lineage == NO_LINEAGE:
+            self.storage.initialize(_first_state(self.id), new_lineage())
         self.consensus = Consensus(self.id, RAFT, self.storage, self.network, random.Random(name), snapshot_every)
         transfer = StateTransfer(self.consensus, self.network)
         self.guard = StateGuard(self.consensus, self.membership, transfer)
@@ -93,8 +106,6 @@ class Node:
         stack.push_async_callback(asyncio.to_thread, self.storage.close)
         await stack.enter_async_context(self.network)
         await stack.enter_async_context(self.datagrams)
-        if not join and not self.consensus.formed:
-            await self.consensus.bootstrap()
         if runs_when is not None:
             await until(lambda: runs_when(self))
         self.membership.join(join)
@@ -144,7 +155,9 @@ class Nodes:
     async def start(self, name: str, runs_when: Callable[[Node], object] | None = None) -> Node:
         join = tuple(self._addresses.values())
         directory, log_size_max = self._disks.get(name, (self._directory, SIZE_BYTES_MAX))
-        node = Node(name, directory, self._addresses, self._snapshot_every, self._voter_settings, log_size_max)
+        node = Node(
+            name, directory, self._addresses, self._snapshot_every, self._voter_settings, log_size_max, not join
+        )
         self.by_name[name] = node
         await node.start(join, runs_when)
         return node

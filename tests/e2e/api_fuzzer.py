@@ -50,7 +50,6 @@ services:
   once: {image: swarmlet-demo:latest, command: [counter], deploy: {mode: replicated-job}}
 """
 """`idle` is the one that gets scaled: it starts no process."""
-OF_SHARED_KEY = ("/v1/keyring", "/v1/ca/adopt", "/v1/dry-run/keyring", "/v1/dry-run/ca/adopt")
 OWN, FOREIGN = "shop", "bank"
 KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT stacks/{stack}": {"body": {"compose": COMPOSE}, "media_type": "application/json"},
@@ -191,25 +190,20 @@ def main() -> None:
         with (found := Target(made, provider)).session:
             check_document(found)
             check_operations(found)
-    with cluster(1, "process", shared_key=True) as made:
-        made.start("--set", "api.requests_per_s=0", "--set", "bootstrap_expect=1")
-        with (found := Target(made, {})).session:
-            check_operations(found, has_shared_key=True)
 
 
 def check_document(target: Target) -> None:
     schemathesis.openapi.from_dict(target.document).validate()
 
 
-def check_operations(target: Target, has_shared_key: bool = False) -> None:
+def check_operations(target: Target) -> None:
     operations = [each.ok() for each in schemathesis.openapi.from_dict(target.document).get_all_operations()]
-    operations = [each for each in operations if each.path.startswith(OF_SHARED_KEY) is has_shared_key]
 
     # What takes away the objects that others need comes last.
     for operation in sorted(
         operations,
         key=lambda each: (
-            each.path == "/v1/ca/adopt" or short_label(each) == "DELETE nodes/{node}",
+            short_label(each) == "DELETE nodes/{node}",
             each.method != "get" and "dry-run" not in each.path,
             each.method == "delete",
             each.path.startswith(("/v1/nodes", "/v1/policies", "/v1/ca/")),

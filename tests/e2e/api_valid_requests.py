@@ -79,11 +79,6 @@ class ValidRequests:
                 valid = at(silence=ask("POST", "/v1/silences", {"duration_s": 600})["id"])
             case "POST jobs/{job}/runs":
                 valid = at({}, job=self._deployed("command: [counter], x-swarmlet: {job: {schedule: '@yearly'}}"))
-            case "PUT keyring/primary":
-                valid = at({"key": ask("GET", "/v1/keyring")["keys"][0]})
-            case "DELETE keyring/keys/{key}":
-                spare = ask("GET", "/v1/keyring")["keys"][1:] or [ask("POST", "/v1/keyring/keys")["key"]]
-                valid = at(key=spare[-1])
             case "GET certificate-authority":
                 self._deployed("scale: 0, x-swarmlet: {ingress: {host: a.example, port: 80}}")
                 eventually("it has an authority", lambda: self._agent.get(f"/v1/{path}"), WITHIN_S)

@@ -23,7 +23,7 @@ VOTER, WORKER = f"https://{LOOPBACK_NETWORK}.1:8420", f"http://{LOOPBACK_NETWORK
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[Cluster]:
-    with cluster(2, "process", shared_key=False, workers=1) as made:
+    with cluster(2, "process", workers=1) as made:
         made.start()
         yield made
 

@@ -12,7 +12,7 @@ from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider
 
 async def test_the_audit_log_tells_what_a_person_did_at_any_node(tmp_path: Path) -> None:
     async with an_openid_provider(tmp_path) as provider:
-        with cluster(2, "process", shared_key=False, workers=1) as made:
+        with cluster(2, "process", workers=1) as made:
             made.start()
             await asyncio.to_thread(work_as_ada, made, provider, tmp_path)
             voter, worker = made.agents

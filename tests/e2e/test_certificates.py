@@ -45,7 +45,7 @@ def settings(authority: CertificateAuthority) -> list[str]:
 
 @pytest.fixture(scope="module")
 def five(settings: list[str]) -> Iterator[Cluster]:
-    with cluster(5, "process", shared_key=True) as made:
+    with cluster(5, "process") as made:
         made.start(*settings)
         yield made
         assert made.stalls() == [], "no agent's event loop may stall"
@@ -99,14 +99,17 @@ def test_a_leader_that_is_killed_between_order_and_finalisation_leaves_one_order
     assert (authority.logged(ORDERED), authority.logged(ISSUED)) == (1, 1)
 
 
-def test_certificates_outlive_the_cluster_key_that_they_were_sealed_with(
+def test_certificates_outlive_the_data_key_that_they_were_sealed_with(
     five: Cluster, authority: CertificateAuthority, settings: list[str]
 ) -> None:
     agent, root = five.agents[0], authority.root()
-    (old,) = agent.get("/v1/keyring")["keys"]
-    new = agent.request("POST", "/v1/keyring/keys")["key"]
-    agent.cli("keyring", "use", new)
-    agent.cli("keyring", "remove", old)
+
+    def data_keys() -> set[str]:
+        return {each["value"]["private_key"]["by"] for each in agent.get("/v1/objects/certificates")["items"]}
+
+    old = data_keys()
+    agent.cli("node", "demote", five.agents[4].name, "--yes")
+    eventually("the keys are encrypted again", lambda: data_keys().isdisjoint(old), ISSUED_WITHIN_S)
 
     agent.stop()
     end_traffic(agent.host.directory)

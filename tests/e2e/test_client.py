@@ -65,7 +65,7 @@ def test_every_listing_prints_in_every_format(address: str) -> None:
         for below, command in getattr(main._loaded(name), "commands", {"": main._loaded(name)}).items()
         if any("--watch" in each.opts for each in command.params)
     }
-    del listings["oidc show"], listings["keyring list"]  # this cluster has no provider and no shared key
+    del listings["oidc show"]  # this cluster has no provider
 
     for words in map(" ".join, (listings | {"job show": "shop.once"}).items()):
         assert typed(address, f"{words} -o wide")
@@ -86,7 +86,7 @@ def test_a_filter_applies_to_the_rows_inside_a_view(address: str) -> None:
         "secret create new --stack shop", "secret allow db --stack shop --stack bank", "config rotate c",
         "config remove c", "access token new --role admin", "access revoke t", "backup recipients --none",
         "kv put a 22", "kv delete a", "voters --set node1", "token revoke {token}", "silence add shop",
-        "receiver set oncall webhook https://127.0.0.1:1/", "token create --role voter", "ca rotate", "ca adopt",
+        "receiver set oncall webhook https://127.0.0.1:1/", "token create --role voter", "ca rotate",
     ],
 )  # fmt: skip
 def test_a_dry_run_says_what_it_would_do_and_does_not_do_it(address: str, words: str) -> None:

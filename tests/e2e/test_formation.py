@@ -1,50 +1,75 @@
-"""Who belongs to which cluster: new hosts beside an old one, and a host with a copy of another one's data directory."""
+"""The files in `configs/` create and join a cluster, without `swarmlet init`, `swarmlet join` or any option."""
 
 import shutil
 from collections.abc import Iterator
 
 import pytest
 
-from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.cluster import ROOT, SWARMLET, Agent, Cluster, cluster, eventually
+
+WITHIN_S = 60.0
+COMPOSE = """
+services:
+  web: {image: swarmlet-demo:latest, command: [web], ports: ["8080:8080"], deploy: {replicas: 3}}
+"""
+
+
+def start_from_file(made: Cluster, agent: Agent, join_token: str = "") -> None:
+    """Start an agent from its file in `configs/`, edited for the lab's addresses, paths and runtime."""
+    text = (ROOT / f"configs/{agent.name}.toml").read_text()
+    for number, address in enumerate(made.addresses, 1):
+        text = text.replace(f"10.77.0.{number}:", f"{address}:")
+    text = text.replace(f'"/var/lib/swarmlet/{agent.name}"', f'"{agent.data_directory}"')
+    text = text.replace('# join_token = "swjoin1-…"', f'join_token = "{join_token}"')
+    text += "".join(f'{key} = "{value}"\n' for key, value in agent.host.settings().items() if key != "address")
+    file = agent.host.directory / "node.toml"
+    file.write_text(text)
+    agent.process = agent.host.start([str(SWARMLET), "agent", "--config", str(file)], "agent.log")
 
 
 @pytest.fixture(scope="module")
-def five() -> Iterator[Cluster]:
-    with cluster(5, "process", shared_key=True) as made:
+def three() -> Iterator[Cluster]:
+    with cluster(3, "process") as made:
+        first, *others = made.agents
+        start_from_file(made, first)
+        token = eventually("the first node writes a token", (first.data_directory / "join-token").read_text, WITHIN_S)
+        for agent in others:
+            start_from_file(made, agent, token.strip())
+        made.wait_formed(WITHIN_S)
         yield made
 
 
-def start(made: Cluster, *agents: Agent) -> None:
-    for agent in agents:
-        agent.start(made.addresses[:2], "--set", "bootstrap_expect=2")
+def test_three_config_files_make_three_voters_that_run_a_service(three: Cluster) -> None:
+    three.deploy("shop", COMPOSE, asked=three.agents[2])
+
+    three.wait_converged("shop", WITHIN_S)
+    assert len(three.tasks("shop.web")) == 3
+    assert [node["role"] for node in three.agents[1].get("/v1/ca")["nodes"]] == ["voter"] * 3
 
 
-def all_know(agents: list[Agent], count: int) -> bool:
-    views = [agent.get("/v1/status") for agent in agents]
-    return len({view["leader"] for view in views} - {None}) == 1 and all(v["nodes_alive"] == count for v in views)
+def test_the_first_node_stays_in_its_cluster_when_it_restarts_with_bootstrap(three: Cluster) -> None:
+    first = three.agents[0]
+    roots = first.get("/v1/ca")["roots"]
+    first.stop()
+
+    start_from_file(three, first)
+
+    three.wait_formed(WITHIN_S)
+    assert first.get("/v1/ca")["roots"] == roots
 
 
-def test_new_hosts_that_could_form_a_cluster_join_the_one_in_sight(five: Cluster) -> None:
-    old, new = five.agents[:2], five.agents[2:4]
-    start(five, *old)
-    eventually("two form a cluster", lambda: all_know(old, 2), 20)
-    assert old[0].request("PUT", "/v1/kv/of", {"value": "the old cluster"})
+def test_an_agent_on_a_copy_of_a_running_nodes_directory_ends_and_says_why(three: Cluster) -> None:
+    original, copy = three.agents[0], three.agents[2]
+    copy.stop()
+    copy.data_directory = copy.host.directory / "copy"
+    ignored = shutil.ignore_patterns("*.sock", "containers", "traffic*")
+    shutil.copytree(original.data_directory, copy.data_directory, ignore=ignored)
 
-    start(five, *new)
-
-    eventually("the others are taken in", lambda: all_know(old + new, 4), 20)
-    eventually("with its data", lambda: "the old cluster" in str(new[0].get("/v1/kv/of")), 20)
-
-
-def test_an_agent_on_a_copy_of_a_running_nodes_directory_ends_and_says_why(five: Cluster) -> None:
-    original, copy = five.agents[0], five.agents[4]
-    shutil.copytree(original.data_directory, copy.data_directory, ignore=shutil.ignore_patterns("*.sock", "containers"))
-
-    copy.name = original.name
-    start(five, copy)
+    copy.name, copy.before_start = original.name, lambda: None
+    copy.start(three.addresses)
 
     assert copy.process is not None
-    assert copy.process.wait(timeout=20) == 1
+    assert copy.process.wait(timeout=WITHIN_S) == 1
     said = copy.log_file.read_text()
     assert f"{copy.data_directory} is a copy of its data directory" in said
     assert f"{original.host.address}:8421" in said

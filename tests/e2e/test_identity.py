@@ -1,6 +1,5 @@
 """The life of certificates among real agents with clocks of their own: init, renewal, rotation, recovery, adoption."""
 
-import asyncio
 import json
 import shutil
 import time
@@ -11,15 +10,9 @@ import pytest
 
 from lab.cluster import ROOT, Agent, Cluster, cluster, eventually
 from lab.first_steps import init, join, options
-from lab.stolen import id_of
 from soaking.machines import give_clock, set_clock
 from swarmlet.cluster.pki.authority import read_node
-from swarmlet.cluster.pki.keyring import load_ring
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.pki.trust_file import load_trust
-from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.cluster.transport.errors import PeerUnavailable
-from swarmlet.model.ids import Address
 
 DAY_S = 86_400
 WITHIN_S = 60.0
@@ -67,7 +60,6 @@ def test_three_commands_make_three_voters() -> None:
         eventually("all vote", lambda: len(three.get("/v1/status")["voters"]) == 3, WITHIN_S)
         assert "name node1 is taken" in refused.stderr
         assert "belongs to a cluster already" in one.cli("init", *options(one), check=False).stderr
-        assert "has certificates" in one.cli("keyring", "install", check=False).stderr
         assert line[0] not in (two.host.directory / "node.toml").read_text()
 
 
@@ -154,32 +146,3 @@ def test_t1_14_a_node_whose_certificate_has_ended_needs_a_token(four: Cluster) -
     away.start(four.addresses)
 
     four.wait_formed(WITHIN_S)
-
-
-def test_t1_5_an_adoption_waits_for_every_node_and_ends_the_shared_key() -> None:
-    with cluster(3, "process", shared_key=True) as made:
-        made.start()
-        one, two, away = made.agents
-        away.stop()
-        eventually("it warns", lambda: "node3 is away" in str(one.request("POST", "/v1/dry-run/ca/adopt")), WITHIN_S)
-        assert one.get("/v1/ca")["roots"] == []
-        (first,) = one.request("POST", "/v1/ca/adopt")["roots"]
-        told(two, "waits for node3")
-        away.start(made.addresses)
-
-        one.cli("ca", "adopt")
-
-        assert first["id"] not in str(one.get("/v1/ca")), "the shared key opens that root in an old copy of the log"
-        with pytest.raises(PeerUnavailable):
-            asyncio.run(ask_with_shared_key(one, two))
-        two.stop()
-        two.key_file.unlink()
-        two.start(made.addresses, "--set", f"key_file={two.key_file}")
-        made.wait_formed(WITHIN_S)
-
-
-async def ask_with_shared_key(asked: Agent, posing_as: Agent) -> None:
-    credentials = PeerCredentials(load_ring(asked.key_file), id_of(posing_as))
-    credentials.use(credentials.pem[0], "".join(load_trust(asked.data_directory).roots).encode())
-    async with PeerNetwork(id_of(posing_as), credentials, Address("127.0.0.1", 0), lambda _: None) as network:
-        await network.call(Address(asked.host.address, 8421), "store.read_index", b"", WITHIN_S)

@@ -345,11 +345,11 @@ def agent_refuses(tmp_path: Path, text: str) -> str:
     [
         ('name = "a"\naddress = "127.0.0.9:8421"\njion = []', "jion"),
         ('name = "a"\naddress = "127.0.0.9:8421"\nbootstrap = "yes"', "bootstrap"),
-        ('name = "a"\naddress = "203.0.113.9:8421"\nkey_file = "k"', "address"),
+        ('name = "a"\naddress = "203.0.113.9:8421"\nbootstrap = true', "address"),
         ('name = "a"\naddress = "0.0.0.0:18421"\nadvertise = "10.1.2.3"', "swarmlet init"),
-        ('name = "a"\naddress = "127.0.0.9:8421"\nkey_file = "/no/such.key"', "key_file"),
+        ('name = "a"\naddress = "127.0.0.9:8421"\nbootstrap = true\napi.token_file = "/no/such"', "token_file"),
     ],
-    ids=["unknown key", "wrong type", "not this host's", "open without a key", "no such key file"],
+    ids=["unknown key", "wrong type", "not this host's", "in no cluster", "no such token file"],
 )
 def test_a_configuration_mistake_is_one_line_and_writes_nothing(tmp_path: Path, text: str, named: str) -> None:
     assert named in agent_refuses(tmp_path, text)
@@ -360,10 +360,11 @@ def test_the_example_configuration_is_good(tmp_path: Path) -> None:
         [str(SWARMLET), "config", "example"], capture_output=True, text=True, check=True, timeout=30
     )
 
-    assert "bootstrap_expect" in example.stdout
+    assert "join_token" in example.stdout
     config = tmp_path / "node.toml"
     config.write_text(
-        f'name = "one"\naddress = "127.0.0.77:8421"\ndata_dir = "{tmp_path}/data"\n[api]\nlisten = "127.0.0.77:8420"\n'
+        f'name = "one"\nbootstrap = true\naddress = "127.0.0.77:8421"\ndata_dir = "{tmp_path}/data"\n'
+        '[api]\nlisten = "127.0.0.77:8420"\n'
         '[runtime]\nkind = "process"\n'
     )
     done = subprocess.run(

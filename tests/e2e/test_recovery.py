@@ -24,7 +24,7 @@ FILE_SYSTEM_BYTES = 8 * 1024 * 1024
 
 @pytest.fixture(scope="module")
 def made() -> Iterator[Cluster]:
-    with cluster(3, "process", shared_key=False) as made:
+    with cluster(3, "process") as made:
         made.start()
         made.agents[0].cli("deploy", "hello", str(EXAMPLE))
         yield made

@@ -20,7 +20,7 @@ def an_age_key(file: Path) -> str:
 
 def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_former_one(tmp_path: Path) -> None:
     ada, former, backup = tmp_path / "ada", tmp_path / "former", tmp_path / "backup"
-    with cluster(2, "process", shared_key=False, workers=1) as two:
+    with cluster(2, "process", workers=1) as two:
         two.start()
         voter, worker = two.agents
         voter.request("PUT", "/v1/recipients", {"recipients": [an_age_key(former)]})
@@ -72,7 +72,7 @@ def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(
     service = {"image": "swarmlet-demo:latest", "command": ["counter"], "secrets": ["db"], "configs": ["own"]}
     service["environment"] = ["WORD=kept"]
     stack = {"services": {"web": service}, "secrets": {"db": {"external": True}}, "configs": {"own": {"content": "a"}}}
-    with cluster(1, "process", shared_key=False) as one:
+    with cluster(1, "process") as one:
         one.start()
         (voter,) = one.agents
         voter.request("POST", "/v1/secrets/db", {"value": "AAAA", "stacks": ["shop"]})

@@ -11,8 +11,6 @@ from lab import image
 from lab.cluster import ROOT, Agent, Cluster, ask, cluster, eventually
 from lab.stolen import AGENT_PORT, RELAY_PORT, counted, hold_relay, id_of, lineage_of, posing_as
 from swarmlet.agent import peer_calls
-from swarmlet.cluster.gossip.formation import GRANT
-from swarmlet.cluster.identity import keyring
 from swarmlet.cluster.pki.trust_file import load_trust
 from swarmlet.cluster.raft.consensus import RAFT, READ_INDEX, SUBMIT
 from swarmlet.cluster.raft.core import messages
@@ -51,7 +49,7 @@ BANK = {
 @pytest.fixture(scope="module")
 def made() -> Iterator[Cluster]:
     """Three voters, then two workers."""
-    with cluster(5, "process", shared_key=False, workers=2) as made:
+    with cluster(5, "process", workers=2) as made:
         made.start()
         web = {**WEB, "ports": ["8080:8080"], "deploy": {"mode": "global"}}
         lazy = {**WEB, "ports": ["8081:8080"], "x-swarmlet": {"scale_to_zero": {"idle": "5s"}}}
@@ -129,9 +127,7 @@ async def test_t2_2_a_worker_has_no_say_in_raft(made: Cluster, message: messages
             assert agent.get("/v1/voters")["term"] < TERM
 
 
-@pytest.mark.parametrize(
-    "method", [peer_calls.LOGS, peer_calls.RETRY, peer_calls.TRAFFIC, GRANT, keyring.TAKE, keyring.FETCH]
-)
+@pytest.mark.parametrize("method", [peer_calls.LOGS, peer_calls.RETRY, peer_calls.TRAFFIC])
 async def test_t2_3_a_worker_cannot_make_the_calls_of_others(made: Cluster, method: str) -> None:
     assert await refusal(made, made.agents[4], method) == NOT_PERMITTED
 

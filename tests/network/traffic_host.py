@@ -7,15 +7,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from lab.certificates import CA
 from lab.ports import a_free_port
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.model.ids import Address
 from swarmlet.network.dataplane.launch import OUTPUT_NAME, command, environment, launch
 from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, Setup, Start, read_all, short_path
 from tests.network.traffic_builders import ALICE, DEADLINE_S, until
 
-RING = KeyRing((ClusterKey(b"k" * 32),))
 Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
 
 
@@ -26,7 +24,7 @@ class Host:
         self.directory = directory
         self.setup = Setup("1", ALICE, "127.0.0.1", Address("127.0.0.1", a_free_port()), 60.0, 1_024)
         self.started: list[subprocess.Popen[bytes]] = []
-        self._credentials = PeerCredentials(RING, ALICE)
+        self._credentials = CA.credentials(ALICE)
 
     def start(self) -> subprocess.Popen[bytes]:
         start = Start(self.setup, self._credentials.pem)

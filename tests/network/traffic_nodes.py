@@ -3,9 +3,8 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from lab.certificates import CA
 from swarmlet._util.connection_budget import ConnectionBudget
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.transport.peers import PeerNetwork
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Address
@@ -28,7 +27,7 @@ class TwoNodes:
         self.proxy = Proxy(ALICE, "127.0.0.1", self.alice.open_relay, ConnectionBudget.of(descriptors).published)
 
     def _network(self, node_id: NodeId, budget: ConnectionBudget | None = None) -> PeerNetwork:
-        credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), node_id)
+        credentials = CA.credentials(node_id)
         return PeerNetwork(node_id, credentials, Address("127.0.0.1", 0), self.addresses.get, budget)
 
 

@@ -15,7 +15,7 @@ from swarmlet._util.waiting import Signal
 from swarmlet.cluster.pki.envelope import Envelope
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.model.frozen import Stored, encode
-from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Phase, TaskStatus
@@ -39,7 +39,7 @@ SECRET = Secret(kind=SecretKind.SECRET, name="db", stacks=("shop",), current="v"
 class World:
     def __init__(self) -> None:
         self.state, self.has_voter = ClusterState(), True
-        self.write(Trust(stage=TrustStage.CERTIFICATES), WORKER, SECRET, TASK)
+        self.write(WORKER, SECRET, TASK)
         self.set(b"the first value", version=1)
 
     def write(self, *values: Stored) -> None:

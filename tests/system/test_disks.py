@@ -64,7 +64,7 @@ def test_the_only_node_goes_on_with_its_tasks_when_its_agent_starts_on_a_full_di
     with cluster(1, "linked") as made:
         (agent,) = made.agents
         disk.mount(agent, DISK_MIB)
-        made.start("--set", "bootstrap=true", "--set", "bootstrap_expect=0")
+        made.start()
         made.deploy("shop", WEB.replace("NODE", agent.name))
         made.wait_converged("shop")
         (before,) = made.tasks("shop.web")

@@ -36,10 +36,7 @@ HOW_TO = (
     "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token of 'swarmlet access token', run "
     "'swarmlet login' if the cluster has OIDC, or use the command as root on a voter's host, by its Unix socket"
 )
-NEEDS_TLS = (
-    "this API takes no plain HTTP from the network: write https://…, and revoke a token that was sent this way. In a "
-    "cluster with a shared key, first run 'swarmlet ca adopt' or set api.cert_file"
-)
+NEEDS_TLS = "this API takes no plain HTTP from the network: write https://…, and revoke a token that was sent this way"
 
 Bearer = Callable[[str], Awaitable[Principal | None]]
 """Knows another kind of token: None for one that is not of its kind. Raises `Unauthenticated`."""

@@ -3,8 +3,7 @@
 Rules (decision 173):
 - The certificate is that of `api.cert_file`, or else one of the cluster's authority for a key that is only in memory.
   It is made and renewed when a client begins a handshake, so an API that nobody calls by TLS costs nothing.
-- Plain HTTP is taken on loopback. From the network it is taken with `api.allow_plain`, and with `api.token_file` in a
-  cluster that still has a shared key and no `api.cert_file`: earlier releases had nothing else.
+- Plain HTTP is taken on loopback. From the network it is taken only with `api.allow_plain`.
 - A client certificate outlives the root that signed it, since its digest in the log authenticates it (`gate`).
 """
 
@@ -31,7 +30,7 @@ from swarmlet.node.config import ApiSettings
 
 LOOK_EVERY_S = 1.0
 """At most, at the files; and the pause after a failure."""
-NO_AUTHORITY = "this cluster has no certificate authority: run 'swarmlet ca adopt'"
+NO_AUTHORITY = "this API has no certificate authority"
 
 log = structlog.get_logger()
 
@@ -67,8 +66,7 @@ class ApiTls:
     @property
     def takes_plain(self) -> bool:
         """From the network."""
-        has_tls = self._settings.cert_file is not None or (self._issuer is not None and self._issuer.is_established)
-        return self._settings.allow_plain or (self._settings.token_file is not None and not has_tls)
+        return self._settings.allow_plain
 
     @property
     def vouching_root(self) -> str:

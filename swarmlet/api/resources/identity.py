@@ -21,11 +21,9 @@ from swarmlet.api.schema.identity import (
     RotationRequest,
 )
 from swarmlet.cluster.pki.join_tokens import TokenTerms, why_invalid
-from swarmlet.cluster.pki.lifecycle import without_certificate
 from swarmlet.cluster.pki.roots import roots_of, signing_root
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES
-from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import Liveness
 
 routes = ApiRoutes()
@@ -100,33 +98,14 @@ async def rotate_ca(request: web.Request) -> web.Response:
     return _ca(request, outdated_credentials(state))
 
 
-@routes.post("/v1/ca/adopt", returns=CaView)
-@needs(Right.ADMINISTER)
-async def adopt_ca(request: web.Request) -> web.Response:
-    """Begin to replace the shared cluster key by certificates."""
-    is_new = await request.app[PEER].authority.adopt(dry_run=is_dry_run(request))
-    if not is_dry_run(request):
-        return _ca(request)
-    moment = request.app[PEER].moment()
-    if moment.state.has_certificates:
-        return would(request, "this cluster has certificates already", changes=False)
-    away = {moment.node_name(id_) for id_ in moment.state.nodes if moment.observed.liveness(id_) is not Liveness.ALIVE}
-    awaited = sorted(away.intersection(without_certificate(moment.state)))
-    warnings = [f"{name} is away: the shared key would count until you start or remove it" for name in awaited]
-    return would(request, "give each node a certificate in place of the shared key", changes=is_new, warnings=warnings)
-
-
 def _ca(request: web.Request, outdated: Iterable[str] = ()) -> web.Response:
     state = request.app[PEER].consensus.replica.state
     trusted = TrustedNodes.of(state)
     in_use = {node: each.value for node, each in state.tables[NODE_CERTIFICATES].objects.items()}
     members = sorted((each for each in trusted.identities.values() if not each.is_removed), key=lambda each: each.name)
     view = CaView(
-        stage=trusted.stage,
         roots=[RootView.of(each.value) for each in roots_of(state)],
         nodes=[NodeCertificateView.of(each, in_use.get(each.node)) for each in members],
-        is_open_to_cluster_key=any(each.value.is_under_cluster_key for each in roots_of(state)),
-        waiting_for=without_certificate(state) if trusted.stage is TrustStage.CHANGING else [],
         outdated_credentials=sorted(outdated),
     )
     return answer(view, state.revision)

@@ -2,7 +2,7 @@
 
 Objects live in the store under `kv/`, apart from what the cluster keeps there of itself, and no part of an agent
 looks at them. A value is the body as it is. The store's limits hold; what is larger belongs elsewhere.
-Where there may be workers, values are stored encrypted (`security.state_keys`), and voters read them.
+Values are stored encrypted (`security.state_keys`), and voters read them.
 What the cluster keeps can be listed in the same way, kind by kind; a backup holds all of it, and is streamed as it is
 made: any peer gives one, and none has to hold it at once.
 
@@ -169,8 +169,7 @@ async def write_object(request: web.Request) -> web.Response:
 
 
 async def _sealed(peer: Peer, key: str, value: bytes) -> bytes:
-    if (state_key := await key_to_write_with(peer.consensus, peer.vault)) is None:
-        return value
+    state_key = await key_to_write_with(peer.consensus, peer.vault)
     state = peer.consensus.replica.state
     return state_keys.encrypt(state, peer.vault, state_key, key, secrets.token_bytes(NONCE_BYTES) + value)
 

@@ -96,12 +96,12 @@ async def show_traffic(request: web.Request) -> web.Response:
 @routes.delete("/v1/nodes/{node}")
 @needs(Right.OPERATE)
 async def forget_node(request: web.Request) -> web.Response:
-    """Strike off a node that is down and runs nothing. Where it has an identity, that ends too."""
+    """Strike off a node that is down and runs nothing. Its identity ends too."""
     name = request.match_info["node"]
 
     def make(state: ClusterState) -> Transaction:
         forgotten, id_ = nodes.forget(state, name), nodes.find(state, name).value.id
-        return _removal(request, state, id_) if state.has_certificates and state.role_of(id_) else forgotten
+        return _removal(request, state, id_) if state.role_of(id_) else forgotten
 
     return await write(request, make)
 
@@ -183,8 +183,7 @@ def node_views(moment: Moment) -> list[NodeView]:
         if task.value.desired is Desired.RUN:
             tasks[task.value.node] += 1
     ids = {*filter(moment.is_member, moment.observed.nodes), *moment.state.nodes}
-    if moment.state.has_certificates:
-        ids.update(filter(moment.state.role_of, moment.state.identities))  # also who has joined and never run
+    ids.update(filter(moment.state.role_of, moment.state.identities))  # also who has joined and never run
     return sorted((_node(moment, node, tasks[node]) for node in ids), key=lambda view: (view.name, view.id))
 
 
@@ -213,7 +212,7 @@ def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
         liveness=observed.liveness if observed else Liveness.DEAD,
         status=agreed.status if agreed else "",
         role=moment.roles.get(node, schema.RaftRole.NONE),
-        node_role=(moment.state.role_of(node) or "") if moment.state.has_certificates else "",
+        node_role=moment.state.role_of(node) or "",
         labels={key: own[key] for key in own if key not in ignored} | (agreed.labels if agreed else {}),
         tasks=tasks,
         drain=_drain(moment, agreed, agreed.drain) if agreed and agreed.drain else None,

@@ -183,7 +183,7 @@ async def reveal_secret(request: web.Request) -> web.Response:
 @needs(Right.ADMINISTER)
 def show_recipients(moment: Moment, _request: web.Request) -> RecipientsView:
     """Whose age keys open what is sealed in backups."""
-    return RecipientsView(recipients=list(recipients_of(moment.state)), are_needed=moment.state.has_certificates)
+    return RecipientsView(recipients=list(recipients_of(moment.state)))
 
 
 @routes.put("/v1/recipients", body=RecipientsRequest)

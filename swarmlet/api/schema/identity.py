@@ -5,7 +5,7 @@ from typing import Annotated
 from pydantic import Field
 
 from swarmlet.api.schema import Request, Schema
-from swarmlet.model.identity import NodeRole, TrustStage
+from swarmlet.model.identity import NodeRole
 
 HOUR_S, DAY_S = 3_600.0, 86_400.0
 LabelName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._/-]{0,127}$")]
@@ -59,12 +59,7 @@ class NodeCertificateView(Schema):
 
 
 class CaView(Schema):
-    stage: TrustStage
     roots: list[RootView]
     nodes: list[NodeCertificateView]
-    is_open_to_cluster_key: bool
-    """Whoever has the shared key and the log can sign with a root that still counts."""
-    waiting_for: list[str]
-    """The nodes that have yet to get their first certificate before the cluster key ends."""
     outdated_credentials: list[str] = Field(default_factory=list)
     """Only in the answer to a rotation: see `CredentialView.is_outdated`."""

@@ -71,5 +71,3 @@ class RecipientsRequest(Request):
 class RecipientsView(Schema):
     recipients: list[str]
     """Public keys of age, which open what is sealed in backups."""
-    are_needed: bool
-    """No cluster key opens it."""

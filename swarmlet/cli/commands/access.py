@@ -113,7 +113,7 @@ def roots() -> None:
     """Print the certificates that verify the API, for SWARMLET_CA_FILE, curl or Prometheus."""
     view = connect().access.roots()
     if not view.certificates:
-        raise Failed("NoAuthority", "this cluster has no certificate authority: run 'swarmlet ca adopt'")
+        raise Failed("NoAuthority", "this node has not received the cluster's CA yet: try again")
     report(view, "".join(view.certificates).splitlines())
 
 

@@ -7,7 +7,6 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from swarmlet.api.client import ApiClient
 from swarmlet.cli.commands.host import IdentityOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
@@ -59,14 +58,9 @@ def save(
         return
     size_bytes = file.stat().st_size
     print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
-    if _lacks_recipients(client):
+    if not client.backups.recipients().recipients:
         told = "only a voter's node.key opens its secrets: name your age key with `swarmlet backup recipients`"
         print(f"warning: {told}", file=sys.stderr)
-
-
-def _lacks_recipients(client: ApiClient) -> bool:
-    view = client.backups.recipients()
-    return view.are_needed and not view.recipients
 
 
 @backup_app.command()
@@ -105,5 +99,5 @@ def recipients(
         client.backups.set_recipients(keys or [])
     view = client.latest.backups.recipients()
     report(view, view.recipients or "none")
-    if none and view.are_needed:
+    if none:
         print("warning: only a voter's node.key opens the secrets in future backups", file=sys.stderr)

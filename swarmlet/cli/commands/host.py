@@ -26,7 +26,7 @@ SettingsOption = Annotated[
 ]
 IdentityOption = Annotated[
     Path | None,
-    typer.Option("--identity", "-i", help="Opens what is sealed: an age key, a voter's node.key or the cluster key."),
+    typer.Option("--identity", "-i", help="Opens what is sealed: an age key or a voter's node.key."),
 ]
 
 
@@ -60,14 +60,6 @@ def config_example() -> None:
     from swarmlet.node.config import example
 
     print(example(), end="")
-
-
-def keygen() -> None:
-    """Print a new cluster key. Put it into a file of mode 0600 on every host and name that as `key_file`."""
-    from swarmlet.cluster.pki.keyring import generate_key
-
-    key = generate_key()
-    print_record({"key": key}) if is_for_programs() else print(key)
 
 
 def version() -> None:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.api.schema.identity import CaView, JoinTokenRequest, RotationRequest
+from swarmlet.api.schema.identity import JoinTokenRequest, RotationRequest
 from swarmlet.cli.commands.host import ConfigOption, SettingsOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
@@ -14,12 +14,10 @@ from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import is_for_programs, report
 from swarmlet.cli.words import checked_options, duration_s
 from swarmlet.errors import Failed
-from swarmlet.model.identity import NodeRole, TrustStage
+from swarmlet.model.identity import NodeRole
 
 token_app = typer.Typer(no_args_is_help=True, help="Tokens with which hosts join the cluster.")
 ca_app = typer.Typer(no_args_is_help=True, help="The certificate authority that tells who the nodes are.")
-
-ADOPTED_WITHIN_S, POLL_S = 60.0, 0.2
 
 
 @token_app.command()
@@ -83,11 +81,6 @@ def status() -> None:
     """The roots, and the certificate that each node uses."""
     view = connect().ca.get()
     if not is_for_programs():
-        if view.stage is TrustStage.CLUSTER_KEY:
-            print("this cluster has a shared key: `swarmlet ca adopt` gives each node a certificate instead")
-            return
-        if view.stage is TrustStage.CHANGING:
-            print(_still_counts(view))
         for root in view.roots:
             part = f"retires after {_moment(root.retires_at)}" if root.retires_at else "signs"
             print(f"root {root.id}, made {_moment(root.made_at)}, {part}")
@@ -113,20 +106,6 @@ def rotate(
 
 
 @ca_app.command()
-def adopt(yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
-    """Give each node of a running cluster a certificate in place of the shared key. There is no way back."""
-    confirm("Replace the shared key by certificates, for good?", yes)
-    client, deadline = connect(), time.monotonic() + ADOPTED_WITHIN_S
-    view = client.ca.adopt()
-    while view.stage is not TrustStage.CERTIFICATES or view.is_open_to_cluster_key:
-        if time.monotonic() > deadline:
-            raise Failed("NotAdopted", f"{_still_counts(view)}. The change goes on by itself: `swarmlet ca status`")
-        time.sleep(POLL_S)
-        view = client.ca.get()
-    report(view, "every node has its certificate: where a configuration has key_file, remove it and its file")
-
-
-@ca_app.command()
 def recover(config: ConfigOption, settings: SettingsOption = None) -> None:
     """Bring back a cluster that was off until its certificates ended. Run it on one voter, with its agent stopped."""
     from swarmlet.cluster.recovery.recover import recover_certificates
@@ -134,11 +113,6 @@ def recover(config: ConfigOption, settings: SettingsOption = None) -> None:
 
     until = recover_certificates(Config.load(config, settings or []), time.time())
     print(f"this node has a new certificate: start its agent. Until {_moment(until)} it renews the other members', too")
-
-
-def _still_counts(view: CaView) -> str:
-    awaited = f": start or remove {', '.join(view.waiting_for)}" if view.waiting_for else ""
-    return f"the cluster key still counts{awaited}"
 
 
 def _moment(at: float | None) -> str | None:

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from swarmlet.machines.install.service import StartedAgent
     from swarmlet.node.config import Config
 
-FIRST_TOKEN_HOURS, FIRST_TOKEN_USES = 24, 2
 READY_WITHIN_S, POLL_S = 60.0, 0.03
 
 NameOption = Annotated[str, typer.Option(help="What people call this node.", show_default="the host's name")]
@@ -40,10 +39,8 @@ def init(
     start: StartOption = True,
 ) -> None:
     """Make a new cluster on this host, and print the line that joins the next ones."""
-    from swarmlet.cluster.identity.founding import AlreadyMember, found_cluster
-    from swarmlet.cluster.pki.join_tokens import TokenTerms
+    from swarmlet.cluster.identity.founding import FIRST_TOKEN, AlreadyMember, found_cluster
     from swarmlet.machines.install.config_file import PlannedConfig, usual_path
-    from swarmlet.model.identity import NodeRole
     from swarmlet.node.config import advertised_address, check_host, is_running
 
     planned = PlannedConfig(config or usual_path(), _settings(settings, name=name, address=address))
@@ -52,12 +49,12 @@ def init(
         raise AlreadyMember(own.data_dir)
     check_host(own, is_joining=True)
     planned.write()
-    terms = TokenTerms(NodeRole.VOTER, FIRST_TOKEN_HOURS * 3_600, FIRST_TOKEN_USES)
-    (token,) = found_cluster(own.data_dir, own.cluster, own.name, [terms])
+    (token,) = found_cluster(own.data_dir, own.cluster, own.name, [FIRST_TOKEN])
     at = str(advertised_address(own))
     _finish(own, start, f"{own.name} is the first node of a new cluster", token=token, address=at)
     if not is_for_programs():
-        print(f"\nRun this on the next {FIRST_TOKEN_USES} hosts within {FIRST_TOKEN_HOURS} hours, and keep it secret:")
+        hours = FIRST_TOKEN.ttl_s // 3_600
+        print(f"\nRun this on the next {FIRST_TOKEN.uses} hosts within {hours:g} hours, and keep it secret:")
         print(f"\n  swarmlet join {token} {at}\n\n`swarmlet token create` prints a line for further hosts.")
 
 

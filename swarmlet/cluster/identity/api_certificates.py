@@ -19,7 +19,7 @@ from swarmlet.cluster.pki.roots import AuthorityRefused, signer_of
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import CallFailed, PeerNetwork
-from swarmlet.model.identity import NodeRole, TrustStage
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import Address, NodeId
 
 API_CERTIFICATE = "api.certificate"
@@ -44,10 +44,6 @@ class ApiCertificates:
     def root(self) -> str:
         """The one that signs; empty in a cluster without an authority."""
         return "".join(self._trust.roots[:1])
-
-    @property
-    def is_established(self) -> bool:
-        return self._trust.current.stage is TrustStage.CERTIFICATES
 
     def authority(self) -> ClusterCa:
         """Raises `AuthorityRefused`, and on a worker `SecretLost`."""

@@ -1,6 +1,6 @@
 """A voter's work for the certificate authority: it admits nodes, renews certificates, and does what admins ask.
 
-The leader also ends an adoption, replaces an exposed root and retires old ones (`security.identity.lifecycle`).
+The leader also replaces an exposed root and retires old ones (`security.identity.lifecycle`).
 It goes by the time of most voters, so one wrong clock neither ends a token nor dates a certificate.
 """
 
@@ -15,7 +15,7 @@ from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki import joining
 from swarmlet.cluster.pki.authority import CROSS_SIGNED_MAX, LIFE_S, read_node, verify_node
 from swarmlet.cluster.pki.join_tokens import TokenTerms, find_token, new_token
-from swarmlet.cluster.pki.lifecycle import is_due, next_change, stage_of
+from swarmlet.cluster.pki.lifecycle import is_due, next_change
 from swarmlet.cluster.pki.roots import AuthorityRefused, new_root, roots_of, signer_of, signing_root
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
@@ -23,7 +23,7 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, CertificateInUse, JoinToken
 from swarmlet.model.frozen import Frozen, decode
-from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys, Trust, TrustStage
+from swarmlet.model.identity import PublicKeys
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.state import ClusterState
@@ -80,7 +80,7 @@ class AuthorityKeeper:
     # What admins ask. Each raises `AuthorityRefused` and what `Consensus.submit` does. A dry run stores nothing.
 
     async def create_token(self, terms: TokenTerms, *, dry_run: bool = False) -> tuple[str, JoinToken]:
-        await self._need_certificates()
+        await self._catch_up()
         text, stored = new_token(self._state, terms, await self._now())
         await self._change(lambda _state, _now: write(stored, None, f"make join token {stored.id}"), dry_run=dry_run)
         return text, stored
@@ -95,23 +95,10 @@ class AuthorityKeeper:
         return await self._change(revoked)
 
     async def rotate(self, overlap_s: float, *, dry_run: bool = False) -> None:
-        await self._need_certificates()
+        await self._catch_up()
         if len(roots_of(self._state)) >= (CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1):
             raise AuthorityRefused("too many roots overlap: wait until one has retired (`swarmlet ca status`)")
         await self._change(lambda state, now: new_root(state, self._vault, now, overlap_s), dry_run=dry_run)
-
-    async def adopt(self, *, dry_run: bool = False) -> bool:
-        """False where the adoption had begun before."""
-
-        def begun(state: ClusterState, now: float) -> Transaction | None:
-            if stage_of(state) is not TrustStage.CLUSTER_KEY:
-                return None
-            changing = write(Trust(stage=TrustStage.CHANGING), None)
-            return self._vault.needs(state) or new_root(state, self._vault, now).plus(changing)
-
-        is_new = await self._change(begun, dry_run=dry_run)
-        await self._change(begun, dry_run=dry_run)  # the first may have made only the data key
-        return is_new
 
     # What nodes ask
 
@@ -161,16 +148,11 @@ class AuthorityKeeper:
         return is_current and known is not None and joining.has_certificate(self._state, request.node, now)
 
     def _registered(self, state: ClusterState, node: NodeId, request: RenewalRequest) -> Transaction | None:
-        """A holder of the shared key had all rights, and keeps them. A member may add its relay key, once."""
-        trusted, known, keys = self._trust.current, state.identities.get(node), request.keys
+        """A member may add its relay key, once."""
+        known, keys = state.identities.get(node), request.keys
         if known is not None and known.value.keys == keys and request.relay_key and not known.value.relay_key:
             return known.changed(f"node {known.value.name} gets a key for relays", relay_key=request.relay_key)
-        if trusted.stage is not TrustStage.CHANGING or node in trusted.identities or node not in state.nodes:
-            return None
-        identity = NodeIdentity(
-            node=node, name=state.nodes[node].value.name, role=NodeRole.VOTER, keys=keys, relay_key=request.relay_key
-        )
-        return joining.registration(state, self._vault, identity)
+        return None
 
     # Writing
 
@@ -202,9 +184,3 @@ class AuthorityKeeper:
         except TimeoutError as error:
             raise AuthorityRefused(f"{error}: try again") from error
         return self._clocks.now()
-
-    async def _need_certificates(self) -> None:
-        await self._catch_up()
-        signing_root(self._state)
-        if stage_of(self._state) is not TrustStage.CERTIFICATES:
-            raise AuthorityRefused("`swarmlet ca adopt` has not finished: `swarmlet ca status` says whom it waits for")

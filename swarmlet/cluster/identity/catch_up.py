@@ -17,7 +17,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.storage import NO_LINEAGE, Lineage
 from swarmlet.cluster.transport import CallFailed, PeerNetwork, RemoteError
 from swarmlet.cluster.transport.errors import REMOVED
-from swarmlet.model.identity import NodeRole, TrustStage
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 
 TRUSTED = "identity.trusted"
@@ -41,7 +41,7 @@ class TrustCatchUp:
             trusted = self._trust.current
             if self._consensus.hears_leader:
                 self._is_refused = False
-            elif trusted.stage is TrustStage.CERTIFICATES and not self._is_removed:
+            elif not self._is_removed:
                 others = sorted(trusted.identities.keys() - {self._network.node_id})
                 if voters := [node for node in others if trusted.role_of(node) is NodeRole.VOTER]:
                     await self._ask(voters[turn % len(voters)])

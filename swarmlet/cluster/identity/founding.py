@@ -1,13 +1,15 @@
-"""Writes the first state of a cluster with certificates before its first agent runs, so it is never without them.
+"""Writes a new cluster's first state before its first agent runs: for `swarmlet init` and for `bootstrap = true`.
 
-The state has the first node's identity, a data key for it, the root, and the first join tokens.
+The state has the first node's identity, a data key for it, the root, and the first join tokens. The Raft log is written
+last, in one transaction: after a crash before that, the directory still counts as blank and founding starts again.
 """
 
 import time
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
+from swarmlet._util.atomic_file import write_atomically
 from swarmlet.cluster.pki.authority import read_node
 from swarmlet.cluster.pki.join_tokens import TokenTerms, new_token
 from swarmlet.cluster.pki.node_key import NodeKey
@@ -16,18 +18,21 @@ from swarmlet.cluster.pki.trust_file import TrustBundle, load_trust, save_trust
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.core.durable import HardState, Membership, RestoredState, Snapshot
 from swarmlet.cluster.raft.state_machine import Replica
-from swarmlet.cluster.raft.storage import DataDirectory, new_lineage
+from swarmlet.cluster.raft.storage import NO_LINEAGE, DataDirectory, new_lineage
 from swarmlet.cluster.raft.storage.log_database import LogDatabase
 from swarmlet.cluster.store import Store
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import Failed, SwarmletError
 from swarmlet.model.authority import CertificateInUse
-from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.pieces import joined
 from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.transaction import Transaction, put, write
 
 FIRST_TERM = 1
+FIRST_TOKEN = TokenTerms(NodeRole.VOTER, ttl_s=24 * 3_600, uses=2)
+"""Enough to complete a cluster of three voters."""
+JOIN_TOKEN_FILE = "join-token"  # nosec B105 # a file name
 
 
 class AlreadyMember(SwarmletError):
@@ -48,11 +53,11 @@ class Founding:
 
     def make_authority(self, directory: DataDirectory, name: str, now: float) -> None:
         key, state = NodeKey.load_or_make(directory.path), self._replica.state
-        vault = Vault(lambda: None, key)
+        vault = Vault(key)
         identity = NodeIdentity(
             node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay
         )
-        first = FeatureLevel(level=LEVEL), Trust(stage=TrustStage.CERTIFICATES), identity
+        first = FeatureLevel(level=LEVEL), identity
         self._apply(Transaction((), tuple(put(each.key, each) for each in first)))
         while change := vault.needs(state) or vault.tended(state):
             self._apply(change)
@@ -74,17 +79,44 @@ class Founding:
         self._replica.take(self._store.last_changes)
 
 
-def found_cluster(data_dir: Path, cluster: str, name: str, tokens: Sequence[TokenTerms]) -> list[str]:
-    """The join tokens. Raises `AlreadyMember` and what opening a data directory raises."""
-    with DataDirectory.open(data_dir, cluster, name) as directory, closing(LogDatabase.open(directory.raft_log)) as log:
-        log.load()
-        if not log.is_empty() or len(load_trust(data_dir).identities) > 1:
-            raise AlreadyMember(data_dir)
+def found_cluster(
+    data_dir: Path, cluster: str, name: str, tokens: Sequence[TokenTerms], token_file: Path | None = None
+) -> list[str]:
+    """Create a cluster with this node as its only voter, and return one join token for each item of `tokens`.
+
+    Args:
+        token_file: Where to save the tokens too, with mode 0600.
+
+    Raises:
+        AlreadyMember: If the data directory is not blank.
+    """
+    with DataDirectory.open(data_dir, cluster, name) as directory, _blank_log(directory) as log:
         store, now = Store(), time.time()
         founding = Founding(store, 0)
         founding.make_authority(directory, name, now)
         made = [founding.make_token(terms, now) for terms in tokens]
+        if token_file is not None:
+            _save_tokens(token_file, made)
         alone = Membership(voters=frozenset({directory.node_id}))
         snapshot = Snapshot(founding.index, FIRST_TERM, alone, joined(store.view().pieces()))
         log.initialize(RestoredState(HardState(FIRST_TERM, None), snapshot, ()), new_lineage())
     return made
+
+
+@contextmanager
+def _blank_log(directory: DataDirectory) -> Iterator[LogDatabase]:
+    """Open the log of a node that has never been a member. A member that has lost its log must not found a cluster."""
+    if directory.has_run or len(load_trust(directory.path).identities) > 1:
+        raise AlreadyMember(directory.path)
+    with closing(LogDatabase.open(directory.raft_log)) as log:
+        log.load()
+        if not log.is_empty() or log.lineage != NO_LINEAGE:
+            raise AlreadyMember(directory.path)
+        yield log
+
+
+def _save_tokens(file: Path, tokens: Sequence[str]) -> None:
+    try:
+        write_atomically(file, "".join(f"{token}\n" for token in tokens).encode())
+    except OSError as error:
+        raise Failed("NotSaved", f"{file} can't be written: {error.strerror}") from error

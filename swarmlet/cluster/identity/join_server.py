@@ -48,8 +48,6 @@ class JoinServer:
 
     async def serve(self, accepted: socket.socket, source: str) -> None:
         """Raises `OSError`."""
-        if not self._trust.certificate:
-            raise ConnectionError("it wants to join with a token, and this cluster has a shared key")
         context = self._context(self._trust.certificate.encode() + key_pem(self._key.signing))
         async with asyncio.timeout(GREETING_WITHIN_S) as deadline, join_stream(accepted, context) as stream:
             greeting = self._greeting()

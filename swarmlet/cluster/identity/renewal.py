@@ -28,7 +28,6 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import NODE_CERTIFICATES, CertificateInUse
 from swarmlet.model.frozen import encode
-from swarmlet.model.identity import TrustStage
 from swarmlet.model.ids import Address, NodeId
 
 CALL_TIMEOUT_S = 5.0
@@ -56,18 +55,16 @@ class NodeRenewal:
         self._failure = self._refusal = ""
 
     @property
-    def shown(self) -> NodeCertificate | None:
-        return self._read(self._trust.certificate) if self._trust.certificate else None
+    def shown(self) -> NodeCertificate:
+        return self._read(self._trust.certificate)
 
     async def run(self) -> None:
         asked_at, pause_s = time.monotonic(), PAUSE_FIRST_S
         while True:
             await next_multiple_of(LOOK_EVERY_S)
-            if self._trust.current.stage is TrustStage.CLUSTER_KEY:
-                continue
             is_in_touch = await self._renew()
             shown = self.shown
-            if shown is None or (is_in_touch and shown.is_valid_at(time.time())):
+            if is_in_touch and shown.is_valid_at(time.time()):
                 asked_at, pause_s, self._refusal = time.monotonic(), PAUSE_FIRST_S, ""
             elif time.monotonic() >= asked_at + pause_s:
                 await self._rejoin(shown)
@@ -76,9 +73,9 @@ class NodeRenewal:
     def problems(self) -> list[str]:
         if self._refusal:
             return [self._refusal]
-        alarm = own_alarm(self.shown, time.time()) if self.shown else ""
-        if self._failure and (alarm or self.shown is None):
-            return [f"{alarm or 'this node has no certificate yet'} ({self._failure})"]
+        alarm = own_alarm(self.shown, time.time())
+        if self._failure and alarm:
+            return [f"{alarm} ({self._failure})"]
         return [alarm] if alarm else []
 
     async def _renew(self) -> bool:
@@ -104,17 +101,15 @@ class NodeRenewal:
     def _fall_back(self) -> None:
         """If most clocks were far ahead for a while, all certificates are from the future, and nobody can connect."""
         former, now = self._trust.bundle.former_certificate, time.time()
-        if former and self.shown and not self.shown.is_valid_at(now) and read_node(former).is_valid_at(now):
+        if former and not self.shown.is_valid_at(now) and read_node(former).is_valid_at(now):
             self._use(former)
 
     def _has_to_ask(self) -> bool:
         state, shown = self._consensus.replica.state, self.shown
-        if shown is None or is_due(shown, self._trust.current, signing_root(state).id, time.time()):
+        if is_due(shown, self._trust.current, signing_root(state).id, time.time()):
             return True
         if not shown.has_relay_certificate:
             return True
-        if self._trust.current.stage is TrustStage.CHANGING and not self._trust.is_saved:
-            return False  # after a restart it would have nothing but the shared key
         recorded = state.tables[NODE_CERTIFICATES].objects.get(shown.node)
         in_use = CertificateInUse(node=shown.node, root=shown.root, ends_at=shown.ends_at)
         return recorded is None or recorded.value != in_use

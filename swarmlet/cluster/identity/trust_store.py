@@ -2,7 +2,6 @@
 
 Rules:
 - A log that is behind changes nothing: a node that replays it must not forget what it already knew.
-- The stage never goes back.
 - News counts at once, and goes to the disk afterwards: a full disk delays no removal and no renewal.
 """
 
@@ -12,11 +11,9 @@ from pathlib import Path
 from swarmlet._util.waiting import Signal, listening
 from swarmlet.cluster.pki.trust_file import BadTrustFile, TrustBundle, load_trust, save_trust
 from swarmlet.cluster.raft.state_machine import Replica
-from swarmlet.model.identity import TrustStage
 from swarmlet.model.state import ClusterState
 
 SAVE_RETRY_S = 2.0
-STAGES = list(TrustStage)
 
 
 class TrustStore:
@@ -31,17 +28,13 @@ class TrustStore:
 
     @property
     def roots(self) -> tuple[str, ...]:
-        """As PEM; none in a cluster with a shared key."""
+        """As PEM."""
         return self.bundle.roots
 
     @property
     def certificate(self) -> str:
-        """This node's chain as PEM, for `NodeKey.signing`; empty while it has none."""
+        """This node's chain as PEM, for `NodeKey.signing`."""
         return self.bundle.certificate
-
-    @property
-    def is_saved(self) -> bool:
-        return self.bundle is self._saved
 
     def take(self, bundle: TrustBundle) -> None:
         self.bundle, self.current = bundle, bundle.trusted
@@ -49,7 +42,7 @@ class TrustStore:
 
     def learn(self, told: TrustBundle) -> None:
         """A voter's bundle counts where it is newer than this node's."""
-        if told.revision > self.bundle.revision and STAGES.index(told.stage) >= STAGES.index(self.bundle.stage):
+        if told.revision > self.bundle.revision and told.roots:
             own = {field: getattr(self.bundle, field) for field in ("certificate", "former_certificate", "recovery")}
             self.take(told.model_copy(update=own))
 
@@ -60,9 +53,9 @@ class TrustStore:
         if is_behind and not is_certain:
             return
         new = old.following(state)
-        if STAGES.index(new.stage) < STAGES.index(old.stage):
-            return
-        if is_behind or (new.stage, new.identities, new.roots) != (old.stage, old.identities, old.roots):
+        if not new.roots:
+            return  # the first snapshot has not arrived
+        if is_behind or (new.identities, new.roots) != (old.identities, old.roots):
             self.take(new)
 
     async def run(self, replica: Replica) -> None:
@@ -81,7 +74,7 @@ class TrustStore:
         with listening(self.changed) as changed:
             while True:
                 changed.clear()
-                if self.is_saved:
+                if self.bundle is self._saved:
                     await changed.wait()
                 bundle = self.bundle
                 try:

@@ -24,12 +24,15 @@ from msgspec import Struct
 
 from swarmlet.cluster.pki.host_certificates import key_pem, named, read_key
 from swarmlet.cluster.pki.node_key import CURVE, curve_key
-from swarmlet.cluster.pki.peer_certificates import VALID_FROM, VALID_UNTIL
-from swarmlet.cluster.pki.peer_tls import NODE_URI_PREFIX, RELAY_ROLE, ROOT_NAME_PREFIX, signing_key_in
+from swarmlet.cluster.pki.peer_tls import NODE_URI_PREFIX, RELAY_ROLE, signing_key_in
 from swarmlet.errors import SwarmletError
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
 
+ROOT_NAME_PREFIX = "swarmlet root "
+VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+"""Of roots. A host without a hardware clock boots with this date."""
+VALID_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 DAY_S = 86_400.0
 LIFE_S = 30 * DAY_S
 RENEW_AFTER_S, ALARM_AFTER_S = LIFE_S / 3, 2 * LIFE_S / 3

@@ -32,7 +32,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import NODE_CERTIFICATES, CertificateInUse
 from swarmlet.model.frozen import Frozen, encode
-from swarmlet.model.identity import TRUST, NodeIdentity, NodeRole, PublicKeys
+from swarmlet.model.identity import REGISTRATION_LOCK, NodeIdentity, NodeRole, PublicKeys, RegistrationLock
 from swarmlet.model.ids import NAME_PATTERN, Address, NodeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, write
@@ -179,8 +179,8 @@ def registration(state: ClusterState, vault: Vault, new: NodeIdentity) -> Transa
             )
         if not set(other.keys).isdisjoint(new.keys):
             raise JoinRefused(f"the keys of {new.name} are those of another node: {AS_NEW}")
-    # Each registration writes the same object, so that of two at once one fails and then sees the other's name.
-    steps = [write(new, None, f"node {new.name} gets its identity"), state.tables[TRUST].objects["cluster"].changed()]
+    lock = write(RegistrationLock(), state.tables[REGISTRATION_LOCK].objects.get("cluster"))
+    steps = [write(new, None, f"node {new.name} gets its identity"), lock]
     shared = vault.shared(state, new.keys) if new.role is NodeRole.VOTER else None
     return reduce(Transaction.plus, [*steps, shared] if shared else steps)
 

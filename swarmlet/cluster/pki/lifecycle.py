@@ -8,18 +8,12 @@ from swarmlet.cluster.pki.roots import is_exposed, new_root, retirement, roots_o
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES
-from swarmlet.model.identity import TRUST, TrustStage
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 TOKENS_KEPT_S = DAY_S
 """After its end, so that whoever comes late hears why."""
-
-
-def stage_of(state: ClusterState) -> TrustStage:
-    trust = state.tables[TRUST].objects.get("cluster")
-    return TrustStage(trust.value.stage) if trust else TrustStage.CLUSTER_KEY
 
 
 def is_due(shown: NodeCertificate, trusted: TrustedNodes, signing_root: str, now: float) -> bool:
@@ -55,21 +49,10 @@ def alarms(state: ClusterState, trusted: TrustedNodes, own: NodeId, now: float) 
     ]
 
 
-def without_certificate(state: ClusterState) -> list[str]:
-    """The names of the nodes that `ca adopt` waits for."""
-    in_use = state.tables[NODE_CERTIFICATES].objects
-    return sorted(each.value.name for node, each in state.nodes.items() if node not in in_use)
-
-
 def next_change(state: ClusterState, vault: Vault, awaited: Collection[NodeId], now: float) -> Transaction | None:
     """`awaited`: the nodes that must have renewed before a root retires."""
     if not (roots := roots_of(state)):
         return None
-    if stage_of(state) is TrustStage.CHANGING:
-        if not state.nodes or without_certificate(state) or vault.shared(state) is not None:
-            return None
-        trust = state.tables[TRUST].objects["cluster"]
-        return trust.changed("the cluster key counts no longer", stage=TrustStage.CERTIFICATES)
     if is_exposed(roots[0].value):
         return new_root(state, vault, now)
     ended = (each for each in state.tables[JOIN_TOKENS].objects.values() if now > each.value.ends_at + TOKENS_KEPT_S)

@@ -32,12 +32,12 @@ def relay_id(node: NodeId) -> NodeId:
 
 class PeerGate(NamedTuple):
     removed: tuple[NodeId, ...] = ()
-    keys: Mapping[NodeId, str] | None = None
-    """`PublicKeys.signing` of all members, and their relay keys; None while a shared key counts."""
+    keys: Mapping[NodeId, str] = {}
+    """`PublicKeys.signing` of all members, and their relay keys."""
     takes_unknown: bool = True
 
     def bars(self, node: NodeId, signing_key: str) -> Barred | None:
-        """`signing_key`: of its certificate; empty where a shared key made that."""
+        """`signing_key`: of its certificate."""
         if node in self.removed:
             return Barred.REMOVED
         return Barred.UNKNOWN if node.endswith(RELAY_SUFFIX) else self._bars_key(node, signing_key)
@@ -46,8 +46,6 @@ class PeerGate(NamedTuple):
         return Barred.REMOVED if node in self.removed else self._bars_key(relay_id(node), relay_key)
 
     def _bars_key(self, node: NodeId, signing_key: str) -> Barred | None:
-        if self.keys is None:
-            return None
         if node in self.keys:
             return None if signing_key == self.keys[node] else Barred.OTHER_KEY
         return None if self.takes_unknown and signing_key else Barred.UNKNOWN

@@ -1,4 +1,4 @@
-"""What a TLS connection between agents shows and demands. `peer_certificates` says by which certificates.
+"""What a TLS connection between agents shows and demands. `identity.credentials` says by which certificates.
 
 Rules:
 - TLS 1.3 only; both sides must show a certificate of the cluster's authorities, and no other authority is trusted.
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from swarmlet.cluster.pki.peer_gate import Barred, PeerGate
 from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import KeyId, NodeId
+from swarmlet.model.ids import NodeId
 
 CALLS, RELAYS = "swarmlet-calls", "swarmlet-relays"
 """What a connection is for. Whoever speaks `mux` says it by ALPN (RFC 7301); its own hello then agrees on a version."""
@@ -23,10 +23,6 @@ JOIN = "swarmlet-join"
 RELAY_ROLE = "relay"
 """In the certificate of a traffic process, which is good for relays only. Decision record 0203."""
 NODE_URI_PREFIX = "swarmlet:node:"
-AUTHORITY_NAME_PREFIX = "swarmlet cluster key "
-ROOT_NAME_PREFIX = "swarmlet root "
-BY_THE_CA = KeyId("ca")
-"""Stands for all roots of the cluster's authority, so that their rotation ends no connection."""
 P256_KEY_INFO = bytes.fromhex("301306072a8648ce3d020106082a8648ce3d03010703420004")
 """How a certificate's key begins where it is an uncompressed point of P-256 (RFC 5480, 2)."""
 FIELDS_BEFORE_KEY = 6
@@ -41,14 +37,12 @@ class Proof(NamedTuple):
     """What the other end of a connection has shown."""
 
     node: NodeId
-    key: KeyId | None
-    """Whose authority signed its certificate."""
     protocol: str
     """What the connection is for."""
     role: str = ""
-    """A `NodeRole` or `RELAY_ROLE`, as its certificate says; an agent under a shared key has none."""
+    """A `NodeRole` or `RELAY_ROLE`, as its certificate says."""
     signing_key: str = ""
-    """Its certificate's key, as `PublicKeys.signing`; empty under a shared key."""
+    """Its certificate's key, as `PublicKeys.signing`."""
 
 
 class PeerContexts:
@@ -87,10 +81,10 @@ class PeerContexts:
 
 def proof_of(connection: ssl.SSLObject | ssl.SSLSocket) -> Proof:
     """Raises `UnknownPeer`."""
-    node, key = peer_node_id(connection), vouching_key(connection)
-    role = _attribute(connection, "subject", "organizationalUnitName")
+    node = peer_node_id(connection)
+    role = _subject_attribute(connection, "organizationalUnitName")
     signing_key = signing_key_in(connection.getpeercert(binary_form=True) or b"")
-    return Proof(node, key, spoken_protocol(connection), role, signing_key)
+    return Proof(node, spoken_protocol(connection), role, signing_key)
 
 
 def peer_node_id(connection: ssl.SSLObject | ssl.SSLSocket) -> NodeId:
@@ -109,14 +103,6 @@ def spoken_protocol(connection: ssl.SSLObject | ssl.SSLSocket) -> str:
     if protocol is None:
         raise UnknownPeer("the peer speaks no protocol of this release")
     return protocol
-
-
-def vouching_key(connection: ssl.SSLObject | ssl.SSLSocket) -> KeyId | None:
-    """Whose authority signed the certificate of the other end; None where it shows none of ours."""
-    issuer = _attribute(connection, "issuer", "commonName")
-    if issuer.startswith(AUTHORITY_NAME_PREFIX):
-        return KeyId(issuer.removeprefix(AUTHORITY_NAME_PREFIX))
-    return BY_THE_CA if issuer.startswith(ROOT_NAME_PREFIX) else None
 
 
 def signing_key_in(certificate_der: bytes) -> str:
@@ -139,8 +125,8 @@ def _der_value(der: bytes) -> tuple[bytes, bytes]:
     return der[start : start + length], der[start + length :]
 
 
-def _attribute(connection: ssl.SSLObject | ssl.SSLSocket, of: str, attribute: str) -> str:
-    parts = (connection.getpeercert() or {}).get(of, ())
+def _subject_attribute(connection: ssl.SSLObject | ssl.SSLSocket, attribute: str) -> str:
+    parts = (connection.getpeercert() or {}).get("subject", ())
     return next((str(name[1]) for part in parts for name in part if name[0] == attribute), "")
 
 

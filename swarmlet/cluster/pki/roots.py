@@ -30,7 +30,7 @@ def roots_of(state: ClusterState) -> list[Versioned[RootCa]]:
 def signing_root(state: ClusterState) -> RootCa:
     """Raises `AuthorityRefused`."""
     if not (roots := roots_of(state)):
-        raise AuthorityRefused("this cluster has a shared key and no certificate authority: run `swarmlet ca adopt`")
+        raise AuthorityRefused("this node has not received the cluster's CA yet: try again")
     return roots[0].value
 
 
@@ -52,7 +52,6 @@ def new_root(state: ClusterState, vault: Vault, now: float, overlap_s: float = 0
         cross_signed=made.cross_signed,
         private_key=sealed,
         first_sealed_by=sealed.by,
-        is_under_cluster_key=not state.has_certificates,
         made_at=now,
     )
     end = now + overlap_s

@@ -8,26 +8,22 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct
 
 from swarmlet.cluster.pki.peer_gate import PeerGate, relay_id
-from swarmlet.model.identity import IDENTITIES, TRUST, NodeIdentity, NodeRole, TrustStage, root_digest
+from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole, root_digest
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
 
 
 class TrustedNodes(Struct, frozen=True):
-    stage: TrustStage = TrustStage.CLUSTER_KEY
     identities: Mapping[NodeId, NodeIdentity] = {}
 
     @classmethod
     def of(cls, state: ClusterState) -> "TrustedNodes":
-        trust = state.tables[TRUST].objects.get("cluster")
         identities = {each.value.node: each.value for each in state.tables[IDENTITIES].objects.values()}
-        return cls(trust.value.stage if trust else TrustStage.CLUSTER_KEY, identities)
+        return cls(identities)
 
     def gate(self, roots: Iterable[str]) -> PeerGate:
         """`roots`: those that this node trusts."""
         removed = tuple(node for node, each in self.identities.items() if each.is_removed)
-        if self.stage is not TrustStage.CERTIFICATES:
-            return PeerGate(removed)
         keys = {node: each.keys.signing for node, each in self.identities.items() if not each.is_removed}
         keys |= {relay_id(node): key for node in keys if (key := self.identities[node].relay_key)}
         return PeerGate(removed, keys, takes_unknown=not self.may_be_forged(roots))
@@ -38,10 +34,6 @@ class TrustedNodes(Struct, frozen=True):
         return not exposed.isdisjoint(map(root_digest, roots))
 
     def role_of(self, node: NodeId) -> NodeRole | None:
-        """None for a node that is removed or unknown. While the shared key counts, its holders have all rights."""
+        """None for a node that is removed or unknown."""
         identity = self.identities.get(node)
-        if identity is not None and identity.is_removed:
-            return None
-        if self.stage is not TrustStage.CERTIFICATES:
-            return NodeRole.VOTER
-        return identity.role if identity else None
+        return None if identity is None or identity.is_removed else identity.role

@@ -11,7 +11,7 @@ from swarmlet.cluster.pki.roots import roots_of
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import Frozen
-from swarmlet.model.identity import NodeIdentity, TrustStage
+from swarmlet.model.identity import NodeIdentity
 from swarmlet.model.state import ClusterState
 
 TRUST_FILE = "trust.json"
@@ -35,7 +35,6 @@ class CaRecovery(Frozen):
 class TrustBundle(Frozen):
     revision: int = 0
     """Of the store, when it said all this. An older state changes nothing here."""
-    stage: TrustStage = TrustStage.CLUSTER_KEY
     identities: tuple[NodeIdentity, ...] = ()
     roots: tuple[str, ...] = ()
     """As PEM; the one that signs comes first."""
@@ -49,7 +48,6 @@ class TrustBundle(Frozen):
         return self.model_copy(
             update={
                 "revision": state.revision,
-                "stage": trusted.stage,
                 "identities": tuple(trusted.identities.values()),
                 "roots": tuple(each.value.certificate for each in roots_of(state)),
             }
@@ -57,11 +55,11 @@ class TrustBundle(Frozen):
 
     @property
     def trusted(self) -> TrustedNodes:
-        return TrustedNodes(self.stage, {each.node: each for each in self.identities})
+        return TrustedNodes({each.node: each for each in self.identities})
 
 
 def load_trust(data_dir: Path) -> TrustBundle:
-    """Without the file, that of a cluster with a shared key. Raises `BadTrustFile`."""
+    """Read the bundle, which is empty on a host that is not a member. Raises `BadTrustFile`."""
     path = data_dir / TRUST_FILE
     try:
         return TrustBundle.model_validate_json(path.read_bytes())

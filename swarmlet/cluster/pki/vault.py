@@ -2,14 +2,11 @@
 
 Rules:
 - AES-256-GCM, with a random nonce before each text. Sealed texts name their data key, and say nothing else.
-- The holders are the keys of the ring while the cluster key counts, and the keys of the nodes with the role `voter`
-  once nodes have identities; both while a cluster changes from one to the other. A worker holds no data key.
-  The recipients of backups are holders, too.
-- A cluster key may leave the ring when another one that stays opens all data keys (`rests_on`).
+- The holders are the nodes with the role `voter`, and the recipients of backups. A worker holds no data key.
 - When a holder has gone, a new data key is made and all secrets are sealed anew (`tended`). Whoever has that holder's
   key reads nothing that is written from then on.
 - A new voter waits until any holder has wrapped the data key for it (`shared`). Where no holder is left, since the log
-  was restored elsewhere or all keys were replaced by hand, what is sealed is lost.
+  was restored elsewhere, what is sealed is lost.
 
 Decision records 0133 and 0177.
 """
@@ -21,16 +18,12 @@ from functools import reduce
 from itertools import islice
 from typing import Any, NamedTuple
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from msgspec.structs import replace
 
-from swarmlet.cluster.pki.envelope import KEY_BYTES, BadEnvelope, Envelope, decrypted, encrypted, public_of
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.envelope import KEY_BYTES, BadEnvelope, Envelope, decrypted, encrypted
 from swarmlet.cluster.pki.node_key import NodeKey, wrap_for
-from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.errors import SwarmletError
-from swarmlet.model.identity import NodeRole, PublicKeys, TrustStage
-from swarmlet.model.ids import KeyId
+from swarmlet.model.identity import NodeRole, PublicKeys
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.secrets import DATA_KEYS, RECIPIENTS, DataKey, DataKeyId, Sealed, SecretValue
 from swarmlet.model.state import ClusterState
@@ -58,17 +51,15 @@ class NoDataKey(SwarmletError):
 
 
 class _Holders(NamedTuple):
-    ring: tuple[ClusterKey, ...] = ()
     nodes: tuple[PublicKeys, ...] = ()
     people: tuple[str, ...] = ()
 
     @property
     def names(self) -> set[str]:
-        return {*(each.id for each in self.ring), *(each.wrapping for each in self.nodes), *self.people}
+        return {*(each.wrapping for each in self.nodes), *self.people}
 
     def given(self, stored: DataKey, key: bytes) -> DataKey:
         """The data key, wrapped for these holders too."""
-        wrapped = {each.id: encrypted(each.derive(DATA_KEYS), key) for each in self.ring}
         lacking = (each for each in self.nodes if each.wrapping not in stored.for_nodes)
         for_nodes = {each.wrapping: b64encode(wrap_for(each, PURPOSE, key)).decode() for each in lacking}
         for_people = dict(stored.for_people)
@@ -78,15 +69,15 @@ class _Holders(NamedTuple):
             for_people[each] = wrap_for_person(each, key)
         return DataKey(
             id=stored.id,
-            wrapped=wrapped | stored.wrapped,
             for_nodes=for_nodes | stored.for_nodes,
             for_people=for_people,
         )
 
 
 class Vault:
-    def __init__(self, ring: Callable[[], KeyRing | None], own: NodeKey | None = None) -> None:
-        self._ring, self._own = ring, own
+    def __init__(self, own: NodeKey | None = None) -> None:
+        """`own`: this node's key. Without it the vault opens only data keys passed to `learn`."""
+        self._own = own
         self._opened: dict[DataKeyId, bytes] = {}
 
     def open(self, state: ClusterState, sealed: Sealed) -> bytes:
@@ -137,15 +128,12 @@ class Vault:
 
     def public_keys(self, state: ClusterState) -> list[str]:
         """A client wraps a value's key for each of them: any holder may be the one that stores it."""
-        holders = self._holders(state)
-        return [*(public_of(_opener(each)) for each in holders.ring), *(each.wrapping for each in holders.nodes)]
+        return [each.wrapping for each in self._holders(state).nodes]
 
     def received(self, secret: str, text: str, keys: Mapping[str, str]) -> Envelope:
         """What a client sealed for `public_keys`. Raises `BadEnvelope`."""
-        ring = self._ring()
-        for private in (*([self._own.wrapping] if self._own else []), *map(_opener, ring.keys if ring else ())):
-            if (wrapped := keys.get(public_of(private))) is not None:
-                return Envelope.unwrapped(text, wrapped, private, secret)
+        if self._own is not None and (wrapped := keys.get(self._own.public.wrapping)) is not None:
+            return Envelope.unwrapped(text, wrapped, self._own.wrapping, secret)
         raise BadEnvelope(f"the value of {secret} is not sealed for this node: try again")
 
     def learn(self, id_: DataKeyId, key: bytes) -> None:
@@ -166,8 +154,7 @@ class Vault:
 
     def is_holder(self, state: ClusterState) -> bool:
         """Whether this node is meant to open secrets; a worker is not."""
-        holders = self._holders(state)
-        return bool(holders.ring) or (self._own is not None and self._own.public in holders.nodes)
+        return self._own is not None and self._own.public in self._holders(state).nodes
 
     def is_waiting(self, state: ClusterState) -> bool:
         """Whether another voter opens a data key that this node does not: what that key seals is not lost."""
@@ -210,11 +197,9 @@ class Vault:
     # Data keys
 
     def _holders(self, state: ClusterState) -> _Holders:
-        trusted, ring = TrustedNodes.of(state), self._ring()
-        shared = ring.keys if ring is not None and trusted.stage is not TrustStage.CERTIFICATES else ()
-        known = trusted.identities.values() if trusted.stage is not TrustStage.CLUSTER_KEY else ()
+        known = (each.value for each in state.identities.values())
         voters = tuple(each.keys for each in known if each.role is NodeRole.VOTER and not each.is_removed)
-        return _Holders(shared, voters, recipients_of(state))
+        return _Holders(voters, recipients_of(state))
 
     def _usable(self, state: ClusterState) -> list[DataKey]:
         """The one to seal with first: none but today's holders open it."""
@@ -251,9 +236,7 @@ class Vault:
     def _unwrapped(self, stored: DataKey) -> bytes | None:
         if self._own is not None and (wrapped := stored.for_nodes.get(self._own.public.wrapping)):
             return self._own.unwrap(PURPOSE, b64decode(wrapped))
-        ring = self._ring()
-        by = next((each for each in ring.keys if each.id in stored.wrapped), None) if ring else None
-        return decrypted(by.derive(DATA_KEYS), stored.wrapped[by.id]) if by else None
+        return None
 
 
 def recipients_of(state: ClusterState) -> tuple[str, ...]:
@@ -261,17 +244,7 @@ def recipients_of(state: ClusterState) -> tuple[str, ...]:
 
 
 def _fresh() -> tuple[DataKey, bytes]:
-    return DataKey(id=DataKeyId(secrets.token_hex(ID_BYTES)), wrapped={}), secrets.token_bytes(KEY_BYTES)
-
-
-def _opener(key: ClusterKey) -> X25519PrivateKey:
-    return X25519PrivateKey.from_private_bytes(key.derive("envelopes"))
-
-
-def rests_on(state: ClusterState, ring: KeyRing, key: KeyId) -> bool:
-    """Whether something could not be read without this cluster key."""
-    others = set(ring.ids) - {key}
-    return any(key in each.value.wrapped and not others & each.value.wrapped.keys() for each in _keys(state).values())
+    return DataKey(id=DataKeyId(secrets.token_hex(ID_BYTES))), secrets.token_bytes(KEY_BYTES)
 
 
 def _keys(state: ClusterState) -> DataKeys:

@@ -22,7 +22,7 @@ import structlog
 from swarmlet._util.waiting import Alarm, Signal, Watermark
 from swarmlet.cluster.raft.core import events
 from swarmlet.cluster.raft.core.codec import VersionUnknown
-from swarmlet.cluster.raft.core.durable import RestoredState, bootstrap_state
+from swarmlet.cluster.raft.core.durable import RestoredState
 from swarmlet.cluster.raft.core.messages import Heartbeat, HeartbeatAnswer
 from swarmlet.cluster.raft.core.raft import Raft
 from swarmlet.cluster.raft.core.settings import RaftSettings
@@ -31,7 +31,7 @@ from swarmlet.cluster.raft.log_filter import LogFilter, LogSuperseded
 from swarmlet.cluster.raft.requests import Requests
 from swarmlet.cluster.raft.snapshots import SnapshotKeeper
 from swarmlet.cluster.raft.state_machine import StateMachine
-from swarmlet.cluster.raft.storage import NO_LINEAGE, RaftStorage, StorageFailed, new_lineage
+from swarmlet.cluster.raft.storage import RaftStorage, StorageFailed
 from swarmlet.cluster.raft.storage.raft_storage import OnDone
 from swarmlet.cluster.raft.write_gate import WorkerCannotWrite, only_the_leader_writes, passed
 from swarmlet.cluster.store import STORE_SIZE_BYTES_MAX, Quota, Store, TransactionResult, check_transaction
@@ -110,11 +110,6 @@ class Consensus:
         return bool(self.raft.membership.voters)
 
     @property
-    def is_blank(self) -> bool:
-        """Whether it may form a cluster. One whose log was put aside waits to be added to another."""
-        return not self.formed and self._storage.lineage == NO_LINEAGE
-
-    @property
     def votes(self) -> bool:
         return self.raft.membership.is_voter(self.node_id)
 
@@ -162,16 +157,6 @@ class Consensus:
                 "node votes for nobody until it has caught up; if it is the only voter, see `swarmlet recover`"
             )
         return told
-
-    async def bootstrap(self) -> None:
-        """Make this node the only voter of a new cluster. Only for a node that has no state at all."""
-        assert self.is_blank, "a node that belongs to a cluster must not form another"
-        restored = bootstrap_state(self.node_id)
-        await asyncio.to_thread(self._storage.initialize, restored, new_lineage())
-        self._logs.refresh()
-        self.raft = Raft(self.node_id, self._settings, restored, self._rng, time.monotonic())
-        self._alarm.ring()
-        log.info("cluster_bootstrapped", node=self.node_id)
 
     async def run(self) -> None:
         """Until cancelled. Raises `DamagedLog`: without its log a node may say nothing, so it stops. Raises

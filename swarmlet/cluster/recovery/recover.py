@@ -45,7 +45,7 @@ from swarmlet.cluster.recovery.sealed import loaded, resealed, state_of, vault_o
 from swarmlet.cluster.store import Store, decode_transaction, encode_transaction
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import decode
-from swarmlet.model.identity import TRUST, NodeRole
+from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, VOTERS, Node
@@ -196,7 +196,7 @@ def restore(
     state = state_of(store)
     vault = vault_of(state, key_file) if key_file is not None else None
     needs_key = state.tables[SECRETS].objects or (state.tables[STATE_KEYS].objects and recipients_of(state))
-    if vault is None and state.has_certificates and needs_key and not without_secrets:
+    if vault is None and needs_key and not without_secrets:
         raise RecoveryRefused(
             "the backup has sealed values: give --identity with a recipient's age key or a voter's "
             "node.key, or give --without-secrets and bring them again afterwards"
@@ -217,11 +217,10 @@ def restore(
             if vault is None and head.state_keys:
                 index += 1
                 store.apply(index, resealed(state, head, NodeKey.load_or_make(directory.path)))
-            if any(store.scan(TRUST)):
-                # A new authority, so that no node of the old cluster gets in.
-                founding = Founding(store, index)
-                founding.make_authority(directory, config.name, time.time())
-                index = founding.index
+            # A new authority, so that no node of the old cluster gets in.
+            founding = Founding(store, index)
+            founding.make_authority(directory, config.name, time.time())
+            index = founding.index
             membership = Membership(voters=frozenset({directory.node_id}))
             snapshot = Snapshot(index, head.term, membership, joined(store.view().pieces()))
             database.initialize(RestoredState(HardState(head.term, None), snapshot, ()), new_lineage())
@@ -260,7 +259,7 @@ def recover_certificates(config: Config, now: float) -> float:
         trusted, key = TrustedNodes.of(state), NodeKey.load_or_make(directory.path)
         if trusted.role_of(directory.node_id) is not NodeRole.VOTER:
             raise RecoveryRefused(f"node {config.name} is no voter, so it has no key to sign with: run this on a voter")
-        signer = signer_of(state, Vault(lambda: None, key))
+        signer = signer_of(state, Vault(key))
         recovery = CaRecovery(
             until=now + RENEWS_OTHERS_S,
             root=signer.certificate,

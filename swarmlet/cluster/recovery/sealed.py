@@ -1,7 +1,6 @@
 """Opens what is sealed in a backup, without the cluster: to check it, and to hand it to the node that restores it.
 
-Three kinds of key file do: a recipient's age key, the `node.key` of a node that was a voter, and the cluster key of a
-cluster that has one.
+Two kinds of key file do: a recipient's age key, and the `node.key` of a node that was a voter.
 """
 
 from collections import Counter
@@ -12,7 +11,6 @@ from cryptography.exceptions import InvalidTag
 
 from swarmlet.cluster.pki.age import IDENTITY_PREFIX, unwrap_by_person
 from swarmlet.cluster.pki.envelope import BadEnvelope
-from swarmlet.cluster.pki.keyring import load_ring
 from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, NodeKey
 from swarmlet.cluster.pki.vault import SecretLost, Vault, all_sealed, recipients_of
 from swarmlet.cluster.recovery.backup_file import BackupHead, BadBackup, read_backup
@@ -66,7 +64,7 @@ def _is_replaced(state: ClusterState, value: object) -> bool:
 
 def resealed(state: ClusterState, head: BackupHead, own: NodeKey) -> Transaction:
     """Seals the state keys that a backup brings in clear for the node that restores it."""
-    vault, change = Vault(lambda: None, own), Transaction((), (), reason="take over the state keys of a backup")
+    vault, change = Vault(own), Transaction((), (), reason="take over the state keys of a backup")
     for id_, stored in state.tables[STATE_KEYS].objects.items():
         if id_ in head.state_keys:
             data_key, secret = vault.first(bytes.fromhex(head.state_keys[id_]))
@@ -95,19 +93,18 @@ def vault_of(state: ClusterState, key_file: Path) -> Vault:
     """Raises `BadBackup` where the key opens nothing, and what reading it does."""
     text = key_file.read_text(errors="replace")
     if IDENTITY_PREFIX in text:
-        vault = Vault(lambda: None)
+        vault = Vault()
         for id_, stored in state.tables[DATA_KEYS].objects.items():
             if (key := unwrap_by_person(text, stored.value.for_people)) is not None:
                 vault.learn(id_, key)
-    elif text.lstrip().startswith("age1") and "=" not in text:  # a cluster key ends with padding
+    elif text.lstrip().startswith("age1"):
         raise Failed("PublicKey", f"{key_file} has a public key: give the file with the line {IDENTITY_PREFIX}…")
     elif key_file.name == NODE_KEY_FILE:
-        vault = Vault(lambda: None, NodeKey.load_or_make(key_file.parent))
+        vault = Vault(NodeKey.load_or_make(key_file.parent))
     else:
-        ring = load_ring(key_file)
-        vault = Vault(lambda: ring)
+        raise Failed("UnknownKey", f"{key_file} is neither an age key nor a file named {NODE_KEY_FILE}")
     if {vault.is_lost(state, each.sealed) for each in all_sealed(state)} == {True}:
         recipients = ", ".join(recipients_of(state)) or "none"
-        remedy = f"give a voter's {NODE_KEY_FILE}, the cluster key, or a recipient's age key"
+        remedy = f"give a voter's {NODE_KEY_FILE} or a recipient's age key"
         raise BadBackup(f"{key_file} opens nothing of what is sealed in it (its recipients: {recipients}); {remedy}")
     return vault

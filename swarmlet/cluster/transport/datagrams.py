@@ -20,7 +20,8 @@ from typing import Final, Protocol, Self
 
 from msgspec import Struct
 
-from swarmlet.cluster.pki.seal import OVERHEAD_BYTES, Opened
+from swarmlet.cluster.gossip.encryption.pair_seal import OVERHEAD_BYTES
+from swarmlet.cluster.pki.seal import Opened
 from swarmlet.cluster.transport.errors import CannotListen
 from swarmlet.model.ids import Address, NodeId
 
@@ -59,7 +60,7 @@ class DatagramCounters(Struct):
     dropped_foreign_version: int = 0
     """Of another version of that form."""
     dropped_foreign: int = 0
-    """Not made with one of this cluster's keys, or damaged on the way."""
+    """Not from a member of this cluster, or damaged on the way."""
     dropped_replayed: int = 0
     """Genuine, but taken before, or an answer to nothing that was asked."""
     dropped_unproven: int = 0
@@ -68,8 +69,8 @@ class DatagramCounters(Struct):
     """Of a node that was removed from the cluster."""
     dropped_throttled: int = 0
     """Handshakes that were not looked at, since too many have just failed."""
-    challenges: int = 0
-    """Challenges that came and answers to ours: the conversation of the seals, no payload."""
+    handshakes: int = 0
+    """Handshake messages, which carry no payload."""
     dropped_send_refused: int = 0
     """The kernel took it not: full buffer, no route, a firewall."""
     dropped_send_oversized: int = 0
@@ -166,7 +167,7 @@ class DatagramEndpoint:
         if opened.refusal is not None:
             counter = f"dropped_{opened.refusal}"
         else:
-            counter = "challenges" if opened.payload is None else "received"
+            counter = "handshakes" if opened.payload is None else "received"
         setattr(self.counters, counter, getattr(self.counters, counter) + 1)
 
     def _read_error_queue(self, udp: socket.socket) -> bool:

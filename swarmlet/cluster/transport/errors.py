@@ -52,10 +52,7 @@ class ForeignPeer(PeerUnavailable):
     """Somebody answers there, but with a certificate that this node does not accept."""
 
     def __init__(self, target: Target, address: Address, *, is_out_of_date: bool = False) -> None:
-        foreign = (
-            f"{address} is not of this cluster: its certificate has another key. Or one of the two was away while a "
-            "shared cluster key was changed: then copy the key file of a node in the cluster to that one and restart it"
-        )
+        foreign = f"{address} is not of this cluster: its certificate was signed by another CA"
         dated = f"the certificate of {address} is not valid by this host's clock: it has ended, or the clock is wrong"
         super().__init__(target, dated if is_out_of_date else foreign)
 

@@ -11,7 +11,7 @@ Rules:
 
 import asyncio
 import socket
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from random import SystemRandom
 from typing import Self
@@ -23,7 +23,7 @@ from swarmlet._util.channel import Channel
 from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.pki.peer_gate import PeerGate
-from swarmlet.cluster.pki.peer_tls import BY_THE_CA, CALLS, PeerContexts
+from swarmlet.cluster.pki.peer_tls import CALLS, PeerContexts
 from swarmlet.cluster.transport.dial import DialTurns
 from swarmlet.cluster.transport.errors import (
     STOPPING,
@@ -43,7 +43,7 @@ from swarmlet.cluster.transport.rpc import handlers
 from swarmlet.cluster.transport.rpc.handlers import Handlers, as_remote_error
 from swarmlet.cluster.transport.rpc.requests import checked
 from swarmlet.cluster.transport.sockets import end_lost, open_listener
-from swarmlet.model.ids import Address, KeyId, NodeId
+from swarmlet.model.ids import Address, NodeId
 
 LINKS_MAX = 4096
 """Peers and addresses that this agent talks to; over it, the longest unused idle link is dropped."""
@@ -69,7 +69,7 @@ class PeerCounters(Struct):
     notifies_dropped: int = 0
     dials_failed: int = 0
     dials_foreign: int = 0
-    """Of those that failed: the other side's certificate has a key that is not of our ring."""
+    """Of those that failed: the other side's certificate was signed by another CA."""
     notifies_failed: int = 0
     """That peers sent and a handler here did not take."""
     violations: int = 0
@@ -242,7 +242,7 @@ class PeerNetwork:
             raise PeerTimeout(target, "a relay", timeout_s) from error
 
     def foreign_peer(self) -> ForeignPeer | None:
-        """Where a dial found an agent with another cluster key, if that was not long ago."""
+        """Where a dial found an agent of another cluster, if that was not long ago."""
         found_at, error = self._foreign or (-FOREIGN_SHOWN_S, None)
         return error if asyncio.get_running_loop().time() - found_at < FOREIGN_SHOWN_S else None
 
@@ -257,13 +257,6 @@ class PeerNetwork:
         for connection in self._connections():
             if connection.peer == peer:
                 connection.end_if_lost(SILENT_UNANSWERED_MAX_S)
-
-    def drop_unvouched(self, keys: Collection[KeyId]) -> int:
-        """End every connection whose peer another key than these vouched for; how many. Relays on them are cut."""
-        dropped = [each for each in self._connections() if each.is_open and each.vouched_by not in (*keys, BY_THE_CA)]
-        for connection in dropped:
-            connection.abort()
-        return len(dropped)
 
     def set_gate(self, gate: PeerGate) -> None:
         """Ends the connections that it bars, with all calls and relays on them, and refuses such from now on."""

@@ -9,7 +9,7 @@ from typing import cast
 from swarmlet.cluster.pki.peer_tls import Proof
 from swarmlet.cluster.transport.mux import Connection, Event, ProtocolViolation
 from swarmlet.cluster.transport.sockets import UNANSWERED_MAX_S, is_lost, tune_peer_socket
-from swarmlet.model.ids import KeyId, NodeId
+from swarmlet.model.ids import NodeId
 
 
 class PeerProtocol(asyncio.Protocol):
@@ -35,11 +35,6 @@ class PeerProtocol(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         return self.wire is not None and not self.wire.is_closing()
-
-    @property
-    def vouched_by(self) -> KeyId | None:
-        """The cluster key behind the peer's certificate."""
-        return None if self.proof is None else self.proof.key
 
     def end_if_lost(self, unanswered_max_s: float = UNANSWERED_MAX_S) -> None:
         if self.wire is not None and is_lost(self.wire.get_extra_info("socket"), unanswered_max_s):

@@ -29,8 +29,6 @@ class PlannedConfig:
         self.config = Config.parse(ConfigFile(path, self._text)) if self._text else Config.load(path)
         if not self._text and dict(Config.load(path, settings)) != dict(self.config):
             raise ConfigError(path, "", "", "is there already and differs from the options: edit it, or delete it")
-        if self.config.key_file is not None:
-            raise self.config.error("key_file", "is for a cluster with a shared key: remove it")
 
     def write(self) -> None:
         if self._text:

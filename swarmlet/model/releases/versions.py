@@ -33,10 +33,8 @@ GOSSIP_VERSIONS: Final = (1, 1)
 """The lowest and the highest; all members are spoken to in one that all read (`gossip.messages`)."""
 PEER_STREAM_VERSIONS: Final = (3, 3)
 """The lowest and the highest that peers speak over connections (`mux.frames`)."""
-DATAGRAM_SEAL_VERSION: Final = 2
-"""Of the envelope around gossip (`security.seal`)."""
 PAIR_SEAL_VERSION: Final = 3
-"""Of that envelope in clusters with certificates (`security.gossip.pair_seal`)."""
+"""Of the envelope around gossip (`security.gossip.pair_seal`)."""
 DATA_DIRECTORY_FORMAT: Final = 2
 """Of a data directory as a whole, recorded in its identity file (`storage.identity`)."""
 BACKUP_FORMAT: Final = 3

@@ -130,7 +130,7 @@ class HostCertificates:
         if not self._vault.is_ready(state):
             return [f"this node lacks certificates for HTTPS: {self._failure}"] if self._failure else []
         return [
-            f"{each.name}: its certificate's key is sealed with a cluster key that is not here: import it again"
+            f"{each.name}: its certificate's key is sealed with a data key that is not here: import it again"
             for each in certificates_of(state, Source.IMPORTED)
             if self._vault.is_lost(state, each.private_key)
         ]

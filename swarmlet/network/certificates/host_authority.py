@@ -1,7 +1,7 @@
 """The cluster's own authority, for hosts that no other one has given a certificate; and certificates for challenges.
 
-- It is made once, and its key is kept sealed in the store. It does not follow from the cluster key, as the peers'
-  authority does (`peer_certificates`): else each rotation of that one would undo what people had their browsers trust.
+- It is made once, and its key is kept sealed in the store. It is separate from the nodes' CA, whose
+  rotation would otherwise invalidate the root that browsers were told to trust.
 - What it signs each agent makes for itself, in memory.
 """
 
@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from swarmlet.cluster.pki.authority import VALID_FROM, VALID_UNTIL
 from swarmlet.cluster.pki.host_certificates import ServerKey, key_pem, named, new_key, read_key
-from swarmlet.cluster.pki.peer_certificates import VALID_FROM, VALID_UNTIL
 
 DAY = datetime.timedelta(days=1)
 SIGNED_FOR = 397 * DAY

@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 import structlog
 
-from swarmlet._util.waiting import Signal, listening, wait_at_most
-from swarmlet.cluster.pki.peer_certificates import VALID_FROM, VALID_UNTIL
+from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet.cluster.pki.authority import VALID_FROM, VALID_UNTIL
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.leader_calls import NoLeader, NotTaken
@@ -42,11 +42,10 @@ class CertificateKeeper:
         self._ordering: Ordering | None = None
         self._term = 0
         self._failure = ""
-        self.ring_changed = Signal()
 
     async def run(self) -> None:
         try:
-            with listening(self._consensus.role_changed, self._consensus.replica.changed, self.ring_changed) as woken:
+            with listening(self._consensus.role_changed, self._consensus.replica.changed) as woken:
                 while True:
                     woken.clear()
                     wait_s = await self._round()

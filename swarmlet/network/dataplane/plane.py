@@ -175,9 +175,7 @@ class DataPlane:
             case ControlKind.SILENT:
                 self._network.end_unanswered(what[0])
             case ControlKind.CERTIFICATES:
-                chain, trusted, keys = what
-                self._contexts.use(chain, trusted)
-                self._network.drop_unvouched(keys)
+                self._contexts.use(*what)
 
     def _learn_peers(self, peers: tuple[tuple[NodeId, str, int], ...]) -> None:
         self._nodes.addresses.update({node: Address(host, port) for node, host, port in peers})

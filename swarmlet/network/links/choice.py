@@ -9,7 +9,7 @@ Rules:
 Decision record 0157.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
@@ -54,17 +54,14 @@ class LinkRoster(NamedTuple):
     nodes: dict[NodeId, LinkNode]
     """All that have a subnet and are not down, this one among them."""
     private_key: str = ""
-    probe_key: bytes | dict[str, bytes] = b""
-    """One for all, or one for each peer by the address of its probes."""
-
-    def probe_key_of(self, address: str) -> bytes | None:
-        return self.probe_key.get(address) if isinstance(self.probe_key, dict) else self.probe_key
+    probe_keys: Mapping[str, bytes] = {}
+    """One for each peer, by the address of its probes."""
 
     @classmethod
     def of(cls, plain: tuple[Any, ...]) -> "LinkRoster":
-        nodes, private_key, probe_key = plain
+        nodes, private_key, probe_keys = plain
         found = {id_: LinkNode(subnet, end and LinkEnd(*end), key) for id_, (subnet, end, key) in nodes.items()}
-        return cls(found, private_key, probe_key)
+        return cls(found, private_key, probe_keys)
 
     def followed_by(self, told: "LinkRoster", is_certain: bool) -> "LinkRoster":
         """An agent that is not certain may be reading yesterday's log: only the offers that it has heard count."""

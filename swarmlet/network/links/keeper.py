@@ -192,11 +192,11 @@ class LinkKeeper:
             await asyncio.sleep(ROUND_S)
 
     def _send(self, packet: ProbePacket) -> None:
-        if key := self._roster.probe_key_of(packet.destination):
+        if key := self._roster.probe_keys.get(packet.destination):
             self._device.send(packet.pack(key))
 
     def _take(self, packet: bytes) -> None:
-        key = self._roster.probe_key_of(source_of(packet))
+        key = self._roster.probe_keys.get(source_of(packet))
         found = ProbePacket.unpack(packet, key) if key else None
         if found is None or not self._agreed or found.source not in self._agreed or found.destination != self._address:
             return

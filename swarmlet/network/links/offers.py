@@ -1,19 +1,17 @@
 """The agent's side of links: what it tells its traffic process of the other nodes, and people of the ways. Pure.
 
-Offers are gossiped facts, and subnets are agreed in the log. In a cluster with certificates each node has a key of
-its own, whose public half is in its identity. With a shared key every node derives all keys from the primary one, so a
-rotation of that renews them. Decision records 0157 and 0170.
+Offers are gossiped facts, and subnets are agreed in the log. Each node has a key of its own, whose public half is in
+its identity. Decision records 0157 and 0170.
 """
 
 import hmac
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 
-from swarmlet.cluster.pki.keyring import ClusterKey
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NodeStatus
@@ -30,25 +28,14 @@ class WayToPeer(NamedTuple):
     why_not_direct: str
 
 
-def roster_of(
-    own: NodeId,
-    range_: str,
-    own_key: NodeKey,
-    primary: Callable[[], ClusterKey],
-    state: ClusterState,
-    observed: ObservedState,
-) -> LinkRoster:
+def roster_of(range_: str, own_key: NodeKey, state: ClusterState, observed: ObservedState) -> LinkRoster:
     """`range_`: of all tasks' addresses. A node whose agent restarts stays in it; one that is down does not."""
     nodes = {
         id_: LinkNode(subnet, _end_of(observed, id_), "")
         for id_, node in state.nodes.items()
         if node.value.status is not NodeStatus.DOWN and (subnet := own_subnet(state, id_, range_))
     }
-    if state.has_certificates:
-        return _with_own_keys(nodes, own_key, state)
-    key = primary()
-    nodes = {id_: node._replace(public_key=_key_pair(key, id_)[1]) for id_, node in nodes.items()}
-    return LinkRoster(nodes, _key_pair(key, own)[0], key.derive("link probes"))
+    return _with_own_keys(nodes, own_key, state)
 
 
 def is_encrypted(observed: ObservedState, one: NodeId, other: NodeId) -> bool | None:
@@ -98,11 +85,3 @@ def _probe_key(own_key: NodeKey, public: str) -> bytes | None:
     except ValueError:
         return None
     return hmac.digest(shared, b"swarmlet link probes", "sha256") if b64encode(raw).decode() == public else None
-
-
-@lru_cache(maxsize=4096)
-def _key_pair(key: ClusterKey, node: NodeId) -> tuple[str, str]:
-    """Private and public, as WireGuard writes them."""
-    private = key.derive(f"wireguard of {node}")
-    public = X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
-    return b64encode(private).decode(), b64encode(public).decode()

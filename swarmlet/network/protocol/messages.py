@@ -44,7 +44,7 @@ class ControlKind(StrEnum):
     SILENT = "silent"
     """a node that nobody hears of: its host may be lost"""
     CERTIFICATES = "certificates"
-    """the chain to show, the authorities to trust, the ids of the keys that may have vouched for a peer"""
+    """the chain to show, the authorities to trust"""
     GATE = "gate"
     """which peers may have connections (`security.peer_gate.PeerGate`)"""
     GUARDED = "guarded"

@@ -27,7 +27,7 @@ from swarmlet.cluster.pki.peer_gate import PeerGate
 from swarmlet.cluster.pki.peer_tls import PeerContexts
 from swarmlet.errors import SwarmletError
 from swarmlet.model.dirty import changed
-from swarmlet.model.ids import Address, KeyId, NodeId, ServiceId, TaskId
+from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.subnets import own_subnet
@@ -81,12 +81,11 @@ class Traffic:
         directory: Path,
         setup: Setup,
         contexts: PeerContexts,
-        keys: Callable[[], tuple[KeyId, ...]],
         lineage: Callable[[], tuple[str, int, str]],
     ) -> None:
-        """`directory`: this node's own. `keys`: those of the ring. `lineage`: which log the agreed state is of."""
+        """`directory`: this node's own. `lineage`: which log the agreed state is of."""
         self._directory, self._setup, self._contexts = directory, setup, contexts
-        self._keys, self._lineage = keys, lineage
+        self._lineage = lineage
         self._routes, self._table = RouteTableBuilder(setup.node), RouteTable()
         self._egress, self._sources = EgressBuilder(setup.node), RelaySources()
         self._here_from: tuple[object, ...] = ()
@@ -169,8 +168,7 @@ class Traffic:
 
     def renew_certificates(self) -> None:
         if self._process is not None:
-            write(self._process, ControlKind.CERTIFICATES, *self._contexts.relay_pem, self._keys())
-            self._needs_pass.set()  # the keys of links follow the ring, too
+            write(self._process, ControlKind.CERTIFICATES, *self._contexts.relay_pem)
 
     def tell_gate(self, gate: PeerGate) -> None:
         if self._process is not None:

@@ -39,21 +39,14 @@ def broken_rules(config: "Config") -> Iterator[Broken]:
 
 
 def _start(config: "Config") -> Iterator[Broken]:
-    for key in ("key_file", "bootstrap", "bootstrap_expect"):
-        if config.join_token and getattr(config, key):
-            yield key, "is for a cluster with a shared key, and join_token for one with certificates: remove one"
+    if config.bootstrap and config.join_token:
+        yield "bootstrap", "excludes join_token: set bootstrap on the first node, and join_token on all others"
     if config.join_token and not config.join:
         yield "join_token", "needs join: name the address of at least one node of the cluster"
-    if config.bootstrap and config.bootstrap_expect:
-        message = (
-            "excludes bootstrap_expect: bootstrap starts a cluster with this node alone, bootstrap_expect starts it "
-            "together with others; remove one of the two"
-        )
-        yield "bootstrap", message
     if config.bootstrap and config.join:
         message = (
             "excludes join: bootstrap starts a new cluster, join looks for one that others started; remove join on the "
-            "first node and bootstrap on all others, or set bootstrap_expect on all"
+            "first node and bootstrap on all others"
         )
         yield "bootstrap", message
     if config.join and {config.address, config.advertise}.issuperset(config.join):

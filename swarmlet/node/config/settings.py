@@ -315,23 +315,17 @@ class Config(ConfigSection):
     data_dir: values.FilePath = Field(default=DERIVED, examples=["/var/lib/swarmlet"])
     """What the node remembers: who it is, the cluster's log. Its own, never shared. Not given: /var/lib/swarmlet for
     root, ~/.local/share/swarmlet/NAME for others."""
-    key_file: values.FilePath | None = Field(default=None, examples=["cluster.key"])
-    """Only for a cluster with a shared key in place of certificates: make it once with `swarmlet keygen` and copy it
-    to every node (mode 0600). May hold several, one a line: the first one seals, all are accepted; `swarmlet
-    keyring` replaces the file. A node on a loopback address that has neither makes a key in its data directory."""
     bootstrap: bool = False
-    """With a shared key: start a new cluster with this node alone; others join it. For one node only, and ignored by
-    a node that belongs to a cluster already."""
-    bootstrap_expect: int = Field(default=0, ge=0, le=99)
-    """With a shared key: start a new cluster together. Set it to the same number on that many nodes, and let them
-    find each other through `join`. 0: no."""
+    """Create a new cluster at the first start, as `swarmlet init` does, and write a token for the next two hosts to
+    the file `join-token` in `data_dir`. Set it on one node only. A member ignores it."""
     join: tuple[values.PeerAddress, ...] = Field(
         default=(), strict=False, max_length=JOIN_MAX, examples=[["10.77.0.2:8421", "10.77.0.3:8421"]]
     )
     """Peers through which to find the cluster; one that answers is enough. Tried for ever while none does."""
     join_token: str = Field(default="", repr=False)
-    """With it the agent joins at its first start, through the peers of `join`: `swarmlet token create` prints one. A
-    member ignores it. Keep the file from other users (mode 0600) while the token is valid."""
+    """With it the agent joins at its first start, through the peers of `join`: take it from the first node's
+    `join-token` file or from `swarmlet token create`. A member ignores it. Keep this file from other users
+    (mode 0600) while the token is valid."""
     labels: dict[str, str] = Field(
         default_factory=dict, max_length=LABELS_MAX, examples=[{"disk": "ssd", "owner": "team-a"}]
     )
@@ -377,11 +371,6 @@ class Config(ConfigSection):
     def takes_ingress(self) -> bool:
         """Whether this node answers HTTP from outside."""
         return bool(self.ingress.ports) and (not self.ingress.nodes or self.name in self.ingress.nodes)
-
-    @property
-    def cluster_key_path(self) -> Path:
-        """Where the cluster's key is; with no `key_file` given, where the agent makes its own."""
-        return self.key_file or self.data_dir / "cluster.key"
 
     def error(self, key: str, message: str) -> ConfigError:
         """An error about one of the keys, with its value and its place in the file."""

@@ -4,7 +4,6 @@ Rules:
 - AES-256-SIV (RFC 5297) under a state key, which is sealed under the data key. A text opens only at its own place.
 - Equal values at one place give equal texts, so a service, its tasks and its history still share one template.
 - When the data key is replaced, new texts get a new state key. Older texts stay, and so do their revisions.
-- Only clusters with certificates have workers, so only they encrypt.
 
 Decision record 0202.
 """
@@ -26,10 +25,6 @@ KEY_BYTES, ID_BYTES, TAG_BYTES = 64, 16, 16
 OVERHEAD_BYTES = ID_BYTES + TAG_BYTES
 
 _cipher = lru_cache(maxsize=16)(AESSIV)
-
-
-def encrypts(state: ClusterState) -> bool:
-    return state.has_certificates
 
 
 def current_key(state: ClusterState, vault: Vault) -> StateKey | None:

@@ -39,13 +39,13 @@ REST_S, RETRY_S = 0.5, 5.0
 log = structlog.get_logger()
 
 
-async def key_to_write_with(consensus: Consensus, vault: Vault) -> StateKey | None:
-    """None where the cluster encrypts nothing. Raises `NoDataKey`, and what `Consensus.submit` does."""
+async def key_to_write_with(consensus: Consensus, vault: Vault) -> StateKey:
+    """Return the current state key, and create one if needed. Raises `NoDataKey`, and what `Consensus.submit` does."""
     if consensus.replica.state.feature_level is None:
-        await consensus.barrier()  # a node that has just joined does not know yet what kind of cluster this is
+        await consensus.barrier()  # a node that has just joined has not received the keys yet
     for _ in range(ATTEMPTS_MAX):
         state = consensus.replica.state
-        if (key := state_keys.current_key(state, vault)) is not None or not state_keys.encrypts(state):
+        if (key := state_keys.current_key(state, vault)) is not None:
             return key
         await consensus.submit(state_keys.new_key(state, vault))
     raise NoDataKey

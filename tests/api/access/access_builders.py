@@ -19,13 +19,15 @@ from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app, serve
 from swarmlet.cluster.identity.api_certificates import ApiCertificates
 from swarmlet.cluster.identity.trust_store import TrustStore
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.credentials import NodeCredentials
+from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.roots import new_root, retirement
+from swarmlet.cluster.pki.trust_file import load_trust
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.node.config import ApiSettings
-from tests.api.api_builders import ANY_PORT, NODE, RING, TOKEN, a_peer
+from tests.api.api_builders import ANY_PORT, NODE, TOKEN, a_peer
 
 WITHIN_S = 30.0
 
@@ -72,11 +74,9 @@ class GuardedApi:
             return int((await asyncio.wait_for(reader.readline(), WITHIN_S)).split()[1])
 
     async def rotate(self) -> None:
-        """Makes the first root, or one that replaces the last."""
+        """Replace the root."""
         consensus = self.peer.consensus
         state = consensus.replica.state
-        if (first := self.vault.needs(state)) is not None:
-            await consensus.submit(first)
         await consensus.submit(new_root(state, self.vault, time.time()))
         if (retired := retirement(state, (), time.time() + 1)) is not None:
             await consensus.submit(retired)
@@ -88,11 +88,13 @@ async def a_guarded_api(
     directory: Path, connections: int = 64, requests_per_s: float = 0.0, **settings: Any
 ) -> AsyncIterator[GuardedApi]:
     address, names, addresses = a_free_address(), ["127.0.0.1"], {}
-    trust, vault = TrustStore(directory), Vault(lambda: RING)
     async with (
         a_peer(directory) as peer,
-        PeerNetwork(NODE, PeerCredentials(RING, NODE), ANY_PORT, lambda _: None) as network,
+        PeerNetwork(
+            NODE, NodeCredentials(NodeKey.load_or_make(directory), load_trust(directory)), ANY_PORT, lambda _: None
+        ) as network,
     ):
+        trust, vault = TrustStore(directory), peer.vault
         issuer = ApiCertificates(peer.consensus, network, trust, vault, lambda: names, addresses.get)
         tls = ApiTls(ApiSettings().model_copy(update=settings), lambda: peer.consensus.replica.state, issuer)
         app = make_app(peer, TOKEN, dict, tls, requests_per_s)

@@ -13,6 +13,7 @@ import pytest
 from swarmlet.api.access import gate, middleware
 from swarmlet.api.access.rights import Requirement, Scope, requirement_of
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, Right
+from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.objects import Task
 from swarmlet.model.revisions import Revision
 from swarmlet.model.spec import StackSpec
@@ -149,7 +150,8 @@ async def test_t4_7_listings_and_errors_leave_out_other_stacks(api: GuardedApi) 
 
 
 async def test_t4_7_events_leave_out_other_stacks(api: GuardedApi) -> None:
-    async with await api.open(await api.issue("viewer", "shop"), "GET /v1/events?from=0") as stream:
+    founded = api.peer.consensus.replica.state.tables[NODE_CERTIFICATES].objects[NODE].revision
+    async with await api.open(await api.issue("viewer", "shop"), f"GET /v1/events?from={founded}") as stream:
         await api.deploy(TOKEN, "shop")
         seen = await stream.content.readuntil(b"services/shop.web")
 

@@ -11,6 +11,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from lab.certificates import LabCa
 from swarmlet.api.access import callers, tls
 from swarmlet.api.access.forwarding import API_REQUEST, NETWORK, ForwardedRequest
 from swarmlet.api.access.gate import GATE
@@ -22,13 +23,13 @@ from swarmlet.cluster.identity.api_certificates import API_CERTIFICATE
 from swarmlet.cluster.pki.authority import CROSS_SIGNED_MAX, ClusterCa
 from swarmlet.cluster.pki.host_certificates import key_pem, new_key, signing_request
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from swarmlet.cluster.pki.roots import signer_of
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.transport import PeerNetwork, RemoteError
-from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import Address, NodeId
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
-from tests.api.api_builders import ANY_PORT, NODE, RING, TOKEN
+from tests.api.api_builders import ANY_PORT, NODE, TOKEN
 
 KEY = NodeKey.generate()
 A_NODE = NodeIdentity(node=NodeId("other"), name="localhost", role=NodeRole.VOTER, keys=KEY.public)
@@ -38,14 +39,14 @@ CSR = x509.load_der_x509_csr(signing_request(["any"], KEY.signing)).public_bytes
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
     async with a_guarded_api(tmp_path) as made:
-        await made.rotate()
         yield made
 
 
 @pytest.fixture
 async def worker(api: GuardedApi) -> AsyncIterator[PeerNetwork]:
     name = NodeId("stolen")
-    async with PeerNetwork(name, PeerCredentials(RING, name), ANY_PORT, lambda _: api.app[NETWORK].address) as made:
+    credentials = LabCa(signer_of(api.peer.consensus.replica.state, api.vault)).credentials(name)
+    async with PeerNetwork(name, credentials, ANY_PORT, lambda _: api.app[NETWORK].address) as made:
         yield made
 
 
@@ -171,15 +172,9 @@ async def test_t4_22_failed_handshakes_are_audited_and_limited(tmp_path: Path) -
         assert api.app[GATE].may_shake_hands("127.0.0.2")
 
 
-async def test_t4_16_plain_http_from_the_network_ends_with_the_shared_key(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_t4_16_plain_http_from_the_network_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(callers, "_is_local", lambda _: False)
     async with a_guarded_api(tmp_path, token_file=tmp_path / "api.token") as api:
-        assert await api.raw(TOKEN, "PUT /v1/kv/a") == 200
-
-        api.trust.current = TrustedNodes(TrustStage.CERTIFICATES)
-
         status, told = await api.ask(TOKEN, "GET /v1/status")
         assert status == 403 and "https://" in told
         assert await api.raw(TOKEN, "PUT /v1/kv/a") == 403
@@ -220,7 +215,7 @@ async def test_t4_17_a_worker_gets_a_certificate_for_its_own_address_alone(
     assert [str(each.value) for each in extensions.get_extension_for_class(x509.SubjectAlternativeName).value] == [
         "127.0.0.1"
     ]
-    api.trust.current = TrustedNodes(TrustStage.CERTIFICATES, {A_NODE.node: A_NODE})
+    api.trust.current = TrustedNodes({A_NODE.node: A_NODE})
     api.addresses[A_NODE.node] = Address("127.0.0.1", 8421)
     with pytest.raises(RemoteError, match="another node's address"):
         await worker.call(NODE, API_CERTIFICATE, point, 30)

@@ -64,13 +64,13 @@ async def test_refusals_and_backups_are_recorded_but_not_reads_and_plans(api: ai
 
 
 async def test_values_are_recorded(api: aiohttp.ClientSession) -> None:
-    await api.put("/v1/kv/a")
+    written = await api.put("/v1/kv/a")
     await api.get("/v1/kv/a")
-    await api.put("/v1/kv/a?revision=7")
+    await api.put("/v1/kv/a?revision=700")
     await api.get("/v1/kv/a", headers={"Authorization": "Bearer wrong"})
 
     assert await recorded(api, "who", "outcome", "revision", "reason") == [
-        ("token-file", "done", 1, ""),
+        ("token-file", "done", (await written.json())["revision"], ""),
         ("token-file", "refused", 0, "412 Precondition Failed"),
         ("", "denied", 0, "401 Unauthorized"),
     ]

@@ -43,6 +43,7 @@ async def frames(response: ClientResponse, count: int) -> list[Frame]:
     found: list[Frame] = []
     event_id: int | None = None
     while len(found) < count:
+        assert not response.content.at_eof(), "the stream has ended"
         async with asyncio.timeout(DEADLINE_S):
             line = (await response.content.readline()).decode().rstrip("\n")
         if line.startswith("id: "):
@@ -105,16 +106,15 @@ async def test_a_revision_of_another_history_is_gone(peer: Peer) -> None:
         assert response.status == 410
 
 
-@pytest.mark.parametrize("writes", [0, 3], ids=["which went back", "which went on"])
-async def test_a_follower_of_a_store_that_is_replaced_is_told_of_the_gap(peer: Peer, writes: int) -> None:
-    for _ in range(2):
-        await write(peer, Put("kv/a", b"1"))
+@pytest.mark.parametrize("ahead", [-1, 1], ids=["which went back", "which went on"])
+async def test_a_follower_of_a_store_that_is_replaced_is_told_of_the_gap(peer: Peer, ahead: int) -> None:
+    revision = await write(peer, Put("kv/a", b"1"))
     other = Store()
-    for index in range(writes):
+    for index in range(revision + ahead):
         other.apply(index + 1, Transaction((), (Put("kv/other", b""),)))
 
     async with an_api(peer) as client, client.get("/v1/events") as response:
-        assert (await response.content.readline()).startswith(b"id: 2")
+        assert (await response.content.readline()).startswith(f"id: {revision}".encode())
         peer.consensus.machine.heal(Store.restore(other.snapshot()))
         ((event_id, event),) = await frames(response, 1)
         rest = await response.content.read()
@@ -131,7 +131,7 @@ async def test_what_is_no_revision_is_refused(peer: Peer) -> None:
 async def test_a_restarted_peer_replays_what_came_after_its_snapshot_and_says_when_it_cannot(tmp_path: Path) -> None:
     async with a_peer(tmp_path) as peer:
         for number in range(3):
-            await write(peer, Put(f"kv/{number}", b"1"))
+            revision = await write(peer, Put(f"kv/{number}", b"1"))
         snapshot = Snapshot(
             peer.consensus.applied_index, 1, Membership(frozenset({NODE})), peer.consensus.store.snapshot()
         )
@@ -142,12 +142,12 @@ async def test_a_restarted_peer_replays_what_came_after_its_snapshot_and_says_wh
 
     async with a_peer(tmp_path) as peer, an_api(peer) as client:
         await peer.consensus.barrier()
-        async with client.get("/v1/events?from=3") as response:
+        async with client.get(f"/v1/events?from={revision}") as response:
             ((event_id, event),) = await frames(response, 1)
-        async with client.get("/v1/events?from=2") as response:
+        async with client.get(f"/v1/events?from={revision - 1}") as response:
             assert response.status == 410
 
-    assert (event_id, event.key) == (4, "kv/after")
+    assert (event_id, event.key) == (revision + 1, "kv/after")
 
 
 def test_an_event_says_nothing_of_a_health_that_is_not_known_yet() -> None:

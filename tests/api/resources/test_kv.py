@@ -9,6 +9,8 @@ import pytest
 from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient
 
+from swarmlet.api.resources.kv import NONCE_BYTES
+from swarmlet.workloads.secrets.state_keys import OVERHEAD_BYTES
 from tests.api.api_builders import a_peer, an_api
 
 Client = TestClient  # type: ignore[type-arg]
@@ -166,8 +168,9 @@ async def test_a_malformed_condition_or_request_id_is_refused_by_name(
 
 
 async def test_the_stores_limits_are_told(api: Client) -> None:
-    assert (await put(api, "large", bytes(1024 * 1024))).status == 200
-    too_large = await put(api, "large", bytes(1024 * 1024 + 1))
+    largest = 1024 * 1024 - OVERHEAD_BYTES - NONCE_BYTES  # the limit is on the encrypted value
+    assert (await put(api, "large", bytes(largest))).status == 200
+    too_large = await put(api, "large", bytes(largest + 1))
     long_key = await put(api, "k" * 510, b"")
 
     assert too_large.status == 413

@@ -13,14 +13,12 @@ from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import RevisionView, ServiceView
 from swarmlet.api.schema.stacks import DeployReply
 from swarmlet.cli.main import app
-from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import Address, Health, Liveness, NodeFacts, ObservedNode, ObservedState, Phase, TaskStatus
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.workloads.controllers import Situation, reconcile
-from tests.api.api_builders import a_peer, an_api, cli_environment
+from tests.api.api_builders import NODE, a_peer, an_api, cli_environment
 
-HOST = NodeId("host")
 YAML = {"Content-Type": "application/yaml"}
 
 
@@ -39,7 +37,7 @@ async def the_leader_looks(peer: Peer, observed: ObservedState | None = None) ->
 
 async def all_is_rolled_out(peer: Peer) -> None:
     """On a node where everything becomes ready at once."""
-    while await the_leader_looks(peer, _a_node_with(peer.consensus.replica.state.tasks_on(HOST))):
+    while await the_leader_looks(peer, _a_node_with(peer.consensus.replica.state.tasks_on(NODE))):
         pass
 
 
@@ -55,9 +53,9 @@ def _a_node_with(tasks: Iterable[Task]) -> ObservedState:
         )
         for task in tasks
     }
-    facts = NodeFacts(name=HOST, version="0", runtime="fake", cpus=4, memory_bytes=2**30)
-    node = ObservedNode(HOST, HOST, Address("127.0.0.1", 1), Liveness.ALIVE, facts, statuses, level=LEVEL)
-    return ObservedState({HOST: node})
+    facts = NodeFacts(name="node1", version="0", runtime="fake", cpus=4, memory_bytes=2**30)
+    node = ObservedNode(NODE, "node1", Address("127.0.0.1", 1), Liveness.ALIVE, facts, statuses, level=LEVEL)
+    return ObservedState({NODE: node})
 
 
 async def the_service(client: TestClient) -> ServiceView:  # type: ignore[type-arg]

@@ -11,7 +11,6 @@ import pyrage
 import pytest
 import pytest_asyncio
 from aiohttp.test_utils import TestClient
-from msgspec.structs import replace
 
 from swarmlet._util.waiting import Signal
 from swarmlet.api.peer import Peer
@@ -22,7 +21,7 @@ from swarmlet.cluster.recovery.recover import restore
 from swarmlet.cluster.recovery.sealed import state_of
 from swarmlet.cluster.store import Store
 from swarmlet.model.frozen import Stored
-from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.revisions import Revision
@@ -45,7 +44,7 @@ COMPOSE = """services:
     environment: {WORD: $WORD}}
 """
 WEB, INIT, VALUE = ServiceId("shop.web"), ServiceId("shop.init"), "hush-hush"
-KEY, OTHERS_KEY = NodeKey.generate(), NodeKey.generate()
+OTHERS_KEY = NodeKey.generate()
 OTHER = NodeIdentity(node="other", name="other", role=NodeRole.VOTER, keys=OTHERS_KEY.public)
 
 
@@ -55,11 +54,6 @@ class Voter:
 
     async def write(self, *values: Stored) -> None:
         await self.consensus.submit(Transaction((), tuple(put(each.key, each) for each in values)))
-
-    async def adopt(self) -> None:
-        own = NodeIdentity(node=NODE, name="node1", role=NodeRole.VOTER, keys=KEY.public)
-        await self.write(Trust(stage=TrustStage.CERTIFICATES), own, OTHER)
-        await self.consensus.submit(self.vault.sealing(self.state)[0])
 
     async def deploy(self, word: str = VALUE, root: str = "/v1") -> Any:
         answer = await self.api.put(f"{root}/stacks/shop", json={"compose": COMPOSE, "variables": {"WORD": word}})
@@ -87,12 +81,14 @@ class Voter:
 
 @pytest_asyncio.fixture
 async def voter(tmp_path: Path) -> AsyncIterator[Voter]:
-    async with a_peer(tmp_path) as made, an_api(peer := replace(made, vault=Vault(lambda: None, KEY))) as api:
-        yield Voter(peer, api)
+    async with a_peer(tmp_path) as peer, an_api(peer) as api:
+        voter = Voter(peer, api)
+        await voter.write(OTHER)
+        await peer.consensus.submit(peer.vault.sealing(voter.state)[0])
+        yield voter
 
 
 async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> None:
-    await voter.adopt()
     await voter.deploy(root="/v1/dry-run")
     assert not voter.state.tables[STATE_KEYS].objects
 
@@ -113,7 +109,6 @@ async def test_an_environment_is_stored_sealed_and_shown_open(voter: Voter) -> N
     "rule", ["!('bad' in service.command)", "!('bad' in service.entrypoint)", "service.labels.token != 'bad'"]
 )
 async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, rule: str) -> None:
-    await voter.adopt()
     voter.state.unseal = partial(opened_fields, voter.vault)
     wanted = {"expression": f"service.name != 'init' || {rule}"}
     await voter.api.put("/v1/policies/shop/rules/good", json=wanted, raise_for_status=True)
@@ -125,12 +120,11 @@ async def test_a_rule_judges_the_value_and_never_its_placeholder(voter: Voter, r
     scaled = await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 2})
     assert scaled.ok, await scaled.text()
 
-    voter.consensus.replica.state.unseal = partial(opened_fields, Vault(lambda: None))
+    voter.consensus.replica.state.unseal = partial(opened_fields, Vault())
     assert "has no key" in await (await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 3})).text()
 
 
 async def test_a_node_without_keys_still_tells_which_fields_changed(voter: Voter) -> None:
-    await voter.adopt()
     await voter.deploy()
     before = voter.state.services[INIT].value.spec
 
@@ -140,7 +134,6 @@ async def test_a_node_without_keys_still_tells_which_fields_changed(voter: Voter
 
 
 async def test_first_writes_at_once_share_one_key_and_keep_their_sizes(voter: Voter) -> None:
-    await voter.adopt()
 
     await asyncio.gather(*(voter.api.put(f"/v1/kv/{each}", data=VALUE * each) for each in range(4)))
 
@@ -151,9 +144,8 @@ async def test_first_writes_at_once_share_one_key_and_keep_their_sizes(voter: Vo
 
 
 async def test_t6_2_a_former_voter_opens_no_later_environment(voter: Voter) -> None:
-    await voter.adopt()
     await voter.deploy()
-    former = Vault(lambda: None, OTHERS_KEY)
+    former = Vault(OTHERS_KEY)
     known = state_keys.keys_for_backup(voter.state, former)
 
     await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
@@ -168,7 +160,6 @@ async def test_t6_2_a_former_voter_opens_no_later_environment(voter: Voter) -> N
 
 
 async def test_a_backup_with_a_recipient_has_no_key_in_clear(voter: Voter) -> None:
-    await voter.adopt()
     await voter.deploy()
     (key,) = state_keys.keys_for_backup(voter.state, voter.vault).values()
     assert key.encode() in await (await voter.api.get("/v1/backup")).read()
@@ -179,7 +170,6 @@ async def test_a_backup_with_a_recipient_has_no_key_in_clear(voter: Voter) -> No
 
 
 async def test_a_node_can_make_an_adopted_container_again_without_a_voter(voter: Voter) -> None:
-    await voter.adopt()
     await voter.deploy()
     await voter.write(task := voter.a_task())
     is_gone = asyncio.Event()
@@ -201,7 +191,6 @@ async def test_a_node_can_make_an_adopted_container_again_without_a_voter(voter:
 
 
 async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(voter: Voter) -> None:
-    await voter.adopt()
     for number, word in enumerate(("before", VALUE), start=1):
         await voter.deploy(word)
         spec = voter.state.services[WEB].value.spec
@@ -213,7 +202,6 @@ async def test_a_diagnosis_names_the_variable_that_changed_and_not_its_value(vot
 
 
 async def test_a_restore_opens_what_was_sealed_before_and_after_a_voter_left(voter: Voter, tmp_path: Path) -> None:
-    await voter.adopt()
     await voter.deploy()
     await voter.write(OTHER.model_copy(update={"role": NodeRole.NODE}))
     await voter.tidy()
@@ -225,7 +213,7 @@ async def test_a_restore_opens_what_was_sealed_before_and_after_a_voter_left(vot
 
     with closing(LogDatabase.open(config.data_dir / "raft.db")) as database:
         store = Store.restore(database.load().snapshot.data)
-    state, vault = state_of(store), Vault(lambda: None, NodeKey.load_or_make(config.data_dir))
+    state, vault = state_of(store), Vault(NodeKey.load_or_make(config.data_dir))
     assert len(head.state_keys) == 2 and vault.is_ready(state)
     assert opened_fields(vault, state, INIT, state.services[INIT].value.spec.template)["labels"] == {"token": VALUE}
     assert state_keys.decrypt(state, vault, "kv/later", store.get("kv/later").value).endswith(VALUE.encode())

@@ -5,17 +5,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from lab.certificates import CA
 from lab.ports import a_free_address
 from swarmlet.agent.peer_rights import RIGHTS, PeerKind
 from swarmlet.cluster.audit.gathering import FIND, AuditCalls, GatheredRecords
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import AuditPage, AuditQuery, AuditRecord
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId
 
-RING = KeyRing((ClusterKey(bytes(range(32))),))
 NAMES = {NodeId("a" * 16): "voter", NodeId("b" * 16): "stolen"}
 
 
@@ -28,7 +26,7 @@ async def gathered_with(answer: bytes, directory: Path) -> GatheredRecords:
         return answer
 
     addresses = {node: a_free_address() for node in NAMES}
-    voter, stolen = (PeerNetwork(node, PeerCredentials(RING, node), addresses[node], addresses.get) for node in NAMES)
+    voter, stolen = (PeerNetwork(node, CA.credentials(node), addresses[node], addresses.get) for node in NAMES)
     stolen.on_call(FIND, lie)
     audit = AuditLog(directory, "voter")
     audit.record("eve", "PUT", "shop", "done")

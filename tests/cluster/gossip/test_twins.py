@@ -5,22 +5,21 @@ import asyncio
 import msgpack
 import pytest
 
+from lab.certificates import CA
 from lab.ports import a_free_address
 from swarmlet._util.waiting import Signal
 from swarmlet.cluster.gossip import twins
 from swarmlet.cluster.gossip.twins import TOGETHER_S, TwinFound, Twins, gives_way
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
-from tests.cluster.drivers_builders import RING
 
 NODE, OTHER = NodeId("a" * 16), NodeId("b" * 16)
 LOW, HIGH = Address("10.0.0.1", 8421), Address("10.0.0.2", 8421)
 
 
 def a_network(node: NodeId, address: Address | None = None) -> PeerNetwork:
-    return PeerNetwork(node, PeerCredentials(RING, node), address or a_free_address(), lambda _: None)
+    return PeerNetwork(node, CA.credentials(node), address or a_free_address(), lambda _: None)
 
 
 def a_twin(network: PeerNetwork) -> Twins:

@@ -10,25 +10,22 @@ from swarmlet.cluster.pki.authority import DAY_S, ClusterCa, UntrustedCertificat
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.host_certificates import key_pem
 from swarmlet.cluster.pki.joining import JoinGreeting, JoinRefused, check_greeting
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing, generate_key
 from swarmlet.cluster.pki.lifecycle import is_due, own_alarm
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.peer_tls import BY_THE_CA, CALLS, Proof, UnknownPeer, proof_of
+from swarmlet.cluster.pki.peer_tls import CALLS, Proof, UnknownPeer, proof_of
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.pki.trust_file import TrustBundle
 from swarmlet.cluster.transport.join_stream import join_context
-from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
 
 CA, KEY, NOW = ClusterCa.generate(), NodeKey.generate(), time.time()
 NODE = NodeIdentity(node=NodeId("0" * 16), name="node1", role=NodeRole.VOTER, keys=KEY.public)
-RING = KeyRing((ClusterKey.parse(generate_key()),))
 GOOD = CA.sign_node(NODE, NOW)
 
 
-def showing(certificate: str, stage: TrustStage = TrustStage.CERTIFICATES) -> NodeCredentials:
-    roots = () if stage is TrustStage.CLUSTER_KEY else (CA.certificate,)
-    return NodeCredentials(NODE.node, KEY, RING, TrustBundle(stage=stage, roots=roots, certificate=certificate))
+def showing(certificate: str) -> NodeCredentials:
+    return NodeCredentials(KEY, TrustBundle(roots=(CA.certificate,), certificate=certificate))
 
 
 def shake(client: ssl.SSLContext, server: NodeCredentials | None = None) -> Proof:
@@ -42,7 +39,7 @@ def shake(client: ssl.SSLContext, server: NodeCredentials | None = None) -> Proo
 
 
 def test_a_certificate_proves_id_role_and_key() -> None:
-    assert shake(showing(GOOD).client_context) == Proof(NODE.node, BY_THE_CA, CALLS, "voter", KEY.public.signing)
+    assert shake(showing(GOOD).client_context) == Proof(NODE.node, CALLS, "voter", KEY.public.signing)
 
 
 def test_t1_1_no_certificate() -> None:
@@ -91,24 +88,13 @@ def test_a_node_that_knows_only_an_older_root_accepts_the_newest() -> None:
     assert verify_node(certificate, [CA.certificate]).root == newest.id
 
 
-def test_neighbouring_stages_of_an_adoption_accept_each_other() -> None:
-    between = showing(GOOD, TrustStage.CHANGING)
-    for other in (showing("", TrustStage.CLUSTER_KEY), showing("", TrustStage.CHANGING), showing(GOOD)):
-        assert shake(between.client_context, other).node == shake(other.client_context, between).node
-
-
-def test_t1_5_the_shared_key_opens_nothing_after_the_adoption() -> None:
-    with pytest.raises(ssl.SSLCertVerificationError):
-        shake(showing("", TrustStage.CHANGING).client_context)
-
-
 @pytest.mark.parametrize(("days", "due", "alarm"), [
     (9, False, ""), (11, True, ""), (21, True, "not renewed"), (31, True, "ca recover"), (-365, True, "set the clock"),
 ])  # fmt: skip
 def test_renewal_is_due_at_a_third_and_the_alarm_at_two(days: int, due: bool, alarm: str) -> None:
     shown, now = read_node(GOOD), NOW + days * DAY_S
 
-    assert is_due(shown, TrustedNodes(TrustStage.CERTIFICATES, {NODE.node: NODE}), CA.id, now) is due
+    assert is_due(shown, TrustedNodes({NODE.node: NODE}), CA.id, now) is due
     assert alarm in own_alarm(shown, now) if alarm else not own_alarm(shown, now)
 
 

@@ -13,7 +13,6 @@ from swarmlet.cluster.pki.authority import ClusterCa, UntrustedCertificate, spli
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.host_certificates import key_pem
 from swarmlet.cluster.pki.joining import JoinGreeting
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.peer_gate import Barred, relay_id
 from swarmlet.cluster.pki.peer_tls import PeerContexts
@@ -21,11 +20,11 @@ from swarmlet.cluster.pki.trust_file import TrustBundle
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
 from swarmlet.cluster.transport.join_stream import join_context, join_stream
 from swarmlet.model.frozen import encode
-from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage, root_digest
+from swarmlet.model.identity import NodeIdentity, NodeRole, root_digest
 from swarmlet.model.ids import Address, NodeId
 
 OLDER = ClusterCa.generate()
-CA, RING = ClusterCa.generate(OLDER), KeyRing((ClusterKey(bytes(32)),))
+CA = ClusterCa.generate(OLDER)
 HERE, OTHER, INVENTED = map(NodeId, ("here", "other", "invented"))
 KEYS = {node: NodeKey.generate() for node in (HERE, OTHER, INVENTED)}
 ANYWHERE, WITHIN_S = Address("127.0.0.1", 0), 20.0
@@ -36,21 +35,18 @@ def a_voter(node: NodeId) -> NodeIdentity:
     return NodeIdentity(node=node, name=node, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay)
 
 
-def bundle_of(node: NodeId, stage: TrustStage = TrustStage.CERTIFICATES, **of_other: object) -> TrustBundle:
-    if stage is TrustStage.CLUSTER_KEY:
-        return TrustBundle()
+def bundle_of(node: NodeId, **of_other: object) -> TrustBundle:
     known = a_voter(HERE), a_voter(OTHER).model_copy(update=of_other)
     certificate = CA.sign_node(a_voter(node), time.time())
-    return TrustBundle(stage=stage, identities=known, roots=(OLDER.certificate,), certificate=certificate)
+    return TrustBundle(identities=known, roots=(OLDER.certificate,), certificate=certificate)
 
 
 AFTER_DEMOTION = bundle_of(HERE, role=NodeRole.NODE, knows_roots=(root_digest(OLDER.certificate),))
 
 
-@pytest.mark.parametrize("stage", TrustStage)
-async def test_t9_13_a_traffic_process_relays_and_neither_makes_nor_answers_calls(stage: TrustStage) -> None:
-    own, other = (NodeCredentials(each, KEYS[each], RING, bundle_of(each, stage)) for each in (HERE, OTHER))
-    own.gate = bundle_of(HERE, stage).trusted.gate(())
+async def test_t9_13_a_traffic_process_relays_and_neither_makes_nor_answers_calls() -> None:
+    own, other = (NodeCredentials(KEYS[each], bundle_of(each)) for each in (HERE, OTHER))
+    own.gate = bundle_of(HERE).trusted.gate(())
     assert key_pem(KEYS[OTHER].signing) not in other.relay_pem[0]
     async with (
         PeerNetwork(HERE, own, ANYWHERE, lambda _: None) as here,
@@ -79,7 +75,7 @@ def test_t2_9_a_former_voter_uses_its_relay_key_for_its_own_relays_only() -> Non
 
 @pytest.mark.parametrize("claimed", [OTHER, INVENTED])
 async def test_t2_9_a_node_without_a_leader_does_not_ask_a_former_voter_whom_to_trust(claimed: NodeId) -> None:
-    forged = NodeCredentials(claimed, KEYS[claimed], RING, bundle := bundle_of(claimed))
+    forged = NodeCredentials(KEYS[claimed], bundle := bundle_of(claimed))
 
     async def greet(accepted: socket.socket, _source: str) -> None:
         greeting = JoinGreeting(cluster="c", certificate=bundle.certificate, roots=(), now=time.time(), nonce="")

@@ -1,30 +1,38 @@
-"""Secrets stay readable while the cluster's keys change, and an old key opens nothing that is written after it."""
+"""Secrets stay readable while the voters change, and an old key opens nothing that is written after it."""
 
 from base64 import b64decode
 
 import pytest
 
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
 from swarmlet.cluster.pki.node_key import NodeKey
-from swarmlet.cluster.pki.vault import SEALED_AT_ONCE, NoDataKey, SecretLost, Vault, rests_on
+from swarmlet.cluster.pki.vault import SEALED_AT_ONCE, NoDataKey, SecretLost, Vault
 from swarmlet.model.certificates import CERTIFICATES, AcmeAccount, Certificate, CertificateOrder, Source
 from swarmlet.model.frozen import Stored, encode
-from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.secrets import DATA_KEYS, Sealed
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Put, Transaction
 
-OLD, NEW = ClusterKey(b"o" * 32), ClusterKey(b"n" * 32)
+KEYS = {name: NodeKey.generate() for name in "abcw"}
 
 
 class World:
-    """A state, and a leader's vault whose ring changes."""
+    """A cluster's state, and the vault of its first voter, `a`."""
 
-    def __init__(self, *keys: ClusterKey) -> None:
-        self.state, self.ring = ClusterState(), KeyRing(keys)
-        self.vault = Vault(lambda: self.ring)
+    def __init__(self) -> None:
+        self.state, self.vault = ClusterState(), Vault(KEYS["a"])
+        self.enrol("a", NodeRole.VOTER)
         self.commit(self.vault.needs(self.state))
+
+    def enrol(self, name: str, role: NodeRole, is_removed: bool = False) -> None:
+        keys = KEYS[name].public
+        self.write(NodeIdentity(node=NodeId(name), name=name, role=role, keys=keys, is_removed=is_removed))
+
+    def replace_voter(self) -> None:
+        """Remove `a`, and let `b` lead."""
+        self.enrol("a", NodeRole.VOTER, is_removed=True)
+        self.vault = Vault(KEYS["b"])
 
     def commit(self, transaction: Transaction | None) -> None:
         assert transaction is not None
@@ -64,43 +72,41 @@ class World:
         (found,) = self.certificates()
         return found
 
-    def read(self, *keys: ClusterKey) -> list[str]:
-        """All secrets, by somebody who has these keys and this state alone."""
-        vault = Vault(lambda: KeyRing(keys))
+    def read(self, name: str) -> list[str]:
+        """Open all secrets with nothing but this node's key and the state."""
+        vault = Vault(KEYS[name])
         return [vault.open(self.state, each.private_key).decode() for each in self.certificates()]
 
 
-def test_a_rotation_keeps_secrets_readable_at_each_of_its_steps_and_the_old_key_opens_none_in_the_end() -> None:
-    world = World(OLD)
+def test_replacing_a_voter_keeps_secrets_readable_at_each_of_its_steps_and_the_old_key_opens_none_in_the_end() -> None:
+    world = World()
     for number in range(SEALED_AT_ONCE + 1):
         world.keep(number)
-    expected = world.read(OLD)
+    expected = world.read("a")
     assert world.tend() == 0
 
-    world.ring = KeyRing((OLD, NEW))
-    assert rests_on(world.state, world.ring, OLD.id)
+    world.enrol("b", NodeRole.VOTER)
     assert world.tend() == 1
-    assert not rests_on(world.state, world.ring, OLD.id)
-    assert world.read(NEW) == world.read(OLD) == expected
+    assert world.read("b") == world.read("a") == expected
 
-    world.ring = KeyRing((NEW,))
-    assert world.read(NEW) == expected
+    world.replace_voter()
+    assert world.read("b") == expected
     assert world.tend() == 4, "a new data key, all secrets in two parts, and the old data key goes"
-    assert world.read(NEW) == expected
+    assert world.read("b") == expected
     with pytest.raises(SecretLost):
-        world.read(OLD)
+        world.read("a")
     assert len(world.state.tables[DATA_KEYS].objects) == 1
 
 
 def test_whoever_knows_an_old_data_key_reads_nothing_that_was_sealed_after_the_rotation() -> None:
-    world = World(OLD)
+    world = World()
     world.keep(1)
-    thief = Vault(lambda: KeyRing((OLD,)))
+    thief = Vault(KEYS["a"])
     assert thief.open(world.state, world.only().private_key) == b"h1.example.org"
 
-    world.ring = KeyRing((OLD, NEW))
+    world.enrol("b", NodeRole.VOTER)
     world.tend()
-    world.ring = KeyRing((NEW,))
+    world.replace_voter()
     world.tend()
 
     with pytest.raises(SecretLost):
@@ -108,10 +114,10 @@ def test_whoever_knows_an_old_data_key_reads_nothing_that_was_sealed_after_the_r
 
 
 def test_what_was_sealed_with_keys_that_nobody_has_is_lost_and_new_secrets_are_not() -> None:
-    world = World(OLD)
+    world = World()
     world.keep(1)
-    world.ring = KeyRing((NEW,))
-    world.vault = Vault(lambda: world.ring)
+    world.enrol("b", NodeRole.VOTER)
+    world.replace_voter()
 
     world.commit(world.vault.needs(world.state))
     world.keep(2)
@@ -119,14 +125,16 @@ def test_what_was_sealed_with_keys_that_nobody_has_is_lost_and_new_secrets_are_n
 
     assert world.vault.open(world.state, world.certificates()[1].private_key) == b"h2.example.org"
     with pytest.raises(SecretLost):
-        world.read(NEW)
-    assert world.read(OLD, NEW) == ["h1.example.org", "h2.example.org"]
+        world.read("b")
+    assert Vault(KEYS["a"]).open(world.state, world.certificates()[0].private_key) == b"h1.example.org"
 
 
 def test_two_data_keys_made_at_once_become_one() -> None:
-    world = World(OLD)
-    other = Vault(lambda: world.ring)
-    world.commit(other.needs(ClusterState()))
+    world = World()
+    other, before = Vault(KEYS["a"]), world.state.copy()
+    for stored in world.state.tables[DATA_KEYS].objects.values():
+        before.delete(stored.key, before.revision)
+    world.commit(other.needs(before))
     world.keep(1)
     by_other = other.seal(world.state, b"x")
     world.write(AcmeAccount(directory="https://ca/dir", private_key=by_other, thumbprint="t"))
@@ -135,11 +143,11 @@ def test_two_data_keys_made_at_once_become_one() -> None:
     world.tend()
 
     assert len(world.state.tables[DATA_KEYS].objects) == 1
-    assert world.read(OLD) == ["h1.example.org"]
+    assert world.read("a") == ["h1.example.org"]
 
 
 def test_a_sealed_text_shows_nothing_and_is_another_each_time() -> None:
-    world = World(OLD)
+    world = World()
 
     one, two = (world.vault.seal(world.state, b"secret") for _ in range(2))
 
@@ -148,27 +156,17 @@ def test_a_sealed_text_shows_nothing_and_is_another_each_time() -> None:
 
 
 class Nodes(World):
-    """A cluster that is changing to certificates: `a` leads, `b` is a voter, too, and `w` a worker."""
+    """Three nodes: `a` leads, `b` is a voter, too, and `w` a worker."""
 
     def __init__(self) -> None:
-        super().__init__(OLD)
+        super().__init__()
         self.keep(1)
-        self.keys = {name: NodeKey.generate() for name in "abcw"}
-        self.vault = Vault(lambda: self.ring, self.keys["a"])
-        for name in "abw":
-            self.enrol(name, NodeRole.NODE if name == "w" else NodeRole.VOTER)
-        self.reach(TrustStage.CHANGING)
-
-    def enrol(self, name: str, role: NodeRole, is_removed: bool = False) -> None:
-        keys = self.keys[name].public
-        self.write(NodeIdentity(node=NodeId(name), name=name, role=role, keys=keys, is_removed=is_removed))
-
-    def reach(self, stage: TrustStage) -> None:
-        self.write(Trust(stage=stage))
+        self.enrol("b", NodeRole.VOTER)
+        self.enrol("w", NodeRole.NODE)
         self.tend()
 
     def vault_of(self, name: str) -> Vault:
-        return Vault(lambda: None, self.keys[name])
+        return Vault(KEYS[name])
 
     def opens(self, vault: Vault) -> bool:
         return not vault.is_lost(self.state, self.only().private_key)
@@ -176,26 +174,15 @@ class Nodes(World):
 
 def test_t6_1_a_worker_neither_opens_nor_makes_a_data_key() -> None:
     world = Nodes()
-    world.reach(TrustStage.CERTIFICATES)
 
     assert [name for name in "abw" if world.opens(world.vault_of(name))] == ["a", "b"]
     with pytest.raises(NoDataKey):
         world.vault_of("w").needs(world.state)
 
 
-def test_t6_2_the_cluster_key_opens_nothing_once_it_has_stopped_counting() -> None:
-    world, by_ring = Nodes(), Vault(lambda: KeyRing((OLD,)))
-    assert world.opens(by_ring) and world.opens(world.vault_of("b"))
-
-    world.reach(TrustStage.CERTIFICATES)
-
-    assert not world.opens(by_ring) and world.opens(world.vault_of("b"))
-
-
 @pytest.mark.parametrize(("role", "is_removed"), [(NodeRole.VOTER, True), (NodeRole.NODE, False)])
 def test_t6_2_a_former_voter_does_not_open_what_is_sealed_anew(role: NodeRole, is_removed: bool) -> None:
     world = Nodes()
-    world.reach(TrustStage.CERTIFICATES)
     former = world.vault_of("b")
     assert world.opens(former)
 
@@ -208,7 +195,6 @@ def test_t6_2_a_former_voter_does_not_open_what_is_sealed_anew(role: NodeRole, i
 
 def test_a_new_voter_that_leads_waits_for_the_data_key_and_any_holder_gives_it() -> None:
     world = Nodes()
-    world.reach(TrustStage.CERTIFICATES)
     world.enrol("c", NodeRole.VOTER)
     new = world.vault_of("c")
     assert new.is_waiting(world.state) and new.tended(world.state) is None
@@ -221,7 +207,7 @@ def test_a_new_voter_that_leads_waits_for_the_data_key_and_any_holder_gives_it()
 def test_a_founder_seals_before_there_is_a_log() -> None:
     own, state = NodeKey.generate(), ClusterState()
 
-    key, sealed = Vault(lambda: None, own).first(b"secret")
+    key, sealed = Vault(own).first(b"secret")
     state.put(key.key, encode(key), 1)
 
-    assert Vault(lambda: None, own).open(state, sealed) == b"secret"
+    assert Vault(own).open(state, sealed) == b"secret"

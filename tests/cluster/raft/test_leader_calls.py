@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from lab.certificates import CA
 from swarmlet.cluster.raft.core.events import Refusal
 from swarmlet.cluster.raft.leader_calls import LeaderCalls, NoLeader, NotTaken, TooManyWrites, interruptible
 from swarmlet.cluster.transport import PeerNetwork
@@ -47,7 +46,7 @@ class Asked:
 
 @pytest.fixture
 async def asked() -> AsyncIterator[Asked]:
-    credentials = PeerCredentials(KeyRing((ClusterKey(bytes(32)),)), OWN)
+    credentials = CA.credentials(OWN)
     leader: list[NodeId | None] = [OWN]
     async with PeerNetwork(OWN, credentials, Address("127.0.0.1", 0), lambda _: None) as network:
         calls = LeaderCalls(OWN, network, lambda: leader[0])
@@ -109,7 +108,7 @@ async def test_an_unknown_address_of_the_leader_is_told_when_the_time_is_over(as
 
 
 async def test_a_leader_that_is_still_being_dialled_is_given_up_for_the_next() -> None:
-    credentials = PeerCredentials(KeyRing((ClusterKey(bytes(32)),)), OWN)
+    credentials = CA.credentials(OWN)
     leader: list[NodeId | None] = [NOBODY]
     with socket.create_server(("127.0.0.1", 0)) as silent:
         lost = Address(*silent.getsockname())

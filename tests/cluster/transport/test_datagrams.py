@@ -4,33 +4,36 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from random import SystemRandom
 
 import pytest
 
+from lab.certificates import CA, LabCa
 from lab.ports import a_free_port
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.seal import DatagramSealer
+from swarmlet.cluster.gossip.encryption.handshake import PairKind
+from swarmlet.cluster.gossip.encryption.pair_seal import HELLO_GAP_S, PairSealer
 from swarmlet.cluster.transport.datagrams import DATAGRAM_SIZE_BYTES_MAX, PAYLOAD_SIZE_BYTES_MAX, DatagramEndpoint
 from swarmlet.cluster.transport.errors import CannotListen
+from swarmlet.model.ids import new_node_id
 from swarmlet.model.observed import Address
-from tests.cluster.transport.transport_builders import ANY_PORT, FOREIGN_KEY, KEY, until
+from tests.cluster.transport.transport_builders import ANY_PORT, FOREIGN_CA, until
 
 
 class Witness:
     """An endpoint and what it reported."""
 
-    def __init__(self, key: ClusterKey = KEY, listen: Address = ANY_PORT) -> None:
+    def __init__(self, ca: LabCa = CA, listen: Address = ANY_PORT) -> None:
         self.received: list[tuple[Address, bytes]] = []
         self.unreachable: list[Address] = []
-        self.sealer = DatagramSealer(KeyRing((key,)), "blue", asyncio.get_running_loop().time())
+        self.sealer = PairSealer(ca.signers(new_node_id(SystemRandom())), asyncio.get_running_loop().time())
         self.endpoint = DatagramEndpoint(listen, self.sealer)
         self.endpoint.on_datagram = lambda sender, payload, _: self.received.append((sender, payload))
         self.endpoint.on_unreachable = self.unreachable.append
 
 
 @asynccontextmanager
-async def a_witness(key: ClusterKey = KEY, listen: Address = ANY_PORT) -> AsyncIterator[Witness]:
-    witness = Witness(key, listen)
+async def a_witness(ca: LabCa = CA, listen: Address = ANY_PORT) -> AsyncIterator[Witness]:
+    witness = Witness(ca, listen)
     async with witness.endpoint:
         yield witness
 
@@ -52,25 +55,25 @@ async def test_a_payload_arrives_with_its_senders_address(host: str) -> None:
 
         assert bob.received == [(alice.endpoint.address, b"hi"), (alice.endpoint.address, largest)]
         counters = bob.endpoint.counters
-        assert (counters.received, counters.dropped_unproven, counters.challenges) == (2, 1, 1)
-        assert alice.endpoint.counters.challenges == 1
+        assert (counters.received, counters.dropped_unproven, counters.handshakes) == (2, 0, 2)
+        assert alice.endpoint.counters.handshakes == 1
 
 
 async def test_what_no_member_made_is_counted_and_dropped() -> None:
-    async with a_witness() as alice, a_witness() as bob, a_witness(key=FOREIGN_KEY) as stranger:
+    async with a_witness() as alice, a_witness() as bob, a_witness(ca=FOREIGN_CA) as stranger:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as raw:
             raw.sendto(b"", bob.endpoint.address)
             raw.sendto(b"\x01" * 100, bob.endpoint.address)
-            raw.sendto(b"\x02" * 100, bob.endpoint.address)
+            raw.sendto(PairKind.FINISH.prefix[:1] + b"\xff" * 100, bob.endpoint.address)
             raw.sendto(bytes(DATAGRAM_SIZE_BYTES_MAX + 1), bob.endpoint.address)
             raw.sendto(bytes(60_000), bob.endpoint.address)
         stranger.endpoint.send(bob.endpoint.address, b"let me in")
         alice.endpoint.send(bob.endpoint.address, b"hi")
-        await until(lambda: bool(bob.received))
+        await until(lambda: bool(bob.received and stranger.endpoint.counters.dropped_foreign))
 
         assert [payload for _, payload in bob.received] == [b"hi"]
         counters = bob.endpoint.counters
-        assert (counters.dropped_malformed, counters.dropped_foreign_version, counters.dropped_foreign) == (1, 1, 2)
+        assert (counters.dropped_malformed, counters.dropped_foreign_version) == (2, 1)
         assert counters.dropped_oversized == 2
 
 
@@ -82,6 +85,7 @@ async def test_a_closed_port_is_reported_each_time_and_the_socket_goes_on(host: 
         for attempt in range(1, 4):
             assert alice.endpoint.send(gone, b"anybody?")
             await until(lambda: len(alice.unreachable) == attempt)  # noqa: B023 - awaited within the turn
+            await asyncio.sleep(2 * HELLO_GAP_S)  # handshakes with one address are rate limited
         alice.endpoint.send(gone, b"and again")
         assert alice.endpoint.send(bob.endpoint.address, b"hi")
         await until(lambda: bool(bob.received))
@@ -104,7 +108,7 @@ async def test_what_somebody_recorded_and_sends_again_is_counted_and_dropped() -
     async with a_witness() as alice, a_witness() as bob:
         await acquaint(alice, bob)
         now = asyncio.get_running_loop().time()
-        recorded = alice.sealer.seal(b"once", bob.endpoint.address, now)
+        (recorded,) = alice.sealer.datagrams(b"once", bob.endpoint.address, now)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as raw:
             for _ in range(3):
                 raw.sendto(recorded, bob.endpoint.address)

@@ -6,15 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from lab.certificates import CA
 from lab.ports import a_free_address
-from swarmlet.cluster.pki.keyring import KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport import dial as dialling
 from swarmlet.cluster.transport.dial import DIALS_AT_ONCE, DialTurns, dial
 from swarmlet.cluster.transport.errors import PeerUnavailable
 from swarmlet.cluster.transport.protocol import PeerProtocol
-from tests.cluster.transport.transport_builders import ALICE, BOB, KEY, a_cluster, until
+from tests.cluster.transport.transport_builders import ALICE, BOB, a_cluster, until
 
 TURNS_MAX = 400
 """More than a handshake on loopback takes."""
@@ -33,7 +32,7 @@ class Recording(PeerProtocol):
 
 async def test_a_protocol_hears_nothing_of_a_dial_that_was_called_off_whenever_that_was() -> None:
     """Another dial is made for it then, and it must not take the end of the first connection for that of its own."""
-    credentials = PeerCredentials(KeyRing((KEY,)), ALICE)
+    credentials = CA.credentials(ALICE)
     context = credentials.client_context
     called_off = 0
     async with a_cluster() as cluster:
@@ -60,7 +59,7 @@ def sockets() -> int:
 
 
 async def test_a_dial_that_fails_after_its_handshake_keeps_no_descriptor() -> None:
-    context = PeerCredentials(KeyRing((KEY,)), ALICE).client_context
+    context = CA.credentials(ALICE).client_context
     async with a_cluster() as cluster:
         bob = await cluster.start(BOB)
         before = sockets()
@@ -74,7 +73,7 @@ async def test_a_dial_that_fails_after_its_handshake_keeps_no_descriptor() -> No
 
 async def test_an_agent_that_is_slow_to_answer_has_longer_than_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialling, "CONNECT_TIMEOUT_S", 0.5)
-    credentials, protocol = PeerCredentials(KeyRing((KEY,)), BOB), Recording()
+    credentials, protocol = CA.credentials(BOB), Recording()
     async with AsyncExitStack() as stack:
         bob = PeerNetwork(BOB, credentials, a_free_address(), lambda _: None)
         await bob.start()

@@ -12,7 +12,7 @@ from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.peer_gate import Barred, PeerGate
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
-from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage, root_digest
+from swarmlet.model.identity import NodeIdentity, NodeRole, root_digest
 from swarmlet.model.ids import Address, NodeId
 
 CA = ClusterCa.generate()
@@ -26,7 +26,7 @@ def a_gate(*, has_removed: bool, root: str = CA.certificate) -> PeerGate:
     if has_removed:
         removed = {"is_removed": True, "knows_roots": (root_digest(CA.certificate),)}
         known[FORMER] = known[FORMER].model_copy(update=removed)
-    return TrustedNodes(TrustStage.CERTIFICATES, known).gate([root])
+    return TrustedNodes(known).gate([root])
 
 
 @asynccontextmanager
@@ -83,7 +83,7 @@ async def test_an_unknown_node_is_let_in_while_no_former_voter_can_sign() -> Non
             assert here.certified_roles(NEW) == {NodeRole.VOTER}
 
 
-def test_t2_9_a_certificate_by_the_former_shared_key_opens_nothing() -> None:
+def test_t2_9_a_certificate_with_another_kind_of_key_opens_nothing() -> None:
     gate = a_gate(has_removed=False)
 
     assert (gate.bars(MEMBER, ""), gate.bars(NEW, "")) == (Barred.OTHER_KEY, Barred.UNKNOWN)

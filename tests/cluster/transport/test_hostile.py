@@ -7,8 +7,7 @@ from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
-from swarmlet.cluster.pki.keyring import KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
+from lab.certificates import CA
 from swarmlet.cluster.transport import dial as dialling
 from swarmlet.cluster.transport import handshakes, listener, peers
 from swarmlet.cluster.transport.errors import PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
@@ -17,7 +16,7 @@ from swarmlet.cluster.transport.rpc import client as rpc_client
 from swarmlet.cluster.transport.rpc import server as rpc_server
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
-from tests.cluster.transport.transport_builders import ALICE, BOB, CAROL, DEADLINE_S, KEY, Cluster, a_cluster, until
+from tests.cluster.transport.transport_builders import ALICE, BOB, CAROL, DEADLINE_S, Cluster, a_cluster, until
 
 Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -33,7 +32,7 @@ async def carol_as(
         writers.append(writer)
         await serve(reader, writer)
 
-    context = PeerCredentials(KeyRing((KEY,)), CAROL).server_context if speaks_tls else None
+    context = CA.credentials(CAROL).server_context if speaks_tls else None
     server = await asyncio.start_server(begin, "127.0.0.1", 0, ssl=context)
     cluster.addresses[CAROL] = Address(*server.sockets[0].getsockname())
     try:

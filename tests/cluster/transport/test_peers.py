@@ -9,9 +9,8 @@ from contextlib import suppress
 import pytest
 from structlog.testing import capture_logs
 
+from lab.certificates import CA
 from lab.ports import a_free_address
-from swarmlet.cluster.pki.keyring import KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.pki.peer_tls import CALLS, RELAYS
 from swarmlet.cluster.transport import listener
 from swarmlet.cluster.transport.errors import CannotListen, FrameTooLarge, PeerTimeout, PeerUnavailable, RemoteError
@@ -22,7 +21,7 @@ from swarmlet.cluster.transport.rpc.requests import MESSAGE_BYTES_MAX, Form, enc
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
-from tests.cluster.transport.transport_builders import ALICE, ANY_PORT, BOB, CAROL, FOREIGN_KEY, KEY, a_cluster, until
+from tests.cluster.transport.transport_builders import ALICE, ANY_PORT, BOB, CAROL, FOREIGN_CA, a_cluster, until
 
 HELLO = encode_hello(frozenset())
 
@@ -334,9 +333,9 @@ async def test_an_address_where_another_node_answers_is_not_the_peer() -> None:
             await alice.call(CAROL, "echo", b"", timeout_s=5)
 
 
-async def test_a_foreign_key_is_refused_in_both_directions() -> None:
+async def test_a_foreign_certificate_is_refused_in_both_directions() -> None:
     async with a_cluster() as cluster:
-        alice, foreign = await cluster.start(ALICE), await cluster.start(BOB, key=FOREIGN_KEY)
+        alice, foreign = await cluster.start(ALICE), await cluster.start(BOB, ca=FOREIGN_CA)
         foreign.on_call("echo", echo)
 
         with pytest.raises(PeerUnavailable, match="not of this cluster"):
@@ -344,7 +343,7 @@ async def test_a_foreign_key_is_refused_in_both_directions() -> None:
         with pytest.raises(PeerUnavailable, match="not of this cluster"):
             await foreign.call(ALICE, "echo", b"", timeout_s=5)
 
-        careless = PeerCredentials(KeyRing((FOREIGN_KEY,)), CAROL).client_context
+        careless = FOREIGN_CA.credentials(CAROL).client_context
         careless.verify_mode = ssl.CERT_NONE
         strangers = alice.counters.inbound.strangers
         with pytest.raises(OSError):
@@ -389,7 +388,7 @@ async def test_why_a_stranger_was_refused_is_told_also_where_the_error_has_no_wo
 
 async def said_to(network: PeerNetwork, protocol: str | None, bytes_sent: bytes) -> None:
     """Returns when the other side has closed the connection."""
-    context = PeerCredentials(KeyRing((KEY,)), CAROL).client_context
+    context = CA.credentials(CAROL).client_context
     context.set_alpn_protocols([protocol] if protocol else [])
     reader, writer = await asyncio.open_connection(*network.address, ssl=context)
     writer.write(bytes_sent)

@@ -4,14 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
+from lab.certificates import CA, LabCa
 from swarmlet._util.connection_budget import ConnectionBudget
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.transport.peers import DESCRIPTORS_USUAL, PeerNetwork
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
-KEY, FOREIGN_KEY = ClusterKey(b"k" * 32), ClusterKey(b"f" * 32)
+FOREIGN_CA = LabCa()
 ALICE, BOB, CAROL = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
 ANY_PORT = Address("127.0.0.1", 0)
 DEADLINE_S = 30.0
@@ -33,14 +32,14 @@ class Cluster:
         self.addresses: dict[NodeId, Address] = {}
         self._stack = AsyncExitStack()
 
-    def make(self, node_id: NodeId, key: ClusterKey = KEY, listen: Address = ANY_PORT) -> PeerNetwork:
-        credentials = PeerCredentials(KeyRing((key,)), node_id)
+    def make(self, node_id: NodeId, ca: LabCa = CA, listen: Address = ANY_PORT) -> PeerNetwork:
+        credentials = ca.credentials(node_id)
         budget = ConnectionBudget.of(self.descriptors)
         return PeerNetwork(node_id, credentials, listen, self.addresses.get, budget=budget)
 
     async def start_old(self, node_id: NodeId) -> PeerNetwork:
         """An agent that offers no protocol by ALPN, as the first releases did."""
-        credentials = PeerCredentials(KeyRing((KEY,)), node_id)
+        credentials = CA.credentials(node_id)
         for context in (credentials.server_context, credentials.client_context, credentials.relay_context):
             context.set_alpn_protocols([])
         network = PeerNetwork(node_id, credentials, ANY_PORT, self.addresses.get)
@@ -48,8 +47,8 @@ class Cluster:
         self.addresses[node_id] = network.address
         return network
 
-    async def start(self, node_id: NodeId, key: ClusterKey = KEY, listen: Address = ANY_PORT) -> PeerNetwork:
-        network = self.make(node_id, key, listen)
+    async def start(self, node_id: NodeId, ca: LabCa = CA, listen: Address = ANY_PORT) -> PeerNetwork:
+        network = self.make(node_id, ca, listen)
         await self._stack.enter_async_context(network)
         self.addresses[node_id] = network.address
         return network

@@ -7,15 +7,14 @@ from random import Random
 import pytest
 from msgspec.msgpack import encode
 
+from lab.certificates import CA
 from lab.ports import a_free_address
 from swarmlet.agent.peer_rights import RIGHTS, PeerKind
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
 from swarmlet.cluster.gossip.memberlist import Memberlist
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
-from swarmlet.cluster.pki.seal import DatagramSealer
 from swarmlet.cluster.raft.voter_clocks import CLOCK, SECONDS
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.cluster.transport.datagrams import DatagramEndpoint
@@ -23,7 +22,6 @@ from swarmlet.machines.doctor.cluster.facts import LinkTrial, NodeSurvey
 from swarmlet.machines.doctor.cluster.survey import TRY_LINKS, Surveyor
 from swarmlet.model.ids import NodeId
 
-RING = KeyRing((ClusterKey(bytes(range(32))),))
 NODES = VOTER, OTHER = NodeId("a" * 16), NodeId("b" * 16)
 A_TIME = SECONDS.pack(1e9)
 
@@ -33,11 +31,11 @@ async def surveyed(answers: dict[str, bytes]) -> NodeSurvey:
         return answer
 
     at, now = {node: a_free_address() for node in NODES}, time.monotonic()
-    voter, other = (PeerNetwork(node, PeerCredentials(RING, node), at[node], at.get) for node in NODES)
+    voter, other = (PeerNetwork(node, CA.credentials(node), at[node], at.get) for node in NODES)
     for method, answer in answers.items():
         other.on_call(method, partial(give, answer))
     gossip = Gossip(Member(VOTER, "voter", at[VOTER], 1), "test", GossipSettings(), Random(1), now)
-    membership = Memberlist(gossip, DatagramEndpoint(at[VOTER], DatagramSealer(RING, "test", now)), voter)
+    membership = Memberlist(gossip, DatagramEndpoint(at[VOTER], PairSealer(CA.signers(VOTER), now)), voter)
     async with voter, other:
         return (await Surveyor(voter, membership).survey(NODES))[OTHER]
 

@@ -16,10 +16,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
 from swarmlet.cluster.pki.host_certificates import key_pem, new_key
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
+from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.certificates import CERTIFICATES, ORDERS, Certificate, CertificateOrder, Challenge, Method
 from swarmlet.model.frozen import encode
+from swarmlet.model.identity import NodeIdentity, NodeRole
+from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Put, Transaction
 from swarmlet.network.certificates.acme import AuthorityRefuses, AuthorityUnreachable, Renewal, thumbprint_of
@@ -36,7 +38,14 @@ FAILURES_AN_HOUR_MAX, ORDERS_IN_3_HOURS_MAX = 5, 300
 """Let's Encrypt's."""
 T = TypeVar("T")
 ACME = Acme(DIRECTORY)
-RING = KeyRing((ClusterKey(b"k" * 32),))
+
+
+def vault_of_only_voter(state: ClusterState) -> Vault:
+    """Make a node with a new key the only voter, and return its vault. Earlier data keys are lost."""
+    key = NodeKey.generate()
+    voter = NodeIdentity(node=NodeId("node1"), name="node1", role=NodeRole.VOTER, keys=key.public)
+    state.put(voter.key, encode(voter), state.revision + 1)
+    return Vault(key)
 
 
 class Killed(BaseException):
@@ -46,7 +55,7 @@ class Killed(BaseException):
 class World:
     def __init__(self, seed: int = 0) -> None:
         self.rng, self.now, self.state = Random(seed), NOW, ClusterState()
-        self.vault = Vault(lambda: RING)
+        self.vault = vault_of_only_voter(self.state)
         self.authority = SimulatedAuthority(self)
         self.observe: Callable[[], None] = lambda: None
         """Called whenever time has gone on."""

@@ -4,8 +4,6 @@ from typing import Any
 
 from cryptography import x509
 
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.certificates import AcmeAccount, Certificate, Challenge, Method, Source
 from swarmlet.model.frozen import Stored, encode
 from swarmlet.model.state import ClusterState
@@ -14,7 +12,7 @@ from swarmlet.network.certificates.host import SIGNED_AGAIN_S, HostCertificates
 from swarmlet.network.certificates.host_authority import new_authority
 from swarmlet.network.ingress.challenges import PATH, Challenges
 from swarmlet.network.protocol.messages import ControlKind
-from tests.network.certificates.certificates_world import RING
+from tests.network.certificates.certificates_world import vault_of_only_voter
 from tests.workloads.controllers.certificates_builders import (
     AUTHORITY,
     DAY_S,
@@ -30,8 +28,8 @@ SHOP = "shop.example.org"
 
 class Host:
     def __init__(self) -> None:
-        self.state, self.now, self.ring = ClusterState(), NOW, RING
-        self.vault = Vault(lambda: self.ring)
+        self.state, self.now = ClusterState(), NOW
+        self.vault = vault_of_only_voter(self.state)
         self.certificates = HostCertificates(self.vault, ("node1", "192.0.2.1"), lambda: self.now)
         first = self.vault.needs(self.state)
         assert first is not None
@@ -99,13 +97,13 @@ def test_a_certificate_that_ends_is_no_longer_trusted_and_own_ones_are_signed_ag
 def test_a_certificate_whose_key_is_lost_is_none() -> None:
     host = Host()
     host.write(host.certificate(SHOP))
-    elsewhere = HostCertificates(Vault(lambda: KeyRing((ClusterKey(b"x" * 32),))), (), lambda: NOW)
+    elsewhere = HostCertificates(vault_of_only_voter(host.state), (), lambda: NOW)
 
     assert ControlKind.HOST_CERTIFICATES not in [kind for kind, *_ in elsewhere.news(host.state, (SHOP,), True)]
     assert elsewhere.problems(host.state) == []
     host.write(host.certificate(SHOP, source=Source.IMPORTED))
     assert elsewhere.problems(host.state) == [
-        f"{SHOP}: its certificate's key is sealed with a cluster key that is not here: import it again"
+        f"{SHOP}: its certificate's key is sealed with a data key that is not here: import it again"
     ]
 
 

@@ -4,37 +4,38 @@ import asyncio
 import time
 from pathlib import Path
 
-from swarmlet.cluster.pki.keyring import ClusterKey
-from swarmlet.cluster.pki.vault import Vault, rests_on
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.frozen import encode
+from swarmlet.model.identity import NodeIdentity, NodeRole
+from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.features import FEATURE_LEVEL, FeatureLevel
 from swarmlet.model.releases.versions import LEVEL
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.network.certificates.core.hosts import own_authority
 from swarmlet.network.certificates.leader import CertificateKeeper
-from tests.cluster.drivers_builders import RING, nodes, until
+from tests.cluster.drivers_builders import CA, nodes, until
 from tests.workloads.controllers.certificates_builders import a_service
 
-NEW = ClusterKey(b"n" * 32)
 
-
-async def test_an_authority_comes_with_the_first_route_and_its_key_follows_the_ring(tmp_path: Path) -> None:
+async def test_an_authority_comes_with_the_first_route_and_its_key_is_wrapped_for_new_voters(tmp_path: Path) -> None:
     async with nodes(tmp_path, 1) as made:
-        consensus, ring = (await made.led()).consensus, RING
+        consensus = (await made.led()).consensus
         state = consensus.replica.state
         state.put(FEATURE_LEVEL, encode(FeatureLevel(level=LEVEL)), 0)
-        vault = Vault(lambda: ring)
+        vault = Vault(CA.key(consensus.node_id))
         keeper = CertificateKeeper(consensus, vault, "test", None, time.time)
         running = asyncio.create_task(keeper.run())
 
         service = a_service("localhost")
         await consensus.submit(Transaction((), (put(service.key, service),)))
         await until(lambda: own_authority(state))
-        assert rests_on(state, ring, RING.primary.id)
+        key = NodeKey.generate()
+        assert not Vault(key).is_ready(state)
 
-        ring = ring.with_key(NEW)
-        keeper.ring_changed.set()
-        await until(lambda: not rests_on(state, ring, RING.primary.id))
+        new = NodeIdentity(node=NodeId("new"), name="new", role=NodeRole.VOTER, keys=key.public)
+        await consensus.submit(Transaction((), (put(new.key, new),)))
+        await until(lambda: Vault(key).is_ready(state))
 
         assert keeper.problems() == []
         running.cancel()

@@ -3,11 +3,17 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.certificates import ACCOUNTS
 from swarmlet.network.certificates.core.problems import problems_of_certificates
-from tests.network.certificates.certificates_world import DAY_S, DIRECTORY, FAILURES_AN_HOUR_MAX, HOUR_S, World, run
+from tests.network.certificates.certificates_world import (
+    DAY_S,
+    DIRECTORY,
+    FAILURES_AN_HOUR_MAX,
+    HOUR_S,
+    World,
+    run,
+    vault_of_only_voter,
+)
 from tests.tiers import scaled
 from tests.workloads.controllers.certificates_builders import NOW
 
@@ -145,7 +151,7 @@ def test_a_certificate_whose_key_is_lost_is_got_again() -> None:
     world.route("shop.example.org")
     run(world, for_s=60.0)
 
-    world.vault = Vault(lambda: KeyRing((ClusterKey(b"n" * 32),)))
+    world.vault = vault_of_only_voter(world.state)
     run(world, for_s=60.0)
 
     (found,) = world.certificates

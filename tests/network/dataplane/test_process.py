@@ -6,9 +6,9 @@ import socket
 
 import pytest
 
+from lab.certificates import CA
 from lab.ports import a_free_port
 from lab.stolen import hold_relay
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.pki.peer_gate import PeerGate
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable
 from swarmlet.model.ids import Address, NodeId
@@ -17,7 +17,7 @@ from swarmlet.network.protocol.messages import SOCKET_NAME, ControlKind, write
 from swarmlet.network.protocol.shown import shown_ports
 from swarmlet.network.protocol.table import HERE, UDP, PublishedAddress, Route, Stamp, Update
 from tests.network.traffic_builders import DEADLINE_S, WEB, a_backend, a_table, an_endpoint, ask, until
-from tests.network.traffic_host import RING, Host, heard
+from tests.network.traffic_host import Host, heard
 
 
 async def test_a_process_that_finds_another_one_serving_ends(host: Host) -> None:
@@ -156,7 +156,7 @@ async def test_a_process_whose_directory_is_gone_ends(host: Host) -> None:
 @pytest.mark.parametrize("drains", [False, True])
 async def test_t2_8_a_removed_nodes_relay_ends_also_in_a_process_that_drains(host: Host, drains: bool) -> None:
     first, stolen = host.start(), NodeId("stolen")
-    credentials = PeerCredentials(RING, stolen)
+    credentials = CA.credentials(stolen)
     thief = PeerNetwork(stolen, credentials, Address("127.0.0.1", 0), lambda _: host.setup.relays)
     async with a_backend("1") as one, thief, asyncio.timeout(DEADLINE_S):
         async with host.agent() as (agent, said):

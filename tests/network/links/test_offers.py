@@ -7,7 +7,6 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from swarmlet.model.frozen import Stored, encode
-from swarmlet.model.identity import Trust, TrustStage
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Node, NodeStatus, Subnet
 from swarmlet.model.observed import ObservedState
@@ -22,7 +21,7 @@ A, B, C = (f"10.210.{number}.0" for number in range(3))
 
 def roster_at(name: str, **of_c: object) -> LinkRoster:
     """As its traffic process gets it. `of_c`: changes to the identity of the last node."""
-    objects: list[Stored] = [Trust(stage=TrustStage.CERTIFICATES)]
+    objects: list[Stored] = []
     for each, address in zip(NODES.values(), (A, B, C), strict=True):
         identity = each.identity.model_copy(update=of_c if address == C else {})
         objects += [
@@ -32,7 +31,7 @@ def roster_at(name: str, **of_c: object) -> LinkRoster:
         ]
     state = ClusterState.of([(each.key, encode(each), number) for number, each in enumerate(objects, 1)], len(objects))
     own = NODES[name]
-    roster = roster_of(own.identity.node, "10.210.0.0/16", own.key, pytest.fail, state, ObservedState())
+    roster = roster_of("10.210.0.0/16", own.key, state, ObservedState())
     return LinkRoster.of(msgpack.unpackb(msgpack.packb(roster), use_list=False))
 
 
@@ -42,7 +41,7 @@ def test_each_node_has_its_own_key_and_each_pair_one_for_probes() -> None:
     public = X25519PrivateKey.from_private_bytes(b64decode(a.private_key)).public_key().public_bytes_raw()
 
     assert b64decode(b.nodes[NodeId("id-a")].public_key) == public != b64decode(NODES["a"].key.public.wrapping)
-    assert a.probe_key_of(B) == b.probe_key_of(A) not in (None, c.probe_key_of(A), c.probe_key_of(B))
+    assert a.probe_keys.get(B) == b.probe_keys.get(A) not in (None, c.probe_keys.get(A), c.probe_keys.get(B))
 
 
 @pytest.mark.parametrize(
@@ -60,4 +59,4 @@ def test_t3_13_a_removed_node_loses_its_link() -> None:
     roster = roster_at("a", is_removed=True)
 
     assert roster.nodes.keys() == {"id-a", "id-b"}
-    assert roster.probe_key_of(C) is None
+    assert roster.probe_keys.get(C) is None

@@ -8,11 +8,10 @@ from random import Random
 
 import pytest
 
+from lab.certificates import CA
 from lab.ports import a_free_port
 from swarmlet._util.backoff import Backoff
 from swarmlet._util.connection_budget import ConnectionBudget
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.cluster.transport import PeerNetwork, PeerUnavailable, RemoteError
 from swarmlet.model.ids import Address, NodeId, TaskId
 from swarmlet.network.proxy import detours
@@ -41,7 +40,7 @@ async def three_nodes(serving: Address) -> AsyncIterator[ToNodes]:
     to_nodes = ToNodes(ALICE, lambda: [BOB, CAROL])
 
     def network(node: NodeId, resolve: object = None) -> PeerNetwork:
-        credentials = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), node)
+        credentials = CA.credentials(node)
         return PeerNetwork(
             node,
             credentials,

@@ -8,10 +8,9 @@ from contextlib import suppress
 
 import pytest
 
+from lab.certificates import CA
 from lab.ports import a_free_port
 from swarmlet._util.waiting import Signal
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.peer_certificates import PeerCredentials
 from swarmlet.model.frozen import encode
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
@@ -30,8 +29,8 @@ async def test_a_process_that_hangs_is_ended_and_another_one_started(
     monkeypatch.setattr(feeder, "ALIVE_EVERY_S", 1.0)
     monkeypatch.setattr(feeder, "SILENT_CHECKS_MAX", 8)
     monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
-    contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
-    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: (), lambda: ("log", 1, ""))
+    contexts = CA.credentials(ALICE)
+    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: ("log", 1, ""))
     traffic._has_ports.set()
     running = asyncio.create_task(traffic.run(ClusterState, ObservedState, dict))
     try:
@@ -52,8 +51,8 @@ async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_the
 ) -> None:
     monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
     setup = host.setup._replace(http_port=a_free_port())
-    contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
-    traffic = feeder.Traffic(host.directory, setup, contexts, lambda: (), lambda: ("log", 1, ""))
+    contexts = CA.credentials(ALICE)
+    traffic = feeder.Traffic(host.directory, setup, contexts, lambda: ("log", 1, ""))
     away = HttpRoute(host="a.example.org", port=80, policy=HttpPolicy(redirect="https://b.example.org"))
     service, changed = a_service("web", a_template()), Signal()
     answering = service.model_copy(update={"spec": service.spec.model_copy(update={"ingress": (away,)})})
@@ -76,8 +75,8 @@ async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_the
 
 
 async def test_tasks_wait_for_their_rules_but_not_for_ever(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    contexts = PeerCredentials(KeyRing((ClusterKey(b"k" * 32),)), ALICE)
-    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: (), lambda: ("log", 1, ""))
+    contexts = CA.credentials(ALICE)
+    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: ("log", 1, ""))
     monkeypatch.setattr(feeder, "PATIENCE_S", 0.0)
     await traffic.wait_for_fences()
 

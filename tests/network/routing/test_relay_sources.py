@@ -4,7 +4,7 @@ import pytest
 
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.model.frozen import Stored, encode
-from swarmlet.model.identity import NodeIdentity, NodeRole, Trust, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -17,7 +17,7 @@ def a_state(*callers: dict[str, str]) -> ClusterState:
     """Each service has a network and a worker of its own."""
     keys, template = NodeKey.generate().public, TaskTemplate(image="web:1")
     voter = NodeIdentity(node="voter", name="voter", role=NodeRole.VOTER, keys=keys)
-    objects: list[Stored] = [Trust(stage=TrustStage.CERTIFICATES), voter]
+    objects: list[Stored] = [voter]
     for each in range(SERVICES):
         id_, node = f"shop.s{each}", f"w{each}"
         spec = ServiceSpec(name=f"s{each}", template=template, networks={f"net{each}": ()}, allow_from=callers)

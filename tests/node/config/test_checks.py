@@ -11,7 +11,6 @@ from typer.testing import CliRunner
 
 from lab.ports import a_free_address, a_free_port
 from swarmlet.cli.main import app
-from swarmlet.cluster.pki.keyring import generate_key
 from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.model.observed import Address
 from swarmlet.node.config import Config, ConfigError, address_now, advertised_address, check_host, load_secrets
@@ -26,7 +25,7 @@ def free_ports(count: int) -> list[int]:
 
 def a_local_text(tmp_path: Path, peer_port: int, api_port: int) -> str:
     return (
-        f'name = "node1"\naddress = "127.0.0.1:{peer_port}"\ndata_dir = "{tmp_path}/data"\n'
+        f'name = "node1"\naddress = "127.0.0.1:{peer_port}"\ndata_dir = "{tmp_path}/data"\nbootstrap = true\n'
         f'[api]\nlisten = "127.0.0.1:{api_port}"\nunix = "{tmp_path}/api.sock"\n'
         '[runtime]\nkind = "process"\n'
     )
@@ -60,7 +59,7 @@ def test_an_api_port_in_use_is_refused(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         config = a_local_config(tmp_path, free_ports(1)[0], other.getsockname()[1])
 
-        with pytest.raises(ConfigError, match=r"node.toml:5: api.listen = .* is in use on TCP.* as root"):
+        with pytest.raises(ConfigError, match=r"node.toml:6: api.listen = .* is in use on TCP.* as root"):
             check_addresses(config)
 
 
@@ -75,8 +74,15 @@ def test_a_unix_socket_that_somebody_answers_on_is_refused_and_a_left_over_file_
     check_addresses(config)
 
 
+def test_a_host_that_neither_creates_nor_joins_a_cluster_is_refused(tmp_path: Path) -> None:
+    config = a_local_config(tmp_path, *free_ports(2)).model_copy(update={"bootstrap": False})
+
+    with pytest.raises(ConfigError, match="set bootstrap = true to create one, or join and join_token"):
+        check_host(config)
+
+
 def test_an_address_of_another_host_is_refused(tmp_path: Path) -> None:
-    text = 'name = "node1"\naddress = "192.0.2.7"\nkey_file = "k"\n'
+    text = 'name = "node1"\naddress = "192.0.2.7"\n'
     config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
 
     with pytest.raises(ConfigError, match="is not an address of this host") as refused:
@@ -112,14 +118,14 @@ def test_peers_reach_a_node_at_its_address_or_where_it_says(tmp_path: Path) -> N
 
 
 def test_a_node_that_listens_everywhere_is_reached_at_the_address_of_its_way_to_its_peers(tmp_path: Path) -> None:
-    text = 'name = "a"\naddress = "0.0.0.0:9000"\nkey_file = "k"\njoin = ["127.0.0.2:9000"]\n'
+    text = 'name = "a"\naddress = "0.0.0.0:9000"\njoin = ["127.0.0.2:9000"]\n'
     config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
 
     assert advertised_address(config) == Address("127.0.0.1", 9000)
 
 
 def test_a_node_is_reached_at_home_whenever_its_host_has_that_address(tmp_path: Path) -> None:
-    text = 'name = "node1"\naddress = "0.0.0.0:9000"\njoin = ["127.0.0.1:8000"]\nkey_file = "cluster.key"\n'
+    text = 'name = "node1"\naddress = "0.0.0.0:9000"\njoin = ["127.0.0.1:8000"]\n'
     config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
     home, other, lost = (Address(host, 9000) for host in ("127.0.0.2", "127.0.0.3", "192.0.2.7"))
 
@@ -128,13 +134,8 @@ def test_a_node_is_reached_at_home_whenever_its_host_has_that_address(tmp_path: 
     assert address_now(config, lost, lost) == Address("127.0.0.1", 9000)
 
 
-@pytest.mark.parametrize(
-    ("key", "setting", "secret"),
-    [("key_file", 'key_file = "secret"', "A" * 43 + "="), ("api.token_file", '[api]\ntoken_file = "secret"', "t" * 20)],
-)
-def test_a_secret_that_others_can_read_is_refused_before_the_start(
-    tmp_path: Path, key: str, setting: str, secret: str
-) -> None:
+def test_a_secret_that_others_can_read_is_refused_before_the_start(tmp_path: Path) -> None:
+    setting, secret = '[api]\ntoken_file = "secret"', "t" * 20
     file = tmp_path / "secret"
     file.write_text(secret)
     text = f'name = "node1"\naddress = "127.0.0.1:{free_ports(1)[0]}"\ndata_dir = "{tmp_path}/data"\n{setting}\n'
@@ -143,17 +144,17 @@ def test_a_secret_that_others_can_read_is_refused_before_the_start(
     file.chmod(0o644)
     with pytest.raises(ConfigError, match=f"chmod 600 {file}") as refused:
         load_secrets(config)
-    assert refused.value.key == key
+    assert refused.value.key == "api.token_file"
     file.chmod(0o600)
-    assert any(load_secrets(config))
+    assert load_secrets(config) == secret
 
 
-def test_config_check_refuses_the_key_file_that_an_agent_would_and_names_who_runs_plain_processes(
+def test_config_check_refuses_the_token_file_that_an_agent_would_and_names_who_runs_plain_processes(
     tmp_path: Path,
 ) -> None:
-    file, key = tmp_path / "node.toml", tmp_path / "cluster.key"
-    file.write_text(f'key_file = "{key}"\n{a_local_text(tmp_path, *free_ports(2))}')
-    key.write_text(generate_key())
+    file, key = tmp_path / "node.toml", tmp_path / "api.token"
+    file.write_text(a_local_text(tmp_path, *free_ports(2)).replace("[api]", f'[api]\ntoken_file = "{key}"'))
+    key.write_text("t" * 20)
     argv = ["config", "check", str(file), "-o", "json"]
 
     key.chmod(0o644)

@@ -39,8 +39,8 @@ def test_a_missing_key_says_what_it_is_for_and_how_to_write_it() -> None:
     ("text", "key", "message"),
     [
         ('bootstrap = "yes"', "bootstrap", "must be true or false"),
-        ("bootstrap_expect = 3.5", "bootstrap_expect", "must be a whole number"),
-        ("bootstrap_expect = -1", "bootstrap_expect", "must be greater than or equal to 0"),
+        ("raft.snapshot_every = 3.5", "raft.snapshot_every", "must be a whole number"),
+        ("ingress.http_port = -1", "ingress.http_port", "must be greater than or equal to 0"),
         ("cluster = 5", "cluster", 'must be text in "quotes"'),
         ('cluster = "Big Cluster"', "cluster", "must be 1 to 63 of a-z"),
         ('join = "127.0.0.1"', "join", "must be a list"),
@@ -112,7 +112,6 @@ def test_a_long_value_is_cut_so_that_the_error_stays_one_line() -> None:
 @pytest.mark.parametrize(
     ("text", "key", "words"),
     [
-        ("bootstrap = true\nbootstrap_expect = 3", "bootstrap", "excludes bootstrap_expect"),
         ('bootstrap = true\njoin = ["127.0.0.2"]', "bootstrap", "excludes join: bootstrap starts a new cluster"),
         ('join = ["127.0.0.1:8421"]', "join", "names this node alone"),
         ('advertise = "0.0.0.0"', "advertise", "no address that peers can reach"),
@@ -133,14 +132,19 @@ def test_a_contradiction_is_explained_at_the_key_to_change(text: str, key: str, 
     assert words in error.message
 
 
-def test_a_join_token_needs_peers_excludes_a_shared_key_and_is_never_shown() -> None:
+def test_a_join_token_needs_peers_excludes_bootstrap_and_is_never_shown() -> None:
     own = 'name = "a"\naddress = "10.77.0.1"\n'
     for text, told in {
         'join_token = "swjoin1-secret"': "needs join",
-        'join_token = "swjoin1-secret"\nkey_file = "k"': "remove one",
+        'join_token = "swjoin1-secret"\nbootstrap = true': "excludes join_token",
         'jointoken = "swjoin1-secret"': "join_token",
     }.items():
         error = the_error_of(own + text)
 
         assert told in error.message
         assert "secret" not in str(error)
+
+
+@pytest.mark.parametrize("line", ['key_file = "cluster.key"', "bootstrap_expect = 3"])
+def test_the_settings_of_a_shared_key_are_unknown(line: str) -> None:
+    assert "unknown key" in the_error_of(LOOPBACK + line).message

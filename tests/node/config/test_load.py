@@ -13,7 +13,7 @@ def test_a_name_and_an_address_are_enough() -> None:
 
     assert (config.name, config.cluster, config.address) == ("node1", "swarmlet", Address("127.0.0.1", 8421))
     assert config.api.listen == Address("127.0.0.1", 8420)
-    assert (config.bootstrap, config.bootstrap_expect, config.join, config.labels) == (False, 0, (), {})
+    assert (config.bootstrap, config.join, config.labels) == (False, (), {})
     assert (config.raft.heartbeat_s, config.gossip.probe_interval_s, config.runtime.workers) == (0.12, 0.5, 4)
 
 
@@ -22,7 +22,6 @@ def test_paths_that_are_not_given_follow_from_the_data_directory() -> None:
 
     assert config.api.unix == Path("/srv/swarm/api.sock")
     assert config.runtime.images_dir == Path("/srv/swarm/images")
-    assert config.cluster_key_path == Path("/srv/swarm/cluster.key")
 
 
 def test_a_config_made_in_python_is_completed_in_the_same_way() -> None:
@@ -42,13 +41,13 @@ def test_the_default_data_directory_is_the_systems_for_root_and_the_homes_for_ot
 def test_relative_paths_start_at_the_file_and_a_tilde_is_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/someone")
     file = tmp_path / "node.toml"
-    file.write_text(LOOPBACK + 'data_dir = "data"\nkey_file = "~/cluster.key"\n[runtime]\nimages_dir = "/images"\n')
+    file.write_text(LOOPBACK + 'data_dir = "data"\napi.token_file = "~/token"\n[runtime]\nimages_dir = "/images"\n')
 
     config = Config.load(file)
 
     assert config.data_dir == tmp_path / "data"
     assert config.api.unix == tmp_path / "data" / "api.sock"
-    assert config.key_file == config.cluster_key_path == Path("/home/someone/cluster.key")
+    assert config.api.token_file == Path("/home/someone/token")
     assert config.runtime.images_dir == Path("/images")
     assert [entry.name for entry in tmp_path.iterdir()] == ["node.toml"], "loading writes nothing"
 
@@ -75,7 +74,7 @@ def test_an_empty_unix_socket_path_means_none() -> None:
     ],
 )
 def test_addresses_have_the_peer_port_unless_they_name_another(written: str, meant: Address) -> None:
-    config = a_config(f'bootstrap_expect = 2\njoin = ["{written}", "127.0.0.9"]\n')
+    config = a_config(f'join = ["{written}", "127.0.0.9"]\n')
 
     assert config.join[0] == meant
 
@@ -110,9 +109,9 @@ def test_the_configs_that_come_with_the_project_load() -> None:
 
     assert Config.load(configs / "single.toml").bootstrap
     assert [node.address.host for node in nodes] == ["10.77.0.1", "10.77.0.2", "10.77.0.3"]
-    for node in nodes:
+    assert [node.bootstrap for node in nodes] == [True, False, False]
+    for node in nodes[1:]:
         assert set(node.join) == {other.address for other in nodes} - {node.address}
-        assert node.key_file is None
     assert len({node.data_dir for node in nodes}) == 3
 
 

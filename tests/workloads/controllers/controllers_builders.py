@@ -16,6 +16,7 @@ from swarmlet.cluster.raft.write_gate import passed
 from swarmlet.cluster.store import Store, check_transaction, encode_transaction
 from swarmlet.model.exclusive import NO_LEASES, Leases
 from swarmlet.model.frozen import encode
+from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Desired, Task
 from swarmlet.model.observed import (
@@ -55,6 +56,7 @@ from swarmlet.workloads.controllers.stacks import commands as stacks_controller
 
 MIB = 1024 * 1024
 START = 1_000_000.0
+NO_KEYS = PublicKeys(signing="", wrapping="")
 AS_USUAL = RolloutPolicy()
 HAS_A_CONTAINER_THAT_RUNS = (Phase.STARTING, Phase.RUNNING)
 
@@ -122,6 +124,8 @@ def refused(*rules: str, match: str | None = None) -> Iterator[None]:
 class FakeCluster:
     store: Store = field(default_factory=Store)
     nodes: dict[NodeId, ObservedNode] = field(default_factory=dict)
+    strangers: set[NodeId] = field(default_factory=set)
+    """Observed nodes that have no identity. All others are voters, unless the store holds another identity."""
     usage: dict[NodeId, NodeUsage] = field(default_factory=dict)
     now: float = START
     bad_images: set[str] = field(default_factory=set)
@@ -176,6 +180,9 @@ class FakeCluster:
                 known.delete(change.key, change.revision)
             else:
                 known.put(change.key, change.value, change.revision)
+        for id_ in self.nodes.keys() - known.identities.keys() - self.strangers:
+            joined = NodeIdentity(node=id_, name=self.nodes[id_].name, role=NodeRole.VOTER, keys=NO_KEYS)
+            known.put(joined.key, encode(joined), 0)
         return known.copy()
 
     @property

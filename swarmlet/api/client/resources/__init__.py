@@ -10,7 +10,7 @@ from swarmlet.api.client.calls import ModeT
 if TYPE_CHECKING:
     from swarmlet.api.client.resources.access import AccessApi, AuditApi, OidcApi
     from swarmlet.api.client.resources.alerts import AlertsApi
-    from swarmlet.api.client.resources.cluster import ClusterApi, KeyringApi, NodesApi, VotersApi
+    from swarmlet.api.client.resources.cluster import ClusterApi, NodesApi, VotersApi
     from swarmlet.api.client.resources.deaths import DeathsApi
     from swarmlet.api.client.resources.diagnose import DiagnosisApi
     from swarmlet.api.client.resources.identity import CaApi, JoinTokensApi
@@ -99,12 +99,6 @@ class ApiResources(Generic[ModeT]):
         from swarmlet.api.client.resources.identity import JoinTokensApi
 
         return JoinTokensApi(self)
-
-    @property
-    def keyring(self) -> "KeyringApi[ModeT]":
-        from swarmlet.api.client.resources.cluster import KeyringApi
-
-        return KeyringApi(self)
 
     @property
     def kv(self) -> "KvApi[ModeT]":

@@ -25,7 +25,6 @@ from swarmlet.api.schema.doctor import CheckResultView
 EVENTS_SILENCE_S_MAX = 60.0
 """Longer than the server's keep-alive."""
 DOCTOR_WITHIN_S = 30.0
-KEYS_SHOWN_BY = "swarmlet keyring list"
 
 
 class EventCursor:
@@ -128,23 +127,3 @@ class VotersApi(Calls[ModeT]):
     def set(self, nodes: list[str] | None) -> Call[schema.VotersReply]:
         """None leaves the choice to the cluster."""
         return change("PUT", path_to("voters"), schema.VotersReply, schema.VotersRequest(voters=nodes))
-
-
-class KeyringApi(Calls[ModeT]):
-    @call
-    def get(self) -> Call[schema.KeyringView]:
-        return get(path_to("keyring"), schema.KeyringView)
-
-    @call
-    def install(self) -> Call[schema.KeyringView]:
-        return change("POST", path_to("keyring", "keys"), schema.KeyringView, shown_by=KEYS_SHOWN_BY)
-
-    @call
-    def use(self, key: str) -> Call[schema.KeyringView]:
-        return change("PUT", path_to("keyring", "primary"), schema.KeyringView, schema.KeyUse(key=key))
-
-    @call
-    def remove(self, key: str, *, force: bool = False) -> Call[schema.KeyringView]:
-        return change(
-            "DELETE", path_to("keyring", "keys", key), schema.KeyringView, shown_by=KEYS_SHOWN_BY, force=force
-        )

@@ -38,8 +38,3 @@ class CaApi(Calls[ModeT]):
     @call
     def rotate(self, wanted: schema.RotationRequest) -> Call[schema.CaView]:
         return change("POST", path_to("ca", "rotate"), schema.CaView, wanted, shown_by="swarmlet ca status")
-
-    @call
-    def adopt(self) -> Call[schema.CaView]:
-        """Replace the shared key by certificates, for good."""
-        return change("POST", path_to("ca", "adopt"), schema.CaView)

@@ -113,7 +113,7 @@ class PacketDecoder(Reporter):
         return False
 
     def _is_sender(self, named: NodeId, proven: NodeId | None) -> bool:
-        signers = self._local.screens_by
+        signers = self._local.signers
         if signers is None or (named == proven and not signers.is_removed(named)):
             return True
         self._counters.senders_refused += 1

@@ -221,7 +221,7 @@ class Exchanger(GossipPart):
         if state is not None and state.sender == self._local.node_id:
             self._counters.own_echoes += 1
             return None
-        signers = self._local.screens_by
+        signers = self._local.signers
         if state is None or signers is None:
             return state
         screening = Screening(self._shared, signers, self._records, state.sender)
@@ -300,13 +300,13 @@ class Digests(GossipPart):
                 self._exchanger.hear_of_own(entry.generation, entry.top, now)
                 continue
             copy = self._records.copy_of(entry.node_id)
-            if self._local.screens_by:
+            if self._local.signers:
                 copy.overfull = False  # no excuse here: a worker may have filled it with old writes
             if not copy.compare(entry, from_owner=sender == entry.node_id):
                 self._counters.copies_diverged += 1
                 copy.known.clear()
                 copy.has_diverged = True
-                if self._local.screens_by and (owner := self._members.get(sender)):
+                if self._local.signers and (owner := self._members.get(sender)):
                     self._exchanger.want(sender, owner.address)
             if copy.lacks(entry) and entry.node_id not in self._differences and len(self._differences) < WATCHED_MAX:
                 due_at = now + self._members.scale * self._settings.digest_patience_s

@@ -25,7 +25,6 @@ from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.core.shared import GossipPart, Shared
 from swarmlet.cluster.gossip.core.signatures import Signers
 from swarmlet.cluster.gossip.core.verdicts import Turn, Verdicts
-from swarmlet.model.identity import TrustStage
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 
@@ -66,7 +65,6 @@ class Gossip(GossipPart):
         self._reaper = reaper = Reaper(shared, records, news, broadcaster, now)
         self._timed = (self._joining, self._detector, verdicts, digests, exchanger, reaper, broadcaster)
         self._due_at = now
-        self._has_signed_all = signers is not None and signers.stage is not TrustStage.CLUSTER_KEY
         verdicts.announce(now)
 
     @property
@@ -165,13 +163,8 @@ class Gossip(GossipPart):
 
     def _follow_trust(self, now: float) -> None:
         signers, local = self._local.signers, self._local.member
-        if signers is None or signers.stage is TrustStage.CLUSTER_KEY:
+        if signers is None:
             return
-        if not self._has_signed_all:
-            self._has_signed_all = True
-            self._local.outbid(local.generation, local.incarnation)
-            self._verdicts.announce(now)
-            self._record_news.republish(local.generation)
         for entry in self._members.entries():
             if signers.is_removed(entry.node_id) and entry.node_id != local.node_id:
                 self._verdicts.expel(entry, now)
@@ -188,7 +181,7 @@ class Gossip(GossipPart):
             self.counters.own_echoes += 1
             return
         self._hear_sender(packet.sender, source, now)
-        if signers := self._local.screens_by:
+        if signers := self._local.signers:
             screening = Screening(self._shared, signers, self.records, packet.sender)
             packet = screening.packet(packet)
             for node_id in screening.doubts.accused:

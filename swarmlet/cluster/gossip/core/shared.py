@@ -15,7 +15,6 @@ from swarmlet.cluster.gossip.core.members import Members
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.core.signatures import Signers
-from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import Address, Liveness
 
 
@@ -25,11 +24,6 @@ class LocalNode:
         self.member = member
         """What this node says of itself now."""
         self.signers = signers
-
-    @property
-    def screens_by(self) -> Signers | None:
-        """None while every holder of a shared key is believed."""
-        return self.signers if self.signers and self.signers.stage is TrustStage.CERTIFICATES else None
 
     @property
     def has_left(self) -> bool:

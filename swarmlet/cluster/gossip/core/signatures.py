@@ -2,7 +2,6 @@
 
 - A node signs each write of its records, each announcement, and that it leaves.
 - A voter signs its verdicts on others.
-- Nodes sign from the stage CHANGING on, so that all is signed when `screening` begins, at CERTIFICATES.
 """
 
 from typing import Protocol, TypeVar
@@ -11,7 +10,6 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from swarmlet.cluster.gossip.core.messages import Member, Record, Verdict
-from swarmlet.model.identity import TrustStage
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 
@@ -21,10 +19,7 @@ SignedT = TypeVar("SignedT", Member, Record, Verdict)
 
 
 class Signers(Protocol):
-    """Questions without effects. The shell says `TrustChanged` when the stage is another or a node is removed."""
-
-    @property
-    def stage(self) -> TrustStage: ...
+    """Questions without effects. The shell says `TrustChanged` when a node is removed."""
 
     def name_of(self, node: NodeId) -> str | None:
         """None for a node that is unknown or removed."""
@@ -39,8 +34,8 @@ class Signers(Protocol):
 
 
 def signed(said: SignedT, signers: Signers | None) -> SignedT:
-    """Unchanged in a cluster with a shared key, where older releases have to read it."""
-    if signers is None or signers.stage is TrustStage.CLUSTER_KEY:
+    """Add this node's signature. The simulator has no `signers` and signs nothing."""
+    if signers is None:
         return said
     return replace(said, signature=signers.sign(PURPOSE, _statement(said)))
 

@@ -167,7 +167,7 @@ class Verdicts(GossipPart):
 
     def _tell_voters(self, verdict: Verdict) -> None:
         """Nobody takes a worker's word, so a few voters should see for themselves at once."""
-        signers = self._local.screens_by
+        signers = self._local.signers
         if signers and not signers.is_voter(self._local.node_id):
             voters = [e for e in self._members.live if e.liveness is Liveness.ALIVE and signers.is_voter(e.node_id)]
             for voter in self._members.sample(voters, self._settings.gossip_fanout):

@@ -49,8 +49,6 @@ class PairSession(Struct):
     keys: PairKeys
     address: Address
     began_at: float
-    is_confirmed: bool
-    """The peer is known to have it."""
     window: ReplayWindow = field(default_factory=lambda: ReplayWindow(0))
     counter: int = 0
 
@@ -93,12 +91,6 @@ class PairSealer:
         if session is None or session.counter >= seal.COUNTER_MAX or not self._signers.name_of(session.keys.peer):
             return self._greet(address, now)
         return (_sealed(session, payload, now),)
-
-    def is_confirmed(self, address: Address) -> bool:
-        """Whether the node there is known to take what is sealed for it."""
-        route = self._routes.get(address)
-        session = self._sessions.get(route.session_id) if route else None
-        return session is not None and session.is_confirmed
 
     def _route(self, address: Address) -> PairRoute:
         if address not in self._routes:
@@ -153,7 +145,6 @@ class PairSealer:
             return Opened(refusal=DropReason.REPLAYED)
         if abs(now - session.began_at - int.from_bytes(inner[:SENT_BYTES]) / 1000) > seal.LATE_S:
             return _reset(session_id)
-        session.is_confirmed = True
         return Opened(payload=inner[SENT_BYTES:], sender=peer)
 
     def _take_offer(self, offer: bytes, now: float) -> Opened:
@@ -166,7 +157,7 @@ class PairSealer:
         if finished is None:
             return self._failed(address)
         keys, finish = finished
-        route, session = self._route(address), self._begin(PairSession(keys, address, now, is_confirmed=False))
+        route, session = self._route(address), self._begin(PairSession(keys, address, now))
         del self._greeted[route.nonce]
         route.nonce = b""
         repeated = [_sealed(session, payload, now) for _, payload in _repeatable(route, now)]
@@ -180,14 +171,13 @@ class PairSealer:
         keys = self._handshake.accept(finish, now)
         if keys is None:
             return self._failed(source)
-        self._begin(PairSession(keys, source, now, is_confirmed=True))
+        self._begin(PairSession(keys, source, now))
         return Opened()
 
     def _take_reset(self, session_id: bytes, now: float) -> Opened:
         session = self._sessions.get(session_id)
         if session is None or self._route(session.address).session_id != session_id:
             return Opened(refusal=DropReason.REPLAYED)
-        session.is_confirmed = False
         # Only the answer to something just sent counts, so RESETs make no more HELLOs than there are payloads.
         route = self._route(session.address)
         if not route.recent or route.recent[-1][0] < route.hello_at:

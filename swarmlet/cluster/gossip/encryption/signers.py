@@ -11,7 +11,7 @@ from typing import Protocol
 from swarmlet.cluster.pki.authority import UntrustedCertificate, verify_node
 from swarmlet.cluster.pki.node_key import NodeKey, is_signed_by
 from swarmlet.cluster.pki.trust import TrustedNodes
-from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId
 
 END_OF_CERTIFICATE = "-----END CERTIFICATE-----"
@@ -35,10 +35,6 @@ class GossipSigners:
         self._key, self._trust, self._wall_clock = key, trust, wall_clock
         self._introduced: dict[NodeId, tuple[NodeIdentity, tuple[str, ...]]] = {}
         """With the roots of that moment. Only the cluster's authority can make it grow."""
-
-    @property
-    def stage(self) -> TrustStage:
-        return self._trust.current.stage
 
     @property
     def certificate(self) -> str:

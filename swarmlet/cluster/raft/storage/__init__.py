@@ -1,4 +1,4 @@
-"""What an agent keeps on disk: the Raft log and snapshot, its identity, the peers it knew, its bootstrap grant.
+"""What an agent keeps on disk: the Raft log and snapshot, its identity, the peers it knew.
 
 A write counts when it is synced; a file is replaced as a whole or not at all; what is read back is checked.
 """

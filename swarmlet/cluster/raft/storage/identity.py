@@ -4,15 +4,13 @@ Rules:
 - A node is an id made at its first start and kept in `identity.json`; never an address, never its name.
 - One agent at a time: the directory itself is locked (flock), which ends with the process, however it ends.
 - A directory of another cluster, node or format is refused and left as it is.
-- `peers.json` and `address.json` are hints and may be lost; `grant.json` is a promise and `generation.json` a count
-  that must never go back, so neither may.
-- A node that has run starts again on a full disk, too: only a promise is not made then.
+- `peers.json` and `address.json` are hints and may be lost; `generation.json` is a count that must never go back.
+- A node that has run starts again on a full disk, too.
 """
 
 import fcntl
 import json
 import os
-import threading
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -36,7 +34,7 @@ from swarmlet.model.ids import NodeId, new_node_id
 from swarmlet.model.observed import Address
 from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 
-IDENTITY_FILE, PEERS_FILE, GRANT_FILE = "identity.json", "peers.json", "grant.json"
+IDENTITY_FILE, PEERS_FILE = "identity.json", "peers.json"
 ADDRESS_FILE = "address.json"
 GENERATION_FILE = "generation.json"
 PEERS_MAX = 10_000
@@ -89,7 +87,6 @@ class DataDirectory:
         self.raft_log = path / "raft.db"
         self._lock = lock
         self._saved_peers: dict[NodeId, Address] | None = None
-        self._granting = threading.Lock()
 
     @classmethod
     def open(cls, path: Path, cluster: str, node_name: str) -> "DataDirectory":
@@ -158,35 +155,12 @@ class DataDirectory:
             return False
         return True
 
-    # The bootstrap grant
+    # Starts
 
     @property
-    def grant_file(self) -> Path:
-        return self.path / GRANT_FILE
-
-    def grant(self, node_id: NodeId, instead_of: NodeId | None = None) -> NodeId:
-        """Promise a node that it may form the cluster. Who has the promise: another one may have got it before.
-
-        `instead_of`: a node that gives the promise up, if it has it.
-        The promise is on disk before it is given. Raises `DirectoryUnusable` and `DirectoryDamaged`.
-        """
-        with self._granting:
-            holder = self.granted_to()
-            if holder is not None and holder != instead_of:
-                return holder
-            write_object(self.grant_file, {"granted_to": node_id})
-            return node_id
-
-    def granted_to(self) -> NodeId | None:
-        """Raises `DirectoryUnusable` and `DirectoryDamaged`."""
-        plain = read_object(self.grant_file)
-        if plain is None:
-            return None
-        if not isinstance(plain.get("granted_to"), str):
-            raise DirectoryDamaged(self.grant_file, "it holds no grant")
-        return NodeId(plain["granted_to"])
-
-    # Starts
+    def has_run(self) -> bool:
+        """Whether an agent has ever started with this directory."""
+        return (self.path / GENERATION_FILE).exists()
 
     def next_generation(self) -> int:
         """Which start of this node it is, from 1; each call counts as one, and is on disk before it is answered.

@@ -40,7 +40,7 @@ class ExaminedNode(Struct, frozen=True):
     lag: int | None = 0
     """Both as `swarmlet voters` shows them."""
     certificate_left_s: float | None = None
-    """None in a cluster with a shared key."""
+    """None until the node's first certificate is on record."""
     problems: tuple[str, ...] = ()
     survey: NodeSurvey = NodeSurvey()
 

@@ -75,7 +75,7 @@ def node_records(situation: Situation) -> dict[NodeId, NodeRecord]:
         is_gone = id_ in situation.gone and (seen is not None or (known_from is not None and now >= known_from))
         gone_as = NodeStatus.LEFT if id_ in situation.hosts_there else NodeStatus.DOWN
         after = _after(before, seen, now, gone_as if is_gone else None)
-        if after is not None and state.has_certificates:
+        if after is not None:
             after = _as_joined(after, state.identities.get(id_), is_new=before is None)
         if after is not None:
             left_for_good = after.status is NodeStatus.LEFT and now >= after.status_since + settings.agent_grace_s

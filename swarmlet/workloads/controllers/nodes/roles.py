@@ -64,12 +64,6 @@ def remove(
 
 def identity_called(state: ClusterState, name: str) -> Versioned[NodeIdentity]:
     """By name or id, also of a node that has joined and never run. Raises `Refused`."""
-    if not state.has_certificates:
-        message = (
-            "the nodes of this cluster share one key, so none can have fewer rights than another: run `swarmlet ca "
-            "adopt` first; `swarmlet node forget` strikes off a node that is gone"
-        )
-        raise Refused(AdmissionRefusal("shared-key", IDENTITIES + name, message, RefusalKind.IN_THE_WAY))
     members = _members(state)
     return members[named_node(name, {id_: (each.value.name, True) for id_, each in members.items()})]
 

@@ -13,7 +13,6 @@ from swarmlet.cluster.gossip.core.messages import Member, MemberClaim, NodeDelta
 from swarmlet.cluster.gossip.core.screening import CHECKS_MAX
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.gossip.core.signatures import signed
-from swarmlet.model.identity import TrustStage
 from swarmlet.model.observed import Liveness
 from tests.cluster.gossip.core.gossip_builders import CLUSTER, START, address, alive, datagram, node, sent
 from tests.cluster.gossip.encryption.certified_nodes import certified_nodes
@@ -26,8 +25,8 @@ VICTIM = node("c")
 class SignedCluster:
     """Voters a and b, and workers; each has a record `key`. All arrives at once, but nothing for or from `cut`."""
 
-    def __init__(self, workers: str = "cdw", stage: TrustStage = TrustStage.CERTIFICATES) -> None:
-        self.nodes, self.now, self.cut = certified_nodes("ab", workers, stage), START, ""
+    def __init__(self, workers: str = "cdw") -> None:
+        self.nodes, self.now, self.cut = certified_nodes("ab", workers), START, ""
         self.doubted: set[str] = set()
         """Whom anybody has ever held for anything but alive."""
         self.cores: dict[str, Gossip] = {}
@@ -140,22 +139,6 @@ def test_a_node_that_starts_with_too_low_a_generation_outbids_its_earlier_life(c
         cluster.run(2)
 
     assert cluster.values() == {bytes([2])}
-
-
-def test_the_change_to_certificates_has_all_signed_and_nobody_suspected() -> None:
-    cluster = SignedCluster(stage=TrustStage.CLUSTER_KEY)
-    assert not cluster.victim_at("a").signature
-
-    for stage in (TrustStage.CHANGING, TrustStage.CERTIFICATES):
-        for name, each in cluster.nodes.items():
-            each.reaches(stage)
-            cluster.feed(name, events.TrustChanged())
-            assert cluster.values() == {b"true"}
-            cluster.run(1)
-
-    assert not cluster.doubted
-    assert cluster.victim_at("d").signature
-    assert all(entry.signature for entry in cluster.cores["d"].records.copy_of(VICTIM).entries())
 
 
 def test_t3_5_a_removed_node_is_forgotten_though_others_still_speak_of_it(cluster: SignedCluster) -> None:

@@ -8,7 +8,7 @@ from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.pki.authority import ClusterCa
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.trust import TrustedNodes
-from swarmlet.model.identity import NodeIdentity, NodeRole, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId
 
 TODAY = 1_800_000_000.0
@@ -25,9 +25,6 @@ class CertifiedNode:
     def __post_init__(self) -> None:
         self.signers = GossipSigners(self.identity.node, self.key, self, lambda: TODAY)
 
-    def reaches(self, stage: TrustStage) -> None:
-        self.current = replace(self.current, stage=stage)
-
     def learns_of_removal(self, other: "CertifiedNode") -> None:
         removed = other.identity.model_copy(update={"is_removed": True})
         self.current = replace(self.current, identities={**self.current.identities, removed.node: removed})
@@ -37,9 +34,7 @@ class CertifiedNode:
         self.current = replace(self.current, identities=known)
 
 
-def certified_nodes(
-    voters: str, workers: str = "", stage: TrustStage = TrustStage.CERTIFICATES, signed_at: float = TODAY
-) -> dict[str, CertifiedNode]:
+def certified_nodes(voters: str, workers: str = "", signed_at: float = TODAY) -> dict[str, CertifiedNode]:
     """One for each letter, which is its name; its id is `id-LETTER`."""
     authority, keys = ClusterCa.generate(), {name: NodeKey.generate() for name in voters + workers}
     identities = [
@@ -51,7 +46,7 @@ def certified_nodes(
         )
         for name, key in keys.items()
     ]
-    trusted, roots = TrustedNodes(stage, {each.node: each for each in identities}), (authority.certificate,)
+    trusted, roots = TrustedNodes({each.node: each for each in identities}), (authority.certificate,)
     return {
         each.name: CertifiedNode(each, keys[each.name], trusted, roots, authority.sign_node(each, signed_at))
         for each in identities

@@ -8,17 +8,13 @@ import pytest
 from swarmlet.cluster.gossip.core.settings import DATAGRAM_SIZE_BYTES_MAX
 from swarmlet.cluster.gossip.encryption import pair_seal
 from swarmlet.cluster.gossip.encryption.handshake import FIELD_BYTES, PREFIX_BYTES, PairKind, hello
+from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
-from swarmlet.cluster.gossip.encryption.staged_seal import StagedSealer
 from swarmlet.cluster.pki import seal
 from swarmlet.cluster.pki.authority import LIFE_S, ClusterCa
-from swarmlet.cluster.pki.keyring import ClusterKey, KeyRing
-from swarmlet.cluster.pki.seal import DatagramSealer, DropReason, Opened
-from swarmlet.model.identity import TrustStage
+from swarmlet.cluster.pki.seal import DropReason, Opened
 from swarmlet.model.ids import Address
 from tests.cluster.gossip.encryption.certified_nodes import TODAY, CertifiedNode, certified_nodes
-
-RING = KeyRing((ClusterKey(bytes(32)),))
 
 
 def at(name: str) -> Address:
@@ -30,14 +26,14 @@ class Wire:
 
     def __init__(self, nodes: dict[str, CertifiedNode]) -> None:
         self.nodes, self.now = nodes, 100.0
-        self.sealers: dict[str, StagedSealer] = {}
+        self.sealers: dict[str, PairSealer] = {}
         self.recorded: list[tuple[str, str, bytes]] = []
         self.refusals: list[DropReason] = []
         for name, node in nodes.items():
             self.start(name, node.signers)
 
     def start(self, name: str, signers: GossipSigners) -> None:
-        self.sealers[name] = StagedSealer(DatagramSealer(RING, "test", self.now), signers, self.now)
+        self.sealers[name] = PairSealer(signers, self.now)
 
     def sealed(self, sender: str, receiver: str, payload: bytes = b"news") -> tuple[bytes, ...]:
         return self.sealers[sender].datagrams(payload, at(receiver), self.now)
@@ -74,8 +70,8 @@ def test_one_handshake_serves_both_directions(wire: Wire) -> None:
         assert len(wire.recorded) == 1
 
 
-def test_a_full_datagram_fits_an_mtu_of_1400_under_either_seal() -> None:
-    assert 40 + 8 + max(seal.OVERHEAD_BYTES, pair_seal.OVERHEAD_BYTES) + DATAGRAM_SIZE_BYTES_MAX <= 1400
+def test_a_full_datagram_fits_an_mtu_of_1400() -> None:
+    assert 40 + 8 + pair_seal.OVERHEAD_BYTES + DATAGRAM_SIZE_BYTES_MAX <= 1400
 
 
 @pytest.mark.parametrize("restarted", "ab")
@@ -119,20 +115,6 @@ def test_a_certificate_stands_in_while_the_log_is_behind(wire: Wire, way: str) -
 
     assert wire.say(way[0], way[1]) == [f"id-{way[0]}"]
     assert not wire.nodes["w"].signers.is_voter(wire.nodes["a"].identity.node)
-
-
-@pytest.mark.parametrize("speaks_between", [True, False])
-def test_nothing_is_lost_while_nodes_change_their_stage_one_by_one(speaks_between: bool) -> None:
-    wire = Wire(certified_nodes("ab", stage=TrustStage.CLUSTER_KEY))
-    assert wire.say("a", "b") == [None]
-    assert {datagram[0] for _, _, datagram in wire.recorded} == {seal.VERSION}
-
-    for stage in (TrustStage.CHANGING, TrustStage.CERTIFICATES):
-        for node in wire.nodes.values():
-            node.reaches(stage)
-            if speaks_between or stage is TrustStage.CERTIFICATES:
-                assert wire.say("b", "a")
-                assert wire.say("a", "b")
 
 
 @pytest.mark.parametrize("name", ["b", "x"], ids=["a member's id", "an id of its own"])
@@ -215,14 +197,6 @@ def test_t3_3_a_datagram_is_worthless_at_its_sender_and_at_a_third_node(wire: Wi
 def test_t3_3_a_reflected_handshake_fails(wire: Wire) -> None:
     assert wire.say("a", "a") == []
     assert wire.refusals == [DropReason.FOREIGN]
-
-
-def test_t3_4_the_shared_key_is_worthless_after_the_change(wire: Wire) -> None:
-    wire.nodes["w"].reaches(TrustStage.CLUSTER_KEY)
-
-    assert wire.say("w", "a") == []
-    assert wire.refusals == [DropReason.FOREIGN_VERSION]
-    assert wire.say("a", "w") + wire.say("a", "w") == []
 
 
 def test_t3_4_a_forged_reset_ends_nothing(wire: Wire) -> None:

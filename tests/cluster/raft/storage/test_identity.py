@@ -3,7 +3,6 @@ import json
 import os
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -176,22 +175,6 @@ def test_a_damaged_peers_file_is_ignored(path: Path, content: str) -> None:
         assert directory.load_peers() == {}
 
 
-def test_the_bootstrap_right_is_granted_to_one_node_for_ever(path: Path) -> None:
-    with opened(path) as directory:
-        assert [directory.grant(node) for node in (A, A, B)] == [A, A, A]
-
-    with opened(path) as directory:
-        assert [directory.grant(node) for node in (B, A)] == [A, A]
-
-
-def test_of_many_that_ask_at_once_one_gets_the_grant(path: Path) -> None:
-    with opened(path) as directory, ThreadPoolExecutor(8) as threads:
-        asking = [NodeId(f"{number:016x}") for number in range(8)]
-        granted = set(threads.map(directory.grant, asking))
-
-    assert len(granted) == 1
-
-
 def test_an_address_is_remembered_as_a_hint(path: Path) -> None:
     with opened(path) as directory:
         assert directory.last_address() is None
@@ -200,15 +183,6 @@ def test_an_address_is_remembered_as_a_hint(path: Path) -> None:
 
         (path / "address.json").write_text("torn")
         assert directory.last_address() is None
-
-
-@pytest.mark.parametrize("content", ["", "{}", '{"granted_to": null}'])
-def test_a_grant_that_can_not_be_read_is_not_given_again(path: Path, content: str) -> None:
-    with opened(path) as directory:
-        (path / "grant.json").write_text(content)
-
-        with pytest.raises(DirectoryDamaged):
-            directory.grant(A)
 
 
 def test_each_start_has_a_generation_of_its_own_that_only_grows(path: Path) -> None:
@@ -229,8 +203,6 @@ def test_a_node_that_has_run_starts_on_a_full_disk(path: Path, monkeypatch: pyte
         assert directory.next_generation() > 1_000_000, "no other start has had it"
         directory.save_address(Address("10.0.0.2", 8421))
         directory.save_peers({A: Address("10.0.0.3", 8421)})
-        with pytest.raises(DirectoryUnusable):
-            directory.grant(A)
 
         assert directory.last_address() == Address("10.0.0.1", 8421)
         assert directory.load_peers() == {}

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys, Trust, TrustStage
+from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.transaction import Transaction, write
@@ -18,7 +18,6 @@ VOTING = frozenset((A, B, C))
 
 def a_cluster() -> FakeCluster:
     cluster, keys = FakeCluster.of(A, B, C, W), PublicKeys(signing="", wrapping="")
-    cluster.commit(write(Trust(stage=TrustStage.CERTIFICATES), None))
     for node in cluster.nodes:
         role = NodeRole.VOTER if node in VOTING else NodeRole.NODE
         cluster.commit(write(NodeIdentity(node=node, name=node, role=role, keys=keys, labels={"tier": "edge"}), None))
@@ -75,6 +74,7 @@ def test_t2_9_a_node_without_an_identity_gets_no_record() -> None:
     cluster = a_cluster()
 
     cluster.add_node("x")
+    cluster.strangers.add(NodeId("x"))
     cluster.reconcile()
 
     assert "x" not in cluster.state.nodes
@@ -109,11 +109,6 @@ def test_former_voters_leave_the_list_and_the_last_voter_stays() -> None:
     assert cluster.state.voter_list.value.nodes == (C,)
     with refused("last-voter"):
         set_role(cluster, C, NodeRole.NODE)
-
-
-def test_nobody_is_removed_while_all_share_a_key() -> None:
-    with refused("shared-key", match="swarmlet ca adopt"):
-        removal(FakeCluster.of(A), A)
 
 
 @pytest.mark.parametrize(("naming", "counts"), [((W,), False), ((A,), True), ((W, C), True)])

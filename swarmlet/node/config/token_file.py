@@ -1,0 +1,44 @@
+"""Reads the API token from the file that `api.token_file` names."""
+
+import os
+import stat
+from pathlib import Path
+
+from swarmlet.errors import SwarmletError
+
+FILE_SIZE_BYTES_MAX = 1024
+"""A longer file is certainly something else; it is not read into memory."""
+TOKEN_LENGTH_MIN = 16
+"""Shorter tokens can be guessed."""
+
+
+class BadTokenFile(SwarmletError):
+    """The file is missing, malformed, or readable by other users."""
+
+    def __init__(self, path: Path, problem: str) -> None:
+        super().__init__(f"{path}: {problem}")
+
+
+def load_token(path: Path) -> str:
+    """Return the API token in a file of mode 0600 or stricter. Raises `BadTokenFile`."""
+    token = _read_private(path).strip()
+    if len(token) < TOKEN_LENGTH_MIN or not (token.isascii() and token.isprintable()) or " " in token:
+        raise BadTokenFile(path, f"a token is one word of at least {TOKEN_LENGTH_MIN} letters, digits and signs")
+    return token
+
+
+def _read_private(path: Path) -> str:
+    try:
+        with path.open("rb") as file:
+            # The mode is read from the opened file: what is checked is what is read.
+            mode = os.fstat(file.fileno()).st_mode
+            if not stat.S_ISREG(mode):
+                raise BadTokenFile(path, "is not a regular file")
+            if mode & 0o077:
+                raise BadTokenFile(path, f"mode is {stat.S_IMODE(mode):04o}, others can use it: run `chmod 600 {path}`")
+            content = file.read(FILE_SIZE_BYTES_MAX + 1)
+    except OSError as error:
+        raise BadTokenFile(path, error.strerror or str(error)) from error
+    if len(content) > FILE_SIZE_BYTES_MAX:
+        raise BadTokenFile(path, f"is longer than {FILE_SIZE_BYTES_MAX} bytes, so it is something else")
+    return content.decode("ascii", errors="replace")
