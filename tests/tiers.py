@@ -41,8 +41,9 @@ AREAS = {
     "monitoring": "alerts deaths diagnose",
     "network": "certificates connections datagrams egress ingress isolation links names names_quorum ports reach "
     "traffic vip",
-    "node": "containers devices disks faults processes",
-    "workloads": "applications compose jobs main_job nodes plan pods rollouts run scaling scheduler secrets volumes",
+    "node": "containers devices disks faults libraries processes",
+    "workloads": "applications compose jobs main_job nodes plan pods rollouts run scaling scheduler secrets volumes "
+    "without_cel",
 }
 """The areas of the modules in `tests/e2e` and `tests/system`. Any other test's area is its directory in `tests`."""
 
