@@ -19,8 +19,8 @@ from swarmlet._util.connection_budget import Account
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.api.access.gate import Gatekeeper
 from swarmlet.api.access.limits import ConnectionOwners
-from swarmlet.api.access.rights import PRINCIPAL
 from swarmlet.api.problems import RETRY_AFTER_S
+from swarmlet.api.rights import PRINCIPAL
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
 from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, first_bytes
 from swarmlet.cluster.transport.listener import IPV4_MAPPED

@@ -14,9 +14,9 @@ from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
 import swarmlet
-from swarmlet.api.access.rights import requirement_of
 from swarmlet.api.contracts import BYTES, JSON, SESSION, Contract, ContractViolation, Payload, contract_of
 from swarmlet.api.queries import Query
+from swarmlet.api.rights import requirement_of
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
 from swarmlet.node.exec.frames import UPGRADE
 

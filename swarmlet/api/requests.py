@@ -19,7 +19,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from swarmlet.api.access.rights import Right, check_right, principal_of
 from swarmlet.api.contracts import (
     JSON,
     PAYLOAD,
@@ -34,6 +33,7 @@ from swarmlet.api.contracts import (
 from swarmlet.api.deploy.plan import plan_change
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.queries import Consistency, Query, ReadQuery, StackQuery
+from swarmlet.api.rights import Right, check_right, principal_of
 from swarmlet.api.schema import DRY_RUNS, REVISION_HEADER, ROOT, Listing, WriteReply
 from swarmlet.api.schema.stacks import PlanView
 from swarmlet.api.transactions import BuildTransaction, commit_change, preview_change

@@ -21,7 +21,6 @@ from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION, NETWORK, Fo
 from swarmlet.api.access.gate import GATE, Gatekeeper
 from swarmlet.api.access.id_tokens import IdTokenBearer
 from swarmlet.api.access.middleware import access_middleware
-from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.connections import IDLE_S, ApiConnections, body_middleware
 from swarmlet.api.contracts import Contract, enforce
@@ -55,6 +54,7 @@ from swarmlet.api.resources import (
     tasks,
     voters,
 )
+from swarmlet.api.rights import Right, needs
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.observed import Address
 from swarmlet.node.config import ApiSettings

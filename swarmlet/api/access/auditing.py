@@ -11,8 +11,8 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from swarmlet.api.access.callers import CALLER
-from swarmlet.api.access.rights import PRINCIPAL, Right, requirement_of
 from swarmlet.api.requests import COMMITTED_AS, PEER, is_dry_run
+from swarmlet.api.rights import PRINCIPAL, Right, requirement_of
 from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import KV_TARGETS, AuditOutcome

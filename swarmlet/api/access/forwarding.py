@@ -22,10 +22,10 @@ from msgspec import Meta, Struct
 from swarmlet._util.channel import Channel
 from swarmlet.api.access.auditing import IS_RECORDED
 from swarmlet.api.access.callers import CALLER, ApiCaller
-from swarmlet.api.access.rights import catch_up, requirement_of
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import problem_response
 from swarmlet.api.requests import PEER, streamed
+from swarmlet.api.rights import catch_up, requirement_of
 from swarmlet.api.schema import Problem
 from swarmlet.api.sessions.upgrade import upgraded, wants_session
 from swarmlet.cluster.transport import CallFailed, PeerNetwork, RemoteError

@@ -19,9 +19,9 @@ from aiohttp import web
 
 from swarmlet.api.access.callers import ApiCaller, check_browser_headers
 from swarmlet.api.access.limits import ConnectionOwners, RequestRates
-from swarmlet.api.access.rights import catch_up
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.peer import Peer
+from swarmlet.api.rights import catch_up
 from swarmlet.model.access import CREDENTIALS, AccessGrant, AccessRole, Credential, CredentialKind, Principal, Right
 from swarmlet.model.token_forms import API_TOKEN_PREFIX
 

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from swarmlet.api.access.callers import CALLER, ApiCaller
 from swarmlet.api.access.forwarding import ask_a_voter
 from swarmlet.api.access.gate import GATE, VIEWER
-from swarmlet.api.access.rights import PRINCIPAL, Right, authorize, requirement_of
 from swarmlet.api.requests import PEER
+from swarmlet.api.rights import PRINCIPAL, Right, authorize, requirement_of
 from swarmlet.workloads.admission import RefusalKind, Refused
 
 RECHECK_EVERY_S = 1.0

@@ -9,11 +9,11 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from swarmlet.api.access.gate import GATE, digest_of
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.access.tls import outdated_credentials, roots_in_use
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import Query
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, query, write
+from swarmlet.api.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.schema.access import (
     ROOTS_PATH,
     ApiRootsView,

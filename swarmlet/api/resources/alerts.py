@@ -8,10 +8,10 @@ from typing import Any
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, catch_up, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import Flag, Query
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, query, write
+from swarmlet.api.rights import Right, Scope, catch_up, needs, principal_of
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.alerts import IncidentView, ReceiverRequest, ReceiverView, SilenceRequest, SilenceView
 from swarmlet.errors import one_line, shown

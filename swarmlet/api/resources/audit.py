@@ -7,11 +7,11 @@ from typing import Annotated, get_args
 from aiohttp import web
 from msgspec.structs import replace
 
-from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import NotFound
 from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber, parsed_by
 from swarmlet.api.requests import PEER, ApiRoutes, answer, query, streamed
+from swarmlet.api.rights import Right, needs
 from swarmlet.api.schema.audit import AUDIT_LINES_TYPE, AuditRecordView, AuditView
 from swarmlet.cluster.audit.gathering import GatheredRecords
 from swarmlet.cluster.audit.records import PAGE_MAX, TEXT_LENGTH_MAX, AuditOutcome, AuditQuery

@@ -4,10 +4,10 @@ import time
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, read, would, write
+from swarmlet.api.rights import Right, Scope, needs
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.certificates import AuthorityView, CertificateImport, CertificateView
 from swarmlet.api.transactions import level_settled

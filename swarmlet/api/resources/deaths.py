@@ -10,12 +10,12 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
 from swarmlet.api.queries import Flag, Query, ReadQuery, WholeNumber
 from swarmlet.api.requests import PEER, ApiRoutes, answer, query, read
 from swarmlet.api.resources.tasks import named_task
+from swarmlet.api.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.schema.deaths import DeathsView, SnapshotView
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Principal

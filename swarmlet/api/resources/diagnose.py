@@ -7,11 +7,11 @@ from aiohttp import web
 
 import swarmlet
 from swarmlet._util.side_threads import to_side_thread
-from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.problems import NotFound
 from swarmlet.api.queries import Query, ReadQuery
 from swarmlet.api.requests import PEER, ApiRoutes, answer, query, read
+from swarmlet.api.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.schema.diagnose import CauseView, DiagnosisBundle, DiagnosisView
 from swarmlet.errors import shown
 from swarmlet.model.access import AccessGrant, AccessRole, Principal

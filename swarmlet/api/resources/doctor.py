@@ -4,10 +4,10 @@ import asyncio
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment, Peer
 from swarmlet.api.requests import PEER, ApiRoutes, answer
 from swarmlet.api.resources.voters import voters_view
+from swarmlet.api.rights import Right, needs
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.cluster import VoterView
 from swarmlet.api.schema.doctor import CheckResultView

@@ -16,10 +16,10 @@ from itertools import pairwise
 from aiohttp import web
 
 from swarmlet._util.waiting import listening, wait_at_most
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Peer
 from swarmlet.api.queries import Query, WholeNumber, whole_number
 from swarmlet.api.requests import PEER, ApiRoutes, query, streamed
+from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema.cluster import EVENTS_TYPE, EventView
 from swarmlet.cluster.store import Change, Compacted
 from swarmlet.model.access import Principal

@@ -3,11 +3,11 @@ how many replicas an autoscaled service has."""
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import ApiRoutes
 from swarmlet.api.resources.services import named_service
 from swarmlet.api.resources.tasks import named_task, task_view
+from swarmlet.api.rights import Right, Scope, needs
 from swarmlet.api.schema.services import NodeVerdictView, PlacementExplanation, RecommendationView, ScalingView
 from swarmlet.api.service_views import unplaceable_views
 from swarmlet.model.objects import Desired

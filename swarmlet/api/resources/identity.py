@@ -6,10 +6,10 @@ from datetime import timedelta
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.access.tls import outdated_credentials
 from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, is_dry_run, would
+from swarmlet.api.rights import Right, needs
 from swarmlet.api.schema import Listing, WriteReply
 from swarmlet.api.schema.identity import (
     CaView,

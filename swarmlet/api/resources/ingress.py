@@ -4,10 +4,10 @@ from collections.abc import Iterator, Mapping
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import Query, ReadQuery
 from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, query
+from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema.ingress import AnsweredPlace, AnsweringNode, FloatingAddress, IngressView, RequestTrace
 from swarmlet.api.schema.services import TraceStep
 from swarmlet.api.service_views import why_closed

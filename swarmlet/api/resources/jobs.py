@@ -5,11 +5,11 @@ import time
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, stack_asked_for, write
 from swarmlet.api.resources.tasks import task_views
+from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema.services import JobDetailView, JobView, RunDetailView, RunReply, RunRequest, RunView
 from swarmlet.api.service_views import mode_text
 from swarmlet.model.ids import NodeId, ServiceId

@@ -19,12 +19,12 @@ from collections.abc import Mapping
 from aiohttp import web
 
 import swarmlet
-from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.contracts import BYTES
 from swarmlet.api.peer import Peer
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
 from swarmlet.api.queries import Query, ReadQuery, WholeNumber, whole_number
 from swarmlet.api.requests import PEER, ApiRoutes, answer, ensure_consistency, query, streamed
+from swarmlet.api.rights import Right, needs
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView, WriteReply
 from swarmlet.cluster.recovery.backup_file import MEDIA_TYPE, BackupHead, backup_parts
 from swarmlet.errors import SwarmletError

@@ -4,9 +4,9 @@ from collections import defaultdict
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import ApiRoutes
+from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema.services import NetworkMember
 from swarmlet.model.state import ClusterState
 

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import Query, ReadQuery
 from swarmlet.api.requests import PEER, ApiRoutes, answer, aside, body, commit, query, write
+from swarmlet.api.rights import Right, needs
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import DrainView, NodeView

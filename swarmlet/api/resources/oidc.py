@@ -3,10 +3,10 @@
 from aiohttp import web
 
 from swarmlet.api.access.id_tokens import provider_of
-from swarmlet.api.access.rights import Right, needs, public
 from swarmlet.api.oidc.discovery import discover
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, write
+from swarmlet.api.rights import Right, needs, public
 from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest, ProviderView
 from swarmlet.model import transaction
 from swarmlet.model.oidc import OIDC, PROVIDER, ClaimMapping, OidcClient, OidcProvider

@@ -4,10 +4,10 @@ from functools import lru_cache
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs
 from swarmlet.api.contracts import JSON
 from swarmlet.api.queries import ReadQuery
 from swarmlet.api.requests import ApiRoutes, aside
+from swarmlet.api.rights import Right, Scope, needs
 
 routes = ApiRoutes()
 

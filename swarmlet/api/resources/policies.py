@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import Query, ReadQuery
 from swarmlet.api.requests import ApiRoutes, answer, aside, body, commit, query, read
+from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema import DRY_RUNS
 from swarmlet.api.schema.policies import (
     CelRuleRequest,

@@ -11,7 +11,6 @@ from base64 import b64decode
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import Query, ReadQuery
 from swarmlet.api.requests import (
@@ -25,6 +24,7 @@ from swarmlet.api.requests import (
     read,
     write,
 )
+from swarmlet.api.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.schema import DRY_RUNS, ROOT
 from swarmlet.api.schema.secrets import (
     RecipientsRequest,

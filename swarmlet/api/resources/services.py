@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import StackQuery
 from swarmlet.api.requests import PEER, ApiRoutes, body, stack_asked_for, write
+from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema import services as schema
 from swarmlet.api.schema.services import RevisionView, ServiceView
 from swarmlet.api.service_views import SHOWN_TO_VIEWERS, revision_views, service_view, service_views

@@ -16,9 +16,9 @@ from swarmlet.api import contracts
 from swarmlet.api.access.auditing import IS_RECORDED, record_request
 from swarmlet.api.access.callers import CALLER
 from swarmlet.api.access.forwarding import NETWORK
-from swarmlet.api.access.rights import Right, Scope, catch_up, check_right, needs, principal_of
 from swarmlet.api.requests import PEER, ApiRoutes, body
 from swarmlet.api.resources.tasks import named_task
+from swarmlet.api.rights import Right, Scope, catch_up, check_right, needs, principal_of
 from swarmlet.api.sessions.policy import admit_debug, admit_user
 from swarmlet.api.sessions.upgrade import check_upgrade, upgraded
 from swarmlet.cluster.audit.records import AuditOutcome

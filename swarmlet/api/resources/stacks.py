@@ -5,7 +5,6 @@ from functools import partial
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.deploy.workflow import Deployment
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import ReadQuery
@@ -22,6 +21,7 @@ from swarmlet.api.requests import (
     write,
 )
 from swarmlet.api.resources.secrets import received
+from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest, ExportView, PlanView, StackView
 from swarmlet.api.service_views import service_views

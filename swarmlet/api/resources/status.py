@@ -3,11 +3,11 @@
 from aiohttp import web
 
 import swarmlet
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.contracts import JSON
 from swarmlet.api.peer import Moment
 from swarmlet.api.requests import PEER, ApiRoutes
 from swarmlet.api.resources.nodes import node_views
+from swarmlet.api.rights import Right, Scope, needs, principal_of, public
 from swarmlet.api.schema.cluster import LinkView, RaftRole, StatusView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views

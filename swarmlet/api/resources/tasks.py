@@ -5,12 +5,12 @@ from contextlib import aclosing
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
 from swarmlet.api.queries import Flag, Query, UnixTime, WholeNumber
 from swarmlet.api.requests import PEER, ApiRoutes, answer, is_dry_run, query, streamed, would
 from swarmlet.api.resources.nodes import nodes_called
+from swarmlet.api.rights import Right, Scope, needs, principal_of
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.services import GAP, LOG_LINES_TYPE, LogLineView, TaskView, TraceStep, TraceView
 from swarmlet.cluster.transport import PeerUnavailable

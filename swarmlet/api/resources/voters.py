@@ -2,10 +2,10 @@
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, needs
 from swarmlet.api.peer import Moment
 from swarmlet.api.queries import ReadQuery
 from swarmlet.api.requests import PEER, ApiRoutes, answer, body, commit, read
+from swarmlet.api.rights import Right, needs
 from swarmlet.api.schema.cluster import RaftRole, VotersReply, VotersRequest, VotersView, VoterView
 from swarmlet.cluster.raft.core.durable import Membership
 from swarmlet.cluster.raft.log_positions import LogPositions

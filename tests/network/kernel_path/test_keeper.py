@@ -13,5 +13,5 @@ from tests.network.own_network import said_in_own_network
 @pytest.mark.parametrize("scene", SCENES)
 def test_on_a_real_bridge(scene: Callable[..., object], filters_bridges: bool) -> None:
     said_in_own_network(
-        f"from tests.traffic.kernel_path.kernel_scenes import *; play({scene.__name__}, {filters_bridges})"
+        f"from tests.network.kernel_path.kernel_scenes import *; play({scene.__name__}, {filters_bridges})"
     )
