@@ -51,7 +51,7 @@ services:
     command: [sh, -c, '{BEAT}']
     volumes: ["{beats}:/beats"]
     stop_grace_period: 1s
-    x-swarmlet: {{exclusive: true}}
+    x-swarmlet: {{exclusive: true, pin_to_data: false}}  # the lab's hosts share that folder
   tidy:
     image: swarmlet-demo:latest
     command: [sh, -c, "sleep 1"]

@@ -44,6 +44,7 @@ from swarmlet.api.resources import (
     networks,
     nodes,
     oidc,
+    one_off,
     openapi,
     policies,
     secrets,
@@ -67,7 +68,7 @@ RESOURCES = (
     deaths,
     access,
     secrets, sessions,
-    policies,
+    one_off, policies,
 )  # fmt: skip
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 BODY_BYTES_MAX = 4 * 1024 * 1024

@@ -34,7 +34,8 @@ SHOWN_TO_VIEWERS = ("image", "deploy.", "ports", "networks")
 def service_views(moment: Moment) -> list[ServiceView]:
     tasks: dict[ServiceId, list[Task]] = defaultdict(list)
     for task in moment.state.tasks.values():
-        tasks[task.value.service].append(task.value)
+        if not task.value.is_one_off:
+            tasks[task.value.service].append(task.value)
     services = (found.value for found in moment.state.services.values())
     return sorted((service_view(moment, service, tasks[service.id]) for service in services), key=lambda view: view.id)
 
@@ -63,7 +64,7 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
         and is_done
         and not _moves(moment, service, current)
     ):
-        state, problem = ServiceState.CONVERGED, ""
+        state, problem = ServiceState.CONVERGED, placement.message if _on_draining_node(moment, running) else ""
     else:
         state = ServiceState.STUCK if problem and _is_failing(moment, current, placement) else ServiceState.PROGRESSING
     looping = sum(status.crash_looping for status in map(moment.status, current) if status)
@@ -73,7 +74,6 @@ def service_view(moment: Moment, service: Service, tasks: list[Task]) -> Service
     told = (
         differences(moment.observed, service, current, moment.http_ports),
         kept_by_data(moment, service),
-        left_behind(moment, running),
     )
     return ServiceView.of(
         service,
@@ -124,12 +124,6 @@ def kept_by_data(moment: Moment, service: Service) -> str:
     return f"stays on {', '.join(sorted(stays))}, which its placement excludes: its data is there" if stays else ""
 
 
-def left_behind(moment: Moment, tasks: Iterable[Task]) -> str:
-    """Where the data is of tasks that had to begin without it."""
-    lost = sorted({moment.node_name(task.data_left_on) for task in tasks if task.data_left_on})
-    return f"began with empty volumes: its data is on {', '.join(lost)}, which was lost" if lost else ""
-
-
 def _wanted(moment: Moment, service: Service, running: Iterable[Task]) -> int:
     if service.spec.mode is Mode.REPLICATED:
         return moment.state.replicas_of(service)
@@ -141,6 +135,11 @@ def _moves(moment: Moment, service: Service, tasks: list[Task]) -> bool:
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return False
     return any(moment.eligibility.why_misplaced(service.id, service.spec, task.node) for task in tasks)
+
+
+def _on_draining_node(moment: Moment, tasks: list[Task]) -> bool:
+    nodes = (moment.state.nodes.get(task.node) for task in tasks)
+    return any(node is not None and node.value.drain is not None for node in nodes)
 
 
 def _still_runs(moment: Moment, task: Task) -> bool:

@@ -37,7 +37,9 @@ PANELS = {
         "stacks.stacks", "deaths.deaths",
     ),
     "Who is told": ("alerts.alerts", "alerts.receiver_app", "alerts.silence_app"),
-    "Into a task": ("sessions.exec_", "sessions.attach", "sessions.debug", "sessions.cp", "sessions.port_forward"),
+    "Into a task": (
+        "sessions.exec_", "run.run", "sessions.attach", "sessions.debug", "sessions.cp", "sessions.port_forward",
+    ),
     "Where it runs": ("nodes.nodes", "nodes.node_app", "nodes.rebalance", "nodes.voters"),
     "Who may use it": (
         "login.login", "login.logout", "access.whoami", "audit.audit", "contexts.context_app", "access.access_app",
@@ -55,7 +57,7 @@ PANELS = {
 }  # fmt: skip
 """Where the commands are below `commands`, in groups for `swarmlet --help`, in the order in which people come to need
 them. A function is a command of its name, and `NAME_app` the commands below `swarmlet NAME`."""
-SESSIONS = {"attach", "debug", "exec", "port-forward"}
+SESSIONS = {"attach", "debug", "exec", "port-forward", "run"}
 PLAIN = {*SESSIONS, "agent", "authority", "example", "get", "recover", "restore", "reveal"}
 """Commands that print the same for everybody. All others have `--output`."""
 ON_THIS_HOST = {"agent", "compose", "context", "init", "join", "recover", "restore", "version"}
@@ -75,7 +77,6 @@ HINTS = {
     **dict.fromkeys(("ls", "list", "service"), "`swarmlet services`"),
     "stack": "`swarmlet stacks`",
     **dict.fromkeys(("up", "apply"), "`swarmlet deploy STACK compose.yaml`"),
-    "run": "`swarmlet deploy STACK compose.yaml`, or `swarmlet job run STACK.JOB`",
     "start": "`swarmlet scale STACK.SERVICE 1`",
     "stop": "`swarmlet scale STACK.SERVICE 0`",
     **dict.fromkeys(("down", "rm", "delete"), "`swarmlet remove STACK`"),
@@ -106,7 +107,7 @@ def _loaded(name: str) -> Any:
     if isinstance(found, typer.Typer):
         alone.add_typer(found, name=name, rich_help_panel=panel)
     else:
-        settings = {"allow_interspersed_args": name != "exec"}  # there, later options are the program's
+        settings = {"allow_interspersed_args": name not in ("exec", "run")}  # there, later options are the program's
         alone.command(name, rich_help_panel=panel, context_settings=settings)(found)
     made: Any = typer.main.get_group(alone).commands[name]
     below = getattr(made, "commands", {})

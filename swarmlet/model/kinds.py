@@ -41,7 +41,7 @@ from swarmlet.model.secrets import (
     StateKey,
 )
 from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
-from swarmlet.model.service.job import JOB_RUNS, JOBS, Job, JobRun
+from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun
 from swarmlet.model.spec import TaskTemplate, autoscaled
 
 
@@ -129,6 +129,7 @@ KINDS: Mapping[str, Kind] = {
             of_nodes=True,
         ),
         Kind(objects.NODES, objects.Node, of_nodes=True),
+        Kind(objects.DATA_LOCATIONS, objects.DataLocation, owners=(OF_NODE,), writer=Writer.LEADER, of_nodes=True),
         Kind(objects.VOTERS, objects.VoterList, of_nodes=True),
         Kind(objects.PORTS, objects.PortsTaken),
         Kind(objects.ADDRESSES, objects.VirtualAddress, owners=(OF_SERVICE,), writer=Writer.LEADER),
@@ -141,6 +142,8 @@ KINDS: Mapping[str, Kind] = {
         Kind(POLICIES, SecurityPolicy),
         Kind(JOBS, Job, owners=(OF_JOB,)),
         Kind(JOB_RUNS, JobRun, owners=(OF_JOB,)),
+        # A restored backup must not run a command again.
+        Kind(ONE_OFF_RUNS, OneOffRun, owners=(OF_SERVICE,), of_nodes=True),
         # A restored backup must not revive what was revoked since.
         Kind(CREDENTIALS, Credential, (Index("digest"), Index("root")), of_nodes=True),
         Kind(REGISTRATION_LOCK, RegistrationLock),

@@ -11,7 +11,7 @@ from enum import StrEnum
 from pydantic import Field
 
 from swarmlet.model.frozen import Frozen, Stored
-from swarmlet.model.ids import NO_NODE, NodeId, RevisionHash, ServiceId, StackName, TaskId
+from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
 from swarmlet.model.service.job import RunId, TaskOutcome
 from swarmlet.model.service.placement import Taint
 from swarmlet.model.spec import ServiceSpec, TaskTemplate, own_network
@@ -26,6 +26,7 @@ ADDRESSES = "addresses/"
 SUBNETS = "subnets/"
 RELEASED = "released/"
 ASLEEP = "asleep/"
+DATA_LOCATIONS = "data/"
 TEMPLATES = "templates/"
 """Of tasks, and in services and their revisions; and the files in them: see `references`."""
 SUBNET_ADDRESSES = 256
@@ -85,6 +86,8 @@ class Task(Stored, key=TASKS + "{id}"):
     `controllers.dependencies.init_services`): what its node says of it is lost with the node."""
     run: RunId = RunId("")
     """The run of a job that it belongs to; empty for a service's task. Its `slot` is the completion that it is for."""
+    is_one_off: bool = False
+    """Its `run` is a `OneOffRun`. It has its service's identity and permissions, but is not one of the replicas."""
     outcome: TaskOutcome = TaskOutcome.NONE
     devices: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     """Ids of those of its node's devices that are its own, by kind. A kind that it reserves and that is not here is
@@ -92,8 +95,6 @@ class Task(Stored, key=TASKS + "{id}"):
 
     image_digest: str = ""
     """By which a registry gives the very image that its revision's first task fetched; empty where none has."""
-    data_left_on: NodeId = NO_NODE
-    """A lost node that has the volumes of the task before: this one began with empty ones."""
 
     @property
     def may_start(self) -> bool:
@@ -117,6 +118,9 @@ class Drain(Frozen):
     deadline: float | None = None
     """Wall time after which what is left there is stopped, whatever it costs; None never does that."""
 
+    def is_overdue(self, now: float) -> bool:
+        return self.deadline is not None and now >= self.deadline
+
 
 class Node(Stored, key=NODES + "{id}"):
     """A member of the cluster as the leader last confirmed it. Its addresses and facts are observed, not agreed."""
@@ -137,6 +141,19 @@ class Node(Stored, key=NODES + "{id}"):
     """Wall times at which it last went down, a few, the latest last. A node that does so often is avoided."""
     is_worker: bool = False
     """Its identity has the role `node`: the labels that it gives itself don't count."""
+
+
+class DataLocation(Stored, key=DATA_LOCATIONS + "{id}"):
+    """The node that holds one replica's copy of a volume or host path. It is deleted only with that node."""
+
+    id: str
+    """A digest of `name` and `slot`."""
+    name: str
+    """For example `volume shop_data` or `path /srv/db of shop.db`."""
+    slot: int
+    node: NodeId
+    only_task: TaskId = TaskId("")
+    """The first task that was placed on this copy; empty once it has started, or a second one was placed."""
 
 
 class VoterList(Stored, key=VOTERS + "list"):

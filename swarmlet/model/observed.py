@@ -147,6 +147,11 @@ class TaskStatus(Frozen):
         return " ".join(printable(self.last_death.verdict[:VERDICT_CHARS_MAX]).split())
 
     @property
+    def never_started(self) -> bool:
+        """Its node has seen all of its life, and it knows of no container of it."""
+        return self.never_served and not self.image_id and self.exit_code is None
+
+    @property
     def waits(self) -> bool:
         """Nothing of it runs: its node has yet to start it, and may not be able to."""
         return self.phase in (Phase.PENDING, Phase.PULLING) and not self.out_of_sight

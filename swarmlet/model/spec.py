@@ -113,8 +113,14 @@ class Mount(Frozen):
 
     @property
     def keeps_data(self) -> bool:
-        """On its node, for the tasks that come after."""
-        return self.kind is MountKind.VOLUME and self.source != "" and not self.is_shared
+        """Whether later tasks need files that exist only on this task's node.
+
+        True for named and anonymous volumes and for writable host paths. False for tmpfs, for volumes on a network
+        file system, for read-only host paths, and for system paths such as sockets and devices.
+        """
+        if self.kind is MountKind.VOLUME:
+            return not self.is_shared and self.driver_options.get("type") != "tmpfs"
+        return self.is_written_path
 
     @property
     def is_shared(self) -> bool:
@@ -421,6 +427,8 @@ class ServiceSpec(Frozen):
     rollout: RolloutPolicy = RolloutPolicy()
     max_unavailable: MaxUnavailable = MaxUnavailable()
     placement: Placement = Placement()
+    pin_to_data: bool = True
+    """False lets tasks start away from their data, because it is disposable or the same on every node."""
     priority: int = Field(default=0, ge=-PRIORITY_MAX, le=PRIORITY_MAX)
     """A task that finds no room may displace tasks of services with a lower one."""
     autoscale: Autoscale | None = None
@@ -437,6 +445,18 @@ class ServiceSpec(Frozen):
     def answered(self) -> tuple[tuple[HttpRoute, HttpPolicy], ...]:
         """The routes at which nodes answer."""
         return tuple((route, route.policy) for route in self.ingress if route.policy is not None)
+
+    @property
+    def data_mounts(self) -> tuple[Mount, ...]:
+        """The mounts whose location is recorded. Global tasks never move, and a job's anonymous volumes start empty."""
+        if self.mode is Mode.GLOBAL:
+            return ()
+        return tuple(mount for mount in self.template.mounts if mount.keeps_data and (mount.source or not self.job))
+
+    @property
+    def is_pinned_by_data(self) -> bool:
+        """Whether each replica may run only on the node that has its data."""
+        return self.pin_to_data and bool(self.data_mounts)
 
     @property
     def keeps_writes(self) -> bool:

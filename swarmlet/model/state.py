@@ -21,7 +21,7 @@ from swarmlet.model.releases.reading import read, text_field
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, RevisionOutcome, Rollout
 from swarmlet.model.service.autoscale import AUTOSCALING, Autoscaling
-from swarmlet.model.service.job import JOB_RUNS, JOBS, Job, JobRun, RunId
+from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun, RunId
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.tables import REFERENCE, References, Table
 from swarmlet.model.transaction import Versioned
@@ -60,6 +60,7 @@ class ClusterState:
         self.services: Mapping[ServiceId, Versioned[objects.Service]] = self.tables[objects.SERVICES].objects
         self.tasks: Mapping[TaskId, Versioned[objects.Task]] = self.tables[objects.TASKS].objects
         self.nodes: Mapping[NodeId, Versioned[objects.Node]] = self.tables[objects.NODES].objects
+        self.data_locations: Mapping[str, Versioned[objects.DataLocation]] = self.tables[objects.DATA_LOCATIONS].objects
         self.rollouts: Mapping[ServiceId, Versioned[Rollout]] = self.tables[ROLLOUTS].objects
         self.history: Mapping[ServiceId, Mapping[int, Versioned[Revision]]] = self.tables[HISTORY].by["service"]
         """By number; of services that have none there is no entry."""
@@ -67,6 +68,7 @@ class ClusterState:
         self.asleep: Mapping[ServiceId, Versioned[objects.Asleep]] = self.tables[objects.ASLEEP].objects
         self.jobs: Mapping[ServiceId, Versioned[Job]] = self.tables[JOBS].objects
         self.job_runs: Mapping[RunId, Versioned[JobRun]] = self.tables[JOB_RUNS].objects
+        self.one_off_runs: Mapping[RunId, Versioned[OneOffRun]] = self.tables[ONE_OFF_RUNS].objects
         self.identities: Mapping[NodeId, Versioned[NodeIdentity]] = self.tables[IDENTITIES].objects
 
     def role_of(self, node: NodeId) -> NodeRole | None:
@@ -181,6 +183,9 @@ class ClusterState:
     def tasks_on(self, node: NodeId) -> list[objects.Task]:
         return [each.value for each in self.tables[objects.TASKS].by["node"].get(node, {}).values()]
 
+    def data_on(self, node: NodeId) -> list[objects.DataLocation]:
+        return [each.value for each in self.tables[objects.DATA_LOCATIONS].by["node"].get(node, {}).values()]
+
     def unreadable_tasks(self) -> dict[TaskId, str]:
         """And what of each is not understood."""
         return {
@@ -190,6 +195,13 @@ class ClusterState:
         }
 
     def tasks_of(self, service: ServiceId) -> list[Versioned[objects.Task]]:
+        """Return the service's tasks, without those of one-off commands, which must get no traffic."""
+        return [task for task in self.all_tasks_of(service) if not task.value.is_one_off]
+
+    def one_off_runs_of(self, service: ServiceId) -> list[Versioned[OneOffRun]]:
+        return [run for _, run in sorted(self.tables[ONE_OFF_RUNS].by["service"].get(service, {}).items())]
+
+    def all_tasks_of(self, service: ServiceId) -> list[Versioned[objects.Task]]:
         return list(self.tables[objects.TASKS].by["service"].get(service, {}).values())
 
     def address_of(self, service: ServiceId) -> str | None:

@@ -333,7 +333,8 @@ def predecessors(task: Task, others: Iterable[Task]) -> tuple[TaskId, ...]:
     """Those of its slot, back to when that was last on another node. A job's tasks each begin anew."""
     if task.run:
         return ()
-    here = {each.generation: each.id for each in others if (each.service, each.slot) == (task.service, task.slot)}
+    replicas = (each for each in others if not each.run)
+    here = {each.generation: each.id for each in replicas if (each.service, each.slot) == (task.service, task.slot)}
     return tuple(here[each] for each in takewhile(here.__contains__, range(task.generation - 1, -1, -1)))
 
 

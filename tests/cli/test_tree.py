@@ -29,7 +29,7 @@ ONLY_READ = {
 }  # fmt: skip
 """Besides the listings."""
 WITHOUT_DRY_RUN = {
-    "only the container knows what would happen": {"exec", "attach", "debug", "cp", "port-forward"},
+    "only the container knows what would happen": {"exec", "attach", "debug", "cp", "port-forward", "run"},
     "it is a trial itself": {"receiver test"},
     "it sets up this host": {"init", "join", "agent", "ca recover"},
     "without --yes it only tells": {"recover"},

@@ -33,6 +33,7 @@ ALLOWED = (
     (r"GET diagnose(/bundle)?", "viewer", "any"),
     (r"GET policy-findings", "deployer", "any"),
     (r"POST (tasks|services)/.*/(exec|attach|debug|download|upload|forward)", "admin", "own"),
+    (r"(PUT|DELETE) services/.*/one-offs/.*", "admin", "own"),
     (r"GET stacks/.*/export/.*", "deployer", "own"),
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),
     (r"\w+ (stacks|services|tasks|jobs|runs)/.*", "deployer", "own"),

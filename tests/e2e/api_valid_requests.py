@@ -84,6 +84,10 @@ class ValidRequests:
                 eventually("it has an authority", lambda: self._agent.get(f"/v1/{path}"), WITHIN_S)
             case "POST services/{service}/rollback" | "POST services/{service}/rollout":
                 valid = at({"action": "pause"} if path.endswith("rollout") else {"to": 1}, service=self._rolling_out())
+            case "PUT services/{service}/one-offs/{name}" | "GET services/{service}/one-offs/{name}":
+                service, command = self._deployed("scale: 0"), {"command": ["true"]}
+                ask("PUT", f"/v1/services/{service}/one-offs/a", command)
+                valid = at(command if label.startswith("PUT") else None, service=service, name="a")
             case "POST tasks/{task}/retry":
                 valid = at(task=self._failing())
             case "DELETE nodes/{node}":

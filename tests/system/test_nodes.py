@@ -293,7 +293,8 @@ def _compose(folder: Path, beat: str) -> Path:
     file.write_text(
         "services:\n  only:\n    image: swarmlet-demo:latest\n"
         f"    command:\n      - sh\n      - -c\n      - '{beat}'\n"
-        f"    volumes: ['{folder}:/beats']\n    stop_grace_period: 1s\n    x-swarmlet: {{exclusive: true}}\n"
+        f"    volumes: ['{folder}:/beats']\n    stop_grace_period: 1s\n"
+        "    x-swarmlet: {exclusive: true, pin_to_data: false}\n"  # the lab's hosts share that folder
     )
     return file
 

@@ -26,6 +26,8 @@ from swarmlet.monitoring.diagnosis.facts import (
 )
 from swarmlet.workloads.admission.policies.summary import policy_changes, policy_summary
 from swarmlet.workloads.controllers.stacks.differences import field_changes
+from swarmlet.workloads.scheduler.filters import data_is_there
+from swarmlet.workloads.scheduler.rules import name_of
 from swarmlet.workloads.secrets.templates import opened_spec
 
 SERVICES_MAX = 200
@@ -87,6 +89,7 @@ def service_facts(moment: Moment, vault: Vault, service: Service, scope: Diagnos
         depends_on=tuple(service_id(service.stack, name) for name in spec.depends_on),
         problem=problem.message,
         is_unplaceable=bool(problem.unplaceable),
+        waits_for_data=any(each.reason == name_of(data_is_there) for each in problem.unplaceable),
         per_node=problem.per_node,
         closed_ports=tuple(closed_ports(moment.observed, service, moment.http_ports)),
         failure=failure,

@@ -28,7 +28,7 @@ from swarmlet.model.observed import Health, ObservedState
 from swarmlet.model.releases.reading import text_field
 from swarmlet.model.revisions import HISTORY, ROLLOUTS
 from swarmlet.model.service.autoscale import AUTOSCALING
-from swarmlet.model.service.job import JOB_RUNS, JOBS
+from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS
 from swarmlet.model.state import ClusterState
 
 KEEPALIVE_S = 15.0
@@ -92,7 +92,7 @@ def _may_see(principal: Principal, change: Change) -> bool:
         return True
     if change.key.startswith(NAMED_BY_STACK):
         return principal.sees(change.key.partition("/")[2])
-    if change.key.startswith((TASKS, JOB_RUNS)) and change.value is not None:
+    if change.key.startswith((TASKS, JOB_RUNS, ONE_OFF_RUNS)) and change.value is not None:
         return principal.sees(text_field(change.value, "service"))
     return False
 

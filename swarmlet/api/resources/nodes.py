@@ -215,6 +215,7 @@ def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
         node_role=moment.state.role_of(node) or "",
         labels={key: own[key] for key in own if key not in ignored} | (agreed.labels if agreed else {}),
         tasks=tasks,
+        data=sorted({location.name for location in moment.state.data_on(node)}),
         drain=_drain(moment, agreed, agreed.drain) if agreed and agreed.drain else None,
         problems=[
             *told.messages,
@@ -227,7 +228,7 @@ def _node(moment: Moment, node: NodeId, tasks: int) -> NodeView:
 def _drain(moment: Moment, node: Node, drain: Drain) -> DrainView:
     left: dict[str, int] = defaultdict(int)
     stopping: dict[str, str] = {}
-    grace_s = 0.0
+    grace_s, held, others_leave = 0.0, set[str](), False
     for task in moment.state.tasks_on(node.id):
         status = moment.status(task)
         ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
@@ -236,6 +237,18 @@ def _drain(moment: Moment, node: Node, drain: Drain) -> DrainView:
             grace_s = max(grace_s, task.template.stops_within_s)
             if task.desired is Desired.STOP:
                 stopping[task.service] = f"is stopping, has up to {task.template.stops_within_s:g} s to end"
+                others_leave = True
+            elif not task.run and not ended and moment.eligibility.is_held_by_data(task.service):
+                held.add(task.service)
+            elif task.slot and not ended:  # global tasks (slot 0) wait for all others
+                others_leave = True
     problems = {service: moment.problem(ServiceId(service)).message for service in left}
     waits_for = stopping | {service: problem for service, problem in problems.items() if problem}
-    return DrainView.of(drain, left=dict(sorted(left.items())), waits_for=waits_for, stop_grace_s=grace_s)
+    return DrainView.of(
+        drain,
+        left=dict(sorted(left.items())),
+        waits_for=waits_for,
+        stop_grace_s=grace_s,
+        held_by_data=sorted(held),
+        is_blocked=bool(held) and not others_leave and drain.deadline is None,
+    )

@@ -47,7 +47,7 @@ class LogsQuery(Query):
 @routes.shows("/v1/tasks", query=TasksQuery)
 @needs(Right.READ, Scope.FILTERED)
 def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
-    """Tasks that are to run, and with `all=1` also those that were told to stop and are still remembered.
+    """Tasks that are to run, and with `all=1` also those that were told to stop, and one-off commands.
 
     A node that was forgotten takes its stopped tasks along: nobody will ever report their end.
     """
@@ -57,6 +57,7 @@ def list_tasks(moment: Moment, request: web.Request) -> list[TaskView]:
         task.value
         for task in moment.state.tasks.values()
         if (task.value.desired is Desired.RUN or (filters.all and moment.is_member(task.value.node)))
+        and (filters.all or not task.value.is_one_off)
         and filters.service in (None, task.value.service)
         and filters.stack in (None, task.value.service.partition(".")[0])
         and filters.node in (None, task.value.node, moment.node_name(task.value.node))

@@ -81,6 +81,10 @@ class DrainView(Schema):
     """By service or job: why it is not gone yet, where there is more to it than a little time."""
     stop_grace_s: float = 0.0
     """The longest time that any of them may take to end once it is told to."""
+    held_by_data: list[str] = Field(default_factory=list)
+    """Services whose tasks keep running there because their data is there. Only a deadline stops them."""
+    is_blocked: bool = False
+    """Everything that can leave has left, and the drain cannot finish without a deadline."""
 
 
 class NodeView(Schema):
@@ -109,6 +113,8 @@ class NodeView(Schema):
     taints: list[TaintView] = Field(default_factory=list)
     drain: DrainView | None = None
     """While everything is to leave it, and until it is uncordoned."""
+    data: list[str] = Field(default_factory=list)
+    """The volumes and host paths that pin replicas to this node. Removing the node gives them up."""
     problems: list[str] = Field(default_factory=list)
     """What keeps it from its work now; empty when all is well."""
 

@@ -114,7 +114,10 @@ def drain(
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
-    """Cordon a node and let everything leave it, under the services' `max_unavailable`. Ends by `node uncordon`."""
+    """Cordon a node and let everything leave it, under the services' `max_unavailable`. Ends by `node uncordon`.
+
+    Tasks whose data is on the node cannot move: they keep running, unless --deadline stops them.
+    """
     client = connect()
     deadline_s = None if deadline is None else duration_s(deadline)
     if deadline is not None:
@@ -180,17 +183,29 @@ def _effect(word: str, effect: str) -> str:
 @node_app.command()
 def forget(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Strike a node off whose host never returns. It must be down, and nothing assigned to it."""
-    confirm(f"Forget the node {node}, with its labels and taints?", yes)
-    reply = connect().nodes.forget(node)
-    report(reply, f"{node}: forgotten")
+    client = connect()
+    loss = _data_loss(client, node)
+    confirm(" ".join([*loss, f"Forget the node {node}, with its labels and taints?"]), yes)
+    reply = client.nodes.forget(node)
+    report(reply, [f"{node}: forgotten", *loss])
 
 
 @node_app.command()
 def remove(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
     """Cut a node off at once and for good, also a stolen one. Drain a healthy node first."""
-    confirm(f"Cut the node {node} off for good?", yes)
-    reply = connect().nodes.remove(node)
-    report(reply, [f"{node}: removed; its certificate and its join token are useless now", *reply.warnings])
+    client = connect()
+    loss = _data_loss(client, node)
+    confirm(" ".join([*loss, f"Cut the node {node} off for good?"]), yes)
+    reply = client.nodes.remove(node)
+    report(reply, [f"{node}: removed; its certificate and its join token are useless now", *loss, *reply.warnings])
+
+
+def _data_loss(client: ApiClient, node: str) -> list[str]:
+    """Return a warning that names the data which removing the node gives up; empty if it holds none."""
+    data = client.nodes.get(node).data
+    return (
+        [f"This gives up the data on {node} ({', '.join(data)}): its services start empty elsewhere."] if data else []
+    )
 
 
 @node_app.command()
@@ -226,6 +241,12 @@ def _wait_drained(
         if not view.drain.left:
             return
         left = _left(view.drain)
+        if view.drain.is_blocked:
+            raise Failed(
+                "DataOnNode",
+                f"{node} is not drained: {', '.join(view.drain.held_by_data)} cannot move, because the data is there. "
+                f"'swarmlet node drain {node} --deadline 0' stops the tasks until 'swarmlet node uncordon {node}'",
+            )
         progress.say(f"left: {left}")
         grace_s = max(grace_s, view.drain.stop_grace_s)
         ended_by_s = math.inf if deadline_s is None else deadline_s + grace_s + DEADLINE_PATIENCE_S

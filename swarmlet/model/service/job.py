@@ -17,6 +17,7 @@ from swarmlet.model.ids import NodeId, RevisionHash, ServiceId
 
 JOBS = "jobs/"
 JOB_RUNS = "job_runs/"
+ONE_OFF_RUNS = "one_off_runs/"
 
 RunId = NewType("RunId", str)
 
@@ -91,6 +92,7 @@ class Cause(StrEnum):
     DEPLOY = "deploy"
     SCHEDULE = "schedule"
     REQUEST = "request"
+    ONE_OFF = "one-off"
 
 
 class RunState(StrEnum):
@@ -139,6 +141,15 @@ class JobRun(Stored, key=JOB_RUNS + "{id}"):
     @property
     def completions(self) -> int:
         return len(self.nodes) or self.policy.completions
+
+
+class OneOffRun(JobRun, key=ONE_OFF_RUNS + "{id}"):
+    """A single command in a new task of any service (`swarmlet run`). While it is pending, `reason` says why."""
+
+    command: tuple[str, ...]
+    sealed_command: str = Field(default="", repr=False)
+    """As in `TaskTemplate`: where this is set, `command` is a placeholder."""
+    exit_code: int | None = None
 
 
 class TaskOutcome(StrEnum):

@@ -122,6 +122,8 @@ class ServiceFacts(Frozen):
     problem: str = ""
     """In the leader's words."""
     is_unplaceable: bool = False
+    waits_for_data: bool = False
+    """A replica cannot be placed on the node that has its data."""
     per_node: dict[str, str] = Field(default_factory=dict)
     closed_ports: tuple[str, ...] = ()
     failure: str = ""

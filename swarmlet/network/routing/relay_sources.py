@@ -46,7 +46,7 @@ class _CallerNodes:
 
     def of_service(self, id_: ServiceId) -> set[NodeId]:
         if id_ not in self._of_services:
-            tasks = self._state.tasks_of(id_) if id_ in self._state.services else ()
+            tasks = self._state.all_tasks_of(id_) if id_ in self._state.services else ()
             self._of_services[id_] = {each.value.node for each in tasks}
         return self._of_services[id_]
 
@@ -68,7 +68,7 @@ def _guarded(state: ClusterState, service: Service, known: _CallerNodes) -> Guar
     callers = service.spec.allow_from
     if callers is None or any(each.addresses and not each.ports for each in callers):
         return None
-    tasks = [each.value for each in state.tasks_of(service.id)]
+    tasks = [each.value for each in state.all_tasks_of(service.id)]
     open_ports = {port for each in callers if each.addresses for port in each.ports}
     for template in (service.spec.template, *(each.template for each in tasks)):
         open_ports |= {*template.ingress_ports, *(each.target for each in template.ports)}

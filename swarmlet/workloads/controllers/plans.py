@@ -18,6 +18,7 @@ from msgspec import Struct, field
 
 from swarmlet.model.ids import NO_NODE, ServiceId, StackName
 from swarmlet.model.service.job import RunId
+from swarmlet.workloads.controllers.jobs.one_off import plan_one_off_runs
 from swarmlet.workloads.controllers.jobs.runs import RunPlan, plan_runs
 from swarmlet.workloads.controllers.services.eviction import DisruptionBudget, may_stop_first
 from swarmlet.workloads.controllers.services.plan import ServicePlan, plan_service
@@ -42,6 +43,7 @@ class Plans(Struct, frozen=True):
                         plans.services[id_] = plan_service(view, declared[id_])
                     else:
                         plans.runs.update(plan_runs(view, declared[id_]))
+                    plans.runs.update(plan_one_off_runs(view, declared[id_]))
         let_leave(view, plans.services)
         return plans
 

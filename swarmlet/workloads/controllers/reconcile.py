@@ -32,7 +32,7 @@ from swarmlet.workloads.controllers.changes.steps import StopDecision, pack
 from swarmlet.workloads.controllers.dependencies import init_ends
 from swarmlet.workloads.controllers.outcome import Decisions, Outcome, Situation, legible
 from swarmlet.workloads.controllers.placement.allocations import Allocations
-from swarmlet.workloads.controllers.placement.jobs import plan_job
+from swarmlet.workloads.controllers.placement.jobs import place_one_off_runs, plan_job
 from swarmlet.workloads.controllers.placement.rebalance import gently
 from swarmlet.workloads.controllers.placement.reservations import ReservationLedger
 from swarmlet.workloads.controllers.placement.tasks import Placing
@@ -118,6 +118,9 @@ def _place(
     for id_ in (each.value.id for each in by_priority if each.value.id in plans):
         with view.deciding_on(id_):
             placing.fill(plans[id_], beside=True)
+    for id_ in sorted(ids & {run.value.service for run in view.state.one_off_runs.values()}):
+        with view.deciding_on(id_):
+            place_one_off_runs(view, id_, placing, decisions)
     return PlacedPlans(planned, decisions)
 
 
@@ -126,9 +129,9 @@ def _claim(plan: ServicePlan | None) -> int:
     vacancies = plan.vacancies if plan is not None else ()
     if plan is None or not any(each.key in plan.newest for each in vacancies):
         return 3
-    if not any(plan.made_room(each) for each in vacancies):
-        return 2
-    return 0 if any(plan.files_at(each) for each in vacancies) else 1
+    if plan.service.spec.is_pinned_by_data:
+        return 0
+    return 1 if any(plan.made_room(each) for each in vacancies) else 2
 
 
 def _finish(view: ClusterView, placed: PlacedPlans, among: Collection[ServiceId] | None) -> Decisions:
@@ -149,7 +152,7 @@ def _finish(view: ClusterView, placed: PlacedPlans, among: Collection[ServiceId]
     for id_, turn in of_jobs.items():
         # What is left of runs that are no more stops before another one begins.
         decisions.of_services.setdefault(id_, []).extend(turn)
-    wanting = {id_ for id_, plan in plans.services.items() if plan.vacancies}
+    wanting = {id_ for id_, plan in plans.services.items() if plan.vacancies or plan.waits_for_data_node}
     decisions.wanting = frozenset(wanting | {run.service.id for run in plans.runs.values() if run.vacancies})
     return decisions
 
@@ -170,6 +173,7 @@ def outcome_of(
     of_services = {id_: turn for id_, turn in decided.of_services.items() if turn}
     written = _written([*of_nodes, *(each for turn in of_services.values() for each in turn)])
     others = pack(init_ends(view, written), "how tasks ended that others wait for")
+    others += pack(view.data.confirmations(written), "data is in use on its node")
     written |= _written(others)
     scaled, moments = scale_all(situation, lambda id_: (each.task for each in view.tasks_of(id_)), written)
     others += scaled

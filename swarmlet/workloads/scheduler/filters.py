@@ -28,6 +28,19 @@ DISK_FAILED = "takes no writes to its disk, or did not a moment ago"
 Refusals = Iterator[Refusing]
 
 
+def data_is_there(request: PlacementRequest, cluster: Cluster) -> Refusals:
+    """The node holds all of the task's data. Elsewhere the task would start on an empty or stale copy."""
+    holders = request.data_nodes
+
+    def refusal(node: NodeAccount) -> str | None:
+        if node.id not in holders:
+            return "does not have its data"
+        return "has only part of its data" if len(holders) > 1 else None
+
+    if holders:
+        yield Refusing(refusal)
+
+
 # What became of a node, and what people said of it
 
 
@@ -169,7 +182,8 @@ def image_can_be_had(request: PlacementRequest, cluster: Cluster) -> Refusals:
     def refusal(node: NodeAccount) -> str | None:
         return "could not get the image" if image in node.images_missed and image not in node.images else None
 
-    if any(node.images_missed for node in cluster.nodes.values()):
+    # A task that is pinned by its data has no other node to try.
+    if not request.data_nodes and any(node.images_missed for node in cluster.nodes.values()):
         yield Refusing(refusal)
 
 
@@ -180,7 +194,7 @@ def disk_takes_writes(request: PlacementRequest, cluster: Cluster) -> Refusals:
     def refusal(node: NodeAccount) -> str | None:
         return DISK_FAILED if node.disk_failed and volumes.isdisjoint(node.volumes) else None
 
-    belongs_there = request.on_every_node or request.has_files
+    belongs_there = request.on_every_node or request.data_nodes
     if not belongs_there and any(node.disk_failed for node in cluster.nodes.values()):
         yield Refusing(refusal)
 
@@ -240,6 +254,7 @@ ELIGIBILITY = (platform_matches, constraints_hold)
 """What a node has to be for a service, however full it is, whether or not it answers, whatever people said of it."""
 
 FILTERS = (
+    data_is_there,
     node_is_up,
     node_is_alive,
     node_is_new_enough,

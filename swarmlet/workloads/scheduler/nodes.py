@@ -41,8 +41,8 @@ class PlacementRequest(Struct, frozen=True):
     """It is a global service's and for its node's own sake: a cordon does not keep it away."""
     is_single: bool = False
     """Its service has no other task, which could have the same volumes on another node."""
-    has_files: bool = False
-    """The one before it has left files for it on the node that is asked."""
+    data_nodes: frozenset[NodeId] = frozenset()
+    """The nodes that hold its data. With one it can run only there; with several, nowhere."""
 
     @property
     def repels(self) -> list[tuple[str, ServiceId]]:

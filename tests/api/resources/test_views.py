@@ -276,15 +276,6 @@ def test_a_service_has_not_converged_while_a_task_is_where_it_may_not_stay(
     assert (view.state, view.ready, view.problem) == (state, 1, problem)
 
 
-def test_a_service_says_that_it_began_without_the_data_of_a_lost_node() -> None:
-    task = a_task(1, N2, data_left_on=N1)
-
-    (view,) = service_views(a_moment([task], [a_status(task)], replicas=1, liveness={N1: Liveness.DEAD}))
-
-    said = "began with empty volumes: its data is on host-n1, which was lost"
-    assert (view.state, view.problem) == (ServiceState.CONVERGED, said)
-
-
 def test_networks_are_listed_with_whom_they_join_and_by_which_names() -> None:
     def a_service(name: str, **spec: Any) -> Service:
         made = ServiceSpec(name=name, template=TEMPLATE, **spec)

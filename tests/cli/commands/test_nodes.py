@@ -22,6 +22,7 @@ class OneNode(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Answers)
         self.asked: list[tuple[str, str, bytes]] = []
         self.drains = True
+        self.data: list[str] = []
         self.grace_s = 0.0
         self.lefts: list[dict[str, int]] = []
 
@@ -31,7 +32,7 @@ class OneNode(ThreadingHTTPServer):
         drain = DrainView(since=1.0, left=left, waits_for=waits_for, stop_grace_s=self.grace_s) if self.drains else None
         return NodeView(
             id="id1", name="node1", address="10.0.0.1:8421", liveness="alive", status="up", role=RaftRole.VOTER,
-            cordoned=True, drain=drain,
+            cordoned=True, drain=drain, data=self.data,
         )  # fmt: skip
 
 
@@ -148,6 +149,16 @@ def test_a_deadline_that_is_no_duration_says_what_to_write(peer: OneNode, deadli
 
     assert isinstance(shown.exception, BadWord) and "90s, 5m or 1h" in str(shown.exception)
     assert peer.asked == []
+
+
+def test_the_question_before_forgetting_a_node_names_its_data(peer: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer.data, questions = ["volume shop_data"], []
+    monkeypatch.setattr(nodes, "confirm", lambda question, _yes: questions.append(question))
+
+    shown = CliRunner().invoke(app, ["node", "forget", "node1"])
+
+    assert "gives up the data on node1 (volume shop_data)" in questions[0]
+    assert "volume shop_data" in shown.stdout
 
 
 def test_a_node_is_forgotten(peer: OneNode) -> None:

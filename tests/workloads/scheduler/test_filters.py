@@ -87,7 +87,7 @@ def test_a_node_with_a_full_disk_gets_only_what_belongs_there() -> None:
 
     assert why(a_request(), node).startswith("takes no writes to its disk")
     assert why(a_request(on_every_node=True), node) == ""
-    assert why(a_request(has_files=True), node) == ""
+    assert why(a_request(data_nodes=frozenset({node.id})), node) == ""
     assert why(a_request(volumes=("web_data", "other")), node) == ""
 
 

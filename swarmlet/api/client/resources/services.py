@@ -19,6 +19,7 @@ from swarmlet.api.client.calls import (
 )
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import services as schema
+from swarmlet.api.schema.one_off import OneOffRequest, OneOffView
 
 LOG_SILENCE_S_MAX = 60.0
 """Of a log that is not followed: a longer silence is a dead connection."""
@@ -32,6 +33,21 @@ class ServicesApi(Calls[ModeT]):
     @call
     def get(self, service: str) -> Call[schema.ServiceView]:
         return get(path_to("services", service), schema.ServiceView)
+
+    @call
+    def start_one_off(self, service: str, name: str, wanted: OneOffRequest) -> Call[WriteReply]:
+        """Run a command once in a new task of the service. Choose a random `name`: repeating it starts nothing."""
+        return change("PUT", path_to("services", service, "one-offs", name), WriteReply, wanted)
+
+    @call
+    def get_one_off(self, service: str, name: str) -> Call[OneOffView]:
+        """Return a one-off command's state, task and exit code."""
+        return get(path_to("services", service, "one-offs", name), OneOffView)
+
+    @call
+    def remove_one_off(self, service: str, name: str) -> Call[WriteReply]:
+        """Stop a one-off command if it still runs, and delete its task and output."""
+        return change("DELETE", path_to("services", service, "one-offs", name), WriteReply)
 
     @call
     def declared(self, service: str) -> Call[schema.DeclaredService]:

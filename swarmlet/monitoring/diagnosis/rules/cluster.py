@@ -15,12 +15,19 @@ class UnschedulableRule:
         if not service.is_unplaceable:
             return None
         nodes = [f"{node}: {why}" for node, why in sorted(service.per_node.items())[:NODES_SHOWN_MAX]]
+        summary, advice = (
+            "has tasks that no node can take",
+            "lower its reservations, loosen its constraints, or add a node",
+        )
+        if service.waits_for_data:
+            summary = "waits for the node that has its data"
+            advice = "bring that node back, uncordon it or make room there; removing the node gives up the data"
         return Hypothesis(
             RootCause.UNSCHEDULABLE,
             Grounds.MEASURED,
-            "has tasks that no node can take",
+            summary,
             (service.problem, *nodes),
-            "lower its reservations, loosen its constraints, or add a node",
+            advice,
             f"swarmlet explain {service.id}",
         )
 

@@ -318,6 +318,7 @@ class Extension(Fields):
     readiness = key(Readiness.read, None)
     max_unavailable = key(_max_unavailable, MaxUnavailable())
     exclusive = key(read.boolean, False)
+    pin_to_data = key(read.boolean, True)
     on_crash_loop = key(read.one_of(*CrashLoopAction), CrashLoopAction.PARK)
     rollout = part(RolloutFields)
     autoscale = key(AutoscaleFields.read, None)

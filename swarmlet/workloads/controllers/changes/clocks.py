@@ -85,6 +85,7 @@ def _written(state: ClusterState, now: float) -> Iterator[tuple[Iterable[Version
     yield state.nodes.values(), ("status_since",)
     yield (each for each in state.jobs.values() if _has_leapt(each.value, now)), ("decided_until", "missed_last")
     yield state.job_runs.values(), ("created_at",)
+    yield state.one_off_runs.values(), ("created_at",)
     yield state.rollouts.values(), ("begun_at", "judged_from", "step_reached_at")
 
 

@@ -210,7 +210,9 @@ def _judge(view: ClusterView, plan: RunPlan, slots: dict[int, _Completion], is_l
         plan.end(RunState.SUCCEEDED, now)
     elif not open_:
         plan.end(RunState.FAILED, now, "all of its nodes were lost, or take none of its tasks any more")
-    elif run.revision != plan.service.revision:
+    elif run.cause is Cause.ONE_OFF and run.lost:
+        plan.end(RunState.FAILED, now, "its node was lost or had to be left; the command may have run in part")
+    elif run.revision != plan.service.revision and not (run.cause is Cause.ONE_OFF and run.started):
         plan.end(RunState.CANCELLED, now, "a new revision was deployed")
     elif redeployed:
         plan.end(RunState.CANCELLED, now, "the job was deployed anew")

@@ -1,7 +1,9 @@
 """Which nodes a service's tasks may be on, by what these are and by what people say of them. Whether there is room, and
 all that concerns new tasks alone, is the scheduler's business.
 
-Rules: everything leaves a draining node; what does not tolerate a no-execute taint leaves that node. A cordon, or a
+Tasks that are pinned by their data stay on a draining node until the drain's deadline: no other node can run them.
+
+Rules: all others leave a draining node; what does not tolerate a no-execute taint leaves that node. A cordon, or a
 no-schedule taint, moves nothing. A task whose node is not (or no longer) what its service asks for leaves it, unless
 its data is there, which it would find nowhere else. Tasks of other revisions are left to the rollout, which replaces
 them anyway: those that stand in for them meanwhile are placed as they were. Only members of pods, which leave together,
@@ -62,6 +64,10 @@ class Eligibility:
         is_open = has_task or not any(_repels(taint, spec) for taint in node.taints)
         return is_open and not must_leave(node, spec) and not self.ineligible_because(spec, node.id)
 
+    def is_held_by_data(self, service: ServiceId) -> bool:
+        """Return whether the service, or another member of its pod, is pinned by its data."""
+        return service in self._held
+
     def why_misplaced(self, service: ServiceId, spec: ServiceSpec, node: NodeId) -> str:
         """Why a task that is there has to leave it; empty where it may stay."""
         return "" if service in self._held else self.ineligible_because(spec, node)
@@ -73,14 +79,14 @@ class Eligibility:
         is_closed = account.cordoned or account.disk_failed or any(_repels(taint, spec) for taint in account.taints)
         return is_alive and not is_closed and not self.ineligible_because(spec, node)
 
-    def why_stranded(self, task: Task, spec: ServiceSpec | None, status: TaskStatus | None) -> str:
+    def why_stranded(self, task: Task, spec: ServiceSpec, status: TaskStatus | None) -> str:
         """Why a task has to leave a node that can't start it; empty where no other one is known to do better, or where
-        the task belongs there: by its files, its pod, or its service."""
+        the task belongs there: by its pod or its service. The caller checks whether its data holds it."""
         account = self._nodes.get(task.node)
-        if status is None or account is None or spec is None or spec.mode is Mode.GLOBAL or task.template.pod:
+        if status is None or account is None or spec.mode is Mode.GLOBAL or task.template.pod:
             return ""
         lacks_image = bool(status.lacks_image) and status.lacks_image not in account.images
-        lacks_disk = account.disk_failed and status.waits and not _has_written(task, spec, status)
+        lacks_disk = account.disk_failed and status.waits
         if not (lacks_image or lacks_disk) or _volumes_of(task) & account.volumes:
             return ""
         if lacks_disk and any(self.is_open(each, spec) for each in self._nodes):
@@ -91,13 +97,7 @@ class Eligibility:
 
 
 def _volumes_of(task: Task) -> set[str]:
-    return {volume_key(each.source) for each in task.template.mounts if each.keeps_data}
-
-
-def _has_written(task: Task, spec: ServiceSpec, status: TaskStatus) -> bool:
-    """Whether the service may have files on the task's node, by this task or by the one that made room for it."""
-    is_first = status.never_served and task.generation == 0
-    return spec.job is None and spec.keeps_writes and not is_first
+    return {volume_key(each.source) for each in task.template.mounts if each.keeps_data and each.source}
 
 
 def _ineligible_because(spec: ServiceSpec, node: NodeAccount) -> str:
@@ -108,12 +108,14 @@ def _ineligible_because(spec: ServiceSpec, node: NodeAccount) -> str:
     return f"{node.name}: {refusal}" if refusal else ""
 
 
-def why_evicted(task: Task, record: NodeRecord | None, service: Service | None, eligibility: Eligibility) -> str:
+def why_evicted(
+    task: Task, record: NodeRecord | None, service: Service | None, eligibility: Eligibility, now: float
+) -> str:
     """Empty for a task that may stay where it is."""
     spec = service.spec if service else None
     if record is not None:
         node = record.node
-        if node.drain is not None:
+        if node.drain is not None and (node.drain.is_overdue(now) or not eligibility.is_held_by_data(task.service)):
             return f"{node.name} is drained"
         if (taint := repelled_by(node, spec)) is not None:
             return f"{node.name} has the taint {taint.key}"
@@ -123,15 +125,10 @@ def why_evicted(task: Task, record: NodeRecord | None, service: Service | None, 
     return task.relocate
 
 
-def keeps_data(spec: ServiceSpec) -> bool:
-    """Whether its tasks have volumes of their nodes': on another node they would find other data, or none."""
-    return any(mount.keeps_data for mount in spec.template.mounts)
-
-
 def runs_alone(spec: ServiceSpec) -> bool:
     """Whether no two tasks of one slot may run at once: a successor starts when its predecessor is gone."""
     stop_first = spec.rollout.update.order is Order.STOP_FIRST and not spec.rollout.blue_green
-    return stop_first or spec.template.exclusive or keeps_data(spec)
+    return stop_first or spec.template.exclusive or any(mount.keeps_data for mount in spec.template.mounts)
 
 
 def must_leave(node: Node, spec: ServiceSpec | None) -> bool:

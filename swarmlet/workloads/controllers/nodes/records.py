@@ -23,7 +23,7 @@ from swarmlet.model.image_cache import image_key, volume_key
 from swarmlet.model.objects import Node, NodeStatus, Service
 from swarmlet.model.observed import Liveness, ObservedNode, Phase
 from swarmlet.model.service.placement import Placement, Toleration, architecture
-from swarmlet.model.spec import Mode, Resources, ServiceSpec, TaskTemplate, total
+from swarmlet.model.spec import Mode, Mount, MountKind, Resources, ServiceSpec, TaskTemplate, total
 from swarmlet.model.transaction import Compare, Versioned
 from swarmlet.workloads.controllers.outcome import ControllerSettings, Situation
 from swarmlet.workloads.scheduler import NodeAccount, PlacementRequest
@@ -182,12 +182,16 @@ def request_of(service: ServiceId, template: TaskTemplate, spec: ServiceSpec | N
         placement=spec.placement if spec else Placement(),
         priority=spec.priority if spec else 0,
         image=image_key(template.image),
-        volumes=tuple(volume_key(mount.source) for mount in template.mounts if mount.keeps_data),
+        volumes=tuple(volume_key(mount.source) for mount in template.mounts if mount.keeps_data and _is_named(mount)),
         paths=tuple(volume_key(mount.source) for mount in template.mounts if mount.is_written_path),
         host_ports=template.host_ports,
         on_every_node=spec is not None and spec.mode is Mode.GLOBAL,
         is_single=spec is not None and spec.mode is Mode.REPLICATED and spec.replicas == 1 and spec.autoscale is None,
     )
+
+
+def _is_named(mount: Mount) -> bool:
+    return mount.kind is MountKind.VOLUME and mount.source != ""
 
 
 def together(own: PlacementRequest, members: Iterable[Service]) -> PlacementRequest:

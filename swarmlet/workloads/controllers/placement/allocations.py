@@ -19,6 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId
+from swarmlet.model.objects import Service
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.workloads.controllers.isolation import isolated
 from swarmlet.workloads.controllers.nodes.records import NodeRecord, node_account, request_of
@@ -124,7 +125,7 @@ def _of_service(view: ClusterView, service: ServiceId, plan: ServicePlan | None)
         if not (each.standing is Standing.ENDED or each.is_gone or view.is_dead(each)):
             is_planned = spec is not None and spec.job is not None and each.task.run in view.state.job_runs
             request = _with_its_own(each, request_of(service, each.task.template, spec))
-            yield Allocation(each, request, not each.runs, is_planned and not is_aside)
+            yield Allocation(each, request, not each.runs or each.task.is_one_off, is_planned and not is_aside)
 
 
 def takes_nothing(view: ClusterView, each: TaskRecord) -> bool:
@@ -150,6 +151,13 @@ class PlacementVerdicts(Struct, frozen=True):
     """Of a task: why it is to leave its node."""
 
 
+def _next_slot(view: ClusterView, service: Service) -> int:
+    """Return the lowest slot that has no task of the current revision."""
+    tasks = view.tasks_of(service.id)
+    filled = {each.task.slot for each in tasks if each.runs and each.task.revision == service.revision}
+    return min(set(range(1, len(filled) + 2)) - filled)
+
+
 def explain_place(
     situation: Situation, service: ServiceId, template: TaskTemplate, task: TaskId | None = None
 ) -> PlacementVerdicts:
@@ -165,4 +173,7 @@ def explain_place(
     view, there, allocations = isolated(allocate)
     own = next((each for each in there if each.task.id == task), None)
     ledger = allocations.ledger(view, without=[own] if own else [])
+    if stored is not None:
+        slot = situation.state.tasks[task].value.slot if task else _next_slot(view, stored.value)
+        request = replace(request, data_nodes=view.data.nodes_of(stored.value, slot))
     return PlacementVerdicts(explain(request, ledger.cluster), own.task.eviction_reason if own else "")

@@ -7,8 +7,9 @@ the next pass, which that change brings about.
 """
 
 from swarmlet.model.frozen import encode
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
-from swarmlet.model.service.job import Concurrency, RunState
+from swarmlet.model.service.job import Cause, Concurrency, RunState
 from swarmlet.model.service.schedule import BadSchedule
 from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import Transaction, write
@@ -21,6 +22,7 @@ from swarmlet.workloads.controllers.outcome import Decisions, Report
 from swarmlet.workloads.controllers.placement.tasks import Placing
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 
+NODES_SHOWN_MAX = 5
 TASKS_PER_PASS_MAX = 100
 """Of one run: so many tasks fit into one transaction."""
 
@@ -56,6 +58,28 @@ def plan_job(view: ClusterView, service: Versioned[Service], placing: Placing, d
         decisions.problems[id_] = report.problem(id_)
 
 
+def place_one_off_runs(view: ClusterView, service: ServiceId, placing: Placing, decisions: Decisions) -> None:
+    """Start a service's one-off commands, record how they ended, and delete those that no client has cleaned up."""
+    for stored in view.state.one_off_runs_of(service):
+        plan = placing.reservations.plans.runs[stored.value.id]
+        open_slots(view, plan)
+        _start(plan, placing)
+        if plan.run.state.is_active:
+            # Not a problem of the service itself, so it is told through the run.
+            nodes = [f"{node}: {why}" for node, why in plan.report.per_node.items()][:NODES_SHOWN_MAX]
+            plan.run = plan.run.model_copy(update={"reason": "; ".join((*plan.report.lines, *nodes))})
+        step, rests_on_change = _step(view, plan)
+        if step is None and not plan.run.state.is_active:
+            expires_at = plan.run.ended_at + view.settings.dead_kept_s
+            view.wake_after(expires_at)
+            step = stored.deleted() if view.now >= expires_at else None
+        if step is not None and rests_on_change:
+            decisions.with_nodes.append(step)
+        elif step is not None:
+            reason = f"{service}: one-off command {plan.run.id} ({plan.run.state})"
+            decisions.of_services.setdefault(service, []).extend(pack([step], reason))
+
+
 def _is_held(view: ClusterView, plan: RunPlan, in_the_way: bool) -> bool:
     run = plan.run
     if run.started or not run.state.is_active:
@@ -72,7 +96,8 @@ def _start(plan: RunPlan, placing: Placing) -> None:
     if plan.vacancies:
         size_bytes = len(encode(plan.service.spec.template))
         room = min(TASKS_PER_PASS_MAX - len(plan.stops), max(BYTES_MAX // size_bytes, 1))
-        of = f"{plan.run.completions} tasks of run {plan.run.number}"
+        is_one_off = plan.run.cause is Cause.ONE_OFF
+        of = "1 task" if is_one_off else f"{plan.run.completions} tasks of run {plan.run.number}"
         placing.place(plan, plan.vacancies[: max(room, 0)], of)
 
 

@@ -4,7 +4,7 @@ Rules: empty slots of all services (and jobs) come before anyone's rollout, thos
 what finds no room some may be reserved (see `reservations`). Every creation is guarded by the service it was read from,
 the node it goes to, and the absence of its key.
 
-A service that writes to its node's files, and stopped there to make room for a new revision, goes on there if it can.
+A replica whose data is on a node goes to that node or waits (see `data_locations`), and so does its whole pod.
 
 All members of a pod instance are on one node, or none of them anywhere (decision record 0059):
 - The first member that is placed decides for all: the node has to have room for the whole pod and to be what every
@@ -25,20 +25,19 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, TaskId
-from swarmlet.model.image_cache import volume_key
-from swarmlet.model.objects import Service, Task
+from swarmlet.model.objects import DataLocation, Service, Task
 from swarmlet.model.observed import UnplaceableTasks
-from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Compare, write
 from swarmlet.workloads.controllers.nodes.records import NodeRecord, request_of, together
 from swarmlet.workloads.controllers.placement.reservations import ReservationLedger
-from swarmlet.workloads.controllers.services import eviction, revision_history
+from swarmlet.workloads.controllers.services import data_waits, eviction, revision_history
 from swarmlet.workloads.controllers.services.plan import Creation, Plan, ServicePlan, Vacancy
 from swarmlet.workloads.controllers.services.revision_history import INSTANT_S
 from swarmlet.workloads.controllers.view.cluster import ClusterView
 from swarmlet.workloads.controllers.view.pods import PodKey, key_of
-from swarmlet.workloads.controllers.view.task import TaskRecord
 from swarmlet.workloads.scheduler import Placed, PlacementRequest, Unplaceable
+from swarmlet.workloads.scheduler.filters import data_is_there
+from swarmlet.workloads.scheduler.rules import name_of
 
 COLLISIONS_MAX = 100
 """48 bits hardly ever collide once; a hundred times in a row is a fault of ours."""
@@ -63,6 +62,8 @@ class Placing:
         """Where each is, or will be."""
         self._witnesses: dict[PodKey, Compare] = {}
         """Of a task that is there and stays: it has to hold for another one to be placed beside it."""
+        self._data_written: set[str] = set()
+        """Keys of the data locations that this pass writes."""
         plans = reservations.plans.services
         for key, anchor in view.pods.anchors.items():
             members = view.pods.members.get((key.stack, key.pod), ())
@@ -90,6 +91,44 @@ class Placing:
             return
         service = alike[0].service
         request = request_of(service.id, service.spec.template, service.spec)
+        free = []
+        for vacancy in alike:
+            if self._data_written and not self._data_written.isdisjoint(self.view.data.keys(service, vacancy.key[0])):
+                continue  # another service has just claimed a volume that they share: follow it in the next pass
+            if locations := self._data_of(vacancy):
+                self._place_with_data(plan, vacancy, request, locations)
+            else:
+                free.append(vacancy)
+        if free:
+            self._place_anywhere(plan, free, request, of)
+
+    def _data_of(self, vacancy: Vacancy) -> list[DataLocation]:
+        pod = vacancy.pod
+        members = self.view.pods.members.get((pod.stack, pod.pod), []) if pod else []
+        services = [vacancy.service, *(member for member in members if member.id != vacancy.service.id)]
+        return [location for service in services for location in self.view.data.of(service, vacancy.key[0])]
+
+    def _place_with_data(
+        self, plan: Plan, vacancy: Vacancy, request: PlacementRequest, locations: Sequence[DataLocation]
+    ) -> None:
+        request = replace(request, data_nodes=frozenset(location.node for location in locations))
+        node, replica = min(request.data_nodes), f"replica {vacancy.key[0]}"
+        answers = self._ask(plan, [vacancy], request)
+        plan.creations += [self._creation(plan, vacancy, placed) for _, placed in answers.placed]
+        if not answers.reserved and not answers.unplaced:
+            return
+        if answers.reserved or (not vacancy.beside and self.reservations.has_room_soon(request, node)):
+            plan.report.say(f"{replica} waits until other tasks on {self.view.name_of(node)} have stopped")
+            return
+        refusal = answers.refused[0].reasons.get(node, "the rest of its pod is on another node")
+        plan.waits_because = f"{replica} waits, {data_waits.describe_wait(self.view, locations, refusal)}"
+        plan.report.say(plan.waits_because)
+        plan.report.per_node.setdefault(self.view.name_of(node), refusal)
+        unplaceable, reason = plan.report.unplaceable, name_of(data_is_there)
+        count = unplaceable.pop().count if unplaceable and unplaceable[-1].reason == reason else 0
+        unplaceable.append(UnplaceableTasks(count=count + 1, reason=reason, reservations=request.reservations))
+
+    def _place_anywhere(self, plan: Plan, alike: Sequence[Vacancy], request: PlacementRequest, of: str) -> None:
         answers = self._ask(plan, alike, request)
         if answers.reserved:
             plan.report.say(f"{answers.reserved} of {of} wait until those that make room for them are gone")
@@ -108,10 +147,10 @@ class Placing:
                 answer = ledger.place_on(each.node, request)
             elif each.pod:
                 answer = self._place_in_pod(each.pod, each.service, request)
+            elif request.data_nodes:
+                answer = ledger.place_on(min(request.data_nodes), request)
             else:
-                files_at = plan.files_at(each)
-                back = ledger.place_on(files_at, replace(request, has_files=True)) if files_at else None
-                answer = back if isinstance(back, Placed) else no_room or ledger.place(request)
+                answer = no_room or ledger.place(request)
             if isinstance(answer, Placed):
                 self.reservations.note(answer)
                 found.placed.append((each, answer))
@@ -188,11 +227,15 @@ class Placing:
             created_at=max(self.view.now, plan.begun_at, follows_at),
             generation=predecessor.task.generation + 1 if predecessor else 0,
             run=plan.run_id,
+            is_one_off=plan.run_id in self.view.state.one_off_runs,
             devices=dict(placed.request.allocated),
-            data_left_on=_data_left_on(service, node, predecessor),
         )
         witness = self._witnesses.get(vacancy.pod) if vacancy.pod else None
         step = write(task, None).given(plan.compare, node.compare, *([witness] if witness else []))
+        if service.spec.pin_to_data or not task.is_one_off:  # else the location stays where the replica last ran
+            locations = self.view.data.record(service, task)
+            self._data_written.update(operation.key for operation in locations.operations)
+            step = step.plus(locations)
         return Creation(vacancy, task, step, node)
 
     def _slot(self, plan: Plan, vacancy: Vacancy) -> str:
@@ -207,22 +250,6 @@ def _image_digest(view: ClusterView, service: Service, node: NodeRecord) -> str:
     facts = node.observed.facts if node.observed else None
     digests = revision_history.image_digests(view.state, service.id, service.revision)
     return digests.get(facts.architecture, "") if facts else ""
-
-
-def _data_left_on(service: Service, node: NodeRecord, predecessor: TaskRecord | None) -> NodeId:
-    """The lost node that has data for the new task, whose own node has none."""
-    if predecessor is None or not predecessor.on_lost_node:
-        return NO_NODE
-    of_now, of_before = map(_own_volumes, (service.spec.template, predecessor.task.template))
-    there = node.observed.facts.volumes if node.observed and node.observed.facts else ()
-    if not of_now & of_before - {*there}:
-        return NO_NODE
-    return predecessor.task.data_left_on or predecessor.task.node
-
-
-def _own_volumes(template: TaskTemplate) -> set[str]:
-    """Of its node. What a driver is told to mount is mostly the same everywhere."""
-    return {volume_key(each.source) for each in template.mounts if each.keeps_data and not each.driver_options}
 
 
 def derived_task_id(

@@ -68,7 +68,8 @@ def autoscaled_on(node: NodeId, state: ClusterState) -> dict[TaskId, tuple[Prome
     """The node's tasks of autoscaled services, and the metrics they are to be asked for."""
     scalings = {id_: autoscaled(each.value.spec) for id_, each in state.services.items()}
     chosen = {id_: scaling.metrics for id_, scaling in scalings.items() if scaling is not None}
-    return {task.id: chosen[task.service] for task in state.tasks_on(node) if task.service in chosen}
+    tasks = (task for task in state.tasks_on(node) if task.service in chosen and not task.is_one_off)
+    return {task.id: chosen[task.service] for task in tasks}
 
 
 def kept_replicas(wanted: ServiceSpec, before: ServiceSpec | None) -> int:

@@ -49,7 +49,8 @@ def clear_removed(view: ClusterView, service: ServiceId) -> list[StopDecision]:
     stored = view.state.services.get(service)
     because, is_job = Compare(SERVICES + service, stored.revision if stored else 0), stored and stored.value.spec.job
     runs = view.state.job_runs if is_job else {}
-    left = [each for each in view.run_tasks_of(service) if each.task.run not in runs]
+    one_offs = view.state.one_off_runs if stored else {}
+    left = [each for each in view.run_tasks_of(service) if each.task.run not in runs and each.task.run not in one_offs]
     left += view.tasks_of(service) if stored is None or is_job else []
     stops = []
     for each in left:

@@ -76,7 +76,7 @@ def request_eviction(task: Versioned[Task], reason: str, to: NodeId = NO_NODE) -
 def is_overdue(view: ClusterView, task: TaskRecord) -> bool:
     """The deadline of its node's drain has passed."""
     drain = task.node.node.drain if task.node else None
-    return drain is not None and drain.deadline is not None and view.now >= drain.deadline
+    return drain is not None and drain.is_overdue(view.now)
 
 
 def may_stop_first(view: ClusterView, task: TaskRecord, services: Collection[Service]) -> bool:

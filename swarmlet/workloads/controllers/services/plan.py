@@ -35,7 +35,7 @@ from swarmlet.workloads.controllers.dependencies import waits_for
 from swarmlet.workloads.controllers.nodes.eligibility import runs_alone
 from swarmlet.workloads.controllers.nodes.records import NodeRecord
 from swarmlet.workloads.controllers.outcome import Report
-from swarmlet.workloads.controllers.services import eviction, revision_history, rollout
+from swarmlet.workloads.controllers.services import data_waits, eviction, revision_history, rollout
 from swarmlet.workloads.controllers.services.eviction import DisruptionBudget
 from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_failing, never_served
 from swarmlet.workloads.controllers.services.rollout_progress import RolloutProgress
@@ -104,12 +104,6 @@ class Plan(Struct, kw_only=True):
         last = None if vacancy.beside else self.newest.get(vacancy.key)
         return last if last is not None and last.task.stop_reason == MAKES_ROOM else None
 
-    def files_at(self, vacancy: Vacancy) -> NodeId | None:
-        """Where it has left files for the next one."""
-        last, replicas = self.made_room(vacancy), self.service.spec.replicas
-        has_left = last is not None and any(each.keeps_writes_of(replicas) for each in last.task.template.mounts)
-        return last.task.node if last is not None and has_left else None
-
 
 class ServicePlan(Plan, kw_only=True):
     slots: dict[SlotKey, Slot]
@@ -121,6 +115,8 @@ class ServicePlan(Plan, kw_only=True):
     """Tasks that are to leave their nodes before others take over from them, if they may."""
     excused: frozenset[TaskId] = frozenset()
     """Tasks that do not serve, and count against no budget of those who leave their nodes."""
+    waits_for_data_node: bool = False
+    """An old task keeps running because the node with its data would refuse the replacement."""
 
     @property
     def is_global(self) -> bool:
@@ -190,6 +186,7 @@ def _move_on(view: ClusterView, plan: ServicePlan) -> None:
     elif other and len(plan.slots) < plan.wanted:
         plan.report.say(other)
     progress.finish(plan.slots.values(), context)
+    _report_held_drains(view, plan)
     _report_stuck_rollout(view, plan)
 
 
@@ -257,6 +254,9 @@ def _clear_surplus_slots(plan: ServicePlan) -> None:
     if plan.service.spec.template.pod:
         # A pod's members keep the same slots.
         surplus = [slot for slot in plan.slots.values() if slot.key[0] > plan.wanted]
+    elif plan.service.spec.is_pinned_by_data:
+        # Data belongs to a slot number. If slot 3 stayed, its successor would be slot 1, on another copy.
+        surplus = [slot for slot in plan.slots.values() if not 1 <= slot.key[0] <= plan.wanted]
     else:
         surplus = _least_valuable(plan.slots.values(), len(plan.slots) - plan.wanted)
     for slot in surplus:
@@ -283,7 +283,8 @@ def _make_room(view: ClusterView, plan: ServicePlan, context: RolloutContext) ->
         return
     slots = plan.slots.values()
     outdated = sum(not slot.updated and not eviction.leaving(slot) for slot in slots)
-    if outdated and not plan.is_global and not eviction.has_somewhere_to_go(view, [plan.service]):
+    is_pinned = any(view.data.of(plan.service, slot.key[0]) for slot in slots)
+    if outdated and not plan.is_global and not is_pinned and not eviction.has_somewhere_to_go(view, [plan.service]):
         plan.stay(view, outdated)
         return
     budget = DisruptionBudget.of(plan.service.spec.max_unavailable, slots, plan.wanted)
@@ -295,14 +296,39 @@ def _make_room(view: ClusterView, plan: ServicePlan, context: RolloutContext) ->
     ]
     chosen: list[TaskRecord] = []
     for slot in rollout.turns(view, slots, context, among):
+        if is_pinned and _keeps_old_task(view, plan, slot):
+            continue
         if not budget.take(slot.best):
             break
         chosen += slot.outdated
     for each in chosen:
         plan.stop(each, each.eviction_reason or MAKES_ROOM, plan.compare, if_others_stay=True)
-    if not chosen and context.new_max is None and any(slot.outdated for slot in among):
+    if not chosen and not plan.waits_because and context.new_max is None and any(slot.outdated for slot in among):
         plan.waits_because = str(budget)
     plan.clear_slots()
+
+
+def _keeps_old_task(view: ClusterView, plan: ServicePlan, slot: Slot) -> bool:
+    """Return whether the slot's task must keep running because its replacement has no place, and report why."""
+    old = slot.best
+    if old.eviction_reason or not view.data.hold(plan.service, old.task):
+        return False
+    refusal = data_waits.replacement_refusal(view, plan.service, old)
+    if refusal:
+        why = data_waits.describe_wait(view, view.data.of(plan.service, old.task.slot), refusal)
+        plan.waits_because, plan.waits_for_data_node = f"replica {old.task.slot} is not replaced yet, {why}", True
+        plan.report.say(plan.waits_because)
+        plan.report.per_node.setdefault(view.name_of(old.task.node), refusal)
+    return bool(refusal)
+
+
+def _report_held_drains(view: ClusterView, plan: ServicePlan) -> None:
+    if not view.eligibility.is_held_by_data(plan.service.id):
+        return
+    for task in (task for slot in plan.slots.values() for task in slot):
+        is_draining = task.node is not None and task.node.node.drain is not None
+        if is_draining and not task.eviction_reason and task.standing is not Standing.ENDED:
+            plan.report.say(data_waits.describe_drain(view, task))
 
 
 def _let_leave(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:

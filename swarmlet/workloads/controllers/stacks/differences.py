@@ -50,7 +50,10 @@ _NAMES = (
     ("rollout.update", "deploy.update_config"),
     ("rollout.rollback", "deploy.rollback_config"),
     *((key, f"deploy.{key}") for key in ("mode", "placement", "replicas")),
-    *((key, f"x-swarmlet.{key}") for key in ("autoscale", "ingress", "job", "max_unavailable", "priority", "rollout")),
+    *(
+        (key, f"x-swarmlet.{key}")
+        for key in ("autoscale", "ingress", "job", "max_unavailable", "pin_to_data", "priority", "rollout")
+    ),
 )
 """The first prefix that fits is replaced."""
 _IDENTITIES = ("published", "target", "name", "key")

@@ -16,6 +16,7 @@ from swarmlet.model.service.job import RunId
 from swarmlet.model.spec import Mode
 from swarmlet.model.state import ClusterState, Versioned
 from swarmlet.workloads.controllers.isolation import ServiceFault, deciding_on
+from swarmlet.workloads.controllers.nodes.data_locations import DataLocations
 from swarmlet.workloads.controllers.nodes.eligibility import Eligibility, why_evicted
 from swarmlet.workloads.controllers.nodes.records import NodeRecord, node_account, node_records, unseen_until
 from swarmlet.workloads.controllers.outcome import ControllerSettings, Situation
@@ -81,6 +82,10 @@ class ClusterView(Struct):
                 view.wake_after(unseen_until(record.node, since, situation.settings))
         return view
 
+    @property
+    def data(self) -> DataLocations:
+        return DataLocations(self.state, self.nodes)
+
     def refresh(self, services: Iterable[ServiceId], observed: ObservedState, leases: Leases) -> None:
         """Take the tasks of these services as they are now. Those that share pods have to be told so afterwards."""
         for id_ in sorted(services):
@@ -88,7 +93,7 @@ class ClusterView(Struct):
                 del self.run_tasks[run]
             self.tasks.pop(id_, None)
             found: dict[RunId, list[TaskRecord]] = defaultdict(list)
-            for task in self.state.tasks_of(id_):
+            for task in self.state.all_tasks_of(id_):
                 found[task.value.run].append(self._seen(task, observed, leases))
             for siblings in found.values():
                 siblings.sort(key=lambda each: (each.task.created_at, each.id))
@@ -114,10 +119,10 @@ class ClusterView(Struct):
         # One that has ended does nothing there any more: to do its work again elsewhere would be once too often.
         if standing is not Standing.ENDED and task.service not in self.aside:
             try:
-                eviction_reason = why_evicted(task, record, service, self.eligibility)
-                eviction_reason = eviction_reason or self.eligibility.why_stranded(
-                    task, service.spec if service else None, status
-                )
+                eviction_reason = why_evicted(task, record, service, self.eligibility, self.now)
+                if not eviction_reason and service is not None:
+                    stranded = self.eligibility.why_stranded(task, service.spec, status)
+                    eviction_reason = stranded if stranded and not self.data.hold(service, task) else ""
             except Exception as error:
                 raise ServiceFault(task.service, error) from error
         over = task.desired is Desired.STOP and end <= self.now

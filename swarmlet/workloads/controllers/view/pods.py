@@ -19,7 +19,6 @@ from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.spec import Mode, ServiceSpec
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.controllers.nodes.eligibility import keeps_data
 from swarmlet.workloads.controllers.view.task import Standing, TaskRecord
 
 
@@ -60,7 +59,7 @@ def sharing_with(state: ClusterState, services: Collection[ServiceId]) -> frozen
 def held_by_data(state: ClusterState) -> frozenset[ServiceId]:
     """Services whose tasks stay where their volumes are, and all that share a pod with one of them."""
     specs = ((id_, each.value.spec) for id_, each in state.services.items())
-    return sharing_with(state, {id_ for id_, spec in specs if spec.mode is Mode.REPLICATED and keeps_data(spec)})
+    return sharing_with(state, {id_ for id_, spec in specs if spec.is_pinned_by_data and spec.job is None})
 
 
 class PodTasks(Struct, frozen=True):

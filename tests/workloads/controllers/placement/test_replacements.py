@@ -48,27 +48,6 @@ def test_of_several_that_stop_first_each_gets_its_own_place_back() -> None:
     assert deploy("2", *sizes) == before
 
 
-def test_a_task_that_begins_without_the_data_of_a_lost_node_says_where_that_is() -> None:
-    cluster = FakeCluster.of("n1", "n2")
-    volume = Mount(kind=MountKind.VOLUME, source="web_data", target="/data")
-    with_data = a_template().model_copy(update={"mounts": (volume,)})
-    cluster.deploy(a_stack(a_service("db", template=with_data), a_service("app")))
-    cluster.settle()
-    (first,) = cluster.running(DB)
-    assert not first.data_left_on
-
-    cluster.set_liveness(first.node, Liveness.DEAD)
-    cluster.settle()
-    (second,) = cluster.running(DB)
-    assert (second.node != first.node, second.data_left_on) == (True, first.node)
-    assert not cluster.running(APP)[0].data_left_on
-
-    newer = with_data.model_copy(update={"image": "web:2"})
-    cluster.deploy(a_stack(a_service("db", template=newer), a_service("app")))
-    cluster.settle()
-    assert not cluster.running(DB)[0].data_left_on, "it goes on with the data of the task before"
-
-
 def test_what_ran_before_a_reboot_comes_before_what_never_ran() -> None:
     """It would be off for good, for a service that has waited for room all along."""
     cluster = FakeCluster.of("n1", "n2")

@@ -28,8 +28,9 @@ DATA = Mount(kind=MountKind.VOLUME, target="/data", source="web_data")
 
 
 def a_service_with_a_volume(replicas: int, budget: MaxUnavailable | None = None) -> ServiceSpec:
+    """Return a service that may leave its volume behind, but never runs beside its successor."""
     template = a_template().model_copy(update={"mounts": (DATA,)})
-    spec = a_service(replicas=replicas, template=template)
+    spec = a_service(replicas=replicas, template=template).model_copy(update={"pin_to_data": False})
     return spec if budget is None else spec.model_copy(update={"max_unavailable": budget})
 
 

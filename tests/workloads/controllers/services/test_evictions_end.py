@@ -45,7 +45,7 @@ def run(cluster: FakeCluster, steps: int) -> None:
 def a_spec(version: str, replicas: int, policy: RolloutPolicy, budget: MaxUnavailable, *, data: bool) -> ServiceSpec:
     template = a_template(version).model_copy(update={"mounts": (DATA,) if data else ()})
     return a_service(replicas=replicas, template=template, rollout=policy).model_copy(
-        update={"max_unavailable": budget}
+        update={"max_unavailable": budget, "pin_to_data": False}  # pinned tasks do not leave
     )
 
 

@@ -1,0 +1,122 @@
+"""One-off commands (`swarmlet run`): a job run with a single task, made from any service's current template.
+
+Invariants:
+- The command gets at most one task. It is not retried after a failure or the loss of its node.
+- The task belongs to the service, so it has the service's secrets, networks, network policy and data node. It is not a
+  replica: `ClusterState.tasks_of` leaves it out, so it gets no traffic and takes no part in rollouts or scaling.
+- A deploy cancels a command that has not started, and lets one that has started finish.
+- Every run has a deadline, and the leader deletes a finished run that its client has left behind.
+"""
+
+from msgspec.structs import replace
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.model.objects import SERVICES, Service
+from swarmlet.model.service.container import Logging
+from swarmlet.model.service.job import Cause, JobPolicy, OneOffRun, RunId
+from swarmlet.model.service.placement import ServiceAffinity
+from swarmlet.model.spec import ImageHealthCheck, Mode, RestartCondition, RestartPolicy, ServiceSpec
+from swarmlet.model.state import ClusterState, Versioned
+from swarmlet.model.transaction import Transaction, write
+from swarmlet.workloads.admission import AdmissionRefusal, DesiredChange, RefusalKind, Refused, admitted
+from swarmlet.workloads.admission.refusals import known_service
+from swarmlet.workloads.controllers.jobs.begin import run_id
+from swarmlet.workloads.controllers.jobs.runs import RunPlan, plan_run
+from swarmlet.workloads.controllers.view.cluster import ClusterView
+
+ACTIVE_RUNS_MAX = 10
+"""Per service."""
+
+
+def one_off_id(service: ServiceId, name: str) -> RunId:
+    """Return the id of the run that a client has given this name. Names cannot collide across services."""
+    return run_id(service, Cause.ONE_OFF, name)
+
+
+def start(
+    state: ClusterState,
+    service: ServiceId,
+    name: str,
+    command: tuple[str, ...],
+    timeout_s: float,
+    now: float,
+    sealed_command: str = "",
+) -> Transaction:
+    """Return the transaction that starts a one-off command; an empty one if `name` has been started already.
+
+    Raises:
+        Refused: If the service is unknown or exclusive, has too many commands running, or admission refuses the task.
+    """
+    stored, id_ = known_service(state, service), one_off_id(service, name)
+    if id_ in state.one_off_runs:
+        return Transaction((), ())
+    if stored.value.spec.template.exclusive:
+        message = f"'{service}' is exclusive and cannot have a second task: use 'swarmlet exec {service}'"
+        raise Refused(AdmissionRefusal("exclusive", SERVICES + service, message))
+    if sum(run.value.state.is_active for run in state.one_off_runs_of(service)) >= ACTIVE_RUNS_MAX:
+        message = f"'{service}' already has {ACTIVE_RUNS_MAX} one-off commands running: wait until one has ended"
+        raise Refused(AdmissionRefusal("run-in-the-way", SERVICES + service, message, RefusalKind.IN_THE_WAY))
+    run = OneOffRun(
+        id=id_,
+        service=service,
+        number=1,
+        revision=stored.value.revision,
+        policy=JobPolicy(retries=0, deadline_s=timeout_s),
+        cause=Cause.ONE_OFF,
+        created_at=now,
+        command=command,
+        sealed_command=sealed_command,
+    )
+    compares = admitted(state, DesiredChange({service: _as_job(stored.value, run)}), now=now).compares
+    return write(run, None, f"{service}: one-off command {id_} requested").given(*compares)
+
+
+def remove(state: ClusterState, service: ServiceId, name: str) -> Transaction:
+    """Return the transaction that deletes a one-off run, if it exists. The leader then stops and deletes its task."""
+    stored = state.one_off_runs.get(one_off_id(service, name))
+    return stored.deleted(f"{service}: one-off command {stored.value.id} removed") if stored else Transaction((), ())
+
+
+def plan_one_off_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, RunPlan]:
+    """Plan each of the service's one-off runs as the only run of a job."""
+    plans = {}
+    for stored in view.state.one_off_runs_of(service.value.id):
+        job = replace(service, value=service.value.model_copy(update={"spec": _as_job(service.value, stored.value)}))
+        plan = plan_run(view, job, Versioned(stored.value, stored.revision), is_latest=True, redeployed=False)
+        if stored.value.state.is_active and not plan.run.state.is_active and plan.tasks:
+            plan.run = plan.run.model_copy(update={"exit_code": plan.tasks[-1].exit_code})
+        plans[stored.value.id] = plan
+    return plans
+
+
+def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
+    """Return the service as a job that runs the command once and serves nothing."""
+    spec, template = service.spec, service.spec.template
+    options = {"tty": False, "stdin_open": False, "logging": Logging()}  # the output is read from the task's log
+    task = {
+        "command": run.command,
+        "sealed_command": run.sealed_command,
+        "restart": RestartPolicy(condition=RestartCondition.NEVER),
+        "health_check": None,
+        "image_health_check": ImageHealthCheck(),
+        "readiness": None,
+        **dict.fromkeys(("ports", "exposed_ports", "ingress_ports", "scraped_ports", "proxy_protocol"), ()),
+        "pod": "",
+        "exclusive": False,
+        # It has to fit beside a replica that reserves most of the node with the data. Limits still apply.
+        "reservations": template.reservations.model_copy(update={"cpus": 0.0, "memory_bytes": 0}),
+        "options": template.options.model_copy(update=options),
+    }
+    beside_a_replica = ServiceAffinity(service=service.id, required=False)  # that node has the image
+    placement = spec.placement.model_copy(update={"affinities": (beside_a_replica,), "per_node_max": 0})
+    return spec.model_copy(
+        update={
+            "template": template.model_copy(update=task),
+            "job": run.policy,
+            "mode": Mode.REPLICATED,
+            "replicas": 1,
+            "placement": placement,
+            "autoscale": None,
+            "ingress": (),
+        }
+    )

@@ -1,0 +1,99 @@
+"""Which node holds a replica's data, and therefore has to run its next task.
+
+Invariants:
+- A `DataLocation` is written in the same transaction as the first task that mounts the data. Only the removal of its
+  node deletes it, so it outlives tasks, revisions, stacks and leaders. What nodes gossip about volumes never counts.
+- Each replica (slot) has its own copy. A named volume is identified by its name, so replica N of every service that
+  mounts it uses the same copy. Host paths and anonymous volumes belong to one service.
+- A location is ignored only when its node reports that the only task ever placed on it never got a container. This
+  lets a first deployment leave a node that lacks the image or has a full disk. Once the task has started, that
+  is recorded too, because a node that loses its containers would report the same of a task that has written data.
+"""
+
+import hashlib
+from collections.abc import Container, Iterator, Mapping
+
+from msgspec import Struct
+
+from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.objects import DATA_LOCATIONS, DataLocation, Service, Task
+from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.spec import MountKind
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, write
+from swarmlet.workloads.controllers.nodes.records import NodeRecord
+
+NO_TASK = TaskId("")
+
+
+class DataLocations(Struct, frozen=True):
+    state: ClusterState
+    nodes: Mapping[NodeId, NodeRecord]
+
+    def of(self, service: Service, slot: int) -> list[DataLocation]:
+        """Return the locations that bind the replica's next task; empty if it may run anywhere."""
+        if not service.spec.is_pinned_by_data:
+            return []
+        stored = (self.state.data_locations.get(id_) for id_, _ in _data_of(service, slot))
+        return [each.value for each in stored if each is not None and not self._is_unused(each.value)]
+
+    def nodes_of(self, service: Service, slot: int) -> frozenset[NodeId]:
+        return frozenset(location.node for location in self.of(service, slot))
+
+    def hold(self, service: Service, task: Task) -> bool:
+        """Return whether the task's node may have data for it, so that it must not be replaced elsewhere."""
+        return any(
+            location.only_task != task.id or not self._only_task_never_started(location)
+            for location in self.of(service, task.slot)
+        )
+
+    def keys(self, service: Service, slot: int) -> set[str]:
+        """Return the store keys of the replica's locations, whether or not they exist yet."""
+        return {DATA_LOCATIONS + id_ for id_, _ in _data_of(service, slot)}
+
+    def record(self, service: Service, task: Task) -> Transaction:
+        """Return the step that records a new task's data on its node, to be committed together with the task."""
+        step = Transaction((), ())
+        for id_, name in _data_of(service, task.slot):
+            stored = self.state.data_locations.get(id_)
+            if stored is None or stored.value.node != task.node or self._is_unused(stored.value):
+                location = DataLocation(id=id_, name=name, slot=task.slot, node=task.node, only_task=task.id)
+                step = step.plus(write(location, stored))
+            elif stored.value.only_task:
+                step = step.plus(stored.changed(only_task=NO_TASK))
+            else:
+                step = step.given(stored.compare)
+        return step
+
+    def confirmations(self, written: Container[str]) -> Iterator[Transaction]:
+        """Yield the steps that make locations final whose first task has started. `written` keys are skipped."""
+        for stored in self.state.data_locations.values():
+            status = self._status(stored.value) if stored.value.only_task else None
+            if status is not None and not status.never_started and stored.key not in written:
+                yield stored.changed(only_task=NO_TASK)
+
+    def _is_unused(self, location: DataLocation) -> bool:
+        status = self._status(location)
+        return status is not None and status.phase is Phase.STOPPED and status.never_started
+
+    def _only_task_never_started(self, location: DataLocation) -> bool:
+        status = self._status(location)
+        return status is not None and status.never_started
+
+    def _status(self, location: DataLocation) -> TaskStatus | None:
+        record = self.nodes.get(location.node)
+        return record.observed.tasks.get(location.only_task) if record and record.observed else None
+
+
+def _data_of(service: Service, slot: int) -> Iterator[tuple[str, str]]:
+    """Yield the id and name of each copy of data that the replica mounts."""
+    names = set()
+    for mount in service.spec.data_mounts:
+        if mount.kind is MountKind.BIND:
+            names.add(f"path {mount.source} of {service.id}")
+        elif mount.source:
+            names.add(f"volume {mount.source}")
+        else:
+            names.add(f"anonymous volume {mount.target} of {service.id}")
+    for name in sorted(names):
+        yield hashlib.sha256(f"{slot} {name}".encode()).hexdigest()[:24], name

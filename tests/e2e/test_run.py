@@ -1,0 +1,96 @@
+"""`swarmlet run` against real agents with the process runtime."""
+
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from lab.cluster import SWARMLET, Cluster, cluster, eventually
+from swarmlet.api.client import ApiClient, ApiError
+from swarmlet.api.schema.one_off import OneOffRequest
+
+WEB = "shop.web"
+COMPOSE = """
+services:
+  web:
+    image: swarmlet-demo:latest
+    command: [web]
+    environment: {GREETING: hello}
+    ports: ["8080:8080"]
+"""
+
+
+@pytest.fixture(scope="module")
+def shop() -> Iterator[Cluster]:
+    with cluster(1, "process", shared_key=False) as made:
+        made.start()
+        made.deploy("shop", COMPOSE)
+        made.wait_converged("shop", 60)
+        yield made
+
+
+def one_off_tasks(shop: Cluster) -> list[dict[str, Any]]:
+    replicas = {task["id"] for task in shop.tasks(WEB)}
+    return [task for task in shop.tasks(WEB, everything=True) if task["id"] not in replicas]
+
+
+def test_the_output_and_the_exit_status_are_the_commands_and_nothing_is_left(shop: Cluster) -> None:
+    done = shop.agents[0].cli("run", WEB, "sh", "-c", "echo $GREETING; echo oops >&2; exit 3", check=False)
+
+    assert (done.returncode, done.stdout) == (3, "hello\n")
+    assert "oops\n" in done.stderr
+    eventually("its task is deleted", lambda: not one_off_tasks(shop), 60)
+
+
+def test_output_is_streamed_the_task_gets_no_traffic_and_ctrl_c_stops_it(shop: Cluster) -> None:
+    agent, (replica,) = shop.agents[0], shop.tasks(WEB)
+    argv = [SWARMLET, "run", WEB, "sh", "-c", "echo begun; exec sleep 600"]
+    environment = {**os.environ, "SWARMLET_ADDR": f"unix://{agent.socket}"}
+    with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as running:
+        try:
+            assert running.stdout is not None and running.stdout.readline() == "begun\n"
+            eventually("it is ready", lambda: [task for task in one_off_tasks(shop) if task["ready"]], 60)
+            service = agent.get(f"/v1/services/{WEB}")
+            assert (service["state"], service["ready"]) == ("converged", 1)
+            assert {each["task"] for each in agent.get("/v1/traffic")["items"]} == {replica["id"]}
+        finally:
+            running.send_signal(signal.SIGINT)
+        assert running.wait(60) == 130
+    eventually("its task is deleted", lambda: not one_off_tasks(shop), 60)
+
+
+def test_a_command_that_outlasts_its_timeout_fails(shop: Cluster) -> None:
+    done = shop.agents[0].cli("run", "--timeout", "2s", WEB, "sleep", "600", check=False)
+
+    assert done.returncode == 1 and "deadline" in done.stderr
+
+
+def test_a_program_that_does_not_exist_fails(shop: Cluster) -> None:
+    done = shop.agents[0].cli("run", WEB, "no-such-program", check=False)
+
+    assert done.returncode != 0 and "no-such-program" in done.stderr
+
+
+def test_it_needs_both_rights_is_audited_and_its_command_is_stored_encrypted(shop: Cluster) -> None:
+    agent, wanted = shop.agents[0], OneOffRequest(command=("echo", "hunter2"))
+
+    def start(name: str, role: str, rights: list[str], stack: str = "shop") -> None:
+        grant = {"name": name, "role": role, "rights": rights, "stacks": [stack]}
+        token = agent.request("POST", "/v1/access/tokens", grant)["credential"]
+        ApiClient(f"http://{agent.host.address}:8420", token).services.start_one_off(WEB, name, wanted)
+
+    for denied in (("a", "deployer", []), ("b", "viewer", ["exec"]), ("c", "deployer", ["exec"], "bank")):
+        with pytest.raises(ApiError, match="lacks the right"):
+            start(*denied)
+    start("ci", "deployer", ["exec"])
+
+    (stored,) = agent.get("/v1/objects/one_off_runs")["items"]
+    audit = agent.cli("audit", "-o", "json").stdout
+    records = [each for each in json.loads(audit)["items"] if each["target"].endswith("/one-offs/ci")]
+    assert [(each["action"], each["outcome"]) for each in records] == [("PUT", "done")]
+    assert "hunter2" not in json.dumps(stored) + audit
+    agent.request("DELETE", f"/v1/services/{WEB}/one-offs/ci")
