@@ -7,7 +7,7 @@ from aiohttp import web
 from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
-from swarmlet.api.requests import PEER, ApiRoutes, body, write
+from swarmlet.api.requests import PEER, ApiRoutes, body, is_dry_run, write
 from swarmlet.api.resources.tasks import task_view
 from swarmlet.api.schema.one_off import OneOffRequest, OneOffView
 from swarmlet.errors import shown
@@ -22,14 +22,14 @@ PATH = "/v1/services/{service}/one-offs/{name}"
 routes = ApiRoutes()
 
 
-@routes.put(PATH)
+@routes.put(PATH, body=OneOffRequest)
 @needs(Right.EXEC, Scope.STACK)
 async def start_one_off(request: web.Request) -> web.Response:
     """Run a command once in a new task of the service. Needs the right `deploy` as well as `exec`."""
     service, name = _named(request)
     check_right(principal_of(request), Right.DEPLOY, service.partition(".")[0])
     peer, wanted = request.app[PEER], await body(request, OneOffRequest)
-    key = await key_to_write_with(peer.consensus, peer.vault)
+    key = None if is_dry_run(request) else await key_to_write_with(peer.consensus, peer.vault)
 
     def make(state: ClusterState) -> Transaction:
         # Commands often contain passwords, so they are encrypted in the log like the service's own.
