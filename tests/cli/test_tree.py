@@ -93,7 +93,8 @@ def test_every_command_that_changes_something_has_a_dry_run_or_a_reason() -> Non
 def test_a_command_that_destroys_asks_before_it_sends_anything(
     name: str, answering: Callable[[str], int], raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = raw_peer(an_answer(200, '{"revision": 1}'))
+    node = '{"id": "x", "name": "x", "address": "", "liveness": "dead", "status": "down", "role": "voter"}'
+    peer = raw_peer(an_answer(200, node))
     monkeypatch.setenv("SWARMLET_ADDR", peer.address)
     arguments = ["x" for each in COMMANDS[name].params if each.required]
     answering("\n")
@@ -101,7 +102,9 @@ def test_a_command_that_destroys_asks_before_it_sends_anything(
     with pytest.raises(Failed, match="nothing was changed"):
         main.app([*name.split(), *arguments, *shlex.split(DESTROYING[name])])
 
-    assert name in having("--yes") and peer.asked == []
+    reads_the_nodes_data = name.startswith("node ") and name != "node drain"  # the question names it
+    assert name in having("--yes")
+    assert [request.split()[0] for request in peer.asked] == (["GET"] if reads_the_nodes_data else [])
 
 
 def test_the_question_names_the_context_and_yes_skips_it(answering: Callable[[str], int]) -> None:
