@@ -26,7 +26,7 @@ services:
 
 @pytest.fixture(scope="module")
 def shop() -> Iterator[Cluster]:
-    with cluster(1, "process", shared_key=False) as made:
+    with cluster(1, "process") as made:
         made.start()
         made.deploy("shop", COMPOSE)
         made.wait_converged("shop", 60)

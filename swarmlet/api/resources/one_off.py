@@ -4,11 +4,11 @@ import time
 
 from aiohttp import web
 
-from swarmlet.api.access.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.peer import Moment
 from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, body, is_dry_run, write
 from swarmlet.api.resources.tasks import task_view
+from swarmlet.api.rights import Right, Scope, check_right, needs, principal_of
 from swarmlet.api.schema.one_off import OneOffRequest, OneOffView
 from swarmlet.errors import shown
 from swarmlet.model.ids import ServiceId
