@@ -13,14 +13,15 @@ from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport import CannotListen
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.model.ids import Address, ServiceId
+from swarmlet.network.dataplane.received_directory import ReceivedDirectory
 from swarmlet.network.dns.server import Known, NameServer
 from swarmlet.network.dns.upstream import UpstreamResolver
 from swarmlet.network.kernel_path.keeper import KernelPath
-from swarmlet.network.protocol.directory import Directory, NamedService
+from swarmlet.network.protocol.directory import NamedService
 from swarmlet.network.protocol.egress import EgressPolicy
 from swarmlet.network.protocol.messages import RULES_MENDED
 from swarmlet.network.protocol.shown import ShownPort
-from swarmlet.network.protocol.table import AllowedCaller, ReceivedTable, Stamp, is_not_older, trimmed
+from swarmlet.network.protocol.table import AllowedCaller, ReceivedTable, Stamp
 from swarmlet.network.service_ips.datagrams import TakeDatagram, VirtualDatagrams
 from swarmlet.network.service_ips.host_rules import NAMES, READ_BACK_EVERY_S, DesiredRules, HostRules
 from swarmlet.network.service_ips.kernel import name_server_of
@@ -57,9 +58,9 @@ class HostNames:
         self.at = Address(ALL_ADDRESSES, port)
         self._known, self._containers = Known(table), containers
         self.notes = self._known.notes
-        self._directory = self._known.directory
+        ranges = tuple(IPv4Network(each) for each in (virtual, containers) if each)
+        self._received = ReceivedDirectory(self._known.directory, ranges)
         """As it was told last. It is known once the kernel lets its tasks meet: who is given an address calls it."""
-        self._ranges = tuple(IPv4Network(each) for each in (virtual, containers) if each)
         self._led_at = time.monotonic()
         """When there last was an agent."""
         self._server = NameServer(self._known, UpstreamResolver())
@@ -74,11 +75,6 @@ class HostNames:
         self._changed = asyncio.Event()
         self._lacking: dict[str, str] = {}
         """What of it this host can't have, and why."""
-        self._stamp: Stamp | None = None
-        self._services: tuple[NamedService, ...] = ()
-        self._nodes: dict[str, str] = {}
-        self._clients: dict[str, ServiceId] = {}
-        self._subnet, self._knows_all = "", False
         self._has_egress = self._is_egress_certain = False
         self._held: DesiredRules | None = None
         """What the kernel was last told."""
@@ -88,7 +84,7 @@ class HostNames:
         """Called once, when the kernel has been told the rules for this node's subnet."""
 
     async def open(self, inherited: socket.socket | None) -> None:
-        self._known.learn(self._directory)  # of the process before this one, which has told the kernel already
+        self._known.learn(self._received.directory)  # of the process before this one, which has told the kernel already
         if inherited is not None:
             self._listen(inherited)
         await self._reconcile()
@@ -113,7 +109,7 @@ class HostNames:
                 log.exception("names_not_looked_after")
 
     async def _reconcile(self) -> None:
-        directory = self._directory
+        directory = self._received.directory
         try:
             await self._hold()
         finally:
@@ -157,19 +153,29 @@ class HostNames:
 
     def _wanted(self) -> DesiredRules:
         datagrams = self.at.port + 1 if self._datagrams.is_open else 0
-        is_listening, tasks = self._listener is not None, self._directory.clients
+        is_listening, tasks = self._listener is not None, self._received.directory.clients
         egress = self._known.egress if self._has_egress else None
-        return DesiredRules(is_listening, datagrams, self._subnet, tasks, self._callers(), self._knows_all, egress)
+        return DesiredRules(
+            is_listening,
+            datagrams,
+            self._received.subnet,
+            tasks,
+            self._callers(),
+            self._received.has_all_clients,
+            egress,
+        )
 
     def _lead_kernel_path(self) -> None:
         if self._kernel_path is not None:
             # Without an agent nobody says which tasks are gone: then this process tries several.
             is_on = not self._rules.is_forwarding_shut and time.monotonic() < self._led_at + UNLED_S_MAX
-            self._kernel_path.learn_tasks(self._known.directory if self._knows_all else None, self._subnet, is_on=is_on)
+            self._kernel_path.learn_tasks(
+                self._known.directory if self._received.has_all_clients else None, self._received.subnet, is_on=is_on
+            )
 
     def _callers(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
         """Of services with tasks here that name them."""
-        here = {each.id: each for each in self._directory.clients.values()}
+        here = {each.id: each for each in self._received.directory.clients.values()}
         return {id_: named for id_, each in here.items() if (named := self._known.callers_of(each)) is not None}
 
     @property
@@ -217,33 +223,29 @@ class HostNames:
     @property
     def told(self) -> tuple[tuple[object, ...], ...]:
         """For another process that is to go on with it: what the `learn_` methods take, in their order."""
-        if self._stamp is None:
+        if not (directory := self._received.handover()):
             return ()
-        services = tuple(trimmed(each) for each in self._services)
         egress = [(self._known.egress, self._is_egress_certain)] if self._has_egress else []
-        return (self._stamp, False, services), (self._clients, self._knows_all, self._subnet), (self._nodes,), *egress
+        return *directory, *egress
 
     # What it is told
 
     def learn_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> None:
-        if is_not_older(self._stamp, stamp, is_certain):
-            self._stamp, self._services = stamp, tuple(NamedService(*each) for each in services)  # type: ignore[arg-type]
-            self._learn()
+        if self._received.set_services(stamp, is_certain, services):
+            self._changed.set()
 
     def learn_clients(self, clients: dict[str, ServiceId], is_whole: bool = True, subnet: str = "") -> None:
         """`is_whole`: these are all. An agent that has just started does not know yet of all tasks that run here.
         `subnet`: of this node's containers."""
-        self._subnet = subnet or ("" if is_whole else self._subnet)
-        self._knows_all |= is_whole
-        for address, _ in clients.items() - self._clients.items():
+        for address, _ in clients.items() - self._received.clients.items():
             self.notes.begin(address)
-        self._clients = clients if is_whole else {**self._clients, **clients}
-        self._learn()
+        self._received.set_clients(clients, is_whole, subnet)
+        self._changed.set()
 
     def learn_nodes(self, nodes: dict[str, str]) -> None:
         """Their addresses, by their names."""
-        self._nodes = nodes
-        self._learn()
+        self._received.set_nodes(nodes)
+        self._changed.set()
 
     def learn_egress(self, policy: tuple[object, ...], is_certain: bool) -> None:
         """An agent that has just started knows less than the one before it did."""
@@ -276,7 +278,3 @@ class HostNames:
             self._changed.set()
         if self._kernel_path is not None:
             self._kernel_path.table_changed()
-
-    def _learn(self) -> None:
-        self._directory = Directory(self._services, self._clients, self._nodes, self._ranges)
-        self._changed.set()

@@ -1,0 +1,52 @@
+"""Assembles the service discovery directory from the agent's separate messages about services, tasks and nodes."""
+
+from ipaddress import IPv4Network
+
+from swarmlet.model.ids import ServiceId
+from swarmlet.network.protocol.directory import Directory, NamedService
+from swarmlet.network.protocol.table import Stamp, is_not_older, trimmed
+
+
+class ReceivedDirectory:
+    def __init__(self, initial: Directory, ranges: tuple[IPv4Network, ...]) -> None:
+        """`ranges` are the cluster's address ranges for services and tasks."""
+        self.directory = initial
+        self.clients: dict[str, ServiceId] = {}
+        """The service of each local task, by the task's address."""
+        self.has_all_clients = False
+        self.subnet = ""
+        """Of this node's containers."""
+        self._ranges = ranges
+        self._stamp: Stamp | None = None
+        self._services: tuple[NamedService, ...] = ()
+        self._nodes: dict[str, str] = {}
+
+    def set_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[object, ...], ...]) -> bool:
+        """Replace the services, unless the message is outdated. Return whether it was accepted."""
+        if not is_not_older(self._stamp, stamp, is_certain):
+            return False
+        self._stamp = stamp
+        self._services = tuple(NamedService(*fields) for fields in services)  # type: ignore[arg-type]
+        self._rebuild()
+        return True
+
+    def set_clients(self, clients: dict[str, ServiceId], is_complete: bool, subnet: str) -> None:
+        """Replace the local tasks, or add to them if the mapping is incomplete."""
+        self.subnet = subnet or ("" if is_complete else self.subnet)
+        self.has_all_clients |= is_complete
+        self.clients = clients if is_complete else {**self.clients, **clients}
+        self._rebuild()
+
+    def set_nodes(self, nodes: dict[str, str]) -> None:
+        self._nodes = nodes
+        self._rebuild()
+
+    def handover(self) -> tuple[tuple[object, ...], ...]:
+        """Return the arguments with which a successor process repeats the three setters. Empty before any services."""
+        if self._stamp is None:
+            return ()
+        services = tuple(trimmed(service) for service in self._services)
+        return (self._stamp, False, services), (self.clients, self.has_all_clients, self.subnet), (self._nodes,)
+
+    def _rebuild(self) -> None:
+        self.directory = Directory(self._services, self.clients, self._nodes, self._ranges)
