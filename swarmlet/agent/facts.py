@@ -23,7 +23,7 @@ from swarmlet.model.observed import (
     NodeReadings,
     VipStatus,
 )
-from swarmlet.network.routing.feeder import Traffic
+from swarmlet.network.routing.controller import DataPlaneController
 from swarmlet.node.config import Config, address_now
 from swarmlet.node.host_news import CacheKeys
 from swarmlet.node.loop import NodeLoop
@@ -99,7 +99,7 @@ async def keep_address(config: Config, membership: Memberlist, data: DataDirecto
 
 async def tell_problems(
     parts: tuple[NodeLoop, ...],
-    traffic: Traffic,
+    traffic: DataPlaneController,
     consensus: Consensus,
     membership: Memberlist,
     readings: Callable[[], NodeReadings],
@@ -111,7 +111,7 @@ async def tell_problems(
             disk_failed_at = time.monotonic()
         found = NodeProblems(
             messages=(*(line for part in parts for line in part.problems()), *consensus.disk_problems()),
-            ports={each.published.port: each.reason for each in traffic.port_problems()},
+            ports={each.published.port: each.reason for each in traffic.reports.port_problems},
             disk_failed=time.monotonic() - disk_failed_at < DISK_STEADY_S,
             readings=readings(),
         )

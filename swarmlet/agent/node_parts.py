@@ -25,7 +25,7 @@ from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.observed import HOST_PORTS_KEY, USAGE_KEY, TaskStatus
 from swarmlet.model.subnets import own_subnet
 from swarmlet.network.policy.fences import SHUT_IN_LINKS
-from swarmlet.network.routing.feeder import Traffic
+from swarmlet.network.routing.controller import DataPlaneController
 from swarmlet.network.service_ips.kernel import name_server_of
 from swarmlet.node.config import Config
 from swarmlet.node.exclusive_leases import ExclusiveLeases
@@ -107,10 +107,10 @@ class NodeParts:
         )
         self.calls = TaskCalls(self.node_id, self.loop, network)
 
-    def loops(self, traffic: Traffic) -> list[Coroutine[Any, Any, None]]:
+    def loops(self, traffic: DataPlaneController) -> list[Coroutine[Any, Any, None]]:
         return [
             self.loop.run(),
-            self.evidence.run(traffic.notes),
+            self.evidence.run(traffic.reports.notes),
             self.exclusive.run(),
             self.sessions.sweep(),
             self.usage.run(),
@@ -133,18 +133,18 @@ class NodeParts:
         if has_failed and (status := self.loop.statuses().get(evidence.task)) is not None:
             self._publish(evidence.task, status)
 
-    async def _feed_loop(self, traffic: Traffic) -> None:
+    async def _feed_loop(self, traffic: DataPlaneController) -> None:
         """This node's assignments, once it is certain that they are not an old copy: before that nothing is stopped."""
         while True:
             try:
                 await self.consensus.barrier()
-                traffic.be_certain()
+                traffic.mark_caught_up()
                 break
             except SwarmletError as error:
                 log.info("waiting_for_a_leader", error=str(error))
                 await asyncio.sleep(LEADER_RETRY_S)
         if self.ranges.tasks:
-            await traffic.wait_for_fences()
+            await traffic.wait_for_firewall_rules()
         is_first = True
         with listening(self.consensus.replica.changed) as changed:
             while True:

@@ -147,7 +147,7 @@ class Agent:
         )
         self.proxy = TrafficParts(config, self.node, self._credentials, self.key, self.storage, descriptors)
         self.traffic = self.proxy.traffic
-        self.rights = PeerRights(self.trust, self.network, self.consensus, self.traffic.tell_gate, self.audit)
+        self.rights = PeerRights(self.trust, self.network, self.consensus, self.traffic.send_gate, self.audit)
         authority = AuthorityKeeper(self.consensus, vault, self.trust, clocks)
         self.identity = IdentityParts(
             config.cluster, self.key, self.trust, self.consensus, self.network, authority, self.peers, self.audit
@@ -203,8 +203,8 @@ class Agent:
             problems=self._problems,
             audit=self.audit,
             audit_calls=self.auditing.calls,
-            served=lambda: self.traffic.served,
-            links=lambda: self.traffic.links,
+            served=lambda: self.traffic.reports.ingress_metrics,
+            links=lambda: self.traffic.reports.links,
             free_ports=range(self.config.proxy.free_ports[0], self.config.proxy.free_ports[1] + 1),
             is_worker=self.api.is_worker,
             http_ports=self.config.ingress.ports,
@@ -238,7 +238,7 @@ class Agent:
             *self.proxy.loops(),
             self.certificates.run(),
             self.certificate_files.run(),
-            self.host_certificates.keep_fetching(self.secrets.calls.certificates, self.traffic.look_again),
+            self.host_certificates.keep_fetching(self.secrets.calls.certificates, self.traffic.request_reconcile),
             *self.secrets.loops(self.node.loop.send_signal),
             self._feed_membership(),
             keep_address(self.config, self.membership, self.data),
@@ -330,7 +330,7 @@ class Agent:
             "storage": self.consensus.counters,
             "state": self.state_guard.counters,
             "exclusive": self.node.exclusive.counters,
-            "proxy": self.traffic.counters,
+            "proxy": self.traffic.reports.counters,
             "node": self.node.loop.counters,
             "watchdog": {"event_loop_stalls": self.watchdog.stalls},
         }

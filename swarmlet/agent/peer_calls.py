@@ -9,7 +9,7 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.network.protocol.shown import ShownPort, shown_ports
-from swarmlet.network.routing.feeder import Traffic
+from swarmlet.network.routing.controller import DataPlaneController
 from swarmlet.node.loop import NodeLoop
 from swarmlet.node.runtime.interface import LogLine
 
@@ -47,7 +47,7 @@ class TaskCalls:
 
 
 class TrafficCalls:
-    def __init__(self, node_id: NodeId, traffic: Traffic, network: PeerNetwork) -> None:
+    def __init__(self, node_id: NodeId, traffic: DataPlaneController, network: PeerNetwork) -> None:
         self._node_id, self._traffic, self._network = node_id, traffic, network
         network.on_call(TRAFFIC, self._on_asked)
 

@@ -17,7 +17,7 @@ from swarmlet.network.floating_ips.keeper import VipKeeper, why_ineligible
 from swarmlet.network.links.offers import roster_of
 from swarmlet.network.protocol.messages import Setup, version_of
 from swarmlet.network.routing.canaries import CanaryReporter
-from swarmlet.network.routing.feeder import Traffic
+from swarmlet.network.routing.controller import DataPlaneController
 from swarmlet.network.routing.sleepers import WAKE, Sleepers
 from swarmlet.node.config import Config
 
@@ -35,7 +35,7 @@ class TrafficParts:
         self._config, self._node = config, node
         network, membership, consensus = node.network, node.membership, node.consensus
         relays = Address(config.address.host, config.address.port + 1)
-        self.traffic = Traffic(
+        self.traffic = DataPlaneController(
             node.data.path,
             Setup(
                 version_of(swarmlet.__version__),
@@ -63,12 +63,12 @@ class TrafficParts:
             self.traffic.roster = partial(roster_of, node.ranges.tasks, key)
         self.sleepers = Sleepers(consensus, partial(membership.publish, USES_KEY))
         network.on_call(WAKE, self.sleepers.on_wake)
-        self.traffic.on_rules_mended = node.loop.check_network
-        self.traffic.on_use = self.sleepers.used
+        self.traffic.reports.on_rules_repaired = node.loop.check_network
+        self.traffic.reports.on_use = self.sleepers.used
         self.canaries = CanaryReporter(
             self.traffic.poll_canaries, membership.publish_canary, lambda: len(membership.members())
         )
-        self.traffic.on_counted = self.canaries.add
+        self.traffic.reports.on_canary_counts = self.canaries.add
         vip_calls = VipCalls(consensus, network)
         self.vips = [
             VipKeeper(address, KernelBinding(address), vip_calls, self._why_no_vip, node.facts.take_vip)

@@ -16,7 +16,7 @@ async def test_nobody_is_forgotten_for_an_agent_that_has_just_started() -> None:
     names.learn_clients({"10.88.0.5": WEB.id})
 
     names.learn_clients({"10.88.0.6": WEB.id}, False)
-    assert names.told[1] == ({"10.88.0.5": WEB.id, "10.88.0.6": WEB.id},)
+    assert names.told[1] == ({"10.88.0.5": WEB.id, "10.88.0.6": WEB.id}, True, "")
 
     names.learn_clients({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")
     assert names.told[1] == ({"10.88.0.6": WEB.id}, True, "10.210.7.0/24")

@@ -17,7 +17,7 @@ from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
 from swarmlet.model.state import ClusterState
 from swarmlet.network.dataplane.launch import launch
 from swarmlet.network.protocol.messages import ControlKind
-from swarmlet.network.routing import feeder
+from swarmlet.network.routing import controller, supervisor
 from tests.network.traffic_builders import ALICE, a_service, a_state, a_template, until
 from tests.network.traffic_host import Host
 
@@ -26,19 +26,19 @@ async def test_a_process_that_hangs_is_ended_and_another_one_started(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every published port of the node would be dead until somebody looked."""
-    monkeypatch.setattr(feeder, "ALIVE_EVERY_S", 1.0)
-    monkeypatch.setattr(feeder, "SILENT_CHECKS_MAX", 8)
-    monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
+    monkeypatch.setattr(supervisor, "ALIVE_EVERY_S", 1.0)
+    monkeypatch.setattr(supervisor, "SILENT_CHECKS_MAX", 8)
+    monkeypatch.setattr(supervisor, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
     contexts = CA.credentials(ALICE)
-    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: ("log", 1, ""))
-    traffic._has_ports.set()
+    traffic = controller.DataPlaneController(host.directory, host.setup, contexts, lambda: ("log", 1, ""))
+    traffic.supervisor.needed.set()
     running = asyncio.create_task(traffic.run(ClusterState, ObservedState, dict))
     try:
-        await until(lambda: traffic._is_expected and traffic._process is not None, 30)
-        hanging = traffic._process_id
+        await until(lambda: traffic.supervisor._expects_heartbeats and traffic.supervisor.writer is not None, 30)
+        hanging = traffic.supervisor.pid
         os.kill(hanging, signal.SIGSTOP)
 
-        await until(lambda: traffic._process is not None and traffic._process_id != hanging, 30)
+        await until(lambda: traffic.supervisor.writer is not None and traffic.supervisor.pid != hanging, 30)
         assert traffic.problems() == []
     finally:
         running.cancel()
@@ -49,10 +49,10 @@ async def test_a_process_that_hangs_is_ended_and_another_one_started(
 async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_there_are_none(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(feeder, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
+    monkeypatch.setattr(supervisor, "launch", lambda *words: host.started.append(launch(*words)) or host.started[-1])
     setup = host.setup._replace(http_port=a_free_port())
     contexts = CA.credentials(ALICE)
-    traffic = feeder.Traffic(host.directory, setup, contexts, lambda: ("log", 1, ""))
+    traffic = controller.DataPlaneController(host.directory, setup, contexts, lambda: ("log", 1, ""))
     away = HttpRoute(host="a.example.org", port=80, policy=HttpPolicy(redirect="https://b.example.org"))
     service, changed = a_service("web", a_template()), Signal()
     answering = service.model_copy(update={"spec": service.spec.model_copy(update={"ingress": (away,)})})
@@ -62,7 +62,7 @@ async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_the
         await until(lambda: _status(setup.http_port, "a.example.org") == 308, 30)
         assert _status(setup.http_port, "c.example.org") == 404
         assert "not caught up" in traffic.why_no_ingress()
-        traffic.be_certain()
+        traffic.mark_caught_up()
         assert traffic.why_no_ingress() == ""
 
         state.put(service.key, encode(service), 2)
@@ -76,15 +76,15 @@ async def test_the_process_answers_at_hosts_of_services_and_at_no_port_where_the
 
 async def test_tasks_wait_for_their_rules_but_not_for_ever(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     contexts = CA.credentials(ALICE)
-    traffic = feeder.Traffic(host.directory, host.setup, contexts, lambda: ("log", 1, ""))
-    monkeypatch.setattr(feeder, "PATIENCE_S", 0.0)
-    await traffic.wait_for_fences()
+    traffic = controller.DataPlaneController(host.directory, host.setup, contexts, lambda: ("log", 1, ""))
+    monkeypatch.setattr(controller, "RULES_WAIT_S", 0.0)
+    await traffic.wait_for_firewall_rules()
 
-    monkeypatch.setattr(feeder, "PATIENCE_S", 3600.0)
-    waiting = asyncio.create_task(traffic.wait_for_fences())
+    monkeypatch.setattr(controller, "RULES_WAIT_S", 3600.0)
+    waiting = asyncio.create_task(traffic.wait_for_firewall_rules())
     await asyncio.sleep(0)
     assert not waiting.done()
-    traffic._on_message(None, ControlKind.FENCED, ())
+    traffic.on_message(ControlKind.FENCED, ())
     await until(waiting.done)
 
 

@@ -1,0 +1,187 @@
+"""The agent's side of the node's traffic process (the data plane).
+
+The controller connects four parts: `supervisor` keeps the process running, `node_routes` derives the routes, `feeder`
+sends them, and `reports` holds what the process sends back. The controller decides what is sent, and in which order.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from swarmlet._util.waiting import Signal, listening, wait_at_most
+from swarmlet.cluster.pki.peer_gate import PeerGate
+from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet.model.ids import TaskId
+from swarmlet.model.observed import ObservedState, TaskStatus
+from swarmlet.model.state import ClusterState
+from swarmlet.network.certificates.host import HostCertificates
+from swarmlet.network.links.choice import LinkRoster
+from swarmlet.network.protocol.messages import (
+    ControlKind,
+    Setup,
+)
+from swarmlet.network.protocol.table import HERE, PublishedAddress, Stamp
+from swarmlet.network.routing.egress_policy import EgressBuilder
+from swarmlet.network.routing.feeder import TableFeeder
+from swarmlet.network.routing.node_routes import NodeRoutes, RoutesUpdate
+from swarmlet.network.routing.relay_sources import RelaySources
+from swarmlet.network.routing.reports import DataPlaneReports, NoTraffic, ShownPorts
+from swarmlet.network.routing.supervisor import DataPlaneSupervisor
+
+RULES_WAIT_S = 5.0
+
+
+class DataPlaneController:
+    def __init__(
+        self, directory: Path, setup: Setup, contexts: PeerContexts, lineage: Callable[[], tuple[str, int, str]]
+    ) -> None:
+        """`directory` is the node's data directory. `lineage` identifies the Raft log that the state comes from."""
+        self.supervisor = DataPlaneSupervisor(directory, setup, contexts, self)
+        self.reports = DataPlaneReports(lambda: self.supervisor.writer)
+        self.certificates: HostCertificates | None = None
+        """For the ingress."""
+        self.ingress_ports: tuple[int, ...] = ()
+        """The cluster's ingress ports, even if this node does not serve them."""
+        self.roster: Callable[[ClusterState, ObservedState], LinkRoster] | None = None
+        """Lists the nodes to which kernel links are possible. None if this node uses no links."""
+        self._setup, self._contexts, self._lineage = setup, contexts, lineage
+        self._routes, self._egress, self._sources = NodeRoutes(setup), EgressBuilder(setup.node), RelaySources()
+        self._feeder: TableFeeder | None = None
+        self._is_caught_up = False
+        self._needs_pass = Signal()
+        if setup.virtual:
+            self.supervisor.needed.set()  # tasks need DNS from their first moment
+
+    async def run(
+        self,
+        state: Callable[[], ClusterState],
+        observed: Callable[[], ObservedState],
+        statuses: Callable[[], Mapping[TaskId, TaskStatus]],
+        *signals: Signal,
+    ) -> None:
+        """Reconcile on every signal until cancelled. `statuses` returns those of this node's tasks."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.supervisor.run())
+            with listening(self._needs_pass, *signals) as woken:
+                while True:
+                    woken.clear()
+                    self._reconcile(state(), observed(), dict(statuses()))
+                    await wait_at_most(woken, self._routes.next_update_s)
+
+    def mark_caught_up(self) -> None:
+        """Record that this agent has the whole committed state, so its tables may replace those of a previous run."""
+        self._is_caught_up = True
+        self._needs_pass.set()
+
+    async def wait_for_firewall_rules(self) -> None:
+        """Wait until the process has installed the rules for containers, which the kernel lacks after a boot.
+
+        Gives up after `RULES_WAIT_S`, because tasks must also run without the process. `problems` reports that.
+        """
+        await wait_at_most(self.reports.rules_installed, RULES_WAIT_S)
+
+    def request_reconcile(self) -> None:
+        self._needs_pass.set()
+
+    def renew_certificates(self) -> None:
+        if self._feeder is not None:
+            self._feeder.send(ControlKind.CERTIFICATES, *self._contexts.relay_pem)
+
+    def send_gate(self, gate: PeerGate) -> None:
+        if self._feeder is not None:
+            self._feeder.send_if_changed(ControlKind.GATE, *gate)
+
+    def poll_canaries(self, limits_s: Mapping[TaskId, float]) -> None:
+        """Request the canaries' counts, which arrive at `reports.on_canary_counts`."""
+        if self._feeder is not None:
+            self._feeder.send(ControlKind.CANARIES, limits_s)
+
+    async def show(self) -> ShownPorts:
+        """Return the ports and endpoints that the process serves. Raises `NoTraffic`."""
+        if self.supervisor.writer is None:
+            raise NoTraffic(self.supervisor.start_problem or "this node carries no traffic (yet)")
+        return await self.reports.request_ports(self.supervisor.writer)
+
+    def why_no_ingress(self) -> str:
+        """Return why this node cannot serve requests from outside, or an empty string."""
+        if not self._is_caught_up:
+            return "the node has not caught up with the cluster yet"
+        if self.supervisor.is_missing:
+            return "the traffic process does not run"
+        own = PublishedAddress("", self._setup.http_port), PublishedAddress("", self._setup.https_port)
+        return next((str(problem) for problem in self.reports.port_problems if problem.published in own), "")
+
+    def problems(self) -> list[str]:
+        missing, table = self.supervisor.problem(), self._routes.table
+        others = *self.reports.port_problems, *table.conflicts, *table.faults, *self.reports.problems
+        return [*([missing] if missing else ()), *map(str, others)]
+
+    # Called by the supervisor
+
+    def on_connected(self, writer: asyncio.StreamWriter) -> None:
+        self._feeder = TableFeeder(writer, self._setup.node)
+        self.renew_certificates()
+        self.send_gate(self._contexts.gate)
+        if self.certificates is not None:
+            self.certificates.begin()
+        self._needs_pass.set()
+
+    def on_message(self, kind: str, fields: tuple[Any, ...]) -> None:
+        if kind != ControlKind.REFUSED:
+            self.reports.receive(kind, fields)
+        elif self._feeder is not None:
+            self._feeder.forget_routes()
+            if self._is_caught_up:  # otherwise catching up triggers the next pass
+                self._needs_pass.set()
+
+    def on_disconnected(self) -> None:
+        self._feeder, self.reports.links = None, {}
+
+    # Reconciliation
+
+    def _reconcile(self, state: ClusterState, observed: ObservedState, statuses: Mapping[TaskId, TaskStatus]) -> None:
+        update = self._routes.update(state, observed, statuses, self._is_caught_up)
+        if self._routes.table.routes or self._routes.table.rules:
+            self.supervisor.needed.set()
+        if update.completes_full_pass:
+            self.supervisor.replace_if_outdated()  # in case the first successor failed to start
+        if self._feeder is not None:
+            self._send_tables(self._feeder, update, state, observed)
+
+    def _send_tables(
+        self, feeder: TableFeeder, update: RoutesUpdate, state: ClusterState, observed: ObservedState
+    ) -> None:
+        stamp, is_caught_up = Stamp(self._lineage(), state.revision), self._is_caught_up
+        feeder.send_peers(observed.nodes)
+        if is_caught_up:
+            feeder.send_if_changed(ControlKind.GUARDED, *self._sources.of(state))
+        if self._setup.virtual:
+            self._send_task_network(feeder, stamp, state, observed)
+        if update.has_changes or update.completes_full_pass or not feeder.has_sent_routes:
+            routes = {**self._routes.table.routes, HERE: self._routes.local_route}
+            feeder.send_routes(routes, stamp, is_caught_up=is_caught_up, in_full=update.completes_full_pass)
+        self._send_ingress(feeder, stamp, state)  # after the routes that its rules lead to
+        if self.roster is not None:
+            feeder.send_if_changed(ControlKind.ROSTER, self.roster(state, observed), is_caught_up)
+
+    def _send_task_network(
+        self, feeder: TableFeeder, stamp: Stamp, state: ClusterState, observed: ObservedState
+    ) -> None:
+        """Send policy and services before the clients: the process refuses a client that lacks either."""
+        table = self._routes.table
+        policy = self._egress.update(state, observed, table, self.ingress_ports)
+        feeder.send_if_changed(ControlKind.EGRESS, policy, self._is_caught_up)
+        feeder.send_services(table, stamp, is_caught_up=self._is_caught_up)
+        feeder.send_if_changed(ControlKind.CLIENTS, *self._routes.clients)
+        if self._is_caught_up:  # before that, most nodes are still unknown
+            feeder.send_node_names(observed.nodes.values())
+
+    def _send_ingress(self, feeder: TableFeeder, stamp: Stamp, state: ClusterState) -> None:
+        table, certificates = self._routes.table, []
+        if self.certificates is not None and table.rules:
+            # Sign first, which takes a while: the rules open the port, and handshakes fail without certificates.
+            certificates = [*self.certificates.news(state, {rule.host for rule in table.rules}, self._is_caught_up)]
+        feeder.send_ingress_rules(table, stamp, is_caught_up=self._is_caught_up)
+        for message in certificates:
+            feeder.send(*message)

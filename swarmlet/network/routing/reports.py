@@ -1,0 +1,89 @@
+"""Holds what the traffic process reports to the agent, and passes its events on to subscribers."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from swarmlet.errors import SwarmletError
+from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.network.ingress.canary_counter import CountsByTask
+from swarmlet.network.ingress.measures import Measured
+from swarmlet.network.links.choice import LinkReport
+from swarmlet.network.protocol.messages import (
+    RULES_MENDED,
+    ControlKind,
+    log_told,
+    write,
+)
+from swarmlet.network.protocol.table import PortProblem, PublishedAddress
+from swarmlet.network.proxy.call_notes import CallNoteRequests
+
+SHOWN_WITHIN_S = 2.0
+ShownPorts = tuple[tuple[Any, ...], ...]
+"""The content of a `ControlKind.SHOWN` message."""
+
+
+class NoTraffic(SwarmletError):
+    """Nothing can be shown of this node's traffic."""
+
+
+class DataPlaneReports:
+    def __init__(self, writer: Callable[[], asyncio.StreamWriter | None]) -> None:
+        """`writer` returns the current connection to the process."""
+        self.counters: dict[str, int] = {}
+        self.problems: tuple[str, ...] = ()
+        self.port_problems: tuple[PortProblem, ...] = ()
+        self.ingress_metrics: tuple[Measured, ...] = ()
+        self.links: dict[NodeId, LinkReport] = {}
+        self.rules_installed = asyncio.Event()
+        """Set once the kernel has the firewall rules for this node's containers."""
+        self.notes = CallNoteRequests(writer)
+        self.on_use: Callable[[ServiceId], None] = lambda _service: None
+        """Called every second while a service that can scale to zero is in use."""
+        self.on_rules_repaired: Callable[[], None] = lambda: None
+        self.on_canary_counts: Callable[[CountsByTask], None] = lambda _counts: None
+        self._port_requests: list[asyncio.Future[ShownPorts]] = []
+
+    async def request_ports(self, writer: asyncio.StreamWriter) -> ShownPorts:
+        """Ask the process for its ports and endpoints. Raises `NoTraffic`."""
+        write(writer, ControlKind.SHOW)
+        response: asyncio.Future[ShownPorts] = asyncio.get_running_loop().create_future()
+        self._port_requests.append(response)
+        try:
+            async with asyncio.timeout(SHOWN_WITHIN_S):
+                return await response
+        except TimeoutError:
+            raise NoTraffic("the traffic process does not answer") from None
+
+    def receive(self, kind: str, fields: tuple[Any, ...]) -> None:
+        match kind:
+            case ControlKind.FENCED:
+                self.rules_installed.set()
+            case ControlKind.REPORT:
+                self.counters, ports, self.problems = fields
+                self.port_problems = tuple(PortProblem(PublishedAddress(*port), reason) for port, reason in ports)
+            case ControlKind.SERVED:
+                self.ingress_metrics = tuple(Measured(*route) for route in fields[0])
+            case ControlKind.LINKS:
+                self.links = {node: LinkReport(*link) for node, link in fields[0].items()}
+            case ControlKind.USED:
+                self.on_use(*fields)
+            case ControlKind.COUNTED:
+                self.on_canary_counts(*fields)
+            case ControlKind.SHOWN:
+                self._on_ports(fields[0])
+            case ControlKind.NOTED:
+                self.notes.answered(*fields)
+            case ControlKind.LOG:
+                self._on_log(*fields)
+
+    def _on_log(self, level: str, event: str, fields: dict[str, str]) -> None:
+        log_told(level, event, fields)
+        if event == RULES_MENDED:
+            self.on_rules_repaired()
+
+    def _on_ports(self, ports: ShownPorts) -> None:
+        requests, self._port_requests = self._port_requests, []
+        for request in requests:
+            if not request.done():
+                request.set_result(ports)

@@ -1,0 +1,175 @@
+"""Keeps the node's traffic process (the data plane) running, and holds the agent's connection to it.
+
+The process outlives the agent, so the supervisor connects to a running one before it starts a new one. It starts the
+process once it is needed, restarts it when it exits, and kills it when it hangs. A process with another release or
+configuration is asked to hand over to a successor. If it uses another message format, it is sent nothing else.
+"""
+
+import asyncio
+import os
+import signal
+import socket
+import struct
+import subprocess
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Protocol
+
+import structlog
+
+from swarmlet.cluster.pki.peer_tls import PeerContexts
+from swarmlet.network.dataplane.launch import KEPT_SUFFIX, OUTPUT_NAME, command, environment, launch, prepare_handover
+from swarmlet.network.protocol.messages import (
+    ALIVE_EVERY_S,
+    SOCKET_NAME,
+    ControlKind,
+    Setup,
+    Start,
+    read_all,
+    short_path,
+    write,
+)
+
+CONNECT_RETRY_S = 0.02
+RECONNECT_DELAY_S = 0.1
+START_RETRY_S = 1.0
+STARTUP_GRACE_S = 5.0
+SILENT_CHECKS_MAX = 6
+CREDENTIALS = struct.Struct("3i")
+NO_ANSWER = "published ports: the traffic process does not answer, and is told no changes"
+GONE_HINT = f"another one is found or started at once; one that crashed says why in {OUTPUT_NAME}{KEPT_SUFFIX}"
+
+log = structlog.get_logger()
+
+
+class ConnectionListener(Protocol):
+    def on_connected(self, writer: asyncio.StreamWriter) -> None:
+        """A process that understands this agent's messages has introduced itself."""
+
+    def on_message(self, kind: str, fields: tuple[Any, ...]) -> None: ...
+
+    def on_disconnected(self) -> None: ...
+
+
+class DataPlaneSupervisor:
+    def __init__(self, directory: Path, setup: Setup, contexts: PeerContexts, listener: ConnectionListener) -> None:
+        self.needed = asyncio.Event()
+        """No process is started until this is set."""
+        self.writer: asyncio.StreamWriter | None = None
+        """The connection to a process that understands this agent's messages."""
+        self.pid = 0
+        self.start_problem = ""
+        self._directory, self._setup, self._contexts, self._listener = directory, setup, contexts, listener
+        self._outdated: asyncio.StreamWriter | None = None
+        """The connection to a process that needs a successor. It may be the same as `writer`."""
+        self._has_new_message = self._expects_heartbeats = False
+        self._disconnected_at = time.monotonic()
+
+    @property
+    def is_missing(self) -> bool:
+        return self.needed.is_set() and self.writer is None
+
+    def problem(self) -> str:
+        """Return why no process is running, or an empty string."""
+        is_overdue = self.is_missing and time.monotonic() - self._disconnected_at > STARTUP_GRACE_S
+        return self.start_problem or (NO_ANSWER if is_overdue else "")
+
+    async def run(self) -> None:
+        """Supervise the process until cancelled. Cancellation leaves the process running."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._stay_connected())
+            group.create_task(self._kill_when_hung())
+
+    def replace_if_outdated(self) -> None:
+        if self._outdated is None:
+            return
+        log.info("traffic_process_to_be_succeeded", version=self._setup.version)
+        if prepare_handover(self.pid):
+            write(self._outdated, ControlKind.SUCCEED, self._setup, command(self._directory), environment())
+
+    async def _stay_connected(self) -> None:
+        while True:
+            reader, writer = await self._connect()
+            self.start_problem, connected_at = "", time.monotonic()
+            self.pid, self._expects_heartbeats = _peer_pid(writer), True
+            try:
+                async for kind, fields in read_all(reader):
+                    self._has_new_message = True
+                    if kind == ControlKind.SETUP:
+                        self._on_setup(writer, fields[0])
+                    else:
+                        self._listener.on_message(kind, fields)
+            except Exception:
+                log.exception("traffic_process_not_understood")
+                await asyncio.sleep(START_RETRY_S)
+            finally:
+                self.writer = self._outdated = None
+                self._expects_heartbeats, self._disconnected_at = False, time.monotonic()
+                self._listener.on_disconnected()
+                writer.close()
+            log.warning("traffic_process_gone", hint=GONE_HINT)
+            if time.monotonic() < connected_at + START_RETRY_S:
+                await asyncio.sleep(RECONNECT_DELAY_S)  # avoids a hot loop if it closes every connection
+
+    def _on_setup(self, writer: asyncio.StreamWriter, setup: tuple[Any, ...]) -> None:
+        self._outdated = writer if setup != self._setup else None
+        self.replace_if_outdated()
+        if setup[0].partition("/")[2] == self._setup.version.partition("/")[2]:
+            self.writer = writer
+            self._listener.on_connected(writer)
+
+    async def _kill_when_hung(self) -> None:
+        """Kill a silent process. This counts checks instead of time, because the agent itself may have stalled."""
+        checks = 0
+        while True:
+            await asyncio.sleep(ALIVE_EVERY_S)
+            checks = checks + 1 if self._expects_heartbeats and not self._has_new_message else 0
+            self._has_new_message = False
+            if checks >= SILENT_CHECKS_MAX:
+                log.error("traffic_process_hangs", pid=self.pid, hint="it is ended, and another one started")
+                checks, self._expects_heartbeats = 0, False
+                with suppress(ProcessLookupError):
+                    os.kill(self.pid, signal.SIGKILL)
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        child: subprocess.Popen[bytes] | None = None
+        while True:
+            try:
+                with short_path(self._directory, SOCKET_NAME) as path:
+                    return await asyncio.open_unix_connection(path)
+            except (FileNotFoundError, ConnectionRefusedError):
+                await self.needed.wait()
+                if child is None or child.poll() is not None:
+                    child = await self._start(child)
+                await asyncio.sleep(CONNECT_RETRY_S)
+            except OSError as error:
+                # It is this agent that lacks something: another process would be one too many.
+                self._fail(f"can't be asked: {error}")
+                await asyncio.sleep(START_RETRY_S)
+
+    async def _start(self, before: subprocess.Popen[bytes] | None) -> subprocess.Popen[bytes] | None:
+        """`before`: one that has just been started, and has ended."""
+        output = self._directory / OUTPUT_NAME
+        if before is not None:
+            self._fail(f"ended as it started, with status {before.returncode}: see {output}{KEPT_SUFFIX}")
+            await asyncio.sleep(START_RETRY_S)
+        start = Start(self._setup, self._contexts.relay_pem, gate=self._contexts.gate)
+        try:
+            return await asyncio.to_thread(launch, command(self._directory), environment(), start, output)
+        except OSError as error:
+            self._fail(f"can't be started: {error}")
+            await asyncio.sleep(START_RETRY_S)
+            return None
+
+    def _fail(self, problem: str) -> None:
+        problem = f"published ports: the traffic process {problem}"
+        if problem != self.start_problem:
+            log.error("traffic_process_missing", problem=problem)
+        self.start_problem = problem
+
+
+def _peer_pid(writer: asyncio.StreamWriter) -> int:
+    """Return the id of the process at the other end of a Unix socket (unix(7))."""
+    credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
+    return int(CREDENTIALS.unpack(credentials)[0])
