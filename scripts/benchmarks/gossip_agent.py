@@ -13,6 +13,7 @@ from pathlib import Path
 from random import SystemRandom
 
 import uvloop
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 
 from swarmlet._util.logging import configure_logging
 from swarmlet.cluster.gossip.core.gossip import Gossip
@@ -25,7 +26,6 @@ from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.credentials import NodeCredentials
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import FACTS_KEY, Address, NodeFacts
 

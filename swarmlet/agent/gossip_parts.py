@@ -7,6 +7,7 @@ from random import SystemRandom
 from swarmlet.agent.from_config import gossip_settings
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist
@@ -14,7 +15,6 @@ from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.node.config import Config, advertised_address
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 from aiohttp.test_utils import TestClient, TestServer
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app
@@ -32,7 +33,6 @@ from swarmlet.cluster.raft.storage import RaftStorage
 from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, read_identity, write_object
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.machines.doctor.cluster.survey import Surveyor
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.ids import NodeId

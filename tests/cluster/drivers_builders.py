@@ -8,6 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
+
 from lab.certificates import LabCa
 from lab.ports import a_free_address
 from swarmlet.cluster.gossip.core.gossip import Gossip
@@ -26,7 +28,6 @@ from swarmlet.cluster.raft.storage.log_database import SIZE_BYTES_MAX
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.store import encode_transaction
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Address
 from swarmlet.model.transaction import Put, Transaction, put

@@ -17,10 +17,10 @@ from swarmlet.cluster.gossip.core import events
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.shared import GossipCounters
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 from swarmlet.cluster.gossip.plausibility import implausible_field
 from swarmlet.cluster.gossip.stream_probes import StreamProbes
 from swarmlet.cluster.transport import CallFailed, PeerNetwork
-from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.model import observed as records
 from swarmlet.model.frozen import Frozen, encode
 from swarmlet.model.ids import NodeId, ServiceId, TaskId

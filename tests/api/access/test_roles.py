@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
-from swarmlet.api.rights import Requirement, Scope, requirement_of
 
 from swarmlet.api.access import gate, middleware
+from swarmlet.api.rights import Requirement, Scope, requirement_of
 from swarmlet.model.access import AccessGrant, AccessRole, Principal, Right
 from swarmlet.model.authority import NODE_CERTIFICATES
 from swarmlet.model.objects import Task

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 from msgspec.msgpack import encode
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 
 from lab.certificates import CA
 from lab.ports import a_free_address
@@ -17,7 +18,6 @@ from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.voter_clocks import CLOCK, SECONDS
 from swarmlet.cluster.transport import PeerNetwork
-from swarmlet.cluster.transport.datagrams import DatagramEndpoint
 from swarmlet.machines.doctor.cluster.facts import LinkTrial, NodeSurvey
 from swarmlet.machines.doctor.cluster.survey import TRY_LINKS, Surveyor
 from swarmlet.model.ids import NodeId
