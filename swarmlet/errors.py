@@ -8,6 +8,9 @@ API and the command line can phrase them once; `str(error)` is always one line t
 class SwarmletError(Exception):
     """Something that may happen in operation and that a caller is expected to handle or to show."""
 
+    is_usage_error = False
+    """True for a mistake in how the program was started. The command then exits with 2 instead of 1."""
+
 
 class Failed(SwarmletError):
     """What was asked for is not so. `kind` is a word for programs; `told` is "cause: next step"."""

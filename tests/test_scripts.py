@@ -116,7 +116,7 @@ def test_the_soak_sees_a_traffic_process_that_crashed_and_was_replaced() -> None
     with cluster(1, "process") as made:
         made.start()
         (agent,) = made.agents
-        agent.cli("deploy", "hello", str(EXAMPLE))
+        agent.cli("deploy", "hello", "-f", str(EXAMPLE))
         eventually("its port answers", lambda: ask(agent.host.address), 30)
         assert not checks.traffic_crashes(made)
 

@@ -73,7 +73,7 @@ def copying(made: Cluster, podman: list[str], container: str, megabytes: int) ->
     with source.open("wb") as file:
         file.writelines(os.urandom(10**6) for _ in range(megabytes))
     speeds, digests = [], {digest_of(source)}
-    swarmlet = ["env", f"SWARMLET_ADDR=unix://{made.agents[0].socket}", str(SWARMLET)]
+    swarmlet = ["env", f"SWARMLET_ADDR=unix://{made.agents[0].socket}", str(SWARMLET), "task"]
     for words, inside in ((podman, f"{container}:/tmp/big"), (swarmlet, f"{SERVICE}:/tmp/big")) * COPIES:
         for paths in ((str(source), inside), (inside, str(back))):
             os.sync()
@@ -99,7 +99,7 @@ def digest_of(path: Path) -> str:
 
 def forwarding(made: Cluster) -> list[Row]:
     answers, retried, lost = [], 0, 0
-    words = [str(SWARMLET), "port-forward", SERVICE, ":8080"]
+    words = [str(SWARMLET), "task", "port-forward", SERVICE, ":8080"]
     with at_a_terminal(words, through(made.agents[0])) as terminal, ThreadPoolExecutor(1) as thread:
         port = int(terminal.expect(r"(?<=127.0.0.1:)\d+ "))
         rolling = thread.submit(lambda: [deploy(made, version + 1) for version in range(ROLLOUTS)])

@@ -33,14 +33,16 @@ def main() -> int:
         first = _start_s(made, agent)
         made.wait_formed()
         for _ in range(rounds):
-            version.append(_took_s(lambda: subprocess.run([str(SWARMLET), "version"], check=True, capture_output=True)))
+            version.append(
+                _took_s(lambda: subprocess.run([str(SWARMLET), "--version"], check=True, capture_output=True))
+            )
             status.append(_took_s(lambda: agent.cli("status")))
             agent.stop()
             started.append(_start_s(made, agent))
     return finish(
         "start",
         [
-            row("swarmlet version", version, "s", at_most=COMMAND_S_MAX),
+            row("swarmlet --version", version, "s", at_most=COMMAND_S_MAX),
             row("swarmlet status", status, "s", at_most=COMMAND_S_MAX),
             row("agent, from its start to an answer of its API", started, "s", at_most=AGENT_S_MAX),
             row("the same at its first start", [first], "s"),

@@ -1,4 +1,4 @@
-"""Checks every Compose file below folders as `swarmlet compose check` does, and groups what is refused by its cause.
+"""Checks every Compose file below folders as `swarmlet stack check` does, and groups what is refused by its cause.
 
 A file counts alone. Variables that nobody sets get a value that fits where they stand, and missing env files are taken
 as empty: both are up to whoever deploys it. A file that includes or extends one which is not there can't be judged and
@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from msgspec import Struct
 
 from compose_corpus.invented import invented
-from swarmlet.cli.compose_files import UnreadableFile, read_compose_files, stack_name
+from swarmlet.cli.compose_files import UnreadableFile, read_compose_files
 from swarmlet.workloads.compose import ComposeError, ComposeSource, RecordedLookups, check_stack
 from swarmlet.workloads.compose.marks import Place
 from swarmlet.workloads.compose.service.mounts import HOME_VARIABLE
@@ -80,7 +80,7 @@ def found_below(folder: Path, every: bool) -> Iterator[Path]:
 
 def check(path: Path) -> Verdict:
     try:
-        found = read_compose_files([path], environment={HOME_VARIABLE: str(Path.home())})
+        stack, found = read_compose_files([path], environment={HOME_VARIABLE: str(Path.home())})
     except (ComposeError, UnreadableFile) as error:
         problem = error if isinstance(error, ComposeError) else ComposeError(Place(str(path), 1, 1), "", str(error))
         return Verdict(path, (problem,), {})
@@ -97,7 +97,7 @@ def check(path: Path) -> Verdict:
         variables={**variables, **found.variables},
         files=RecordedLookups(text_of),
     )
-    checked = check_stack(stack_name(found), given)
+    checked = check_stack(stack, given)
     return Verdict(path, checked.errors, {name: variables[name] for name in variables.keys() - found.variables.keys()})
 
 

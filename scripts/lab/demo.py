@@ -56,11 +56,13 @@ def show_the_main_job(cluster: Cluster) -> None:
     first = cluster.agents[0]
     say("1. Three hosts, an agent on each, started from configs/node1.toml … node3.toml")
     timed("all three agree on a leader and are up", cluster.start)
-    say(first.cli("nodes").stdout)
+    say(first.cli("node", "ls").stdout)
 
-    say("2. swarmlet deploy hello scripts/lab/hello.yaml")
-    timed("both services healthy, seven containers on three hosts", lambda: first.cli("deploy", STACK, str(EXAMPLE)))
-    say(first.cli("tasks", STACK).stdout)
+    say("2. swarmlet deploy hello -f scripts/lab/hello.yaml")
+    timed(
+        "both services healthy, seven containers on three hosts", lambda: first.cli("deploy", STACK, "-f", str(EXAMPLE))
+    )
+    say(first.cli("ps", STACK).stdout)
 
     say("3. Every host's port 8080 answers from all six tasks")
     for agent in cluster.agents:
@@ -102,7 +104,7 @@ def show_the_main_job(cluster: Cluster) -> None:
         return any(node["name"] == lost.name and node["status"] == "up" for node in leader.get("/v1/nodes")["items"])
 
     timed(f"{lost.name} is back", lambda: eventually("it is up again", returned, 20))
-    leader.cli("scale", WEB, "9")
+    leader.cli("service", "scale", WEB, "9")
 
     def used() -> bool:
         ready = ready_tasks(cluster, leader)
@@ -124,7 +126,7 @@ def show_how_to_play(cluster: Cluster) -> None:
     first = cluster.agents[0]
     say("It stays up. Try:")
     say(f"  export SWARMLET_ADDR=unix://{first.socket} PATH={sys.prefix}/bin:$PATH")
-    say("  swarmlet status; swarmlet tasks; swarmlet logs -f hello.counter; swarmlet events")
+    say("  swarmlet status; swarmlet ps; swarmlet logs -f hello.counter; swarmlet cluster events")
     say(f"  curl http://{first.host.address}:8080/")
     say("Take it down with: scripts/demo --clean")
 

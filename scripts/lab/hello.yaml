@@ -1,6 +1,6 @@
 # A first stack: six web tasks, spread over the cluster, and one task that counts in its log.
 #
-#   swarmlet deploy hello docs/examples/hello/compose.yaml
+#   swarmlet deploy hello -f docs/examples/hello/compose.yaml
 #
 # Then ask any node, as often as you like: port 8080 answers on all of them, from a different task each time.
 #

@@ -277,5 +277,5 @@ def _images(observed: ObservedState, service: Service, tasks: Iterable[Task]) ->
     for images in found.values():
         if len(images) > 1:
             where = ", ".join(f"{id_} on {' and '.join(sorted(names))}" for id_, names in sorted(images.items()))
-            remedy = f"load one of them on all nodes, then 'swarmlet restart {service.id}'"
+            remedy = f"load one of them on all nodes, then 'swarmlet service restart {service.id}'"
             yield f"its tasks run different images called '{service.spec.template.image}', {where}: {remedy}"

@@ -56,14 +56,6 @@ def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
     return complete
 
 
-def mend_zsh_script() -> None:
-    """zsh runs the installed file at the first tab key. Typer's only defines a function, so that key would be lost."""
-    from typer._completion_shared import COMPLETION_SCRIPT_ZSH, _completion_scripts
-
-    call = 'if [[ $funcstack[1] == _%(prog_name)s ]]; then %(complete_func)s "$@"; fi'
-    _completion_scripts["zsh"] = COMPLETION_SCRIPT_ZSH + call
-
-
 def context_names() -> list[str]:
     from swarmlet.api.client.contexts import LOCAL
     from swarmlet.api.client.contexts.file import read_contexts

@@ -1,7 +1,8 @@
-"""Reads Compose files and everything of this machine that they refer to: variables, and files of three kinds.
+"""Find and read a Compose project on this machine: its files, its name, and the variables and files they refer to.
 
-The parser itself tells what that is: it reads the stack here, and finds what it asks for, to read it again on a peer. A
-file that is missing is its to judge, since it may be declared as not required.
+The files and the name follow Docker Compose's rules (https://docs.docker.com/compose/how-tos/project-name/). The stack
+is parsed here once to record which variables and files it needs, so that they can be sent to the agent. The parser
+decides whether a missing file is an error, since it may be declared optional.
 """
 
 import base64
@@ -11,19 +12,22 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
-from swarmlet.errors import SwarmletError
+from swarmlet.cli.completion import names_of
+from swarmlet.errors import Failed, SwarmletError
 from swarmlet.workloads.compose import (
     CONTENT_BYTES_MAX,
+    STACK_VARIABLE,
     ComposeSource,
     Given,
     RecordedLookups,
     Unbuilt,
     check_stack,
+    declared_name,
     parse_env_file,
 )
 
@@ -32,15 +36,51 @@ if TYPE_CHECKING:
 
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 STANDARD_INPUT = Path("-")
-DEFAULT_STACK = "stack"
+FILES_VARIABLE = "COMPOSE_FILE"
+DEFAULT_FILES = "compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"
+OVERRIDE_FILES = (
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+)
+"""Both are in Compose's order of preference."""
+STACK_NAME_LENGTH_MAX = 63
 
+
+def _reject_file_name(stack: str | None) -> str | None:
+    if stack is not None and stack.endswith((".yaml", ".yml")):
+        raise typer.BadParameter(f"expected a stack's name; for a Compose file write -f {stack}")
+    return stack
+
+
+ProjectArgument = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="STACK",
+        callback=_reject_file_name,
+        help="The stack's name. Default: COMPOSE_PROJECT_NAME, the file's 'name:', or its directory's name.",
+        autocompletion=names_of("stacks"),
+    ),
+]
 FilesOption = Annotated[
     list[Path] | None,
-    typer.Option("--file", "-f", metavar="FILE", help="A Compose file, or - for standard input; several are merged."),
+    typer.Option(
+        "--file",
+        "-f",
+        metavar="FILE",
+        help="A Compose file, or - for standard input. Repeat to merge. Default: ./compose.yaml and its override file.",
+    ),
 ]
 ProfilesOption = Annotated[
-    list[str] | None, typer.Option("--profile", metavar="NAME", help="A profile whose services are wanted too.")
+    list[str] | None, typer.Option("--profile", metavar="NAME", help="Enable a Compose profile. Repeatable.")
 ]
+UnbuiltOption = Annotated[Unbuilt, typer.Option("--unbuilt", help="How to treat services with 'build' but no 'image'.")]
+
+
+class ComposeProject(NamedTuple):
+    stack: str
+    given: Given
 
 
 class UnreadableFile(SwarmletError):
@@ -48,11 +88,22 @@ class UnreadableFile(SwarmletError):
         super().__init__(f"{path}: {problem}: give the path of a readable file")
 
 
-def chosen_files(compose: Path | None, files: list[Path] | None) -> list[Path]:
-    """The one after the stack's name, or those given with `-f`. Raises `BadParameter` for both and for none."""
-    if (compose is None) == (not files):
-        raise typer.BadParameter("give one Compose file after the stack's name, or one or several with -f")
-    return files or [] if compose is None else [compose]
+def default_files(environment: Mapping[str, str] = os.environ) -> list[Path]:
+    """Return the files of `COMPOSE_FILE`, or else the current directory's Compose file and its override file.
+
+    Unlike Compose, this does not search parent directories: a deployment from the wrong directory must fail.
+
+    Raises:
+        BadParameter: If there is no Compose file.
+    """
+    if listed := _variables(Path(), environment).get(FILES_VARIABLE):
+        return [Path(name) for name in listed.split(os.pathsep)]
+    base, override = (
+        [Path(name) for name in names if Path(name).exists()] for names in (DEFAULT_FILES, OVERRIDE_FILES)
+    )
+    if not base:
+        raise typer.BadParameter("there is no compose.yaml in this directory: name a Compose file with -f")
+    return [base[0], *override[:1]]
 
 
 def read_compose_files(
@@ -61,10 +112,14 @@ def read_compose_files(
     unbuilt: Unbuilt = Unbuilt.REFUSE,
     environment: Mapping[str, str] = os.environ,
     stack: str | None = None,
-) -> Given:
-    """The files, merged in this order, with all that they need. Raises `UnreadableFile`; `ComposeError` for `.env`.
+) -> ComposeProject:
+    """Read Compose files, merged in this order, with the variables and files that they need.
 
-    `profiles` are active besides those of `COMPOSE_PROFILES`. `stack`: its name, where its files are not to say it.
+    `profiles` are enabled in addition to `COMPOSE_PROFILES`. `stack` defaults to Compose's project name.
+
+    Raises:
+        UnreadableFile: If a required file cannot be read.
+        ComposeError: If `.env` is malformed.
     """
     first, *others = paths
     folder = first.parent
@@ -72,10 +127,7 @@ def read_compose_files(
         ComposeSource(first.name, _text(first)),
         *(ComposeSource(os.path.relpath(path, folder), _text(path)) for path in others),
     )
-    dot_env = folder / ".env"
-    with _named(dot_env):
-        known = parse_env_file(_text(dot_env), str(dot_env), environment) if dot_env.exists() else {}
-    known |= environment
+    known = _variables(folder, environment)
     named = {name.strip() for name in known.get(PROFILES_VARIABLE, "").split(",")} - {""}
 
     def at(name: str) -> Path:
@@ -94,17 +146,30 @@ def read_compose_files(
         folder=str(folder.absolute()),
         unbuilt=unbuilt,
     )
-    check_stack(stack or stack_name(given), given)
-    return given
+    stack = stack or known.get(STACK_VARIABLE) or _project_name(given)
+    check_stack(stack, given)
+    return ComposeProject(stack, given)
 
 
-def stack_name(given: Given) -> str:
-    """As Compose would call it: its own `name`, or its folder's. The file's own is found without reading it twice."""
-    named = re.search(r"^name:[ \t]*[\"']?([a-z0-9][a-z0-9_-]{0,61})", given.sources[0].text, re.MULTILINE)
-    if named:
-        return named.group(1).rstrip("-_")
-    of_folder = re.sub(r"[^a-z0-9_-]", "", Path(given.folder).name.lower()).strip("-_")[:63].strip("-_")
-    return of_folder or DEFAULT_STACK
+def _variables(folder: Path, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of the folder's `.env`, overridden by the environment."""
+    dot_env = folder / ".env"
+    with _named(dot_env):
+        from_file = parse_env_file(_text(dot_env), str(dot_env), environment) if dot_env.exists() else {}
+    return {**from_file, **environment}
+
+
+def _project_name(given: Given) -> str:
+    """Return the top-level `name`, or else the directory's name, normalized as Compose does it."""
+    directory = _normalized(Path(os.path.normpath(given.folder)).name)
+    name = _normalized(declared_name(directory, given) or directory)
+    if not name:
+        raise Failed("NoStackName", f"no stack name can be derived from {given.folder}: give one as an argument")
+    return name
+
+
+def _normalized(name: str) -> str:
+    return re.sub(r"[^a-z0-9_-]", "", name.lower()).strip("-_")[:STACK_NAME_LENGTH_MAX].rstrip("-_")
 
 
 def deploy_request(given: Given) -> DeployRequest:

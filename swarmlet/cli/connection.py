@@ -13,9 +13,9 @@ class _DryRunClient(ApiClient):
     def send(self, wanted: Call[T]) -> T:
         if wanted.request.method == "GET":
             return super().send(wanted)
-        from swarmlet.cli.commands.stacks import tell
+        from swarmlet.cli.plan_output import print_plan
 
-        tell(super().send(wanted.planned()))
+        print_plan(super().send(wanted.planned()))
         raise typer.Exit
 
 

@@ -14,25 +14,25 @@ from typing import Any
 
 import typer
 
-from swarmlet.cli.entry import USAGE_STATUS
 from swarmlet.cli.output import CHOSEN, Output
 from swarmlet.errors import Failed, SwarmletError, one_line
 
+FAILURE_STATUS, USAGE_STATUS = 1, 2
 NEXT_STEPS: dict[int | str, str] = {
     "BadOption": "see the command's --help",
     "CommandFailed": "try that command by itself",
-    "DrainEnded": "'swarmlet audit' shows who",
-    "NotAllRead": "see 'swarmlet nodes', and try again",
-    "NotConverged": "see 'swarmlet tasks' and 'swarmlet logs'",
-    "NotDrained": "the drain goes on: see 'swarmlet nodes', or give --deadline",
-    "NotFollowed": "see 'swarmlet voters'",
-    "NothingKept": "see 'swarmlet job show'",
-    "NotOver": "it goes on: see 'swarmlet job list'",
-    "RecordsMissing": "see 'swarmlet nodes', and try again",
+    "DrainEnded": "'swarmlet auth audit' shows who",
+    "NotAllRead": "see 'swarmlet node ls', and try again",
+    "NotConverged": "see 'swarmlet ps' and 'swarmlet logs'",
+    "NotDrained": "the drain goes on: see 'swarmlet node ls', or give --deadline",
+    "NotFollowed": "see 'swarmlet cluster voters'",
+    "NothingKept": "see 'swarmlet job inspect'",
+    "NotOver": "it goes on: see 'swarmlet job ls'",
+    "RecordsMissing": "see 'swarmlet node ls', and try again",
     "RunFailed": "see 'swarmlet job logs'",
-    HTTPStatus.BAD_GATEWAY: "see 'swarmlet nodes', and try again",
+    HTTPStatus.BAD_GATEWAY: "see 'swarmlet node ls', and try again",
     HTTPStatus.SERVICE_UNAVAILABLE: "see 'swarmlet status', and try again",
-    HTTPStatus.GATEWAY_TIMEOUT: "see 'swarmlet nodes', and try again",
+    HTTPStatus.GATEWAY_TIMEOUT: "see 'swarmlet node ls', and try again",
 }
 """By an error's kind or a peer's status, for a text that names no command."""
 UNKNOWN_ROUTES = ("404: Not Found", "405: Method Not Allowed")

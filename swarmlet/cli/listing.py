@@ -30,7 +30,7 @@ STYLES = {
 
 
 def listing(command: CommandT) -> CommandT:
-    """`main` gives a marked command the options, and runs it by `run_listing`."""
+    """Mark a command as a listing: `shared_options` adds the options and runs it through `run_listing`."""
     vars(command)["is_listing"] = True
     return command
 

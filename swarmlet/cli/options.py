@@ -22,12 +22,12 @@ def _choose_dry_run(wanted: bool) -> bool:
 
 DryRunOption = Annotated[
     bool,
-    typer.Option(
-        "--dry-run", callback=_choose_dry_run, help="Change nothing: show what would happen, or why it can't."
-    ),
+    typer.Option("--dry-run", callback=_choose_dry_run, help="Show what would happen without changing anything."),
 ]
 """The command's first write becomes a plan, and ends the command: see `connection`."""
-YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask. It only asks on a terminal.")]
+YesOption = Annotated[
+    bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt (shown only on a terminal).")
+]
 
 
 def confirm(question: str, yes: bool, *, in_cluster: bool = True) -> None:

@@ -99,6 +99,11 @@ def age(since: float) -> str:
     return f"{seconds / 86_400:.0f} d"
 
 
+def format_time(at: float | None) -> str | None:
+    """Format a Unix time as local time, to the minute."""
+    return None if at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(at))
+
+
 def counted(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 

@@ -1,18 +1,30 @@
-"""What every command gets without declaring it: `--output`, `--context`, a listing's options, and a tidy help."""
+"""Options that commands get without declaring them: `--output`, `--context` and the options of listings."""
 
 from functools import cache, partial
 from inspect import unwrap
 from typing import Annotated, Any, Literal
 
 import typer
+from typer.core import TyperGroup
 
 from swarmlet.cli.completion import context_names
 from swarmlet.cli.listing import run_listing
 from swarmlet.cli.options import CONTEXT
 from swarmlet.cli.output import Output, choose
 
-CONTEXT_HELP = "The cluster to ask: see 'swarmlet context'."
+CONTEXT_HELP = "The cluster to use; see 'swarmlet context'."
 LISTING_PANEL = "Listing"
+WITHOUT_OUTPUT = {
+    "exec", "run", "task attach", "task debug", "task port-forward", "agent example-config", "secret reveal",
+    "config reveal", "network cert authority", "cluster kv get", "cluster restore", "cluster recover",
+    "cluster ca recover",
+}  # fmt: skip
+"""Commands with only one output format. All others have `--output`."""
+WITHOUT_CONTEXT = (
+    "init", "join", "agent", "context", "stack check", "cluster restore", "cluster recover", "cluster ca recover",
+    "cluster backup verify",
+)  # fmt: skip
+"""Commands and groups that contact no cluster. All others have `--context`."""
 METAVARS = {"int": "N", "float": "NUMBER", "path": "FILE", "file": "FILE"}
 """By the type of an option. That of a text is the option's own name."""
 
@@ -29,7 +41,9 @@ def _choose_context(name: str | None) -> None:
 def _declared(
     _output: Annotated[
         Literal["table", "json", "yaml"],
-        typer.Option("--output", "-o", metavar="FORMAT", callback=_choose_output, help="table, json or yaml."),
+        typer.Option(
+            "--output", "-o", metavar="FORMAT", callback=_choose_output, help="Output format: table, json or yaml."
+        ),
     ] = "table",
     _context: Annotated[
         str | None,
@@ -40,17 +54,21 @@ def _declared(
     _format: Annotated[
         Output,
         typer.Option(
-            "--output", "-o", metavar="FORMAT", callback=_choose_output, help="table, wide, name, json or yaml."
+            "--output",
+            "-o",
+            metavar="FORMAT",
+            callback=_choose_output,
+            help="Output format: table, wide, name, json or yaml.",
         ),
     ] = Output.TABLE,
     _sort: Annotated[
-        str | None, typer.Option("--sort", metavar="COLUMN,…", help="Order by these; -COLUMN puts the largest first.")
+        str | None, typer.Option("--sort", metavar="COLUMN,…", help="Sort by columns; -COLUMN reverses.")
     ] = None,
     _filter: Annotated[
         list[str] | None,
-        typer.Option("--filter", metavar="CONDITION", help="COLUMN=PATTERN, or !=, <, >. Repeat it: all must hold."),
+        typer.Option("--filter", metavar="CONDITION", help="COLUMN=PATTERN, or !=, <, >. Repeatable: all must match."),
     ] = None,
-    _watch: Annotated[bool, typer.Option("--watch", "-w", help="Look again every 2 s, until Ctrl-C.")] = False,
+    _watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 s until Ctrl-C.")] = False,
 ) -> None: ...
 
 
@@ -66,14 +84,20 @@ def _made() -> dict[str | None, Any]:
     return {option.name: option for option in options}
 
 
-def add_shared_options(command: Any, *, has_output: bool, has_context: bool) -> None:
-    if hasattr(unwrap(command.callback), "is_listing"):
-        command.params += [_made()[name] for name in ("_format", "_sort", "_filter", "_watch")]
-        command.callback = partial(run_listing, command.callback)
-    elif has_output:
-        command.params.append(_made()["_output"])
-    if has_context:
-        command.params.append(_made()["_context"])
+def add_shared_options(command: Any, path: str) -> None:
+    """Add the shared options to a command, or to all commands in a group. `path` is its full name, like 'node ls'."""
+    if isinstance(command, TyperGroup):
+        for name, subcommand in command.commands.items():
+            add_shared_options(subcommand, f"{path} {name}")
+    else:
+        if hasattr(unwrap(command.callback), "is_listing"):
+            command.params += [_made()[name] for name in ("_format", "_sort", "_filter", "_watch")]
+            command.callback = partial(run_listing, command.callback)
+        elif path not in WITHOUT_OUTPUT:
+            command.params.append(_made()["_output"])
+        if not any(f"{path} ".startswith(f"{prefix} ") for prefix in WITHOUT_CONTEXT):
+            command.params.append(_made()["_context"])
+    tidy_help(command, typer.Context(command))
 
 
 def tidy_help(command: Any, context: Any) -> None:

@@ -36,8 +36,8 @@ STUCK_PATIENCE_S = 8.0
 TIMEOUT_S = 120.0
 USUAL_START_S = 3.0
 """What is wrong with tasks that have just begun (nothing listens yet) is worth no word before."""
-TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the outcome.")]
-DetachOption = Annotated[bool, typer.Option("--detach", "-d", help="Return once it is committed; don't wait.")]
+TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the result.")]
+DetachOption = Annotated[bool, typer.Option("--detach", "-d", help="Return as soon as the change is committed.")]
 ENDED = ("stopped", "exited")
 STOP_PATIENCE_S = 30.0
 """Beyond the longest grace period: for open connections, the engine, and the word of it to get here."""
@@ -149,7 +149,7 @@ def _check_still_wanted(service: ServiceView, wanted: str) -> None:
 
 
 def _go_on(service: ServiceView) -> str:
-    return f"see 'swarmlet rollout resume {service.id}' and 'swarmlet rollout abort {service.id}'"
+    return f"see 'swarmlet service rollout resume {service.id}' and 'swarmlet service rollout abort {service.id}'"
 
 
 def _reason(service: ServiceView) -> str:
@@ -210,4 +210,4 @@ def _wait(
         if timeout_s is None and progress.passed_s - started_s > grace_s + STOP_PATIENCE_S:
             break
     what = f"{target}: {counted(len(tasks), 'task')} {'is' if len(tasks) == 1 else 'are'} still stopping"
-    raise Failed("StillStopping", f"{what} after {progress.passed_s:.0f} s; see 'swarmlet tasks --all {target}'")
+    raise Failed("StillStopping", f"{what} after {progress.passed_s:.0f} s; see 'swarmlet ps --all {target}'")

@@ -32,7 +32,7 @@ FORMS = {
 
 
 def no_such_tasks(target: str) -> Failed:
-    told = f"no task of '{target}' is known; see 'swarmlet services' and 'swarmlet tasks --all'"
+    told = f"no task of '{target}' is known; see 'swarmlet service ls' and 'swarmlet ps --all'"
     return Failed("NoSuchTasks", told)
 
 
@@ -56,7 +56,7 @@ def the_task(client: ApiClient, target: str) -> TaskView:
 def tasks_of(
     client: ApiClient, target: str | None, *, node: str | None = None, everything: bool = False, latest: bool = False
 ) -> list[TaskView]:
-    """Those that are to run; `everything`: also those that were told to stop. Written as `swarmlet tasks` shows them:
+    """Those that are to run; `everything`: also those that were told to stop. Written as `swarmlet ps` shows them:
     STACK, STACK.SERVICE, STACK.SERVICE.NUMBER or a task's id; None means all. `latest`: see `ApiClient.latest`."""
     tasks = (client.latest if latest else client).tasks
 

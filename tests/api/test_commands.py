@@ -35,9 +35,9 @@ async def typed(api: Api, *argv: str, given: str = "") -> Result:
 
 
 async def test_a_file_from_standard_input_is_deployed_and_shown_without_its_secrets(api: Api) -> None:
-    assert (await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)).exit_code == 0
+    assert (await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)).exit_code == 0
 
-    shown = await typed(api, "inspect", "shop")
+    shown = await typed(api, "stack", "inspect", "shop")
 
     declared = json.loads(shown.stdout)["declared"]["shop.web"]
     assert declared["image"] == "web:1" and declared["environment.MODE"] == "fast"
@@ -46,21 +46,21 @@ async def test_a_file_from_standard_input_is_deployed_and_shown_without_its_secr
 
 async def test_inspect_shows_a_long_command_whole_and_as_a_list(api: Api) -> None:
     web = {"image": "web:1", "command": ["serve", "x" * 300], "environment": {"PORTS": "[80]"}}
-    await typed(api, "deploy", "shop", "-", "--detach", given=json.dumps({"services": {"web": web}}))
+    await typed(api, "deploy", "shop", "-f", "-", "--detach", given=json.dumps({"services": {"web": web}}))
 
-    declared = json.loads((await typed(api, "inspect", "shop")).stdout)["declared"]["shop.web"]
+    declared = json.loads((await typed(api, "stack", "inspect", "shop")).stdout)["declared"]["shop.web"]
 
     assert (declared["command"], declared["environment.PORTS"]) == (web["command"], "[80]")
 
 
 async def test_a_word_in_the_place_of_a_number_is_told_plainly(api: Api) -> None:
-    assert "'REPLICAS': write a whole number" in (await typed(api, "scale", "shop.web", "x")).stderr
+    assert "'REPLICAS': write a whole number" in (await typed(api, "service", "scale", "shop.web", "x")).stderr
 
 
 async def test_nobody_can_guess_a_password_by_deploying_until_the_revision_is_the_same(api: Api) -> None:
     revisions = set()
     for _ in range(2):
-        await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)
+        await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
         revisions.add((await (await api.get("/v1/services/shop.web")).json())["revision"])
         assert (await api.delete("/v1/stacks/shop")).ok
 
@@ -68,50 +68,50 @@ async def test_nobody_can_guess_a_password_by_deploying_until_the_revision_is_th
 
 
 async def test_the_stores_revision_is_called_that(api: Api) -> None:
-    for command in (("kv", "put", "a", "1"), ("status",)):
+    for command in (("cluster", "kv", "put", "a", "1"), ("status",)):
         assert "store revision" in (await typed(api, *command)).stdout
 
 
 async def test_a_restart_is_a_new_revision_of_the_same(api: Api) -> None:
-    await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)
+    await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
     before = await (await api.get("/v1/services/shop.web")).json()
 
-    assert (await typed(api, "restart", "shop.web", "--detach")).exit_code == 0
+    assert (await typed(api, "service", "restart", "shop.web", "--detach")).exit_code == 0
 
     after = await (await api.get("/v1/services/shop.web")).json()
     assert (after["image"], after["revision"] != before["revision"]) == (before["image"], True)
-    again = await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)
+    again = await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
     assert "nothing changed" in again.stdout
 
 
 async def test_a_stack_in_a_services_place_is_told_with_its_services(api: Api) -> None:
-    await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)
+    await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
 
-    assert "'shop' is a stack" in str((await typed(api, "scale", "shop", "3")).exception)
+    assert "'shop' is a stack" in str((await typed(api, "service", "scale", "shop", "3")).exception)
 
 
 async def test_a_service_is_inspected_with_what_was_deployed(api: Api) -> None:
     assert (await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)).exit_code == 0
 
-    shown = json.loads((await typed(api, "inspect", "shop.web")).stdout)
+    shown = json.loads((await typed(api, "service", "inspect", "shop.web")).stdout)
 
-    assert (shown["service"]["id"], shown["declared"]["shop.web"]["image"]) == ("shop.web", "web:1")
-    assert "no node, stack or task is called 'web'" in str((await typed(api, "inspect", "web")).exception)
+    assert (shown["id"], shown["declared"]["shop.web"]["image"]) == ("shop.web", "web:1")
+    assert "there is no stack 'web'" in str((await typed(api, "stack", "inspect", "web")).exception)
 
 
 async def test_a_backup_replaces_a_file_only_by_force(api: Api, tmp_path: Path) -> None:
     file = tmp_path / "backup"
     file.write_bytes(b"of yesterday")
 
-    assert "--force replaces it" in str((await typed(api, "backup", str(file))).exception)
+    assert "--force replaces it" in str((await typed(api, "cluster", "backup", "save", str(file))).exception)
     assert file.read_bytes() == b"of yesterday"
 
-    assert (await typed(api, "backup", str(file), "--force")).exit_code == 0
+    assert (await typed(api, "cluster", "backup", "save", str(file), "--force")).exit_code == 0
     assert file.read_bytes() != b"of yesterday"
 
 
 async def test_the_shell_is_offered_names_and_nothing_without_a_peer(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    await typed(api, "deploy", "shop", "-", "--detach", given=COMPOSE)
+    await typed(api, "deploy", "shop", "-f", "-", "--detach", given=COMPOSE)
     for name, value in cli_environment(api).items():
         monkeypatch.setenv(name, value)
 
@@ -126,7 +126,7 @@ def test_who_asked_for_json_gets_failures_so_too(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("SWARMLET_ADDR", "127.0.0.1:1")
-    monkeypatch.setattr("sys.argv", ["swarmlet", "services", "--output", "json"])
+    monkeypatch.setattr("sys.argv", ["swarmlet", "service", "ls", "--output", "json"])
 
     with pytest.raises(SystemExit) as ended:
         main.main()
@@ -136,6 +136,6 @@ def test_who_asked_for_json_gets_failures_so_too(
 
 
 async def test_a_node_is_inspected_by_its_name(api: Api) -> None:
-    shown = json.loads((await typed(api, "inspect", "node1")).stdout)
+    shown = json.loads((await typed(api, "node", "inspect", "node1")).stdout)
 
-    assert shown["node"]["name"] == "node1" and "stack" not in shown
+    assert shown["name"] == "node1"

@@ -55,7 +55,9 @@ async def test_the_tasks_of_a_forgotten_node_are_not_left_for_a_removal_to_wait_
 
 
 async def test_a_trace_from_a_service_without_tasks_says_so(api: Client) -> None:
-    done = await asyncio.to_thread(CliRunner().invoke, app, ["trace", "shop.web", "db"], env=cli_environment(api))
+    done = await asyncio.to_thread(
+        CliRunner().invoke, app, ["network", "trace", "shop.web", "db"], env=cli_environment(api)
+    )
 
     assert "no task of 'shop.web' is known" in str(done.exception)
 
@@ -103,11 +105,11 @@ async def test_tasks_of_what_was_removed_are_listed_as_long_as_they_are_remember
 @pytest.mark.parametrize(
     "command",
     [
-        "services none",
-        "job list none",
-        "tasks none",
-        "tasks none.web",
-        "tasks --node none",
+        "service ls none",
+        "job ls none",
+        "ps none",
+        "ps none.web",
+        "ps --node none",
         "top none",
         "logs none.web",
     ],
@@ -123,6 +125,6 @@ async def test_the_command_says_so_too(api: Client, command: str) -> None:
 async def test_removing_a_stack_waits_until_nothing_of_it_is_known(api: Client) -> None:
     environment = cli_environment(api)
 
-    done = await asyncio.to_thread(CliRunner().invoke, app, ["remove", "shop"], env=environment)
+    done = await asyncio.to_thread(CliRunner().invoke, app, ["stack", "rm", "shop"], env=environment)
 
     assert done.exit_code == 0 and "shop: removed" in done.stdout

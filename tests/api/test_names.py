@@ -15,7 +15,15 @@ from tests.api.api_builders import a_peer, an_api, cli_environment
 
 COMPOSE = "services:\n  web: {image: web:1}\n"
 ODD_NAMES = ("s?x", "s#x", "s/x", "s%2Fx", "..", "s x", "sü", "s;x", "s+x", "s&x=1")
-COMMANDS = ("remove", "rollback", "history", "rollout status", "job run", "explain", "export kubernetes")
+COMMANDS = (
+    "stack rm",
+    "service rollback",
+    "service history",
+    "service rollout status",
+    "job run",
+    "service explain",
+    "stack export",
+)
 
 
 async def test_a_name_that_is_none_is_refused_as_a_whole(tmp_path: Path) -> None:
@@ -38,8 +46,8 @@ async def test_a_key_is_kept_as_it_is(tmp_path: Path, key: str) -> None:
     async with a_peer(tmp_path) as peer, an_api(peer) as api:
         environment = cli_environment(api)
 
-        put = await asyncio.to_thread(CliRunner().invoke, app, ["kv", "put", key, "value"], env=environment)
-        got = await asyncio.to_thread(CliRunner().invoke, app, ["kv", "get", key], env=environment)
+        put = await asyncio.to_thread(CliRunner().invoke, app, ["cluster", "kv", "put", key, "value"], env=environment)
+        got = await asyncio.to_thread(CliRunner().invoke, app, ["cluster", "kv", "get", key], env=environment)
 
         assert (put.exit_code, got.stdout) == (0, "value")
         assert [one.key for one in peer.consensus.store.scan("kv/", None, 10)] == [f"kv/{key}"]
@@ -69,8 +77,8 @@ async def test_a_service_may_have_capitals_and_dots(tmp_path: Path) -> None:
             assert done.exit_code == 0, (argv, done.output, done.exception)
             return done.output
 
-        assert "shop.App.worker" in await output("services")
-        assert task.id in await output("tasks", "shop.App.worker")
-        assert task.id in await output("tasks", "shop.App.worker.2")
-        assert task.id not in await output("tasks", "shop.php.8")
-        assert "name: app-worker" in await output("export", "kubernetes", "shop")
+        assert "shop.App.worker" in await output("service", "ls")
+        assert task.id in await output("ps", "shop.App.worker")
+        assert task.id in await output("ps", "shop.App.worker.2")
+        assert task.id not in await output("ps", "shop.php.8")
+        assert "name: app-worker" in await output("stack", "export", "shop")

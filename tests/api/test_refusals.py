@@ -86,7 +86,7 @@ async def test_ten_problems_are_told_each_on_its_line(
     file = tmp_path / "compose.yaml"
     file.write_text("services:\n" + "".join(f"  s{number}: {{image: x, prots: []}}\n" for number in range(10)))
 
-    status = await typed(api, monkeypatch, "deploy", "shop", str(file))
+    status = await typed(api, monkeypatch, "deploy", "shop", "-f", str(file))
 
     lines = [line for line in capsys.readouterr().err.splitlines() if line.startswith("swarmlet: ")]
     assert status == 1

@@ -6,11 +6,27 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from typing import Any
 
 import pytest
+from typer.core import TyperGroup
 
 from swarmlet.api.schema import Problem
 from swarmlet.api.schema.services import TaskView
+from swarmlet.cli import main
+
+
+def all_commands() -> dict[str, Any]:
+    """Return every command that is not a group, by its full name."""
+
+    def leaves(path: str, command: Any) -> Iterator[tuple[str, Any]]:
+        if isinstance(command, TyperGroup):
+            for name, subcommand in command.commands.items():
+                yield from leaves(f"{path} {name}", subcommand)
+        else:
+            yield path, command
+
+    return dict(leaf for name in main.COMMANDS for leaf in leaves(name, main.load_command(name)))
 
 
 class JsonAnswers(BaseHTTPRequestHandler):

@@ -11,8 +11,8 @@ from swarmlet.api.client.calls import JSON_LINES, TIMEOUT_S, ApiRequest, CallStr
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import EventView, StatusView
 from swarmlet.api.schema.services import LogLineView
-from swarmlet.cli.commands import status
-from swarmlet.cli.commands.status import follow_events
+from swarmlet.cli.commands import cluster
+from swarmlet.cli.commands.cluster import follow_events
 from swarmlet.cli.log_streams.reading import LogOptions, read_back
 from swarmlet.errors import Failed, SwarmletError
 from tests.cli.cli_builders import RawPeer, a_task, an_answer
@@ -81,7 +81,7 @@ def test_events_go_on_after_a_stream_that_broke_off(
         if len(told) == 2:
             raise Enough
 
-    monkeypatch.setattr(status, "RECONNECT_S", 0.01)
+    monkeypatch.setattr(cluster, "RECONNECT_S", 0.01)
     sent = f"id: 5\n: follow\n\nid: 7\nevent: put\ndata: {event.model_dump_json()}\n{ending}"
     peer = raw_peer(EVENTS_HEAD + chunk(sent.encode()) + b"40\r\n")
     with pytest.raises(Enough):
@@ -100,7 +100,7 @@ def test_events_that_end_at_once_are_asked_for_again_with_a_pause(
     def sleep(_: float) -> None:
         raise Paused
 
-    monkeypatch.setattr(status.time, "sleep", sleep)
+    monkeypatch.setattr("time.sleep", sleep)
     peer = raw_peer(EVENTS_HEAD + END)
     with pytest.raises(Paused):
         follow_events(ApiClient((peer.address,), None), None, lambda _: None)

@@ -26,10 +26,10 @@ ANYTHING = a_task("").model_dump() | {
 NAMES = [("shop.web", "shop"), ("0123456789ab", "node-one"), ("x", "node$(id)")]
 ANSWER = an_answer(200, json.dumps({"revision": 1, "items": [ANYTHING | {"id": i, "name": n} for i, n in NAMES]}))
 COMPLETED = {
-    "remove sh": "remove shop",
-    "scale sh": "scale shop.web",
-    "explain 01": "explain 0123456789ab",
-    "tasks --node no": "tasks --node node-one",
+    "stack rm sh": "stack rm shop",
+    "service scale sh": "service scale shop.web",
+    "task explain 01": "task explain 0123456789ab",
+    "ps --node no": "ps --node node-one",
 }
 
 
@@ -42,6 +42,9 @@ def test_a_shell_completes_names(shell: str, raw_peer: Callable[..., RawPeer], t
     for folder in (".local/share", ".cache"):  # or fish would read all manual pages
         (tmp_path / folder / "fish/generated_completions").mkdir(parents=True)
     subprocess.run([shell, "-c", "swarmlet --install-completion; true"], env=env, check=True, timeout=SILENCE_S_MAX)
+    if shell == "zsh":  # as the documentation advises; otherwise the first tab key only loads the script
+        with (tmp_path / ".zshrc").open("a") as profile:
+            profile.write("source ~/.zfunc/_swarmlet\n")
     outer, inner = os.openpty()
     argv = ["setsid", "--ctty", shell, "-i"]
     with subprocess.Popen(argv, stdin=inner, stdout=inner, stderr=inner, env=env, cwd=tmp_path) as running:
@@ -62,7 +65,7 @@ def test_a_shell_completes_names(shell: str, raw_peer: Callable[..., RawPeer], t
 
 @pytest.mark.parametrize("line", ["--context far node drain no", "node drain --context far no"])
 def test_names_come_from_the_context_on_the_line(raw_peer: Callable[..., RawPeer], line: str) -> None:
-    CliRunner().invoke(main.app, ["context", "add", "far", f"http://{raw_peer(ANSWER).address}"])
+    CliRunner().invoke(main.app, ["context", "create", "far", f"http://{raw_peer(ANSWER).address}"])
     env = {"_SWARMLET_COMPLETE": "complete_bash", "COMP_WORDS": f"swarmlet {line}", "COMP_CWORD": "5"}
 
     assert CliRunner().invoke(main.app, env=env, prog_name="swarmlet").stdout == "node-one\n"
@@ -73,7 +76,7 @@ def test_a_silent_peer_does_not_hold_the_shell(monkeypatch: pytest.MonkeyPatch) 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("SWARMLET_ADDR", f"127.0.0.1:{silent.getsockname()[1]}")
 
-        assert completion.names_of("nodes")(typer.Context(main._loaded("nodes")), "") == []
+        assert completion.names_of("nodes")(typer.Context(main.load_command("node")), "") == []
 
         with silent.accept()[0] as waiting, waiting.makefile("rb") as request:
             while request.readline().strip():

@@ -1,4 +1,4 @@
-"""`swarmlet compose check` and what `deploy` sends, with real files and no agent."""
+"""`swarmlet stack check` and what `deploy` sends, with real files and no agent."""
 
 import base64
 import io
@@ -39,7 +39,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_request_holds_all_that_the_files_need(shop: Path) -> None:
     paths = [shop / "compose.yaml", shop / "production.yaml"]
-    request = deploy_request(read_compose_files(paths, ["more"], Unbuilt.EXPECT))
+    request = deploy_request(read_compose_files(paths, ["more"], Unbuilt.EXPECT).given)
 
     assert request.filename == "compose.yaml"
     assert [(each.filename, each.compose) for each in request.overrides] == [
@@ -55,18 +55,18 @@ def test_an_included_file_is_kept_from_its_own_variables_by_dev_null(shop: Path)
     (shop / "compose.yaml").write_text("include: [{path: db/db.yaml, env_file: /dev/null}]\n")
     (shop / "db/db.yaml").write_text("services: {db: {image: 'postgres:${DB:-17}'}}\n")
 
-    assert read_compose_files([shop / "compose.yaml"]).files.keys() == {"db/db.yaml", "/dev/null"}
+    assert read_compose_files([shop / "compose.yaml"]).given.files.keys() == {"db/db.yaml", "/dev/null"}
 
 
 def test_the_stack_s_name_may_be_in_a_path(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services: {web: {image: x, env_file: '$COMPOSE_PROJECT_NAME.env'}}")
     (tmp_path / "shop.env").write_text("A=1")
 
-    assert read_compose_files([tmp_path / "compose.yaml"], stack="shop").files == {"shop.env": "A=1"}
+    assert read_compose_files([tmp_path / "compose.yaml"], stack="shop").given.files == {"shop.env": "A=1"}
 
 
 def test_a_secret_of_the_request_is_not_in_its_text(shop: Path) -> None:
-    files = read_compose_files([shop / "compose.yaml"])
+    files = read_compose_files([shop / "compose.yaml"]).given
 
     for value in (files, deploy_request(files)):
         assert base64.b64encode(b"\0\xff").decode() not in repr(value)
@@ -75,7 +75,7 @@ def test_a_secret_of_the_request_is_not_in_its_text(shop: Path) -> None:
 def test_a_content_that_is_too_large_is_not_read_to_its_end(shop: Path) -> None:
     (shop / "db/key.bin").write_bytes(b"x" * (CONTENT_BYTES_MAX + 1000))
 
-    sent = read_compose_files([shop / "compose.yaml"]).contents["db/key.bin"]
+    sent = read_compose_files([shop / "compose.yaml"]).given.contents["db/key.bin"]
 
     assert len(base64.b64decode(sent)) == CONTENT_BYTES_MAX + 1
 
@@ -121,7 +121,7 @@ def test_variables_behind_a_link_that_leads_nowhere_readable_are_named(tmp_path:
 
 
 def test_a_good_file_is_accepted_with_its_warnings(shop: Path) -> None:
-    done = RUN.invoke(app, ["compose", "check", "-f", str(shop / "compose.yaml"), "-f", str(shop / "production.yaml")])
+    done = RUN.invoke(app, ["stack", "check", "-f", str(shop / "compose.yaml"), "-f", str(shop / "production.yaml")])
 
     assert done.exit_code == 0
     first, verdict = done.stdout.splitlines()
@@ -131,28 +131,25 @@ def test_a_good_file_is_accepted_with_its_warnings(shop: Path) -> None:
     assert verdict.endswith("production.yaml: accepted, 1 warning")
 
 
-def test_all_faults_of_all_files_are_told(tmp_path: Path) -> None:
+def test_all_errors_are_reported(tmp_path: Path) -> None:
     (tmp_path / "one.yaml").write_text("services:\n  web: {image: x, user: 7, prots: []}\n")
-    (tmp_path / "two.yaml").write_text("services:\n  web: {image: x}\n")
 
-    done = RUN.invoke(app, ["compose", "check", str(tmp_path / "one.yaml"), str(tmp_path / "two.yaml")])
+    done = RUN.invoke(app, ["stack", "check", "-f", str(tmp_path / "one.yaml")])
 
     assert done.exit_code == 1
-    assert [line.removeprefix(f"{tmp_path}/").partition(" ")[0] for line in done.stdout.splitlines()] == [
-        *("one.yaml:2:25:", "one.yaml:2:28:", "one.yaml:", "two.yaml:")
-    ]
+    places = [line.removeprefix(f"{tmp_path}/").partition(" ")[0] for line in done.stdout.splitlines()]
+    assert places == ["one.yaml:2:25:", "one.yaml:2:28:", "one.yaml:"]
     assert "one.yaml: refused, 2 errors, 0 warnings" in done.stdout
-    assert "two.yaml: accepted, 0 warnings" in done.stdout
 
 
 def test_programs_get_json(tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
     file.write_text("services:\n  web: {build: ., runtime: x, colour: blue}\n")
 
-    done = RUN.invoke(app, ["compose", "check", str(file), "--output", "json"])
+    done = RUN.invoke(app, ["stack", "check", "-f", str(file), "--output", "json"])
 
     assert done.exit_code == 1
-    (view,) = json.loads(done.stdout)
+    view = json.loads(done.stdout)
     assert (view["files"], view["accepted"]) == ([str(file)], False)
     assert [(each["severity"], each["line"], each["column"], each["key"]) for each in view["findings"]] == [
         ("error", 2, 31, "services.web.colour"),
@@ -162,12 +159,4 @@ def test_programs_get_json(tmp_path: Path) -> None:
 
 
 def test_a_file_that_is_not_there_is_a_usage_error(tmp_path: Path) -> None:
-    assert RUN.invoke(app, ["compose", "check", str(tmp_path / "nothing.yaml")]).exit_code == 2
-    assert RUN.invoke(app, ["compose", "check"]).exit_code == 2
-
-
-def test_a_deploy_takes_one_file_or_several(tmp_path: Path) -> None:
-    for arguments in (["shop"], ["shop", "a.yaml", "-f", "b.yaml"]):
-        done = RUN.invoke(app, ["deploy", *arguments])
-
-        assert done.exit_code == 2
+    assert RUN.invoke(app, ["stack", "check", "-f", str(tmp_path / "nothing.yaml")]).exit_code == 2

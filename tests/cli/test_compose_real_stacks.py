@@ -1,4 +1,4 @@
-"""`swarmlet compose check` over stacks that people run: accepted, each warning with its key and its line."""
+"""`swarmlet stack check` over stacks that people run: accepted, each warning with its key and its line."""
 
 import json
 from pathlib import Path
@@ -14,8 +14,8 @@ STACKS = sorted((Path(__file__).parents[1] / "workloads" / "compose" / "data" / 
 @pytest.mark.parametrize("path", STACKS, ids=lambda path: path.stem)
 def test_a_real_stack_is_accepted_by_the_command(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PLEX_MEDIA_PATH", "/srv/media")
-    shown = CliRunner().invoke(app, ["compose", "check", str(path)])
-    (view,) = json.loads(CliRunner().invoke(app, ["compose", "check", str(path), "--output", "json"]).stdout)
+    shown = CliRunner().invoke(app, ["stack", "check", "-f", str(path)])
+    view = json.loads(CliRunner().invoke(app, ["stack", "check", "-f", str(path), "--output", "json"]).stdout)
 
     assert (shown.exit_code, view["accepted"]) == (0, True)
     lines = path.read_text().splitlines()

@@ -1,4 +1,4 @@
-"""An agent is started without what only other commands need, or the first deploy that it is sent."""
+"""Starting the command: which modules it loads, and how it exits."""
 
 import subprocess
 import sys
@@ -6,58 +6,73 @@ from pathlib import Path
 
 import pytest
 
-SEEN_BY_AN_AGENT = """
+PRINT_LOADED = """
 import sys
-sys.argv = ["swarmlet", "agent", "--config", sys.argv[1]]
 from swarmlet.cli import entry
 try:
     entry.main()
 finally:
-    import swarmlet.agent.process
-    print([name for name in UNUSED if sys.modules.get(name)])
+    print(*sys.modules)
 """
-UNUSED = (
-    "typer",
-    "podman",
-    "requests",
-    "swarmlet.cli.main",
-    "swarmlet.workloads.compose",
-    "swarmlet.workloads.kubernetes",
-    "yaml",
-)
+COMMANDS = "swarmlet.cli.commands."
 
 
-def swarmlet(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [str(Path(sys.executable).with_name("swarmlet")), *words], capture_output=True, text=True, check=False
-    )
+def loaded_by(*words: str) -> tuple[set[str], subprocess.CompletedProcess[str]]:
+    done = subprocess.run([sys.executable, "-c", PRINT_LOADED, *words], capture_output=True, text=True, check=False)
+    return set(done.stdout.splitlines()[-1].split()), done
 
 
-def test_an_agent_carries_nothing_that_it_does_not_use_yet(tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", f"UNUSED = {UNUSED}{SEEN_BY_AN_AGENT}", str(tmp_path / "none.toml")],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+def test_the_agent_loads_no_other_command_and_no_compose_parser(tmp_path: Path) -> None:
+    loaded, done = loaded_by("agent", "--config", str(tmp_path / "none.toml"))
 
-    assert done.stdout == "[]\n"
     assert done.returncode == 2 and "none.toml" in done.stderr
+    assert "swarmlet.agent.process" in loaded
+    assert {name for name in loaded if name.startswith(COMMANDS)} == {f"{COMMANDS}agent"}
+    assert not loaded & {
+        "typer.rich_utils",
+        "podman",
+        "requests",
+        "textual",
+        "swarmlet.workloads.compose",
+        "swarmlet.workloads.kubernetes",
+        "yaml",
+    }
 
 
-def test_a_command_ends_without_a_collection_of_all_that_it_loaded() -> None:
+def test_status_loads_only_its_own_command_and_the_client() -> None:
+    loaded, done = loaded_by("status", "--context", "nowhere")
+
+    assert "no context is called 'nowhere'" in done.stderr
+    assert {name for name in loaded if name.startswith(COMMANDS)} == {f"{COMMANDS}status"}
+    assert not loaded & {"aiohttp", "cryptography", "rich", "swarmlet.workloads.compose", "yaml"}
+
+
+def test_the_version_loads_no_command() -> None:
+    loaded, _ = loaded_by("--version")
+
+    assert not any(name.startswith(COMMANDS) for name in loaded)
+    assert not loaded & {"rich", "swarmlet.api.client"}
+
+
+def test_a_command_exits_without_a_final_garbage_collection() -> None:
     last_of_all = "import atexit, gc; atexit.register(lambda: print(gc.get_freeze_count() > 0))"
     command = f"{last_of_all}; from swarmlet.cli.entry import main; main()"
 
-    done = subprocess.run([sys.executable, "-c", command, "version"], capture_output=True, text=True, check=True)
+    done = subprocess.run([sys.executable, "-c", command, "--version"], capture_output=True, text=True, check=True)
 
     assert done.stdout.splitlines()[-1] == "True"
 
 
 @pytest.mark.parametrize(
-    ("words", "told"), [((), "--config"), (("--config",), "--config"), (("-c", "x.toml", "--sets", "a=b"), "--sets")]
+    ("words", "message"),
+    [
+        ((), "--config"),
+        (("--config",), "--config"),
+        (("-c", "x.toml", "--sets", "a=b"), "--sets"),
+        (("-c", "x.toml", "check-config", "y.toml"), "after 'check-config'"),
+    ],
 )
-def test_a_mistake_in_its_options_is_explained_as_for_any_command(words: tuple[str, ...], told: str) -> None:
-    done = swarmlet("agent", *words)
+def test_a_mistake_in_the_agent_s_options_is_a_usage_error(words: tuple[str, ...], message: str) -> None:
+    _, done = loaded_by("agent", *words)
 
-    assert done.returncode == 2 and told in done.stderr
+    assert done.returncode == 2 and message in done.stderr

@@ -1,4 +1,4 @@
-"""Formats, order, filters and `--watch`, tried on `swarmlet tasks`."""
+"""Formats, order, filters and `--watch`, tried on `swarmlet ps`."""
 
 import json
 from collections.abc import Callable
@@ -14,6 +14,7 @@ from swarmlet.api.schema.services import TaskView
 from swarmlet.cli import watching
 from swarmlet.cli.failures import say_failure
 from swarmlet.cli.main import app
+from swarmlet.errors import SwarmletError
 from tests.cli.cli_builders import RawPeer, a_task, an_answer
 
 TASKS = [
@@ -28,7 +29,7 @@ Typed = Callable[..., Any]
 def tasks(raw_peer: Callable[..., RawPeer]) -> Typed:
     def typed(words: str, items: list[TaskView] = TASKS) -> Any:
         peer = raw_peer(an_answer(200, Listing[TaskView](revision=1, items=items).model_dump_json()))
-        return CliRunner().invoke(app, f"tasks {words}", env={"SWARMLET_ADDR": peer.address})
+        return CliRunner().invoke(app, f"ps {words}", env={"SWARMLET_ADDR": peer.address})
 
     return typed
 
@@ -104,7 +105,7 @@ def test_watching_ends_at_once_after_a_mistake(tasks: Typed) -> None:
     assert "no column" in str(tasks("--watch --sort ram").exception)
 
 
-@pytest.mark.parametrize("words", ["voters --auto -w", "audit -f --sort who"])
+@pytest.mark.parametrize("words", ["cluster voters --auto -w", "auth audit -f --sort who"])
 def test_a_change_is_not_watched_and_a_stream_not_sorted(words: str) -> None:
     assert CliRunner().invoke(app, words, env={"SWARMLET_ADDR": "127.0.0.1:1"}).exit_code == 2
 
@@ -115,7 +116,9 @@ def test_a_peer_s_error_gets_a_next_step(
 ) -> None:
     peer = raw_peer(an_answer(status, json.dumps({"title": "", "status": status, "detail": detail})))
 
-    say_failure(CliRunner().invoke(app, "tasks", env={"SWARMLET_ADDR": peer.address}).exception)
+    error = CliRunner().invoke(app, "ps", env={"SWARMLET_ADDR": peer.address}).exception
+    assert isinstance(error, SwarmletError)
+    say_failure(error)
 
     told = capsys.readouterr().err
     assert "'swarmlet status'" in told and "\x1b" not in told

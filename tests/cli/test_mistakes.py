@@ -11,20 +11,18 @@ from swarmlet.errors import SwarmletError
 
 TOKEN = f"swapi_{'a' * 64}_{'b' * 64}"
 MISTAKES = {
-    "backup list": "keeps no backups",
-    "backup -": "not written to standard output",
-    "backup restore notes": "swarmlet restore FILE",
-    "access token bob --role viewer --ttl 400d": "365d at most",
-    "access token bob --role viewer --stack shop,blog": "--stack: write one name",
+    "cluster backup save -": "not written to standard output",
+    "auth token bob --role viewer --ttl 400d": "365d at most",
+    "auth token bob --role viewer --stack shop,blog": "--stack: write one name",
     "secret create db --stack shop,blog": "--stack: write one name",
-    "oidc map ops groups=ops --role viewer --stack shop,blog": "--stack: write one name",
-    "token create --ttl 0s": "--ttl (seconds): it must be greater than 0",
-    "token create --label 'a b=c'": "--label: it is malformed",
-    "oidc set id.example.org --client-id x": "begins with https://",
-    "oidc set https://id.example.org --client-id x --ca-file notes": "notes has no certificate",
-    "context add prod 10.0.0.1 --ca-file notes": "notes: it has no whole certificate",
-    "context add prod 10.0.0.1 --cert-file notes": "no certificate with its key",
-    "context remove local": "can't be removed",
+    "auth oidc map ops groups=ops --role viewer --stack shop,blog": "--stack: write one name",
+    "cluster join-token create --ttl 0s": "--ttl (seconds): it must be greater than 0",
+    "cluster join-token create --label 'a b=c'": "--label: it is malformed",
+    "auth oidc set id.example.org --client-id x": "begins with https://",
+    "auth oidc set https://id.example.org --client-id x --ca-file notes": "notes has no certificate",
+    "context create prod 10.0.0.1 --ca-file notes": "notes: it has no whole certificate",
+    "context create prod 10.0.0.1 --cert-file notes": "no certificate with its key",
+    "context rm local": "can't be removed",
 }
 
 
@@ -43,10 +41,18 @@ def test_a_mistake_is_named(typed: str, told: str, tmp_path: Path, monkeypatch: 
     ("token", "told"), [(TOKEN[:60], "cut"), (TOKEN[:-2], "cut"), ("swjoin1-ab-cd", "join token"), ("", "no token")]
 )
 def test_a_context_takes_no_broken_token(token: str, told: str) -> None:
-    assert told in str(CliRunner().invoke(app, "context add prod 10.0.0.1 --token-stdin", input=token).exception)
+    assert told in str(CliRunner().invoke(app, "context create prod 10.0.0.1 --token-stdin", input=token).exception)
 
 
 def test_a_context_takes_addresses_as_the_environment_has_them() -> None:
-    CliRunner().invoke(app, "context add prod 10.0.0.1,10.0.0.2 --token-stdin", input=TOKEN)
+    CliRunner().invoke(app, "context create prod 10.0.0.1,10.0.0.2 --token-stdin", input=TOKEN)
 
     assert read_contexts().named("prod").addresses == ("https://10.0.0.1", "https://10.0.0.2")
+
+
+def test_inspecting_a_context_does_not_show_its_token() -> None:
+    CliRunner().invoke(app, "context create prod 10.0.0.1 --token-stdin", input=TOKEN)
+
+    shown = CliRunner().invoke(app, "context inspect prod").stdout
+
+    assert "https://10.0.0.1" in shown and TOKEN not in shown

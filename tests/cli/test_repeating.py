@@ -34,8 +34,10 @@ def test_what_must_not_be_done_twice_is_sent_once_and_its_outcome_called_unknown
     first, second = raw_peer(answer), raw_peer(DONE)
     client = ApiClient((first.address, second.address), None)
 
-    with pytest.raises(OutcomeUnknown, match=r"may have been done or not: see 'swarmlet history shop\.web'"):
-        client.send(change("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet history shop.web"))
+    with pytest.raises(OutcomeUnknown, match=r"may have been done or not: see 'swarmlet service history shop\.web'"):
+        client.send(
+            change("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet service history shop.web")
+        )
 
     assert (len(first.asked), second.asked) == (1, [])
 
@@ -47,7 +49,7 @@ def test_what_certainly_was_not_done_goes_to_the_next_peer(raw_peer: RawPeers) -
         client = ApiClient((nobody, raw_peer(NO_LEADER).address, raw_peer(DONE).address), None)
 
         answer = client.send(
-            change("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet history shop.web")
+            change("POST", "/v1/services/shop.web/rollback", WriteReply, shown_by="swarmlet service history shop.web")
         )
 
     assert answer.revision == 3
@@ -72,13 +74,21 @@ def test_what_may_be_done_twice_is_sent_to_the_next_peer(raw_peer: RawPeers, ans
 @pytest.mark.parametrize(
     ("command", "asked", "shown_by"),
     [
-        ("rollback shop.web", "POST /v1/services/shop.web/rollback", "swarmlet history shop.web"),
-        ("rollout resume shop.web", "POST /v1/services/shop.web/rollout", "swarmlet rollout status shop.web"),
-        ("rollout abort shop.web", "POST /v1/services/shop.web/rollout", "swarmlet rollout status shop.web"),
-        ("remove shop", "DELETE /v1/stacks/shop", "swarmlet stacks"),
-        ("job cancel r1", "POST /v1/runs/r1/cancel", "swarmlet job show r1"),
-        ("node forget node1", "DELETE /v1/nodes/node1", "swarmlet nodes"),
-        ("rebalance", "POST /v1/rebalance", "swarmlet rebalance --dry-run"),
+        ("service rollback shop.web", "POST /v1/services/shop.web/rollback", "swarmlet service history shop.web"),
+        (
+            "service rollout resume shop.web",
+            "POST /v1/services/shop.web/rollout",
+            "swarmlet service rollout status shop.web",
+        ),
+        (
+            "service rollout abort shop.web",
+            "POST /v1/services/shop.web/rollout",
+            "swarmlet service rollout status shop.web",
+        ),
+        ("stack rm shop", "DELETE /v1/stacks/shop", "swarmlet stack ls"),
+        ("job cancel r1", "POST /v1/runs/r1/cancel", "swarmlet job inspect r1"),
+        ("node forget node1", "DELETE /v1/nodes/node1", "swarmlet node ls"),
+        ("cluster rebalance", "POST /v1/rebalance", "swarmlet cluster rebalance --dry-run"),
     ],
 )
 def test_commands_whose_repetition_would_do_something_else_or_fail_are_sent_once(

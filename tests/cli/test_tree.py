@@ -5,7 +5,6 @@ import re
 import shlex
 from collections.abc import Callable, Iterator
 from inspect import getsource, unwrap
-from typing import Any
 
 import pytest
 import typer
@@ -13,40 +12,44 @@ from typer.testing import CliRunner
 
 from swarmlet.cli import main
 from swarmlet.cli.options import CONTEXT, confirm
+from swarmlet.cli.shared_options import WITHOUT_CONTEXT, WITHOUT_OUTPUT
 from swarmlet.errors import Failed
-from tests.cli.cli_builders import RawPeer, an_answer
+from tests.cli.cli_builders import RawPeer, all_commands, an_answer
 
-COMMANDS: dict[str, Any] = {
-    f"{name} {below}".strip(): command
-    for name in main.PLACES
-    for below, command in getattr(main._loaded(name), "commands", {"": main._loaded(name)}).items()
-}
+COMMANDS = all_commands()
 ONLY_READ = {
-    "access roots", "backup verify", "cert authority", "compose check", "config check", "config example",
-    "config reveal", "events", "explain", "export kubernetes", "ingress trace", "inspect", "job logs",
-    "kv get", "logs", "plan", "policy check", "policy show", "rollout status", "secret reveal", "status", "trace",
-    "version", "whoami", "diagnose", "doctor", "export compose",
+    *(name for name in COMMANDS if name.split()[-1] in ("inspect", "explain", "check", "logs", "trace", "status")),
+    "plan", "diagnose", "doctor", "stack export", "secret reveal", "config reveal", "network cert authority",
+    "auth roots", "auth whoami", "cluster backup verify", "cluster events", "cluster kv get", "agent check-config",
+    "agent example-config",
 }  # fmt: skip
 """Besides the listings."""
 WITHOUT_DRY_RUN = {
-    "only the container knows what would happen": {"exec", "attach", "debug", "cp", "port-forward", "run"},
-    "it is a trial itself": {"receiver test"},
-    "it sets up this host": {"init", "join", "agent", "ca recover"},
-    "without --yes it only tells": {"recover"},
+    "only the container knows what would happen": {
+        "exec",
+        "run",
+        "task attach",
+        "task debug",
+        "task cp",
+        "task port-forward",
+    },
+    "it is a trial itself": {"alert receiver test"},
+    "it sets up this host": {"init", "join", "cluster ca recover"},
+    "without --yes it only tells": {"cluster recover"},
     "it changes the user's own files": {
-        "context add",
+        "context create",
         "context use",
-        "context remove",
-        "login",
-        "logout",
-        "backup save",
+        "context rm",
+        "auth login",
+        "auth logout",
+        "cluster backup save",
     },
 }
 DESTROYING = {
-    **{name: "" for name in COMMANDS if re.search("remove|delete|revoke|forget|cancel|unset|unmap|prune", name)},
+    **{name: "" for name in COMMANDS if re.search(r" rm\b|revoke|forget|cancel|unset|unmap|prune", name)},
     "node drain": "--deadline 0",
-    "backup recipients": "--none",
-    "ca rotate": "",
+    "cluster backup recipients": "--none",
+    "cluster ca rotate": "",
 }
 """With the options that make them so."""
 
@@ -71,12 +74,24 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], int]]
     os.close(outer)
 
 
+def test_no_command_is_hidden_and_the_common_verbs_have_docker_s_names() -> None:
+    assert [name for name, command in COMMANDS.items() if command.hidden] == []
+    assert [name for name in COMMANDS if re.search(r" (list|show|describe|remove|delete)\b", name)] == []
+    for noun in ("stack", "service", "node", "job", "secret", "config", "context"):
+        assert {f"{noun} ls", f"{noun} inspect"} <= COMMANDS.keys()
+
+
+def test_the_exceptions_to_the_shared_options_name_real_commands() -> None:
+    assert WITHOUT_OUTPUT - COMMANDS.keys() == set()
+    assert all(any(f"{name} ".startswith(f"{prefix} ") for name in COMMANDS) for prefix in WITHOUT_CONTEXT)
+
+
 def test_every_listing_has_the_same_options() -> None:
     plain = {name: unwrap(each.callback) for name, each in COMMANDS.items() if name not in having("--watch")}
 
     assert having("--watch") == having("--sort") == having("--filter")
-    assert {name for name, each in plain.items() if name.endswith(" list") or "show_table(" in getsource(each)} == {
-        "rebalance"  # its table is the outcome of a change
+    assert {name for name, each in plain.items() if name.endswith(" ls") or "show_table(" in getsource(each)} == {
+        "cluster rebalance"  # its table is the outcome of a change
     }
     for name in having("--watch"):
         (output,) = (each for each in COMMANDS[name].params if "-o" in each.opts)
@@ -125,7 +140,7 @@ def test_the_question_names_the_context_and_yes_skips_it(answering: Callable[[st
 def test_without_a_terminal_nobody_is_asked(raw_peer: Callable[..., RawPeer]) -> None:
     peer = raw_peer(an_answer(200, '{"revision": 1}'))
 
-    done = CliRunner().invoke(main.app, "remove shop --detach", input="n\n", env={"SWARMLET_ADDR": peer.address})
+    done = CliRunner().invoke(main.app, "stack rm shop --detach", input="n\n", env={"SWARMLET_ADDR": peer.address})
 
     assert (done.exit_code, done.stderr, peer.asked) == (0, "", ["DELETE /v1/stacks/shop"])
 
@@ -154,7 +169,13 @@ def test_every_name_of_a_stack_a_service_a_task_or_a_node_is_completed() -> None
 
 @pytest.mark.parametrize(
     ("words", "helps"),
-    [("scale", "scale "), ("scale a b", "scale "), ("tasks --sort", "tasks "), ("node x", "node "), ("--x", "")],
+    [
+        ("service scale", "service scale "),
+        ("service scale a b", "service scale "),
+        ("ps --sort", "ps "),
+        ("node x", "node "),
+        ("--x", ""),
+    ],
 )
 def test_a_mistake_in_the_command_line_is_one_line_with_the_next_step(words: str, helps: str) -> None:
     done = CliRunner().invoke(main.app, words)

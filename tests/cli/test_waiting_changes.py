@@ -109,7 +109,7 @@ def test_a_rollout_that_waits_for_somebody_fails_the_deploy_and_names_the_comman
 ) -> None:
     peer.services = [a_service(ServiceState.PROGRESSING, waits=True, **rollout)]
 
-    with pytest.raises(NotConverged, match=f"{message}.*'swarmlet rollout resume shop.web'"):
+    with pytest.raises(NotConverged, match=f"{message}.*'swarmlet service rollout resume shop.web'"):
         wait()
 
 

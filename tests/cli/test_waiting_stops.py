@@ -75,7 +75,7 @@ def test_what_outlives_its_grace_period_is_told(peer: Tasks) -> None:
 def test_a_time_out_ends_a_scale_before_the_grace_period_does(peer: Tasks) -> None:
     peer.looks = [[a_task("t1", desired="stop", phase="stopping", stop_grace_s=120.0)]]
 
-    failure = CliRunner().invoke(app, ["scale", "shop.web", "0", "--timeout", "0.05"]).exception
+    failure = CliRunner().invoke(app, ["service", "scale", "shop.web", "0", "--timeout", "0.05"]).exception
 
     assert isinstance(failure, Failed) and "1 task is still stopping" in str(failure)
 

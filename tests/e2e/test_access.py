@@ -39,20 +39,20 @@ def run(address: str, *argv: str, status: int = 0, **variables: object) -> str:
 
 def test_a_deployer_works_through_a_worker_until_the_token_is_revoked(pair: Cluster) -> None:
     voter, _ = pair.agents
-    token = voter.cli("access", "token", "ci", "--role", "deployer", "--stack", "hel*").stdout.strip()
+    token = voter.cli("auth", "token", "ci", "--role", "deployer", "--stack", "hel*").stdout.strip()
 
-    assert run(VOTER, "whoami", token=token).startswith("token:ci: deployer of hel*, until")
-    run(WORKER, "deploy", "hello", str(EXAMPLE), token=token)
-    assert "hello.web" in run(WORKER, "inspect", "hello", token=token)
-    assert "lacks the right 'deploy'" in run(WORKER, "deploy", "other", str(EXAMPLE), token=token, status=1)
-    assert "via node2" in voter.cli("audit").stdout
+    assert run(VOTER, "auth", "whoami", token=token).startswith("token:ci: deployer of hel*, until")
+    run(WORKER, "deploy", "hello", "-f", str(EXAMPLE), token=token)
+    assert "hello.web" in run(WORKER, "stack", "inspect", "hello", token=token)
+    assert "lacks the right 'deploy'" in run(WORKER, "deploy", "other", "-f", str(EXAMPLE), token=token, status=1)
+    assert "via node2" in voter.cli("auth", "audit").stdout
 
     task = voter.get("/v1/tasks?node=node1")["items"][0]["id"]
     with closing(http.client.HTTPConnection(f"{LOOPBACK_NETWORK}.2", 8420, timeout=60)) as connection:
         connection.request("GET", f"/v1/tasks/{task}/logs?follow=1", headers={"Authorization": f"Bearer {token}"})
         lines = connection.getresponse()
         assert lines.status == 200 and task.encode() in lines.readline()
-        voter.cli("access", "revoke", "ci")
+        voter.cli("auth", "rm", "ci")
         with pytest.raises((http.client.IncompleteRead, ConnectionError)):
             lines.read()
 
@@ -60,12 +60,12 @@ def test_a_deployer_works_through_a_worker_until_the_token_is_revoked(pair: Clus
 def test_t4_19_root_on_a_worker_is_a_viewer(pair: Cluster) -> None:
     socket = f"unix://{pair.agents[1].socket}"
 
-    assert "viewer of the cluster" in run(socket, "whoami")
-    assert "ask a voter (node1)" in run(socket, "access", "token", "me", "--role", "admin", status=1)
-    assert "ask a voter (node1)" in run(socket, "proxy", "node1", status=1)
-    run(socket, "kv", "put", "a", "through the worker", token=pair.token)
+    assert "viewer of the cluster" in run(socket, "auth", "whoami")
+    assert "ask a voter (node1)" in run(socket, "auth", "token", "me", "--role", "admin", status=1)
+    assert "ask a voter (node1)" in run(socket, "network", "ports", "node1", status=1)
+    run(socket, "cluster", "kv", "put", "a", "through the worker", token=pair.token)
     assert pair.agents[0].get("/v1/kv/a") == "through the worker"
-    assert run(socket, "kv", "get", "a", token=pair.token) == "through the worker"
+    assert run(socket, "cluster", "kv", "get", "a", token=pair.token) == "through the worker"
 
 
 def test_a_client_certificate_outlives_a_rotation_of_the_authority(pair: Cluster, tmp_path: Path) -> None:
@@ -75,15 +75,13 @@ def test_a_client_certificate_outlives_a_rotation_of_the_authority(pair: Cluster
         x509.load_der_x509_csr(signing_request(["a"], key)).public_bytes(Encoding.PEM)
     )
     files["key_file"].write_bytes(key_pem(key))
-    files["ca_file"].write_text(root := voter.cli("access", "roots").stdout)
-    files["cert_file"].write_text(
-        voter.cli("access", "certificate", "ada", "--role", "admin", "--csr", str(csr)).stdout
-    )
+    files["ca_file"].write_text(root := voter.cli("auth", "roots").stdout)
+    files["cert_file"].write_text(voter.cli("auth", "certificate", "ada", "--role", "admin", "--csr", str(csr)).stdout)
 
     voter.request("POST", "/v1/ca/rotate", {"overlap_s": 0})
     eventually("the old root retires", lambda: root not in voter.get("/v1/access/roots")["certificates"], 60)
 
-    assert "ada" in run(VOTER, "access", "list", **files)
+    assert "ada" in run(VOTER, "auth", "ls", **files)
 
 
 def test_a_voter_that_dies_leaves_no_client_of_a_worker_waiting_or_misled(pair: Cluster) -> None:

@@ -25,31 +25,31 @@ def test_an_incident_is_told_once_whatever_becomes_of_receiver_and_leader() -> N
     with cluster(3, "process") as made, closing(Webhook(made)) as webhook:
         made.start()
         first = made.agents[0]
-        off = first.cli("alerts")
+        off = first.cli("alert", "ls")
         assert "alerts are off" in off.stdout + off.stderr
-        first.cli("receiver", "set", "ops", "webhook", webhook.address["url"], "--plaintext")
-        first.cli("receiver", "test", "ops")
+        first.cli("alert", "receiver", "set", "ops", "webhook", webhook.address["url"], "--plaintext")
+        first.cli("alert", "receiver", "test", "ops")
         assert len(webhook.of("test")) == 1
-        assert "ops" in (listed := first.cli("receiver", "list").stdout)
+        assert "ops" in (listed := first.cli("alert", "receiver", "ls").stdout)
         assert PATH not in listed
 
-        assert "is called 'shop' now" in first.cli("silence", "add", "shop", "--for", "2h").stderr
+        assert "is called 'shop' now" in first.cli("alert", "silence", "add", "shop", "--for", "2h").stderr
         made.deploy("shop", json.dumps({"services": {"web": CRASHING}}))
         assert eventually("it is an incident", lambda: crash_loop(first), WITHIN_S)["state"] == "silenced"
         webhook.status = 503
-        silence = first.cli("silence", "list", "-o", "name").stdout.strip()
+        silence = first.cli("alert", "silence", "ls", "-o", "name").stdout.strip()
         assert not webhook.of("crash-loop")
 
-        first.cli("silence", "remove", silence)
+        first.cli("alert", "silence", "rm", silence)
         eventually("the failure is shown", lambda: "status 503" in str(first.get("/v1/status")["problems"]), WITHIN_S)
         webhook.status = 200
         eventually("a retry arrives", lambda: crash_loop(first)["deliveries"] == {"ops": "sent"}, WITHIN_S)
         attempts = webhook.of("crash-loop")
         assert len({each.headers["Idempotency-Key"] for each in attempts}) == 1
         assert (attempts[0].body["severity"], attempts[0].body["command"]) == ("critical", "swarmlet diagnose shop.web")
-        assert "crash-loop" in first.cli("alerts").stdout
+        assert "crash-loop" in first.cli("alert", "ls").stdout
 
-        first.cli("restart", "shop.web", "--rolling", "--dry-run")
+        first.cli("service", "restart", "shop.web", "--rolling", "--dry-run")
 
         made.leader().kill()
         eventually("the next leader tells of the last", lambda: webhook.of("node-lost"), WITHIN_S)

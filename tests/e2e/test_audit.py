@@ -18,7 +18,7 @@ async def test_the_audit_log_tells_what_a_person_did_at_any_node(tmp_path: Path)
             voter, worker = made.agents
 
             worker.kill()
-            partial = voter.cli("audit", check=False)
+            partial = voter.cli("auth", "audit", check=False)
 
     assert (partial.returncode, f"records of {worker.name} are missing" in partial.stderr) == (1, True)
     assert "node.join" in partial.stdout and "oidc:ada@example.org" in partial.stdout
@@ -34,26 +34,26 @@ def work_as_ada(made: Cluster, provider: OpenIdProvider, home: Path) -> None:
         return done.stdout
 
     voter, worker = made.agents
-    voter.cli("oidc", "set", provider.issuer, "--client-id", CLIENT_ID, "--ca-file", str(provider.ca_file))
-    voter.cli("oidc", "map", "ops", "groups=shop", "--role", "operator")
-    (home / "roots.pem").write_text(voter.cli("access", "roots").stdout)
+    voter.cli("auth", "oidc", "set", provider.issuer, "--client-id", CLIENT_ID, "--ca-file", str(provider.ca_file))
+    voter.cli("auth", "oidc", "map", "ops", "groups=shop", "--role", "operator")
+    (home / "roots.pem").write_text(voter.cli("auth", "roots").stdout)
     eventually("the worker knows the mapping", lambda: worker.get("/v1/status?consistency=linearizable"))
 
-    run(f"context add voter {voter.host.address} --ca-file {home}/roots.pem")
-    run("login --context voter")
-    run(f"context add lab http://{worker.host.address}")  # on loopback a worker has no address of its own to certify
-    run("login")
+    run(f"context create voter {voter.host.address} --ca-file {home}/roots.pem")
+    run("auth login --context voter")
+    run(f"context create lab http://{worker.host.address}")  # on loopback a worker has no address of its own to certify
+    run("auth login")
     run(f"node cordon {worker.name}")
-    run("oidc unset", status=1)
+    run("auth oidc unset", status=1)
 
-    records = json.loads(run("audit --who oidc:* --since 1h -o json"))["items"]
+    records = json.loads(run("auth audit --who oidc:* --since 1h -o json"))["items"]
     assert [(each["node"], each["action"], each["outcome"]) for each in records] == [
         (voter.name, "PATCH", "done"),
         (worker.name, "PATCH", "done"),
         (worker.name, "DELETE", "denied"),
     ]
     assert records[0]["source"].endswith(f"via {worker.name}") and records[0]["revision"] > 0
-    argv = [SWARMLET, "audit", "--follow", "--who", "oidc:*", "--since", "1h"]
+    argv = [SWARMLET, "auth", "audit", "--follow", "--who", "oidc:*", "--since", "1h"]
     with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE) as following:
         try:
             assert [json.loads(following.stdout.readline()) for _ in records] == records

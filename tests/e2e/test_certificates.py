@@ -72,7 +72,9 @@ def answers_everywhere(made: Cluster, host: str, trusted_pem: str) -> None:
 def test_hosts_that_no_authority_certifies_have_the_clusters_own(five: Cluster) -> None:
     five.deploy("shop", COMPOSE.format(hosts=INTERNAL))
 
-    own = eventually("there is an authority", lambda: five.agents[1].cli("cert", "authority", check=False).stdout)
+    own = eventually(
+        "there is an authority", lambda: five.agents[1].cli("network", "cert", "authority", check=False).stdout
+    )
 
     answers_everywhere(five, INTERNAL, own)
 
@@ -91,7 +93,7 @@ def test_a_leader_that_is_killed_between_order_and_finalisation_leaves_one_order
     assert authority.logged(ISSUED) == 0
     answers_everywhere(five, SHOP, authority.root())
     assert not asked.get("/v1/objects/certificate_orders")["items"]
-    shown = asked.cli("cert", "list").stdout
+    shown = asked.cli("network", "cert", "ls").stdout
     assert shown.count("Pebble") == 1 and "it is no public name" in shown
     leader.start(five.addresses, *settings)
     five.wait_formed(30)
@@ -108,7 +110,7 @@ def test_certificates_outlive_the_data_key_that_they_were_sealed_with(
         return {each["value"]["private_key"]["by"] for each in agent.get("/v1/objects/certificates")["items"]}
 
     old = data_keys()
-    agent.cli("node", "demote", five.agents[4].name, "--yes")
+    agent.cli("node", "demote", five.agents[4].name)
     eventually("the keys are encrypted again", lambda: data_keys().isdisjoint(old), ISSUED_WITHIN_S)
 
     agent.stop()
@@ -117,7 +119,7 @@ def test_certificates_outlive_the_data_key_that_they_were_sealed_with(
     five.wait_formed(30)
 
     answers_everywhere(five, SHOP, root)
-    assert agent.cli("cert", "renew", SHOP).returncode == 0
+    assert agent.cli("network", "cert", "renew", SHOP).returncode == 0
     eventually(
         "another one is there",
         lambda: agent.get("/v1/objects/certificates")["items"] and not agent.get("/v1/status")["problems"],

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from lab.cluster import cluster, eventually
 from swarmlet.api.client import ApiClient
 from swarmlet.cli import main
+from tests.cli.cli_builders import all_commands
 
 TOUR = Path(__file__).parents[2] / "docs/examples/client/tour.py"
 COUNTER = "services:\n  counter: {image: swarmlet-demo:latest, command: [counter]}\n"
@@ -37,13 +38,13 @@ def address() -> Iterator[str]:
     with cluster(1, "process") as made:
         made.start()
         found = f"unix://{made.agents[0].socket}"
-        for words in ("secret create db --stack *", "config create c --stack *", "access token t --role viewer"):
+        for words in ("secret create db --stack *", "config create c --stack *", "auth token t --role viewer"):
             typed(found, words)
-        typed(found, "kv put a 1")
+        typed(found, "cluster kv put a 1")
         for stack in ("shop", "bank"):
-            typed(found, f"deploy {stack} - --detach", SHOP)
-        typed(found, "deploy front - --detach", COUNTER.replace("]}", "], ports: ['8080:8080']}"))
-        eventually("the proxy runs", lambda: made.agents[0].cli("proxy", check=False).returncode == 0, 60)
+            typed(found, f"deploy {stack} -f - --detach", SHOP)
+        typed(found, "deploy front -f - --detach", COUNTER.replace("]}", "], ports: ['8080:8080']}"))
+        eventually("the proxy runs", lambda: made.agents[0].cli("network", "ports", check=False).returncode == 0, 60)
         yield found
 
 
@@ -55,19 +56,18 @@ def test_the_example_of_the_docs_runs(address: str, tmp_path: Path) -> None:
 
     for expected in ("would create a task", "tour.counter: 2 of 2 ready", "tour.counter.2 on node1: ", "status 404"):
         assert expected in said
-    assert "tour" not in typed(address, "stacks -o name")
+    assert "tour" not in typed(address, "stack ls -o name")
 
 
 def test_every_listing_prints_in_every_format(address: str) -> None:
     listings = {
-        f"{name} {below}".strip(): "shop" if any(each.required for each in command.params) else ""
-        for name in main.PLACES
-        for below, command in getattr(main._loaded(name), "commands", {"": main._loaded(name)}).items()
+        name: "shop" if any(each.required for each in command.params) else ""
+        for name, command in all_commands().items()
         if any("--watch" in each.opts for each in command.params)
     }
-    del listings["oidc show"]  # this cluster has no provider
+    del listings["auth oidc inspect"]  # this cluster has no provider
 
-    for words in map(" ".join, (listings | {"job show": "shop.once"}).items()):
+    for words in map(" ".join, (listings | {"job inspect": "shop.once"}).items()):
         assert typed(address, f"{words} -o wide")
         assert "  " not in typed(address, f"{words} -o name")
         as_json, as_yaml = typed(address, f"{words} -o json"), typed(address, f"{words} -o yaml")
@@ -75,7 +75,7 @@ def test_every_listing_prints_in_every_format(address: str) -> None:
 
 
 def test_a_filter_applies_to_the_rows_inside_a_view(address: str) -> None:
-    view = json.loads(typed(address, "voters --filter node=other -o json"))
+    view = json.loads(typed(address, "cluster voters --filter node=other -o json"))
 
     assert (view["automatic"], view["items"]) == (True, [])
 
@@ -83,14 +83,25 @@ def test_a_filter_applies_to_the_rows_inside_a_view(address: str) -> None:
 @pytest.mark.parametrize(
     "words",
     [
-        "secret create new --stack shop", "secret allow db --stack shop --stack bank", "config rotate c",
-        "config remove c", "access token new --role admin", "access revoke t", "backup recipients --none",
-        "kv put a 22", "kv delete a", "voters --set node1", "token revoke {token}", "silence add shop",
-        "receiver set oncall webhook https://127.0.0.1:1/", "token create --role voter", "ca rotate",
+        "secret create new --stack shop",
+        "secret allow db --stack shop --stack bank",
+        "config rotate c",
+        "config rm c",
+        "auth token new --role admin",
+        "auth rm t",
+        "cluster backup recipients --none",
+        "cluster kv put a 22",
+        "cluster kv rm a",
+        "cluster voters --set node1",
+        "cluster join-token rm {token}",
+        "alert silence add shop",
+        "alert receiver set oncall webhook https://127.0.0.1:1/",
+        "cluster join-token create --role voter",
+        "cluster ca rotate",
     ],
-)  # fmt: skip
+)
 def test_a_dry_run_says_what_it_would_do_and_does_not_do_it(address: str, words: str) -> None:
-    client, token = ApiClient(address).latest, json.loads(typed(address, "token create -o json"))["id"]
+    client, token = ApiClient(address).latest, json.loads(typed(address, "cluster join-token create -o json"))["id"]
 
     def state() -> list[object]:
         listed = (client.secrets, client.configs, client.access, client.join_tokens)
@@ -111,7 +122,7 @@ def test_the_dry_run_of_a_rotation_shows_all_stacks_and_confirms_no_guess(addres
 
 
 def test_a_new_token_is_alone_on_standard_output_and_its_end_is_told_beside_it(address: str) -> None:
-    done = CliRunner().invoke(main.app, "access token ada --role viewer", env={"SWARMLET_ADDR": address})
+    done = CliRunner().invoke(main.app, "auth token ada --role viewer", env={"SWARMLET_ADDR": address})
 
     assert done.stdout.startswith("swapi_") and len(done.stdout.split()) == 1
-    assert done.stderr.split(" expires at ")[1].strip() in typed(address, "access list --filter name=ada")
+    assert done.stderr.split(" expires at ")[1].strip() in typed(address, "auth ls --filter name=ada")

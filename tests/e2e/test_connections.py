@@ -45,7 +45,7 @@ API_ANSWERS_WITHIN_S = 0.1
 def made() -> Iterator[Cluster]:
     with cluster(2, "process") as made:
         made.start()
-        made.agents[0].cli("deploy", "hello", str(EXAMPLE))
+        made.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
         # Not by a request: the relay that it leaves would count as a descriptor that was there before.
         eventually("the published port is open", lambda: made.agents[0].get("/v1/traffic")["items"])
         yield made

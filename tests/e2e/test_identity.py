@@ -71,7 +71,7 @@ def test_a_node_that_was_away_is_missed_and_catches_up_with_a_rotation(four: Clu
     go_to_day(four, 21)
     eventually("the others renew", lambda: min(certificates(one, "ends_at")[:3]) > before + 20 * DAY_S, WITHIN_S)
     told(two, "certificate of node4 was not renewed")
-    new = json.loads(one.cli("ca", "rotate", "--overlap", "0s", "-o", "json").stdout)["roots"][0]["id"]
+    new = json.loads(one.cli("cluster", "ca", "rotate", "--overlap", "0s", "-o", "json").stdout)["roots"][0]["id"]
     eventually("the old root retires", lambda: len(one.get("/v1/ca")["roots"]) == 1, WITHIN_S)
     away.start(four.addresses)
 
@@ -100,12 +100,12 @@ def test_t1_14_ended_certificates_let_nobody_in_until_one_voter_is_recovered(fou
     for agent in four.agents:
         agent.stop()
     go_to_day(four, 40)
-    assert "is no voter" in worker.cli("ca", "recover", *offline(worker), check=False).stderr
+    assert "is no voter" in worker.cli("cluster", "ca", "recover", *offline(worker), check=False).stderr
     for agent in four.agents[1:]:
         agent.start(four.addresses)
-    told(worker, "run `swarmlet ca recover`")
+    told(worker, "run `swarmlet cluster ca recover`")
 
-    one.cli("ca", "recover", *offline(one))
+    one.cli("cluster", "ca", "recover", *offline(one))
     one.start(four.addresses)
 
     four.wait_formed(WITHIN_S)
@@ -142,7 +142,7 @@ def test_t1_14_a_node_whose_certificate_has_ended_needs_a_token(four: Cluster) -
     told(away, "`swarmlet join` with a new token")
     away.stop()
 
-    away.cli(*one.cli("token", "create").stdout.split()[1:], *options(away), "--no-start")
+    away.cli(*one.cli("cluster", "join-token", "create").stdout.split()[1:], *options(away), "--no-start")
     away.start(four.addresses)
 
     four.wait_formed(WITHIN_S)

@@ -99,7 +99,7 @@ async def test_t1_7_an_expired_token(voter: Agent) -> None:
 
 async def test_t1_7_a_revoked_token(three: Cluster, voter: Agent) -> None:
     token = a_token(voter)
-    voter.cli("token", "revoke", last_token(voter)["id"])
+    voter.cli("cluster", "join-token", "rm", last_token(voter)["id"])
 
     await Joiner().is_refused(three.agents[1], token, "token is revoked")
 
@@ -165,7 +165,7 @@ async def test_t1_10_a_removed_node_comes_back_neither_by_its_key_nor_by_its_tok
     token, removed = a_token(voter, uses=5), Joiner(name="stolen")
     await removed.join(voter, token)
 
-    voter.cli("node", "remove", "stolen")
+    voter.cli("node", "rm", "stolen")
 
     await removed.is_refused(voter, a_token(voter), "was removed")
     await Joiner().is_refused(voter, token, "known to a removed node")

@@ -26,7 +26,7 @@ def hello() -> Iterator[Cluster]:
         for agent in made.agents:  # no host is lost here, and on a busy machine a restart outlasts the lab's one second
             agent.own_settings["scheduling.agent_grace"] = "60s"
         made.start()
-        made.agents[0].cli("deploy", "hello", str(EXAMPLE))
+        made.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
         yield made
         assert made.stalls() == [], "no agent's event loop may stall"
 
@@ -196,11 +196,11 @@ def test_a_deploy_that_cant_succeed_says_why_and_fails(hello: Cluster, tmp_path:
     compose = tmp_path / "compose.yaml"
     compose.write_text(f"services:\n  app:\n    {body}\n")
 
-    done = hello.agents[0].cli("deploy", "--timeout", "40", "failing", str(compose), check=False)
+    done = hello.agents[0].cli("deploy", "--timeout", "40", "failing", "-f", str(compose), check=False)
 
     assert done.returncode == 1
     assert reason in done.stderr
-    hello.agents[0].cli("remove", "failing")
+    hello.agents[0].cli("stack", "rm", "failing")
 
 
 def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path) -> None:
@@ -228,7 +228,7 @@ def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path)
     assert services == {"merged.app", "merged.debug", "merged.other"}
     again = agent.cli("deploy", *merged)
     assert "changed: merged.debug" in again.stdout
-    agent.cli("remove", "merged")
+    agent.cli("stack", "rm", "merged")
 
 
 def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
@@ -245,7 +245,7 @@ def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
     agent = hello.agents[0]
     start = agent.get("/v1/status")["revision"]
 
-    done = agent.cli("deploy", "--detach", "hidden", str(compose))
+    done = agent.cli("deploy", "--detach", "hidden", "-f", str(compose))
 
     def printed() -> list[str]:
         return agent.cli("logs", "hidden.app", check=False).stdout.split()
@@ -260,15 +260,15 @@ def test_a_secret_is_shown_nowhere(hello: Cluster, tmp_path: Path) -> None:
     assert len(told) > 10
     for text in told:
         assert not any(secret in text for secret in shown)
-    agent.cli("remove", "hidden")
+    agent.cli("stack", "rm", "hidden")
 
 
 def test_a_task_is_inspected_by_its_id(hello: Cluster) -> None:
     task = hello.tasks(WEB)[0]
 
-    shown = json.loads(hello.agents[1].cli("inspect", task["id"]).stdout)
+    shown = json.loads(hello.agents[1].cli("task", "inspect", task["id"]).stdout)
 
-    assert (shown["task"]["id"], shown["task"]["node"]) == (task["id"], task["node"])
+    assert (shown["id"], shown["node"]) == (task["id"], task["node"])
 
 
 def test_an_agent_warns_where_tasks_are_processes_of_root(hello: Cluster) -> None:
@@ -276,8 +276,8 @@ def test_an_agent_warns_where_tasks_are_processes_of_root(hello: Cluster) -> Non
 
 
 def test_every_listing_prints_json(hello: Cluster) -> None:
-    for command in (["status"], ["nodes"], ["voters"], ["stacks"], ["services"], ["tasks", "--all"]):
-        assert json.loads(hello.agents[1].cli(*command, "--output", "json").stdout)
+    for command in ("status", "node ls", "cluster voters", "stack ls", "service ls", "ps --all"):
+        assert json.loads(hello.agents[1].cli(*command.split(), "--output", "json").stdout)
 
 
 def test_people_choose_the_voters_and_give_the_choice_back(hello: Cluster) -> None:
@@ -287,16 +287,16 @@ def test_people_choose_the_voters_and_give_the_choice_back(hello: Cluster) -> No
     def voters() -> set[str]:
         return {one["name"] for one in first.get("/v1/voters")["items"] if one["votes"]}
 
-    done = first.cli("voters", "--set", ",".join(names))
+    done = first.cli("cluster", "voters", "--set", ",".join(names))
     assert "no more failures than 1" in done.stderr
     assert voters() == names
     eventually("one of them leads", lambda: first.get("/v1/voters")["leader"] in names)
-    first.cli("scale", WEB, str(REPLICAS))
+    first.cli("service", "scale", WEB, str(REPLICAS))
 
-    refused = first.cli("voters", "--set", "nobody", check=False)
+    refused = first.cli("cluster", "voters", "--set", "nobody", check=False)
     assert refused.returncode == 1 and "there is no node 'nobody'" in refused.stderr
 
-    first.cli("voters", "--auto")
+    first.cli("cluster", "voters", "--auto")
     eventually("all three vote again", lambda: voters() == {*names, first.name})
     eventually("all have the log", lambda: all(one["lag"] == 0 for one in first.get("/v1/voters")["items"]))
 
@@ -306,7 +306,7 @@ def test_a_command_that_waits_outlives_a_restart_of_the_agent_it_asks(hello: Clu
     asked = hello.agents[0]
     env = {**os.environ, "SWARMLET_ADDR": f"unix://{asked.socket}"}
 
-    with subprocess.Popen([SWARMLET, "restart", WEB], stdout=subprocess.PIPE, text=True, env=env) as command:
+    with subprocess.Popen([SWARMLET, "service", "restart", WEB], stdout=subprocess.PIPE, text=True, env=env) as command:
         assert command.stdout is not None
         command.stdout.readline()
         asked.kill()
@@ -357,7 +357,7 @@ def test_a_configuration_mistake_is_one_line_and_writes_nothing(tmp_path: Path, 
 
 def test_the_example_configuration_is_good(tmp_path: Path) -> None:
     example = subprocess.run(
-        [str(SWARMLET), "config", "example"], capture_output=True, text=True, check=True, timeout=30
+        [str(SWARMLET), "agent", "example-config"], capture_output=True, text=True, check=True, timeout=30
     )
 
     assert "join_token" in example.stdout
@@ -368,7 +368,7 @@ def test_the_example_configuration_is_good(tmp_path: Path) -> None:
         '[runtime]\nkind = "process"\n'
     )
     done = subprocess.run(
-        [str(SWARMLET), "config", "check", str(config)], capture_output=True, text=True, check=True, timeout=30
+        [str(SWARMLET), "agent", "check-config", str(config)], capture_output=True, text=True, check=True, timeout=30
     )
     assert "good" in done.stdout
     assert not (tmp_path / "data").exists()

@@ -26,7 +26,7 @@ FILE_SYSTEM_BYTES = 8 * 1024 * 1024
 def made() -> Iterator[Cluster]:
     with cluster(3, "process") as made:
         made.start()
-        made.agents[0].cli("deploy", "hello", str(EXAMPLE))
+        made.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
         yield made
 
 
@@ -41,11 +41,11 @@ def whole(made: Cluster) -> None:
 
 
 def put(agent: Agent, key: str, value: str) -> None:
-    agent.cli("kv", "put", key, value)
+    agent.cli("cluster", "kv", "put", key, value)
 
 
 def get(agent: Agent, key: str) -> str | None:
-    done = agent.cli("kv", "get", key, check=False)
+    done = agent.cli("cluster", "kv", "get", key, check=False)
     return done.stdout if done.returncode == 0 else None
 
 
@@ -207,12 +207,12 @@ def test_an_agent_with_a_damaged_log_says_so_and_gets_it_anew_under_its_id(made:
     agent.start(made.addresses)
     assert agent.process is not None
     assert agent.process.wait(20) == 1
-    assert "swarmlet recover --discard" in agent.log_file.read_text().splitlines()[-1]
+    assert "swarmlet cluster recover --discard" in agent.log_file.read_text().splitlines()[-1]
 
-    told = offline(made, agent, "recover", "--discard", check=False)
+    told = offline(made, agent, "cluster", "recover", "--discard", check=False)
     assert told.returncode == 1
     assert "nothing was changed" in told.stderr
-    offline(made, agent, "recover", "--discard", "--yes")
+    offline(made, agent, "cluster", "recover", "--discard", "--yes")
     agent.start(made.addresses)
 
     made.wait_formed(30)
@@ -260,11 +260,11 @@ def test_one_survivor_goes_on_and_those_taken_for_dead_join_it_by_themselves(mad
     for agent in dead:
         agent.kill()
 
-    found = offline(made, survivor, "recover", "--survivor", check=False)
+    found = offline(made, survivor, "cluster", "recover", "--survivor", check=False)
     assert found.returncode == 1
     assert "the voters were: node1, node2, node3" in found.stderr
     assert re.search(r"LOST is whatever node2, node3 agreed on after entry \d+", found.stderr)
-    offline(made, survivor, "recover", "--survivor", "--yes")
+    offline(made, survivor, "cluster", "recover", "--survivor", "--yes")
     survivor.start(made.addresses)
     eventually("it leads alone", lambda: survivor.get("/v1/status")["voters"] == ["node1"])
     put(survivor, "after", "yes")
@@ -286,21 +286,21 @@ def test_a_backup_from_any_peer_becomes_a_new_cluster(made: Cluster, tmp_path: P
     put(made.agents[0], "kept", "yes")
     files = [tmp_path / f"{agent.name}.backup" for agent in made.agents]
     for agent, file in zip(made.agents, files, strict=True):
-        agent.cli("backup", str(file))
+        agent.cli("cluster", "backup", "save", str(file))
         assert file.stat().st_mode & 0o777 == 0o600
     assert sorted(tmp_path.iterdir()) == sorted(files)
     put(made.agents[0], "later", "yes")
-    refused = offline(made, made.agents[0], "restore", str(files[1]), check=False)
+    refused = offline(made, made.agents[0], "cluster", "restore", str(files[1]), check=False)
     assert "in use by another agent" in refused.stderr
     for agent in made.agents:
         agent.stop()
-    refused = offline(made, made.agents[0], "restore", str(files[1]), check=False)
+    refused = offline(made, made.agents[0], "cluster", "restore", str(files[1]), check=False)
     assert "holds a cluster's state already" in refused.stderr
     for agent in made.agents:
         agent.host.power_off()
         agent.data_directory.rename(agent.data_directory.with_name("data.old"))
 
-    offline(made, made.agents[0], "restore", str(files[1]))
+    offline(made, made.agents[0], "cluster", "restore", str(files[1]))
     first, *others = made.agents
     first.start(made.addresses)
     for agent in others:
@@ -323,16 +323,16 @@ def test_without_a_quorum_a_peer_still_gives_what_it_has(made: Cluster, tmp_path
         agent.kill()
 
     file = tmp_path / "backup"
-    assert left.cli("backup", str(file), check=False).returncode == 1
+    assert left.cli("cluster", "backup", "save", str(file), check=False).returncode == 1
     assert not file.exists()
-    assert "revision" in left.cli("backup", "--local", str(file)).stdout
+    assert "revision" in left.cli("cluster", "backup", "save", "--local", str(file)).stdout
     with pytest.raises(ApiFailure):
         left.get("/v1/backup")
 
 
 def test_a_file_that_is_no_good_backup_is_refused_in_one_line(made: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "backup"
-    made.agents[0].cli("backup", str(file))
+    made.agents[0].cli("cluster", "backup", "save", str(file))
     good = file.read_bytes()
     node = tmp_path / "node.toml"
     node.write_text(f'name = "new"\naddress = "127.0.0.9:8421"\ndata_dir = "{tmp_path}/new"\n')
@@ -344,7 +344,7 @@ def test_a_file_that_is_no_good_backup_is_refused_in_one_line(made: Cluster, tmp
     for content, reason in broken.items():
         file.write_bytes(content)
         done = subprocess.run(
-            [str(SWARMLET), "restore", str(file), "--config", str(node)],
+            [str(SWARMLET), "cluster", "restore", str(file), "--config", str(node)],
             capture_output=True, text=True, timeout=30, check=False,
         )  # fmt: skip
         assert (done.returncode, len(done.stderr.splitlines())) == (1, 1)

@@ -89,7 +89,7 @@ def test_it_needs_both_rights_is_audited_and_its_command_is_stored_encrypted(sho
     start("ci", "deployer", ["exec"])
 
     (stored,) = agent.get("/v1/objects/one_off_runs")["items"]
-    audit = agent.cli("audit", "-o", "json").stdout
+    audit = agent.cli("auth", "audit", "-o", "json").stdout
     records = [each for each in json.loads(audit)["items"] if each["target"].endswith("/one-offs/ci")]
     assert [(each["action"], each["outcome"]) for each in records] == [("PUT", "done")]
     assert "hunter2" not in json.dumps(stored) + audit

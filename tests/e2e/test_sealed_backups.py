@@ -27,23 +27,33 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         voter.cli("secret", "create", "db", "--stack", "shop", "--command", "echo hush")
         voter.request("PUT", "/v1/kv/word", "quiet")
         (known,) = voter.get("/v1/objects/data_keys")["items"]
-        voter.cli("backup", "recipients", an_age_key(ada))
+        voter.cli("cluster", "backup", "recipients", an_age_key(ada))
         eventually("all is sealed anew", lambda: known["key"] not in str(voter.get("/v1/objects/data_keys")), 60)
-        voter.cli("backup", str(backup))
+        voter.cli("cluster", "backup", "save", str(backup))
         assert [each["is_lost"] for each in worker.get("/v1/kv")["items"]] == [False]
 
-        assert "\nopened: 1 value" in voter.cli("backup", "verify", str(backup), "-i", str(ada)).stdout
+        assert "\nopened: 1 value" in voter.cli("cluster", "backup", "verify", str(backup), "-i", str(ada)).stdout
         assert verified(backup, voter.data_directory / "node.key").values == 1
         for key in (former, worker.data_directory / "node.key"):
             with pytest.raises(BadBackup, match="opens nothing"):
                 verified(backup, key)
         former.write_text(an_age_key(former))
-        assert "has a public key" in voter.cli("backup", "verify", str(backup), "-i", str(former), check=False).stderr
+        assert (
+            "has a public key"
+            in voter.cli("cluster", "backup", "verify", str(backup), "-i", str(former), check=False).stderr
+        )
 
         for agent in two.agents:
             agent.lose_host()
         shutil.rmtree(voter.data_directory)
-        restore = ("restore", str(backup), "-c", str(voter.release.configs / "node1.toml"), *voter.settings([]))
+        restore = (
+            "cluster",
+            "restore",
+            str(backup),
+            "-c",
+            str(voter.release.configs / "node1.toml"),
+            *voter.settings([]),
+        )
         assert "give --identity" in voter.cli(*restore, check=False).stderr
         assert "give --identity" in voter.cli(*restore, "--dry-run", check=False).stderr
         assert "would hold" in voter.cli(*restore, "-i", str(ada), "--dry-run").stdout
@@ -63,7 +73,7 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         voter.start([])
 
         eventually("it leads", lambda: voter.get("/v1/status")["leader"], 60)
-        assert "its value is lost" in voter.cli("kv", "list").stdout
+        assert "its value is lost" in voter.cli("cluster", "kv", "ls").stdout
         voter.request("PUT", "/v1/kv/word", "again")
         assert not voter.get("/v1/kv")["items"][0]["is_lost"]
 
@@ -78,24 +88,24 @@ def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(
         voter.request("POST", "/v1/secrets/db", {"value": "AAAA", "stacks": ["shop"]})
         one.deploy("shop", json.dumps(stack))
         one.wait_converged("shop", 60)
-        voter.cli("backup", str(tmp_path / "backup"))
+        voter.cli("cluster", "backup", "save", str(tmp_path / "backup"))
         voter.lose_host()
         shutil.rmtree(voter.data_directory)
 
         config = ("-c", str(voter.release.configs / "node1.toml"), *voter.settings([]))
-        voter.cli("restore", str(tmp_path / "backup"), *config, "--without-secrets")
+        voter.cli("cluster", "restore", str(tmp_path / "backup"), *config, "--without-secrets")
         voter.start([])
 
         eventually("it names what is lost", lambda: "secret db is sealed" in str(voter.get("/v1/status")), 60)
-        assert "lost: give it again with 'swarmlet secret rotate db'" in voter.cli("secret", "list").stdout
-        assert "lost: deploy shop again" in voter.cli("config", "list").stdout
+        assert "lost: give it again with 'swarmlet secret rotate db'" in voter.cli("secret", "ls").stdout
+        assert "lost: deploy shop again" in voter.cli("config", "ls").stdout
         assert "kept" in str(voter.get("/v1/services/shop.web/declared"))
         eventually("its task waits", lambda: "secrets and configs" in str(one.tasks("shop.web")), 60)
         voter.request("POST", "/v1/secrets/db/rotate", {"value": "AAAA"})
         one.deploy("shop", json.dumps(stack))
         one.wait_converged("shop", 60)
         eventually("nothing is lost", lambda: "is sealed" not in str(voter.get("/v1/status")), 60)
-        assert "lost" not in voter.cli("secret", "list").stdout
+        assert "lost" not in voter.cli("secret", "ls").stdout
         assert voter.request("POST", "/v1/join-tokens", {})["token"]
-        voter.cli("backup", str(tmp_path / "later"))
+        voter.cli("cluster", "backup", "save", str(tmp_path / "later"))
         assert verified(tmp_path / "later", voter.data_directory / "node.key").values >= 2

@@ -184,10 +184,12 @@ def test_a_client_of_a_worker_wakes_a_sleeping_service(made: Cluster) -> None:
 
 def test_a_worker_that_was_away_follows_a_leader_that_was_promoted_meanwhile(made: Cluster) -> None:
     first, _, _, promoted, away = made.agents
-    assert first.cli("nodes").stdout.count(" worker ") == 2
+    assert first.cli("node", "ls").stdout.count(" worker ") == 2
     away.stop()
     config = "--config", str(ROOT / "configs/node2.toml"), *away.settings(made.addresses), "--set", f"name={away.name}"
-    assert "not have the role voter" in away.cli("recover", "--survivor", "--yes", *config, check=False).stderr
+    assert (
+        "not have the role voter" in away.cli("cluster", "recover", "--survivor", "--yes", *config, check=False).stderr
+    )
     first.cli("node", "promote", promoted.name)
     first.request("PUT", "/v1/voters", {"voters": [promoted.name]})
     wait_for_voters(first, promoted)
@@ -221,7 +223,7 @@ async def test_t2_8_a_removed_node_is_cut_off_everywhere_and_stays_so(made: Clus
         ways = [(proxy, id_of(agent), tasks[agent.name], 8080) for agent in others]
         relays = [await hold_relay(*way) for way in ways]
 
-        assert "removed" in others[0].cli("node", "remove", stolen.name).stdout
+        assert "removed" in others[0].cli("node", "rm", stolen.name).stdout
 
         await asyncio.wait_for(asyncio.gather(*(each.ended for each in relays)), WITHIN_S)
         others[3].stop()
@@ -243,7 +245,7 @@ def test_the_cluster_goes_on_when_its_leader_is_removed(made: Cluster) -> None:
     others = [each for each in made.agents[:4] if each is not leader]
     others[0].request("PUT", f"/v1/nodes/{others[2].name}/role", {"role": "voter"})
 
-    assert "change every secret" in others[0].cli("node", "remove", leader.name).stdout
+    assert "change every secret" in others[0].cli("node", "rm", leader.name).stdout
 
     wait_for_voters(others[0], *others)
     wait_until_it_knows(leader)

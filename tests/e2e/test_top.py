@@ -32,7 +32,7 @@ def shop() -> Iterator[Cluster]:
     with cluster(1, "process") as made, pytest.MonkeyPatch.context() as patch:
         made.start()
         (file := made.workspace.path / "shop.yaml").write_text(SHOP)
-        made.agents[0].cli("deploy", "shop", str(file))
+        made.agents[0].cli("deploy", "shop", "-f", str(file))
         patch.setenv("SWARMLET_ADDR", f"unix://{made.agents[0].socket}")
         yield made
 

@@ -21,7 +21,7 @@ WAIT_FOR_AGENTS = ("--set", "scheduling.agent_grace=60s")
 def made() -> Iterator[Cluster]:
     with cluster(3, "process") as made:
         made.start(*WAIT_FOR_AGENTS)
-        made.agents[0].cli("deploy", "hello", str(EXAMPLE))
+        made.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
         for agent in made.agents:
             eventually("its port answers", lambda agent=agent: ask(agent.host.address))
         yield made

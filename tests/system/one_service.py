@@ -20,7 +20,7 @@ def deploy(
     common = {"image": "swarmlet-demo:latest", "pull_policy": "never", "stop_grace_period": "1s", "init": False}
     services = {"app": common | service, **({"side": common | beside} if beside else {})}
     compose.write_text(json.dumps({"services": services}))
-    return agent.cli("deploy", *(["--detach"] if detach else []), "shop", str(compose), check=check)
+    return agent.cli("deploy", *(["--detach"] if detach else []), "shop", "-f", str(compose), check=check)
 
 
 def pinned(agent: Agent) -> dict[str, Any]:
@@ -59,4 +59,4 @@ def restore(cluster: Cluster) -> None:
             agent.start(cluster.addresses)
     cluster.wait_formed(30)
     for stack in cluster.agents[0].get("/v1/stacks")["items"]:
-        cluster.agents[0].cli("remove", stack["name"])
+        cluster.agents[0].cli("stack", "rm", stack["name"])

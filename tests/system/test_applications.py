@@ -51,7 +51,7 @@ def deployed(cluster: Cluster, name: str, directory: Path, **hosts: int) -> Iter
     try:
         yield
     finally:
-        agent.cli("remove", name)
+        agent.cli("stack", "rm", name)
 
 
 def visit(host: str, port: int, path: str = "/", **form: str) -> str:

@@ -37,14 +37,14 @@ def test_odd_names_a_shared_network_and_a_port_of_the_clusters_choice(three_host
     compose.write_text(FILE)
     agent = three_hosts.agents[0]
 
-    agent.cli("deploy", "shop", str(compose))
+    agent.cli("deploy", "shop", "-f", str(compose))
 
     (port,) = agent.get("/v1/services/shop.Front.Door")["ports"]
     (web,) = three_hosts.tasks("shop._web")
     for each in three_hosts.agents:
         answer = eventually("the port answers", lambda each=each: ask(each.host.address, port["published"]), 10)
         assert answer.split()[0] == web["id"]
-    agent.cli("deploy", "shop", str(compose))
+    agent.cli("deploy", "shop", "-f", str(compose))
     assert agent.get("/v1/services/shop.Front.Door")["ports"] == [port], "kept for the service's life"
 
 
@@ -58,7 +58,7 @@ def test_the_next_task_finds_what_is_beside_the_file_and_in_anonymous_volumes(
     for version in ("one", "two"):
         mounted = {"volumes": ["./data:/data", "/anonymous"], "environment": {"VERSION": version}}
         compose.write_text(json.dumps({"services": {"app": {**service, **mounted}}}))
-        agent.cli("deploy", "notes", str(compose))
+        agent.cli("deploy", "notes", "-f", str(compose))
         assert {task["node"] for task in three_hosts.tasks("notes.app")} == {agent.name}, "where it was deployed"
 
     assert (tmp_path / "data/notes").read_text() == "one\ntwo\n"

@@ -41,7 +41,7 @@ def wait_told(cluster: Cluster, words: str) -> None:
     """By a peer that does not run the task."""
 
     def is_told() -> bool:
-        shown = cluster.agents[0].cli("tasks", "--all").stdout
+        shown = cluster.agents[0].cli("ps", "--all").stdout
         if words not in shown:
             raise NotYet(shown)
         return True
@@ -118,7 +118,7 @@ def test_a_container_that_is_stuck_in_stopping_is_removed_with_its_stack(three_h
     host_of(agent).start_engine()
     assert inspected(agent, container)["State"]["Status"] == "stopping"
 
-    agent.cli("remove", "shop")
+    agent.cli("stack", "rm", "shop")
 
     eventually("it is gone", lambda: container not in run(*podman, "ps", "--all", "--quiet"), 30)
 
@@ -199,9 +199,9 @@ def test_a_revision_keeps_the_image_that_it_began_with_when_its_tag_moves_on(
         deploy(first, tmp_path, image=tag, pull_policy="always", command=["sleep", "600"])
         publish("new")
 
-        second.cli("scale", APP, "3")
+        second.cli("service", "scale", APP, "3")
         assert len({task["node"] for task in three_hosts.tasks(APP, asked=second)}) > 1
         eventually("all run the old one", lambda: versions() == ["old"] * 3)
 
-        second.cli("restart", APP)
+        second.cli("service", "restart", APP)
         eventually("all run the new one", lambda: versions() == ["new"] * 3)

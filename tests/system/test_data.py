@@ -34,7 +34,7 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
         service = {"volumes": ["data:/data"], "user": "0", "environment": {"VERSION": version}}
         return compose_file(tmp_path, service | {"deploy": most_of_a_node})
 
-    cluster.agents[0].cli("deploy", "store", database("1"))
+    cluster.agents[0].cli("deploy", "store", "-f", database("1"))
     (first,) = cluster.tasks(DB)
     home: Agent = next(agent for agent in cluster.agents if agent.name == first["node"])
     asked = next(agent for agent in cluster.agents if agent is not home)
@@ -68,7 +68,7 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     # A deploy to a cordoned node leaves the old task running.
     (before,) = tasks()
     asked.cli("node", "cordon", home.name)
-    asked.cli("deploy", "--detach", "store", database("2"))
+    asked.cli("deploy", "--detach", "store", "-f", database("2"))
     wait_for_problem("is not replaced yet")
     assert [task["id"] for task in tasks()] == [before["id"]]
     asked.cli("node", "uncordon", home.name)
@@ -76,10 +76,10 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
 
     # Preempted, it waits although two nodes are empty.
     there = most_of_a_node | {"placement": {"constraints": [f"node.hostname=={home.name}"]}}
-    asked.cli("deploy", "urgent", compose_file(tmp_path, {"deploy": there, "x-swarmlet": {"priority": 5}}))
+    asked.cli("deploy", "urgent", "-f", compose_file(tmp_path, {"deploy": there, "x-swarmlet": {"priority": 5}}))
     wait_for_problem("CPU")
     assert tasks() == []
-    asked.cli("remove", "urgent")
+    asked.cli("stack", "rm", "urgent")
     check_rows("2")
 
     # It waits for a lost host.
@@ -96,6 +96,6 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     home.kill()
     home.host.power_off()
     wait_for_problem("(is down)")
-    assert "volume store_data" in asked.cli("node", "remove", home.name).stdout
+    assert "volume store_data" in asked.cli("node", "rm", home.name).stdout
     eventually("it starts elsewhere", lambda: [task for task in tasks() if task["ready"]], 90)
     assert asked.cli("exec", DB, "ls", "/data").stdout == ""

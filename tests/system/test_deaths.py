@@ -126,8 +126,8 @@ def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str
     killer = run("sh", "-c", f"printf 'grim\\nreaper' >/proc/self/comm; echo $$; kill -9 {int(pid)}").strip()
 
     task, sender = first_death(shop, service).task, f"'grim\\nreaper' (host pid {killer})"
-    assert f"a signal from {sender}" in shop.agents[0].cli("deaths", task).stdout
-    assert f"SIGKILL from {sender}" in shop.agents[0].cli("deaths", name).stdout
+    assert f"a signal from {sender}" in shop.agents[0].cli("task", "crashes", task).stdout
+    assert f"SIGKILL from {sender}" in shop.agents[0].cli("task", "crashes", name).stdout
     if service == "shot":
         assert f"{sender} sent it" in shop.agents[0].cli("diagnose", name, check=False).stdout
 
@@ -164,11 +164,11 @@ def test_a_living_task_gives_the_same_facts(shop: Cluster) -> None:
 def test_the_commands_show_the_record_and_the_whole_previous_run(shop: Cluster) -> None:
     agent, task = shop.agents[2], first_death(shop, "web").task
 
-    shown, previous = agent.cli("deaths", task).stdout, agent.cli("logs", task, "--previous").stdout
+    shown, previous = agent.cli("task", "crashes", task).stdout, agent.cli("logs", task, "--previous").stdout
 
     assert "to shop.empty:81: no tasks" in shown and PASSWORD not in shown
     assert "\n1\n2\n3\n" in previous
-    assert task in agent.cli("deaths", "shop").stdout
+    assert task in agent.cli("task", "crashes", "shop").stdout
     assert eventually("it is gossiped", lambda: agent.get(f"/v1/tasks/{task}")["last_death"])["exit_code"] == 3
 
 
@@ -176,7 +176,7 @@ def test_records_outlast_their_containers_and_their_agent(shop: Cluster) -> None
     before = first_death(shop, "web")
     keeper = next(each for each in shop.agents if each.name == before.node)
 
-    shop.agents[0].cli("remove", "shop")
+    shop.agents[0].cli("stack", "rm", "shop")
     stopped = first_death(shop, "db").record.end
     keeper.kill()
     keeper.start(shop.addresses)

@@ -75,30 +75,30 @@ def test_each_task_gets_its_own_device_and_the_next_one_waits(hosts: Cluster, tm
     agent = hosts.agents[0]
     everyone = sorted(name for each in hosts.agents for name in names(each))
 
-    agent.cli("deploy", "sticks", a_file(hosts, tmp_path, "1", 3))
+    agent.cli("deploy", "sticks", "-f", a_file(hosts, tmp_path, "1", 3))
     eventually("all are given", lambda: given(hosts) == everyone)
-    agent.cli("deploy", "sticks", a_file(hosts, tmp_path, "2", 3))
+    agent.cli("deploy", "sticks", "-f", a_file(hosts, tmp_path, "2", 3))
     eventually("all are given again", lambda: given(hosts) == everyone)
 
     agent.kill()
     agent.start(hosts.addresses, "--set", f"resources.devices={{ stick = {json.dumps(names(agent))} }}")
     hosts.wait_formed(30)
-    agent.cli("scale", "--detach", "sticks.app", "4")
+    agent.cli("service", "scale", "--detach", "sticks.app", "4")
     no_place = "no node can take 1 of 4 tasks"
     eventually("the fourth waits", lambda: agent.get("/v1/services/sticks.app")["problem"].startswith(no_place))
-    assert "needs 1 × stick, 0 of 2 free" in agent.cli("explain", "sticks.app").stdout
+    assert "needs 1 × stick, 0 of 2 free" in agent.cli("service", "explain", "sticks.app").stdout
     eventually("all have what they had", lambda: given(hosts) == everyone)
-    agent.cli("remove", "sticks")
+    agent.cli("stack", "rm", "sticks")
 
 
 def test_who_asks_for_all_gets_all_of_a_node(hosts: Cluster, tmp_path: Path) -> None:
     agent = hosts.agents[1]
 
-    agent.cli("deploy", "sticks", a_file(hosts, tmp_path, "1", 2, "all"))
+    agent.cli("deploy", "sticks", "-f", a_file(hosts, tmp_path, "1", 2, "all"))
 
     assert {task["node"] for task in hosts.tasks("sticks.app")} == {"node1", "node2"}
     eventually("both are given", lambda: len(given(hosts)) == 3)
-    agent.cli("remove", "sticks")
+    agent.cli("stack", "rm", "sticks")
 
 
 def test_a_certain_one_is_given_to_one_and_the_others_are_told_why_not(hosts: Cluster, tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ def test_a_certain_one_is_given_to_one_and_the_others_are_told_why_not(hosts: Cl
     written = Path(a_file(hosts, tmp_path, "1", 2))
     written.write_text(written.read_text().replace("count: 1", f'device_ids: ["{wanted}"]'))
 
-    agent.cli("deploy", "sticks", str(written), "--detach")
+    agent.cli("deploy", "sticks", "-f", str(written), "--detach")
     eventually("it is given", lambda: given(hosts) == [wanted])
     assert [task["devices"] for task in hosts.tasks("sticks.app")] == [{"stick": [wanted]}]
     eventually("the other one waits", lambda: agent.get("/v1/services/sticks.app")["problem"])
@@ -116,4 +116,4 @@ def test_a_certain_one_is_given_to_one_and_the_others_are_told_why_not(hosts: Cl
         "node2": f"has no stick {wanted}",
         "node3": f"has no stick {wanted}",
     }
-    agent.cli("remove", "sticks")
+    agent.cli("stack", "rm", "sticks")

@@ -34,10 +34,10 @@ def test_a_chain_is_followed_to_its_root_from_any_peer(three_hosts: Cluster, tmp
         return True
 
     def is_listed(command: str) -> bool:
-        return "it has no space left on a disk" in three_hosts.agents[2].cli(command, "shop").stdout
+        return "it has no space left on a disk" in three_hosts.agents[2].cli(*command.split(), "shop").stdout
 
     eventually("the cause is found", is_found, WITHIN_S, 1.0)
-    eventually("listings show it", lambda: is_listed("services") and is_listed("tasks"), WITHIN_S, 1.0)
+    eventually("listings show it", lambda: is_listed("service ls") and is_listed("ps"), WITHIN_S, 1.0)
 
     assert "hunter2" not in file.read_text()
     assert findings_of(DiagnosisFacts.model_validate(json.loads(file.read_text())["facts"]))[0].cause == "disk-full"
@@ -47,11 +47,11 @@ def test_a_failed_deploy_and_its_rollback_say_the_cause(three_hosts: Cluster, tm
     agent, file = three_hosts.agents[0], tmp_path / "compose.yaml"
     api = a_service('set -u; echo "$$DB_HOST" > /tmp/up; sleep 600', healthcheck={"test": "cat /tmp/up"})
     file.write_text(json.dumps({"services": {"api": {**api, "environment": {"DB_HOST": "db"}}}}))
-    agent.cli("deploy", "blog", str(file))
+    agent.cli("deploy", "blog", "-f", str(file))
     assert agent.get("/v1/diagnose?target=blog")["findings"] == []
 
     file.write_text(json.dumps({"services": {"api": api}}))
-    failed = agent.cli("deploy", "blog", str(file), check=False)
+    failed = agent.cli("deploy", "blog", "-f", str(file), check=False)
 
     assert UNSET in failed.stderr
     assert UNSET in agent.get("/v1/services/blog.api")["rollout"]["reason"]

@@ -52,7 +52,7 @@ def test_an_agent_that_starts_on_a_full_disk_goes_on_with_its_tasks_and_with_wha
         assert (after["id"], after["restarts"]) == (before["id"], 0)
         assert before["id"] in ask(asked.host.address, PORT)
 
-        asked.cli("remove", "shop")
+        asked.cli("stack", "rm", "shop")
         assert any("the disk is full" in problem for problem in full.get("/v1/status")["problems"])
 
         disk.free(full)

@@ -175,7 +175,7 @@ def test_links_that_work_one_way_and_a_lost_quorum() -> None:
         two.stop()
         finds(one, "quorum failure: 1 of 3", "lag skipped")
         done = one.cli("doctor", "cluster", check=False)
-        assert done.returncode == 1 and "swarmlet recover" in done.stdout
+        assert done.returncode == 1 and "swarmlet cluster recover" in done.stdout
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler for a clock: apt-get install gcc libc6-dev")

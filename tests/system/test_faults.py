@@ -77,7 +77,7 @@ def test_an_engine_that_hangs_is_told_at_once_and_what_waits_for_it_follows(
     with host_of(other).engine_stopped():
         eventually("every peer tells it", lambda: _problem_of(other, asked).startswith("podman does not answer"), 15)
         assert any(line.startswith(f"{other.name}: podman does not") for line in asked.get("/v1/status")["problems"])
-        asked.cli("scale", "--detach", APP, "2")
+        asked.cli("service", "scale", "--detach", APP, "2")
         assert other.name in ask(asked.host.address, PORT)
         eventually("the second one is assigned", lambda: len(three_hosts.tasks(APP)) == 2)
 
@@ -111,7 +111,7 @@ def test_an_engine_that_is_killed_and_has_another_socket_afterwards_costs_no_tas
     assert before["id"] in ask(agent.host.address, PORT)
     host_of(agent).start_engine()
 
-    agent.cli("scale", APP, "2")
+    agent.cli("service", "scale", APP, "2")
     tasks = {task["id"]: task for task in three_hosts.tasks(APP, asked=agent)}
     assert len(tasks) == 2 and tasks[before["id"]]["restarts"] == 0
 
@@ -124,7 +124,7 @@ def test_an_engine_whose_socket_is_replaced_under_open_connections_is_found_agai
     before = the_task(three_hosts)["id"]
 
     with host_of(agent).engine_replaced():
-        agent.cli("scale", APP, "2")
+        agent.cli("service", "scale", APP, "2")
         run(*host_of(agent).podman(), "kill", container_of(agent, before))
 
         def states() -> list[tuple[int, bool]]:
@@ -132,7 +132,7 @@ def test_an_engine_whose_socket_is_replaced_under_open_connections_is_found_agai
 
         eventually("the end is seen and mended", lambda: states() == [(0, True), (1, True)], 30)
 
-    agent.cli("scale", APP, "3")
+    agent.cli("service", "scale", APP, "3")
 
 
 def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
@@ -170,7 +170,7 @@ def test_a_parked_task_runs_as_soon_as_somebody_says_so(three_hosts: Cluster, tm
         deploy(agent, tmp_path, **service)
     else:
         task = told["id"] if command == "retry-by-id" else f"{told['service']}.{told['slot']}"
-        three_hosts.agents[1].cli("retry", task)
+        three_hosts.agents[1].cli("task", "retry", task)
         eventually("it runs", lambda: the_task(three_hosts)["ready"], 20)
 
     assert the_task(three_hosts)["id"] == told["id"]
@@ -208,7 +208,7 @@ def test_a_task_has_all_of_its_grace_though_calls_to_the_engine_have_less(three_
     service = {"command": command, "volumes": [f"{notes}:/notes"], "stop_grace_period": "2m"}
     deploy(agent, tmp_path, **service, deploy=pinned(agent))
 
-    agent.cli("remove", "shop")
+    agent.cli("stack", "rm", "shop")
 
     assert (notes / "end").read_text() == "done\n"
 

@@ -47,13 +47,13 @@ def follow(release: str) -> None:
             host.type(f"systemctl start podman.socket; podman import /root/image.tar {PUBLIC_IMAGE}")
         said: dict[str, str] = {}
         for where, commands in rest:
-            if commands.startswith("swarmlet nodes"):
+            if commands.startswith("swarmlet node ls"):
                 wait_formed(first)
             token = "".join(TOKEN.findall(said.get("swarmlet init", "")))
             said[commands.split("\n")[0]] = typed(hosts, where, commands.replace("TOKEN", token))
 
         assert "runs as a service" in said["swarmlet init"]
-        assert "hello from node" in said["swarmlet deploy hello docs/examples/hello/compose.yaml"]
-        assert "node3" not in first.type("swarmlet nodes")
+        assert "hello from node" in said["swarmlet deploy hello -f docs/examples/hello/compose.yaml"]
+        assert "node3" not in first.type("swarmlet node ls")
         assert "7 of 7 ready" in first.type("swarmlet status")
         assert not (hosts[2].root / "var/lib/swarmlet").exists()

@@ -116,8 +116,10 @@ def test_every_host_answers_by_name_whoever_has_the_tasks(three_hosts: Cluster) 
             assert ask(address, "other.example.org", tls=tls).status == 404
     agent = three_hosts.agents[0]
     nodes = ", ".join(f"{each.name} ({each.host.address})" for each in three_hosts.agents)
-    eventually("all are listed", lambda: f"Nodes that answer: {nodes}" in agent.cli("ingress").stdout, 30)
-    assert "shop.web is asked at port 8080" in agent.cli("ingress", "trace", f"http://{NAME}/a").stdout
+    eventually(
+        "all are listed", lambda: f"Nodes that answer: {nodes}" in agent.cli("network", "ingress", "ls").stdout, 30
+    )
+    assert "shop.web is asked at port 8080" in agent.cli("network", "ingress", "trace", f"http://{NAME}/a").stdout
 
 
 @pytest.mark.alone

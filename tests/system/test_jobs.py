@@ -36,7 +36,7 @@ def restored(three_hosts: Cluster) -> Iterator[None]:
     yield
     start_missing(three_hosts)  # an agent that is gone can't say that a removed task has ended
     for stack in three_hosts.alive()[0].get("/v1/stacks")["items"]:
-        three_hosts.alive()[0].cli("remove", stack["name"])
+        three_hosts.alive()[0].cli("stack", "rm", stack["name"])
 
 
 def deploy(
@@ -46,7 +46,7 @@ def deploy(
     compose = folder / "compose.yaml"
     command = json.dumps(["sh", "-c", script.replace("$", "$$")])
     compose.write_text(f"{HEAD}    command: {command}\n    x-swarmlet: {{job: {json.dumps(job)}}}\n")
-    return agent.cli("deploy", *(["--detach"] if detach else []), "batch", str(compose), check=check)
+    return agent.cli("deploy", *(["--detach"] if detach else []), "batch", "-f", str(compose), check=check)
 
 
 def the_job(agent: Agent) -> dict[str, Any]:
@@ -82,7 +82,7 @@ def test_completions_are_reached_in_parallel_and_their_logs_outlive_them(three_h
     assert containers(three_hosts) == []
     lines = other.cli("job", "logs", "batch.work").stdout.splitlines()
     assert sorted(line.partition("  ")[2] for line in lines) == [f"did {slot}" for slot in range(1, 7)]
-    assert finished["id"] in other.cli("job", "list").stdout
+    assert finished["id"] in other.cli("job", "ls").stdout
     again = other.cli("job", "run", "--wait", "batch.work")
     assert "run 2" in again.stdout and "has succeeded" in again.stdout
 

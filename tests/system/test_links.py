@@ -185,6 +185,6 @@ def test_t2_8_a_removed_node_loses_its_link(linked: Cluster) -> None:
     routes = *one.host.enter(), "ip", "route", "show", "proto", "83", "via", two.host.address
     assert run(*routes)
 
-    one.cli("node", "remove", two.name)
+    one.cli("node", "rm", two.name)
 
     eventually("the route is gone", lambda: not run(*routes), 30)

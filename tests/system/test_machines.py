@@ -83,19 +83,19 @@ def test_most_clocks_leap_ahead_during_a_rollout_and_it_goes_on(hosts: Cluster, 
     leader, follower = in_role(hosts, "leader")
     file = tmp_path / "slow.yaml"
     file.write_text(CHECKED.format(command="[web]"))
-    leader.cli("deploy", "slow", str(file))
+    leader.cli("deploy", "slow", "-f", str(file))
     file.write_text(CHECKED.format(command="[sh, -c, 'sleep 8; exec web']"))
-    leader.cli("deploy", "--detach", "slow", str(file))
+    leader.cli("deploy", "--detach", "slow", "-f", str(file))
     eventually("a new task is made", lambda: len(hosts.tasks("slow.web")) == 2)
     try:
         for agent in (follower, leader):
             machines.set_clock(agent, max(CLOCK_STEPS_S))
 
-        assert "healthy" in leader.cli("deploy", "slow", str(file)).stdout
+        assert "healthy" in leader.cli("deploy", "slow", "-f", str(file)).stdout
     finally:
         for agent in (follower, leader):
             machines.set_clock(agent, 0)
-        leader.cli("remove", "slow")
+        leader.cli("stack", "rm", "slow")
 
 
 def test_a_disk_is_full_on_a_follower_then_on_the_leader_and_freed(hosts: Cluster, running: set[str]) -> None:

@@ -20,7 +20,7 @@ REPLICAS = 6
 
 @pytest.fixture(scope="module")
 def hello(three_hosts: Cluster) -> Cluster:
-    done = three_hosts.agents[0].cli("deploy", "hello", str(EXAMPLE))
+    done = three_hosts.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
     assert "healthy after" in done.stdout
     return three_hosts
 
@@ -172,11 +172,11 @@ def test_a_lost_hosts_tasks_run_elsewhere_and_it_is_used_again(hello: Cluster) -
     )
     lost.host.power_on()
     restore(hello)
-    leader.cli("scale", WEB, "9")
+    leader.cli("service", "scale", WEB, "9")
     eventually(
         "the returned host runs new tasks", lambda: any(task["node"] == lost.name for task in ready(hello, leader))
     )
-    leader.cli("scale", WEB, str(REPLICAS))
+    leader.cli("service", "scale", WEB, str(REPLICAS))
     hello.wait_converged("hello")
 
 
@@ -228,7 +228,7 @@ def test_a_write_is_accepted_after_the_leader_is_killed(hello: Cluster) -> None:
         return survivor.get("/v1/status")["term"] > term
 
     eventually("a write is accepted in a later term", accepted)
-    survivor.cli("scale", WEB, str(REPLICAS))
+    survivor.cli("service", "scale", WEB, str(REPLICAS))
 
 
 def test_the_leaders_whole_host_is_lost(hello: Cluster) -> None:
@@ -266,7 +266,7 @@ def test_without_a_quorum_writes_are_refused_in_time_and_traffic_goes_on(hello: 
     assert {node["status"] for node in alone.get("/v1/nodes")["items"]} == {"up"}, "it declares nobody dead"
     restore(hello)
     # What became of the refused write is unknown, as it should be: a majority may have taken it after all.
-    alone.cli("deploy", "hello", str(EXAMPLE))
+    alone.cli("deploy", "hello", "-f", str(EXAMPLE))
 
 
 @pytest.mark.cluster
@@ -291,11 +291,11 @@ def test_an_image_that_cant_be_had_stops_the_deploy_with_its_reason(hello: Clust
     compose = tmp_path / "compose.yaml"
     compose.write_text("services:\n  ghost:\n    image: localhost/no-such-image:1\n")
 
-    done = hello.agents[0].cli("deploy", "ghost", str(compose), check=False)
+    done = hello.agents[0].cli("deploy", "ghost", "-f", str(compose), check=False)
 
     assert done.returncode == 1
     assert "no-such-image" in done.stderr
-    hello.agents[0].cli("remove", "ghost")
+    hello.agents[0].cli("stack", "rm", "ghost")
 
 
 @pytest.mark.cluster
@@ -306,28 +306,28 @@ def test_a_redeploy_changes_only_what_differs_and_keeps_serving(hello: Cluster, 
     compose.write_text(text.replace('command: ["web"]', 'command: ["web"]\n    environment: {GREETING: hello}'))
     assert compose.read_text() != text
 
-    done = hello.agents[0].cli("deploy", "hello", str(compose))
+    done = hello.agents[0].cli("deploy", "hello", "-f", str(compose))
 
     assert "changed: hello.web" in done.stdout
     after = hello.tasks()
     kept = {task["id"] for task in after} & before
     assert {task["id"] for task in after if task["service"] == "hello.counter"} <= kept
     assert not {task["id"] for task in after if task["service"] == WEB} & kept
-    unchanged = hello.agents[0].cli("deploy", "hello", str(compose))
+    unchanged = hello.agents[0].cli("deploy", "hello", "-f", str(compose))
     assert "nothing changed" in unchanged.stdout
-    hello.agents[0].cli("deploy", "hello", str(EXAMPLE))
+    hello.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
 
 
 def test_a_revision_that_cant_start_leaves_the_old_one_serving(hello: Cluster, tmp_path: Path) -> None:
     compose = tmp_path / "compose.yaml"
     compose.write_text(EXAMPLE.read_text().replace('command: ["web"]', 'command: ["no-such-program"]'))
 
-    done = hello.agents[0].cli("deploy", "--timeout", "30", "hello", str(compose), check=False)
+    done = hello.agents[0].cli("deploy", "--timeout", "30", "hello", "-f", str(compose), check=False)
 
     assert done.returncode == 1
     assert "no-such-program" in done.stderr
     assert {ask(agent.host.address).split()[1] for agent in hello.agents for _ in range(6)}, "still answers"
-    hello.agents[0].cli("deploy", "hello", str(EXAMPLE))
+    hello.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
 
 
 def task_files(cluster: Cluster) -> list[Path]:
@@ -363,7 +363,7 @@ def test_configs_secrets_and_options_reach_every_host_and_change_with_a_redeploy
     assert "changed: optional.seen" in again.stdout
     eventually("every host has the new secret", lambda: printed(others[1]).count("secondbox") == len(hello.agents))
     assert task_files(hello)
-    agent.cli("remove", "optional")
+    agent.cli("stack", "rm", "optional")
     eventually("files go with their containers", lambda: not task_files(hello))
 
 
@@ -372,7 +372,7 @@ def test_the_command_tries_several_addresses_in_turn(hello: Cluster) -> None:
     addresses = f"unix:///nowhere.sock,127.0.0.1:1,unix://{agent.socket}"
 
     listing = run(
-        str(Path(sys.executable).with_name("swarmlet")), "nodes", "--output", "json",
+        str(Path(sys.executable).with_name("swarmlet")), "node", "ls", "--output", "json",
         env={**os.environ, "SWARMLET_ADDR": addresses},
     )  # fmt: skip
 
@@ -381,7 +381,7 @@ def test_the_command_tries_several_addresses_in_turn(hello: Cluster) -> None:
 
 @pytest.mark.cluster
 def test_a_removed_stack_is_gone_from_every_host(hello: Cluster) -> None:
-    hello.agents[1].cli("remove", "hello")
+    hello.agents[1].cli("stack", "rm", "hello")
 
     def left() -> list[str]:
         hosts = [agent.host for agent in hello.agents if isinstance(agent.host, NamespaceHost)]

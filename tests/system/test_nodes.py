@@ -22,7 +22,7 @@ BEAT_S = 0.1
 
 @pytest.fixture(scope="module")
 def hello(three_hosts: Cluster) -> Cluster:
-    three_hosts.agents[0].cli("deploy", "hello", str(EXAMPLE))
+    three_hosts.agents[0].cli("deploy", "hello", "-f", str(EXAMPLE))
     return three_hosts
 
 
@@ -77,7 +77,7 @@ def test_a_drained_node_empties_without_one_failed_request(hello: Cluster) -> No
     assert f"{drained.name}: drained after" in shown.stdout
     assert [task for task in hello.tasks() if task["node"] == drained.name] == []
     assert isinstance(drained.host, NamespaceHost)
-    row = next(line for line in asked.cli("nodes").stdout.splitlines() if line.startswith(drained.name))
+    row = next(line for line in asked.cli("node", "ls").stdout.splitlines() if line.startswith(drained.name))
     assert "drained" in row
     hello.wait_converged("hello")
 
@@ -126,17 +126,17 @@ def test_a_deploy_of_another_constraint_ends_when_the_tasks_have_moved(hello: Cl
         compose.write_text(text)
 
     declare(source)
-    asked.cli("deploy", "moved", str(compose))
+    asked.cli("deploy", "moved", "-f", str(compose))
     assert len(on(hello, source, "moved.app")) == 2
 
     declare(target)
-    foreseen = asked.cli("plan", "moved", str(compose)).stdout
-    asked.cli("deploy", "moved", str(compose))
+    foreseen = asked.cli("plan", "moved", "-f", str(compose)).stdout
+    asked.cli("deploy", "moved", "-f", str(compose))
 
     assert target.name in foreseen
     assert len(on(hello, target, "moved.app")) == 2
     assert on(hello, source, "moved.app") == []
-    asked.cli("remove", "moved")
+    asked.cli("stack", "rm", "moved")
 
 
 def test_a_drain_ends_behind_a_rollout_that_failed_and_is_paused(hello: Cluster, tmp_path: Path) -> None:
@@ -145,7 +145,7 @@ def test_a_drain_ends_behind_a_rollout_that_failed_and_is_paused(hello: Cluster,
     for command in ("[counter]", "[sh, -c, exit 1]"):
         constraint = "node.hostname!=nowhere"
         compose.write_text(MOVED.format(command=command, replicas=3, order="start-first", constraint=constraint))
-        asked.cli("deploy", "paused", str(compose), check=command == "[counter]")
+        asked.cli("deploy", "paused", "-f", str(compose), check=command == "[counter]")
     served = {task["id"]: task["node"] for task in hello.tasks("paused.app") if task["ready"]}
     (failed,) = [task for task in hello.tasks("paused.app") if not task["ready"]]
     (beside,) = [task for task in hello.tasks("paused.app") if task["slot"] == failed["slot"] and task["ready"]]
@@ -155,14 +155,14 @@ def test_a_drain_ends_behind_a_rollout_that_failed_and_is_paused(hello: Cluster,
     after = hello.tasks("paused.app")
     assert len(served) == len([task for task in after if task["ready"]]) == 3
     assert beside["node"] not in {task["node"] for task in after}
-    asked.cli("remove", "paused")
+    asked.cli("stack", "rm", "paused")
 
 
 def test_what_cant_leave_is_stopped_at_the_drains_deadline(hello: Cluster, tmp_path: Path) -> None:
     asked, drained = hello.agents[0], hello.agents[2]
     compose = tmp_path / "compose.yaml"
     compose.write_text(PINNED.format(node=drained.name))
-    asked.cli("deploy", "pinned", str(compose))
+    asked.cli("deploy", "pinned", "-f", str(compose))
 
     shown = asked.cli("node", "drain", drained.name, "--deadline", "6s")
 
@@ -174,7 +174,7 @@ def test_what_cant_leave_is_stopped_at_the_drains_deadline(hello: Cluster, tmp_p
 
     asked.cli("node", "uncordon", drained.name)
     hello.wait_converged("pinned")
-    asked.cli("remove", "pinned")
+    asked.cli("stack", "rm", "pinned")
 
 
 @pytest.mark.cluster
@@ -184,7 +184,7 @@ def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Pa
     compose.write_text(ONE_BY_ONE)
     for each in (asked, other):
         asked.cli("node", "cordon", each.name)
-    asked.cli("deploy", "budget", str(compose))
+    asked.cli("deploy", "budget", "-f", str(compose))
     for each in (asked, other):
         asked.cli("node", "uncordon", each.name)
     assert len(on(hello, drained, "budget.app")) == 3
@@ -199,7 +199,7 @@ def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Pa
 
     eventually("all three have left", left, 60)
     assert min(ready) == 2, "one after the other"
-    asked.cli("remove", "budget")
+    asked.cli("stack", "rm", "budget")
 
 
 @pytest.mark.cluster
@@ -208,11 +208,11 @@ def test_a_cordoned_node_gets_nothing_new_and_keeps_what_it_has(hello: Cluster) 
     before = {task["id"] for task in on(hello, cordoned)}
 
     asked.cli("node", "cordon", cordoned.name)
-    asked.cli("scale", WEB, "9")
+    asked.cli("service", "scale", WEB, "9")
     hello.wait_converged("hello")
 
     assert {task["id"] for task in on(hello, cordoned)} == before
-    asked.cli("scale", WEB, "6")
+    asked.cli("service", "scale", WEB, "6")
 
 
 def test_a_label_decides_where_tasks_go(hello: Cluster, tmp_path: Path) -> None:
@@ -224,10 +224,10 @@ def test_a_label_decides_where_tasks_go(hello: Cluster, tmp_path: Path) -> None:
         "    deploy:\n      replicas: 2\n      placement:\n        constraints: [node.labels.disk == ssd]\n"
     )
 
-    asked.cli("deploy", "labelled", str(compose))
+    asked.cli("deploy", "labelled", "-f", str(compose))
 
     assert {task["node"] for task in hello.tasks("labelled.app")} == {chosen.name}
-    asked.cli("remove", "labelled")
+    asked.cli("stack", "rm", "labelled")
     asked.cli("node", "label", chosen.name, "disk-")
 
 
@@ -239,9 +239,9 @@ def test_a_no_execute_taint_sends_tasks_away_and_they_may_come_back(hello: Clust
     hello.wait_converged("hello")
 
     asked.cli("node", "taint", tainted.name, "broken-")
-    asked.cli("scale", WEB, "9")
+    asked.cli("service", "scale", WEB, "9")
     eventually("it gets new ones", lambda: on(hello, tainted), 30)
-    asked.cli("scale", WEB, "6")
+    asked.cli("service", "scale", WEB, "6")
 
 
 def test_a_lost_node_is_forgotten_and_may_join_anew(hello: Cluster) -> None:
@@ -268,10 +268,10 @@ def test_a_lost_node_is_forgotten_and_may_join_anew(hello: Cluster) -> None:
 
     assert isinstance(lost.host, NamespaceHost)
     listing = (*lost.host.podman(), "ps", "--format", '{{index .Labels "io.swarmlet.task"}}')
-    asked.cli("scale", WEB, "9")
+    asked.cli("service", "scale", WEB, "9")
     assert on(hello, lost), "it gets tasks again"
     assert not {*run(*listing).split()} & had, "and has started none of its old ones"
-    asked.cli("scale", WEB, "6")
+    asked.cli("service", "scale", WEB, "6")
 
 
 # Exclusive services
@@ -282,7 +282,7 @@ def deploy_single(cluster: Cluster, folder: Path) -> dict:
     folder.mkdir(exist_ok=True)
     folder.chmod(0o777)
     beat = 'trap "" TERM; while :; do read up rest </proc/uptime; echo $$up >>/beats/$$SWARMLET_TASK; sleep 0.1; done'
-    cluster.agents[0].cli("deploy", "single", str(_compose(folder, beat)))
+    cluster.agents[0].cli("deploy", "single", "-f", str(_compose(folder, beat)))
     (task,) = cluster.tasks(ONLY)
     eventually("it beats", lambda: beats(folder, task["id"]))
     return task
@@ -338,7 +338,7 @@ def test_an_exclusive_task_that_is_cut_off_ends_before_another_one_starts(hello:
     assert begun - last_known < LEASE_S + MARGIN_S + 15
     eventually("one is left", lambda: [task["id"] for task in hello.tasks(ONLY)] == [new["id"]])
     assert max(beats(folder, before["id"])) < begun, "and the first one never came back"
-    asked.cli("remove", "single")
+    asked.cli("stack", "rm", "single")
 
 
 def test_an_exclusive_task_whose_agent_was_killed_ends_too(hello: Cluster, tmp_path: Path) -> None:
@@ -356,7 +356,7 @@ def test_an_exclusive_task_whose_agent_was_killed_ends_too(hello: Cluster, tmp_p
     assert ended + BEAT_S < begun
     killed.start(hello.addresses)
     hello.wait_formed(30)
-    asked.cli("remove", "single")
+    asked.cli("stack", "rm", "single")
 
 
 def test_an_exclusive_service_is_updated_and_drained_one_after_the_other(hello: Cluster, tmp_path: Path) -> None:
@@ -368,11 +368,11 @@ def test_an_exclusive_service_is_updated_and_drained_one_after_the_other(hello: 
     second = replacement(hello, folder, asked, first)
     file = folder.parent / "single.yaml"
     file.write_text(file.read_text().replace("sleep 0.1", "sleep 0.10"))
-    asked.cli("deploy", "single", str(file))
+    asked.cli("deploy", "single", "-f", str(file))
     (third,) = hello.tasks(ONLY)
     eventually("the last one beats", lambda: beats(folder, third["id"]))
 
     order = [beats(folder, task["id"]) for task in (first, second, third)]
     assert len({task["id"] for task in (first, second, third)}) == 3
     assert order[0][-1] < order[1][0] <= order[1][-1] < order[2][0]
-    asked.cli("remove", "single")
+    asked.cli("stack", "rm", "single")

@@ -61,14 +61,14 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
     first, second, third = three_hosts.agents
 
     # New: every task, and how they are spread.
-    plan = json.loads(first.cli("plan", "shop", str(compose), "--output", "json").stdout)
+    plan = json.loads(first.cli("plan", "shop", "-f", str(compose), "--output", "json").stdout)
     assert three_hosts.tasks() == [], "nothing is done"
-    second.cli("deploy", "shop", str(compose))
+    second.cli("deploy", "shop", "-f", str(compose))
     assert plan["settled"] and spread(planned(plan, "create")) == spread(running(three_hosts))
     assert sum(running(three_hosts).values()) == 1 + 4 + 3
 
     # Nothing to do.
-    nothing = third.cli("plan", "shop", str(compose), "--detailed-exitcode")
+    nothing = third.cli("plan", "shop", "-f", str(compose), "--detailed-exitcode")
     assert nothing.stdout.endswith("shop: nothing to do\n")
 
     # An update: who is replaced, who stops, who stays, and no word of the secret.
@@ -79,20 +79,20 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
             "db:\n    image", "db:\n    deploy: {replicas: 2}\n    image"
         )
     )
-    done = third.cli("plan", "shop", str(compose), "--detailed-exitcode", "--output", "json", check=False)
+    done = third.cli("plan", "shop", "-f", str(compose), "--detailed-exitcode", "--output", "json", check=False)
     plan = json.loads(done.stdout)
     assert done.returncode == 2 and "hunter" not in done.stdout and "aHVudGVy" not in done.stdout
     assert {each["name"]: each["action"] for each in plan["services"]} == {
         "db": "change", "each": "unchanged", "web": "change"
     }  # fmt: skip
-    third.cli("deploy", "shop", str(compose))
+    third.cli("deploy", "shop", "-f", str(compose))
     after = {task["id"]: task for task in three_hosts.tasks(asked=third)}
     new = Counter((task["service"], task["node"]) for id_, task in after.items() if id_ not in before)
     assert spread(planned(plan, "create") + planned(plan, "replace")) == spread(new)
     assert {task["replaces"] for task in plan["tasks"] if task["replaces"]} == before.keys() - after.keys()
 
     # What is deployed can leave, without its secret.
-    manifests = second.cli("export", "kubernetes", "shop").stdout
+    manifests = second.cli("stack", "export", "shop").stdout
     documents = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(manifests)}
     assert {("Deployment", "web"), ("Deployment", "db"), ("DaemonSet", "each"), ("Secret", "web-secrets")} <= set(
         documents
@@ -102,10 +102,10 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
 
     # What has no place, with every node's reason.
     compose.write_text(STACK.replace("replicas: 4", "replicas: 4, resources: {reservations: {memory: 900g}}"))
-    hopeless = first.cli("plan", "shop", str(compose), check=False)
+    hopeless = first.cli("plan", "shop", "-f", str(compose), check=False)
     assert hopeless.returncode == 1
     shown = hopeless.stdout
     assert all(f"{agent.name}: needs 900 GiB of memory" in shown for agent in three_hosts.agents)
     assert "it would not become as declared" in shown
 
-    first.cli("remove", "shop")
+    first.cli("stack", "rm", "shop")

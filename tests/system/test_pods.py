@@ -42,13 +42,13 @@ def restored(three_hosts: Cluster) -> Iterator[None]:
             agent.start(three_hosts.addresses)
     three_hosts.wait_formed(30)
     for stack in three_hosts.agents[0].get("/v1/stacks")["items"]:
-        three_hosts.agents[0].cli("remove", stack["name"])
+        three_hosts.agents[0].cli("stack", "rm", stack["name"])
 
 
 def deploy(agent: Agent, folder: Path, text: str, check: bool = True) -> Any:
     compose = folder / "compose.yaml"
     compose.write_text(text)
-    return agent.cli("deploy", "shop", str(compose), check=check)
+    return agent.cli("deploy", "shop", "-f", str(compose), check=check)
 
 
 def ready_at(cluster: Cluster, service: str, asked: Agent) -> dict[str, Any] | None:

@@ -52,7 +52,7 @@ services:
 def cleared(three_hosts: Cluster) -> Iterator[None]:
     yield
     for stack in ("one", "other"):
-        three_hosts.agents[0].cli("remove", stack, check=False)
+        three_hosts.agents[0].cli("stack", "rm", stack, check=False)
 
 
 @contextmanager
@@ -75,7 +75,7 @@ def asked(
 ) -> subprocess.CompletedProcess[str]:
     file = folder / f"{stack}.yaml"
     file.write_text(SERVICE.format(ports=ports, target=target))
-    return cluster.agents[0].cli(command, stack, str(file), check=False)
+    return cluster.agents[0].cli(command, stack, "-f", str(file), check=False)
 
 
 def service(cluster: Cluster, stack: str, name: str = "web") -> dict[str, Any]:
@@ -148,7 +148,7 @@ def test_a_program_on_its_hosts_own_network_has_its_port_for_itself(three_hosts:
 def test_a_udp_port_answers_on_every_host_and_for_a_task_that_was_killed(three_hosts: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "one.yaml"
     file.write_text(ECHO)
-    three_hosts.agents[0].cli("deploy", "one", str(file))
+    three_hosts.agents[0].cli("deploy", "one", "-f", str(file))
 
     def answered(client: socket.socket) -> str:
         client.send(b"hello")

@@ -36,7 +36,7 @@ SERVE = "busybox mkdir -p /tmp/w; echo $$SWARMLET_TASK $$VERSION >/tmp/w/index.h
 @pytest.fixture(autouse=True)
 def cleared(three_hosts: Cluster) -> Iterator[None]:
     yield
-    three_hosts.agents[0].cli("remove", "roll", check=False)
+    three_hosts.agents[0].cli("stack", "rm", "roll", check=False)
 
 
 class Roll:
@@ -52,7 +52,7 @@ class Roll:
                 version=version, command=command, replicas=self.replicas, deploy=self.options, extension=self.extension
             )
         )
-        return self.cluster.agents[0].cli("deploy", *words, "roll", str(self.file), check=False)
+        return self.cluster.agents[0].cli("deploy", *words, "roll", "-f", str(self.file), check=False)
 
     def service(self) -> dict[str, Any]:
         found: dict[str, Any] = self.cluster.agents[0].get(f"/v1/services/{WEB}")
@@ -123,13 +123,13 @@ def test_a_canary_holds_at_its_step_until_it_is_resumed_and_is_gone_back_from(
     eventually("two are replaced", lambda: (roll.service()["updated"], roll.service()["outdated"]) == (2, 4))
     assert roll.versions(60) == {"1", "2"}
 
-    assert "6 of 6 ready" in agent.cli("rollout", "resume", WEB).stdout
+    assert "6 of 6 ready" in agent.cli("service", "rollout", "resume", WEB).stdout
     roll.wait_only("2")
 
-    said = agent.cli("rollback", WEB, "--to", "1").stdout
+    said = agent.cli("service", "rollback", WEB, "--to", "1").stdout
     assert "back to revision 1" in said
     roll.wait_only("1")
-    assert "healthy" in agent.cli("history", "roll").stdout
+    assert "healthy" in agent.cli("service", "history", "roll").stdout
 
 
 def test_a_rollout_is_paused_goes_on_and_is_taken_back(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -140,20 +140,20 @@ def test_a_rollout_is_paused_goes_on_and_is_taken_back(three_hosts: Cluster, tmp
     roll.deploy("2", SERVE, "--detach")
     eventually("it has begun", lambda: 0 < roll.service()["outdated"] < 6, 30)
 
-    agent.cli("rollout", "pause", WEB)
+    agent.cli("service", "rollout", "pause", WEB)
     # Six: an old task is stopped only a moment after its successor is ready.
     eventually("who was on the way is there", lambda: [t["ready"] for t in three_hosts.tasks(WEB)] == [True] * 6, 30)
     held = {task["id"] for task in three_hosts.tasks(WEB)}
-    shown = other.cli("rollout", "status", WEB).stdout
+    shown = other.cli("service", "rollout", "status", WEB).stdout
     assert "paused" in shown, shown
     paused_at = time.monotonic()
     while time.monotonic() < paused_at + 5:
         assert {task["id"] for task in three_hosts.tasks(WEB)} == held, "longer than two turns: nothing moves"
         roll.versions(6)
 
-    other.cli("rollout", "resume", WEB, "--detach")
+    other.cli("service", "rollout", "resume", WEB, "--detach")
     eventually("it goes on", lambda: {task["id"] for task in three_hosts.tasks(WEB)} != held, 30)
-    assert "6 of 6 ready" in agent.cli("rollout", "abort", WEB).stdout
+    assert "6 of 6 ready" in agent.cli("service", "rollout", "abort", WEB).stdout
 
     roll.wait_only("1")
     assert roll.outcomes() == ["healthy", "aborted", "healthy"]
@@ -214,7 +214,7 @@ def test_what_is_hopeless_is_parked_with_its_reason_and_what_serves_goes_on(
     task = eventually("it is parked", parked, 30)[0]
     assert "status 127" in task["message"] and task["message"].endswith("for 1 min")
     assert serving <= {task["id"] for task in three_hosts.tasks(WEB) if task["ready"]}
-    three_hosts.agents[1].cli("rollout", "abort", WEB)
+    three_hosts.agents[1].cli("service", "rollout", "abort", WEB)
     three_hosts.wait_converged("roll")
     assert roll.versions() == {"1"}
 

@@ -82,15 +82,17 @@ def test_services_grow_with_their_load_keep_their_size_through_a_lost_leader_and
     compose.write_text(STACK.format(burn=BURN, keep=KEEP.replace("\\", "\\\\"), load=tmp_path))
     first = three_hosts.agents[0]
 
-    first.cli("deploy", "load", str(compose))
+    first.cli("deploy", "load", "-f", str(compose))
     eventually("all have grown to their max", lambda: running(three_hosts) == [3, 3, 3], 90)
-    burner, keeper, worker = (json.loads(first.cli("explain", each, "-o", "json").stdout) for each in SERVICES)
+    burner, keeper, worker = (
+        json.loads(first.cli("service", "explain", each, "-o", "json").stdout) for each in SERVICES
+    )
     assert {change["after"] for change in burner["changes"]} >= {3}
     assert all(change["why"].startswith("cpu ") for change in burner["changes"])
     assert all(change["why"].startswith("memory ") for change in keeper["changes"])
     assert worker["changes"][-1]["why"].startswith("jobs_waiting 30 on average over 1 task, target 10 -> 3 replicas")
-    assert "nothing changed" in first.cli("deploy", "load", str(compose)).stdout
-    refused = first.cli("scale", "load.burner", "1", check=False)
+    assert "nothing changed" in first.cli("deploy", "load", "-f", str(compose)).stdout
+    refused = first.cli("service", "scale", "load.burner", "1", check=False)
     assert refused.returncode == 1 and "change 'min' and 'max'" in refused.stderr
 
     leader = three_hosts.leader()
@@ -103,9 +105,9 @@ def test_services_grow_with_their_load_keep_their_size_through_a_lost_leader_and
     load.set(busy=False, jobs=1)
 
     eventually("all have shrunk to their min", lambda: running(three_hosts) == [1, 1, 1], 90)
-    shown = first.cli("explain", "load.worker").stdout
+    shown = first.cli("service", "explain", "load.worker").stdout
     assert "load.worker: 1 task, between 1 and 3" in shown
     assert "from 3 to 1: jobs_waiting 1 on average" in shown or "to 1: jobs_waiting" in shown
     measured = first.cli("top", "load").stdout
     assert "MiB" in measured and "load.burner" in measured
-    first.cli("remove", "load")
+    first.cli("stack", "rm", "load")

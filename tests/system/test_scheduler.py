@@ -47,12 +47,12 @@ def cleared(three_hosts: Cluster) -> Iterator[None]:
     yield
     agent = three_hosts.alive()[0]
     for stack in agent.get("/v1/stacks")["items"]:
-        agent.cli("remove", stack["name"])
+        agent.cli("stack", "rm", stack["name"])
 
 
 def verdicts(cluster: Cluster, service: str) -> dict[str, dict[str, dict[str, Any]]]:
     """By node and rule, what the scheduler says of one more task."""
-    placement = json.loads(cluster.agents[0].cli("explain", service, "-o", "json").stdout)["placement"]
+    placement = json.loads(cluster.agents[0].cli("service", "explain", service, "-o", "json").stdout)["placement"]
     return {node["node"]: {rule["rule"]: rule for rule in node["rules"]} for node in placement["nodes"]}
 
 
@@ -69,7 +69,7 @@ def test_labels_taints_and_neighbours_decide_where_tasks_run(three_hosts: Cluste
         a_service("batch", 1, "{constraints: [node.hostname==node3]}", extension="{tolerations: [{key: dedicated}]}"),
     )
 
-    agent.cli("deploy", "placed", file)
+    agent.cli("deploy", "placed", "-f", file)
 
     assert where(three_hosts, "placed.fast") == ["node2", "node2"]
     assert where(three_hosts, "placed.mate") == ["node2"]
@@ -81,7 +81,7 @@ def test_labels_taints_and_neighbours_decide_where_tasks_run(three_hosts: Cluste
     agent.cli("node", "label", "node3", "disk=ssd")
     eventually("tasks follow the label", lambda: where(three_hosts, "placed.fast") == ["node3", "node3"], 40)
     agent.cli("node", "label", "node3", "disk-")
-    agent.cli("remove", "placed")
+    agent.cli("stack", "rm", "placed")
 
 
 def test_every_rule_explains_itself_for_a_task_and_for_one_that_has_no_place(
@@ -89,11 +89,11 @@ def test_every_rule_explains_itself_for_a_task_and_for_one_that_has_no_place(
 ) -> None:
     agent = three_hosts.agents[1]
     file = a_file(tmp_path, a_service("web"), a_service("lost", 1, "{constraints: [node.labels.disk==tape]}"))
-    agent.cli("deploy", "--detach", "why", file)
+    agent.cli("deploy", "--detach", "why", "-f", file)
     task = eventually("it runs", lambda: next(each for each in three_hosts.tasks("why.web") if each["ready"]))
 
-    shown = agent.cli("explain", task["id"]).stdout
-    lost = json.loads(agent.cli("explain", "why.lost", "-o", "json").stdout)["placement"]
+    shown = agent.cli("task", "explain", task["id"]).stdout
+    lost = json.loads(agent.cli("service", "explain", "why.lost", "-o", "json").stdout)["placement"]
 
     assert f"task {task['id']} on {task['node']} is to run; running, healthy" in shown
     assert f"{task['node']} (rank 1, is there)" in shown
@@ -103,7 +103,7 @@ def test_every_rule_explains_itself_for_a_task_and_for_one_that_has_no_place(
         "node.labels.disk==tape is not so: it has no such label"
     }
     assert not any(node["accepted"] for node in lost["nodes"])
-    agent.cli("remove", "why")
+    agent.cli("stack", "rm", "why")
 
 
 @pytest.mark.cluster
@@ -112,35 +112,37 @@ def test_an_important_task_displaces_no_more_than_it_needs(three_hosts: Cluster,
     cpus = {node["name"]: node["cpus"] for node in agent.get("/v1/nodes")["items"]}
     share = round(min(cpus.values()) * 0.4, 2)
     reserved = f"{{cpus: '{share}'}}"
-    agent.cli("deploy", "many", a_file(tmp_path, a_service("small", 6, reserved=reserved)))
+    agent.cli("deploy", "many", "-f", a_file(tmp_path, a_service("small", 6, reserved=reserved)))
     before = {task["id"] for task in three_hosts.tasks("many.small")}
 
-    agent.cli("deploy", "vip", a_file(tmp_path, a_service("big", 1, reserved=reserved, extension="{priority: 5}")))
+    agent.cli(
+        "deploy", "vip", "-f", a_file(tmp_path, a_service("big", 1, reserved=reserved, extension="{priority: 5}"))
+    )
 
     displaced = [task for task in three_hosts.tasks("many.small", everything=True) if task["desired"] == "stop"]
     assert len(displaced) == 1 and displaced[0]["id"] in before
     assert where(three_hosts, "vip.big") == [displaced[0]["node"]]
     assert len(where(three_hosts, "many.small")) == 5
-    agent.cli("remove", "vip")
+    agent.cli("stack", "rm", "vip")
     eventually("the displaced one's slot is filled again", lambda: len(where(three_hosts, "many.small")) == 6)
-    agent.cli("remove", "many")
+    agent.cli("stack", "rm", "many")
 
 
 def test_a_lopsided_cluster_gets_even_again(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     agent.cli("node", "cordon", "node3")
-    agent.cli("deploy", "even", a_file(tmp_path, a_service("web", 6)))
+    agent.cli("deploy", "even", "-f", a_file(tmp_path, a_service("web", 6)))
     agent.cli("node", "uncordon", "node3")
     assert Counter(where(three_hosts, "even.web")) == {"node1": 3, "node2": 3}
 
-    shown = agent.cli("rebalance", "--dry-run").stdout
+    shown = agent.cli("cluster", "rebalance", "--dry-run").stdout
     assert shown.count("node3") == 2 and "fewest-tasks-of-service" in shown
     assert Counter(where(three_hosts, "even.web")) == {"node1": 3, "node2": 3}, "nothing was moved yet"
-    agent.cli("rebalance")
+    agent.cli("cluster", "rebalance")
 
     assert Counter(where(three_hosts, "even.web")) == {"node1": 2, "node2": 2, "node3": 2}
-    assert "nothing to move" in agent.cli("rebalance").stdout
-    agent.cli("remove", "even")
+    assert "nothing to move" in agent.cli("cluster", "rebalance").stdout
+    agent.cli("stack", "rm", "even")
 
 
 def test_each_limit_of_a_node_refuses_what_is_too_much(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -158,7 +160,7 @@ def test_each_limit_of_a_node_refuses_what_is_too_much(three_hosts: Cluster, tmp
         a_service("large", 4, reserved=f"{{memory: {half}b}}"),
     )
 
-    agent.cli("deploy", "--detach", "full", file)
+    agent.cli("deploy", "--detach", "full", "-f", file)
 
     for name in ("port", "single", "large"):
         eventually(f"{name}: one on each", lambda name=name: len(where(three_hosts, f"full.{name}")) == 3, 30)
@@ -186,7 +188,7 @@ def test_tasks_are_even_over_a_labels_domains_or_packed(three_hosts: Cluster, tm
         a_service("packed", 4, extension="{placement: {strategy: binpack}}"),
     )
 
-    agent.cli("deploy", "shape", file)
+    agent.cli("deploy", "shape", "-f", file)
 
     assert Counter(where(three_hosts, "shape.spread")) == {"node1": 2, "node2": 1, "node3": 1}
     assert len(set(where(three_hosts, "shape.packed"))) == 1
@@ -207,9 +209,9 @@ def test_a_task_goes_where_its_volume_is_and_where_its_image_is(three_hosts: Clu
         return made.replace("    deploy:", "    volumes: ['data:/data']\n    deploy:")
 
     volumes = "volumes: {data: {name: kept}}\n"
-    agent.cli("deploy", "first", a_file(tmp_path, service("image", 1, here), service("data", 1, here), volumes))
-    agent.cli("remove", "first")
-    agent.cli("deploy", "again", a_file(tmp_path, service("image", 0, "{}"), service("data", 0, "{}"), volumes))
+    agent.cli("deploy", "first", "-f", a_file(tmp_path, service("image", 1, here), service("data", 1, here), volumes))
+    agent.cli("stack", "rm", "first")
+    agent.cli("deploy", "again", "-f", a_file(tmp_path, service("image", 0, "{}"), service("data", 0, "{}"), volumes))
     for name, rule in (("image", "image-is-there"), ("data", "volumes-are-there")):
 
         def known(name: str = name, rule: str = rule) -> bool:
@@ -217,10 +219,10 @@ def test_a_task_goes_where_its_volume_is_and_where_its_image_is(three_hosts: Clu
             return bool(said["node2"] < min(said["node1"], said["node3"]))
 
         eventually(f"the leader knows where the {name} is", known, 40)
-        agent.cli("scale", f"again.{name}", "1")
+        agent.cli("service", "scale", f"again.{name}", "1")
         (node,) = eventually(f"the one with the {name} runs", lambda name=name: where(three_hosts, f"again.{name}"))
         assert node == "node2"
-        agent.cli("scale", f"again.{name}", "0")
+        agent.cli("service", "scale", f"again.{name}", "0")
 
 
 def test_a_job_gives_way_and_is_done_later(three_hosts: Cluster, tmp_path: Path) -> None:
@@ -230,7 +232,7 @@ def test_a_job_gives_way_and_is_done_later(three_hosts: Cluster, tmp_path: Path)
     job = a_service("work", reserved=reserved, extension="{job: {completions: 3, parallelism: 3, retries: 0}}")
     job = job.replace("while :; do", "while ! [ -e /go/on ]; do").replace("replicas: 1, ", "")
     job = job.replace("    deploy:", "    volumes: ['go:/go']\n    deploy:")
-    agent.cli("deploy", "--detach", "batch", a_file(tmp_path, job, "volumes: {go: {name: go}}\n"))
+    agent.cli("deploy", "--detach", "batch", "-f", a_file(tmp_path, job, "volumes: {go: {name: go}}\n"))
 
     def its_run() -> dict[str, Any]:
         found: dict[str, Any] = agent.get("/v1/jobs/batch.work")["runs"][0]
@@ -238,7 +240,7 @@ def test_a_job_gives_way_and_is_done_later(three_hosts: Cluster, tmp_path: Path)
 
     eventually("each node works", lambda: [t["phase"] for t in three_hosts.tasks("batch.work")] == ["running"] * 3, 30)
 
-    agent.cli("deploy", "vip", a_file(tmp_path, a_service("big", reserved=reserved, extension="{priority: 5}")))
+    agent.cli("deploy", "vip", "-f", a_file(tmp_path, a_service("big", reserved=reserved, extension="{priority: 5}")))
 
     assert its_run()["lost"] == 1 and its_run()["state"] == "running"
     for each in three_hosts.agents:
@@ -258,7 +260,7 @@ def test_a_cluster_that_is_told_to_gets_even_by_itself(three_hosts: Cluster, tmp
     three_hosts.wait_formed(30)
     agent = three_hosts.agents[0]
     agent.cli("node", "cordon", "node1")
-    agent.cli("deploy", "even", a_file(tmp_path, a_service("web", 3)))
+    agent.cli("deploy", "even", "-f", a_file(tmp_path, a_service("web", 3)))
     before = {task["id"] for task in three_hosts.tasks("even.web")}
     deployed_at = time.time()
     agent.cli("node", "uncordon", "node1")
@@ -277,7 +279,7 @@ def test_a_node_that_comes_and_goes_is_avoided(three_hosts: Cluster, tmp_path: P
         flapping.start(three_hosts.addresses)
         three_hosts.wait_formed(30)
 
-    agent.cli("deploy", "steady", a_file(tmp_path, a_service("web", 4)))
+    agent.cli("deploy", "steady", "-f", a_file(tmp_path, a_service("web", 4)))
 
     assert Counter(where(three_hosts, "steady.web")) == {"node1": 2, "node2": 2}
     assert verdicts(three_hosts, "steady.web")["node3"]["steady-nodes"]["value"] > 0

@@ -93,8 +93,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         made = Shop(hosts, planted, folder, hosts.agents[0].get("/v1/status")["revision"], [])
         made.cli("secret", "create", "s0", "--stack", "shop", "--file", str(folder / "s0"))
         made.cli("secret", "create", "s1", "--stack", "sh*", "--command", "printenv S1")
-        made.cli("plan", "shop", str(folder / "compose.yaml"))
-        made.cli("deploy", "shop", str(folder / "compose.yaml"))
+        made.cli("plan", "shop", "-f", str(folder / "compose.yaml"))
+        made.cli("deploy", "shop", "-f", str(folder / "compose.yaml"))
         yield made
 
 
@@ -106,7 +106,7 @@ def values_in(container: Container) -> list[str]:
 def test_a_worker_gives_its_task_all_values_and_rotates_them_by_signal_or_by_rollout(shop: Shop) -> None:
     first, values = shop.container(), shop.planted.values
     assert values_in(first) == values[:COUNT]
-    assert "nothing changed" in shop.cli("deploy", "shop", str(shop.folder / "compose.yaml"))
+    assert "nothing changed" in shop.cli("deploy", "shop", "-f", str(shop.folder / "compose.yaml"))
 
     shop.cli("secret", "rotate", "s0", "--command", "printenv S20", "--signal", "HUP")
     eventually("the same process is signalled", first.file("/tmp/reloaded").exists, WITHIN_S)
@@ -132,8 +132,8 @@ def events_of(agent: Agent, since: int) -> bytes:
 def test_t6_3_twenty_planted_secrets_are_found_nowhere_but_where_their_task_runs(shop: Shop) -> None:
     voter, idle, runner = shop.hosts.agents
     found_in, task = shop.planted.found_in, shop.container()
-    shop.cli("backup", str(shop.folder / "backup"))
-    shop.cli("inspect", "shop")
+    shop.cli("cluster", "backup", "save", str(shop.folder / "backup"))
+    shop.cli("stack", "inspect", "shop")
     assert voter.cli("secret", "reveal", "shop:s3").stdout == shop.planted.values[3]
     assert isinstance(runner.host, NamespaceHost)
     snapshot = f"tasks/{task.task}/snapshot"
@@ -218,6 +218,6 @@ def test_secrets_outlast_the_voters_and_the_agent_and_come_again_after_a_reboot(
         agent.start(shop.hosts.addresses)
     eventually("it has them after the reboot", lambda: values_in(shop.container()) == expected, WITHIN_S)
 
-    voter.cli("remove", "shop")
+    voter.cli("stack", "rm", "shop")
     eventually("they go with the task", lambda: not on_tmpfs(runner), WITHIN_S)
     eventually("and with the stack", lambda: len(voter.get("/v1/objects/secret_values")["items"]) == 2, WITHIN_S)

@@ -177,9 +177,9 @@ def test_a_short_command_that_ignores_its_input_loses_no_output_unsaid(lab: Sess
 
 
 def test_inspect_adds_what_the_tasks_node_knows(lab: SessionLab) -> None:
-    found = json.loads(lab.cli("inspect", lab.sessions.task_of(f"{APP}.1")).stdout)
+    found = json.loads(lab.cli("task", "inspect", lab.sessions.task_of(f"{APP}.1")).stdout)
 
-    assert found["task"]["node"] == lab.node.name and '["web"]' in json.dumps(found["on_its_node"])
+    assert found["node"] == lab.node.name and '["web"]' in json.dumps(found["on_its_node"])
 
 
 def test_a_command_may_end_before_its_input_does(lab: SessionLab) -> None:
@@ -188,7 +188,7 @@ def test_a_command_may_end_before_its_input_does(lab: SessionLab) -> None:
     assert done.exit_code == 3 and (done.stdout == b"y\n" or b"may have dropped" in done.stderr)
 
 
-@pytest.mark.parametrize("words", [["exec", "-i"], ["debug", "--image", image.NAME]])
+@pytest.mark.parametrize("words", [["exec", "-i"], ["task", "debug", "--image", image.NAME]])
 def test_a_killed_client_leaves_no_process_also_when_its_input_is_stuck(lab: SessionLab, words: list[str]) -> None:
     argv = [SWARMLET, *words, APP, "--", "sh", "-c", STUBBORN]
     with Path("/dev/zero").open() as endless, subprocess.Popen(argv, stdin=endless, env=lab.env) as client:
@@ -246,7 +246,7 @@ async def test_a_stolen_worker_opens_no_session(lab: SessionLab) -> None:
 
 @pytest.mark.cluster
 def test_attach_types_into_the_tasks_own_program_and_leaves_it_running(lab: SessionLab) -> None:
-    with at_a_terminal([SWARMLET, "attach", "-it", "shop.console"], lab.env) as terminal:
+    with at_a_terminal([SWARMLET, "task", "attach", "-it", "shop.console"], lab.env) as terminal:
         eventually("it is attached", lambda: terminal.is_raw, PATIENCE_S)
         terminal.type("kept=7; echo $((kept * 111))\r")
         terminal.expect("777")
@@ -271,7 +271,7 @@ def test_a_debug_container_has_the_network_and_the_processes_of_the_task(lab: Se
 
 
 def test_debug_gives_a_shell_at_a_terminal_that_ends_with_its_background(lab: SessionLab) -> None:
-    with at_a_terminal([SWARMLET, "debug", APP, "--image", image.NAME], lab.env) as terminal:
+    with at_a_terminal([SWARMLET, "task", "debug", APP, "--image", image.NAME], lab.env) as terminal:
         terminal.expect("# ")
         terminal.type("busybox setsid sleep 900 & busybox stty size\r")
         terminal.expect("30 100")
@@ -307,9 +307,11 @@ def test_a_tree_is_copied_into_a_task_and_back(lab: SessionLab, tmp_path: Path) 
     (tree / "program").touch(mode=0o700)
     (tree / "link").symlink_to("program")
 
-    assert lab.cli("cp", tree, f"{APP}:/tmp/copy").stdout.startswith(b"copied 2 files (3,000,001 bytes) to task")
+    assert lab.cli("task", "cp", tree, f"{APP}:/tmp/copy").stdout.startswith(
+        b"copied 2 files (3,000,001 bytes) to task"
+    )
     lab.shell("cd /tmp/copy; busybox ln -s /etc/passwd out; busybox mkfifo pipe; busybox ln program same")
-    back = lab.cli("cp", f"{APP}:/tmp/copy", tmp_path)
+    back = lab.cli("task", "cp", f"{APP}:/tmp/copy", tmp_path)
 
     assert b"'copy/out' is a link to '/etc/passwd'" in back.stderr and back.returncode == 0
     (tree / "same").touch()
@@ -425,7 +427,7 @@ def test_a_forwarded_port_reaches_the_tasks_loopback_and_no_port_of_the_host(lab
 def test_port_forward_outlasts_a_rollout_and_other_sessions_end_with_their_task(lab: SessionLab) -> None:
     before = lab.sessions.task_of(APP)
     with (
-        at_a_terminal([SWARMLET, "port-forward", APP, ":8080"], lab.env) as terminal,
+        at_a_terminal([SWARMLET, "task", "port-forward", APP, ":8080"], lab.env) as terminal,
         lab.sessions.debug(APP, tools("sleep 900")) as debugging,
         lab.sessions.execute(APP, ExecRequest(command=("sleep", "900"))) as command,
     ):

@@ -121,10 +121,13 @@ def test_t8_3_what_was_verified_runs_although_the_tag_has_moved(lab: SigningLab,
     moved.push("1", "evil")
     lab.podman("pull", f"{moved.name}:1")
     stripped.attach()
-    agent.cli("scale", "shop.stripped", "1", "--detach")
-    agent.cli("scale", "shop.moved", "1")
+    agent.cli("service", "scale", "shop.stripped", "1", "--detach")
+    agent.cli("service", "scale", "shop.moved", "1")
 
-    tools, debug = Repository(lab.address, root.read_bytes()), ("debug", "shop.moved", "/bin/echo", "hello", "--image")
+    tools, debug = (
+        Repository(lab.address, root.read_bytes()),
+        ("task", "debug", "shop.moved", "/bin/echo", "hello", "--image"),
+    )
     refusal = agent.cli(*debug, f"{tools.name}:1", check=False).stderr
     assert "needs a signature" in refusal
     assert "--new-bundle-format=false" in refusal  # what cosign 3 signs without it counts as unsigned

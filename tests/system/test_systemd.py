@@ -30,9 +30,10 @@ secrets:
 """
 SESSIONS = """
     set -e; cd "$(mktemp -d)"
-    printf "hello world" >page; swarmlet cp page shop.web:/ >/dev/null; swarmlet cp shop.web:/page b >/dev/null; cat b
-    swarmlet debug shop.web --image swarmlet-demo:latest cat /proc/1/root/page
-    swarmlet port-forward shop.web 18080:8080 >/dev/null 2>&1 &
+    printf "hello world" >page; swarmlet task cp page shop.web:/ >/dev/null
+    swarmlet task cp shop.web:/page b >/dev/null; cat b
+    swarmlet task debug shop.web --image swarmlet-demo:latest cat /proc/1/root/page
+    swarmlet task port-forward shop.web 18080:8080 >/dev/null 2>&1 &
     until busybox wget -Y off -qO- http://127.0.0.1:18080/ 2>/dev/null; do sleep 0.2; done; kill $!
     swarmlet exec shop.web sh -c 'cat /page; exec sleep 900' >said &
     until [ -s said ]; do sleep 0.2; done; kill $!; cat said
@@ -81,13 +82,13 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
     host.type(f"{systemctl} start podman.socket; podman --remote import /image.tar swarmlet-demo:latest", user)
     host.type(f"swarmlet init --set name=node1 {settings}", user)
 
-    host.type("WORD=world swarmlet deploy shop /stack.yaml --timeout 60", user)
+    host.type("WORD=world swarmlet deploy shop -f /stack.yaml --timeout 60", user)
 
     assert eventually("the port answers", lambda: ask(host.address, port), 30) == "hello world"
     assert host.type(SESSIONS, user) == "hello world" * 4
     containers = host.type("podman --remote ps -q", user)
     host.type(f"{systemctl} restart swarmlet", user)
-    eventually("it has its task again", lambda: " healthy" in host.type("swarmlet tasks", user), 60, 0.5)
+    eventually("it has its task again", lambda: " healthy" in host.type("swarmlet ps", user), 60, 0.5)
     host.type(f"{systemctl} stop swarmlet", user)
     assert ask(host.address, port, timeout_s=20) == "hello world"
     assert host.type("podman --remote ps -q", user) == containers
@@ -112,7 +113,7 @@ def test_t9_8_an_agent_that_crashes_dumps_no_core_even_where_its_limit_allows_on
     crash = """
         mkdir /cores; cd /cores; ulimit -c unlimited
         swarmlet agent --config /etc/swarmlet/node.toml >/dev/null 2>&1 &
-        until swarmlet tasks >/dev/null 2>&1; do sleep 0.2; done
+        until swarmlet ps >/dev/null 2>&1; do sleep 0.2; done
         prlimit --core=unlimited --pid $!; kill -ABRT $!; wait $! 2>&1 || echo $?; ls
     """
 
@@ -156,8 +157,8 @@ def test_the_whole_agent_runs_without_root_beside_rootless_podman(host: SystemdH
     service = "{image: swarmlet-demo:latest, pull_policy: never, command: [sleep, '600']}"
     host.path("/vault.yaml").write_text(f"services: {{db: {service}}}\nnetworks: {{default: {{internal: true}}}}")
     host.type("systemctl --user start swarmlet", USER)
-    eventually("it deploys", lambda: host.type("swarmlet deploy vault /vault.yaml --detach 2>&1", USER), 60, 0.5)
-    for told, command in (("its networks are internal", "tasks -o json"), ("from shop.web, vault.db", "status")):
+    eventually("it deploys", lambda: host.type("swarmlet deploy vault -f /vault.yaml --detach 2>&1", USER), 60, 0.5)
+    for told, command in (("its networks are internal", "ps -o json"), ("from shop.web, vault.db", "status")):
         eventually(
             told, lambda told=told, command=command: told in host.type(f"swarmlet {command} || true", USER), 60, 0.5
         )

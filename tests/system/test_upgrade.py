@@ -146,16 +146,16 @@ def test_a_rolling_upgrade_stops_no_container_and_loses_neither_request_nor_writ
         three.start()
         leader = three.leader()
         first, last = (agent for agent in three.agents if agent is not leader)
-        first.cli("deploy", "web", str(web))
+        first.cli("deploy", "web", "-f", str(web))
         running = containers(three)
         assert len(running) == REPLICAS
 
         with nothing_lost(three, Writer(three.agents)):
             run_release(three, first, upgraded)
-            assert "nothing changed" in first.cli("deploy", "web", str(web)).stdout
+            assert "nothing changed" in first.cli("deploy", "web", "-f", str(web)).stdout
             run_release(three, leader, upgraded)
             assert feature_levels(three) == {LEVEL}
-            refused = first.cli("deploy", "new", str(new), check=False)
+            refused = first.cli("deploy", "new", "-f", str(new), check=False)
             assert refused.returncode == 1, refused.stdout
             assert f"a greeting can't be used before all nodes are upgraded ({last.name})" in refused.stderr
 
@@ -163,7 +163,7 @@ def test_a_rolling_upgrade_stops_no_container_and_loses_neither_request_nor_writ
             run_release(three, first, upgraded)
             run_release(three, last, upgraded)
             eventually("the level rises", lambda: feature_levels(three) == {LEVEL + 1})
-            last.cli("deploy", "new", str(new))
+            last.cli("deploy", "new", "-f", str(new))
             assert '"greeting": "hello"' in json.dumps(last.get("/v1/objects/services"))
 
         assert containers(three) == running

@@ -53,7 +53,7 @@ def test_only_the_named_nodes_answer_and_are_listed(hosts: Cluster) -> None:
     eventually("the address answers", lambda: ask(vip(hosts), 80), WITHIN_S)
     listed = f"DNS round robin: {' '.join(hosts.addresses[:2])}\nFloating address {vip(hosts)}: held by node"
 
-    eventually("they are listed", lambda: listed in hosts.agents[2].cli("ingress", "list").stdout, WITHIN_S)
+    eventually("they are listed", lambda: listed in hosts.agents[2].cli("network", "ingress", "ls").stdout, WITHIN_S)
     with pytest.raises(ConnectionRefusedError):
         ask(hosts.addresses[2], 80)
 

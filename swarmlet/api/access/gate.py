@@ -33,8 +33,8 @@ ROOT_USER = 0
 ADMIN, VIEWER = (AccessGrant(role=AccessRole.ADMIN),), (AccessGrant(role=AccessRole.VIEWER),)
 OF_TOKEN_FILE = Principal("token-file", ADMIN)
 HOW_TO = (
-    "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token of 'swarmlet access token', run "
-    "'swarmlet login' if the cluster has OIDC, or use the command as root on a voter's host, by its Unix socket"
+    "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token of 'swarmlet auth token', run "
+    "'swarmlet auth login' if the cluster has OIDC, or use the command as root on a voter's host, by its Unix socket"
 )
 NEEDS_TLS = "this API takes no plain HTTP from the network: write https://…, and revoke a token that was sent this way"
 
@@ -136,7 +136,7 @@ class Gatekeeper:
             await catch_up(self._peer)
             found = self._find(digest)
         if found is None or found.kind is not kind:
-            remedy = f"an admin makes one by 'swarmlet access {kind}'"
+            remedy = f"an admin makes one by 'swarmlet auth {kind}'"
             raise Unauthenticated(f"this {kind} is expired, unknown or revoked: {remedy}")
         return found.principal
 

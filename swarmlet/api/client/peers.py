@@ -74,7 +74,7 @@ class ApiPeers:
         """Raises `NoPeer` for a malformed address, `Failed` for a malformed token."""
         self.addresses = tuple(map(ApiAddress.parse, [addresses] if isinstance(addresses, str) else addresses))
         if token is not None and (not (token.isascii() and token.isprintable()) or " " in token):
-            remedy = "set it to the one word that 'swarmlet access token' has printed"
+            remedy = "set it to the one word that 'swarmlet auth token' has printed"
             raise Failed("BadToken", f"{TOKEN_VARIABLE} holds what can be no token: {remedy}")
         self._token: Callable[[], str | None] = lambda: token
         self._tls = ClientTls(TlsFiles.from_environment() if tls is None else tls, token)

@@ -42,14 +42,14 @@ class TlsFiles(NamedTuple):
             context = ssl.create_default_context(cafile=self.ca, cadata=root)
         except OSError as error:
             why = "it has no whole certificate in PEM" if isinstance(error, ssl.SSLError) else error.strerror
-            raise Failed("BadTlsFiles", f"{self.ca}: {why}: give what 'swarmlet access roots' prints") from error
+            raise Failed("BadTlsFiles", f"{self.ca}: {why}: give what 'swarmlet auth roots' prints") from error
         try:
             if self.certificate is not None:
                 context.load_cert_chain(self.certificate, self.key)
         except OSError as error:
             named = ", ".join(str(each) for each in (self.certificate, self.key) if each)
             why = "that is no certificate with its key in PEM" if isinstance(error, ssl.SSLError) else error.strerror
-            remedy = "give what 'swarmlet access certificate' prints, and the key of its signing request"
+            remedy = "give what 'swarmlet auth certificate' prints, and the key of its signing request"
             raise Failed("BadTlsFiles", f"{named}: {why}: {remedy}") from error
         # The common name of a node's certificate is a name that the node chose itself.
         context.hostname_checks_common_name = False
@@ -80,7 +80,7 @@ def explained(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return (
             f"its certificate is not trusted ({error.verify_message}): use the node's own address or one of its "
-            f"api.names, and a new token or {VARIABLES[0]} with what 'swarmlet access roots' prints"
+            f"api.names, and a new token or {VARIABLES[0]} with what 'swarmlet auth roots' prints"
         )
     if error.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
         return "it has no certificate for TLS: see its 'swarmlet status', or write http://… on a trusted network"

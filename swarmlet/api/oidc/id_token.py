@@ -82,7 +82,7 @@ class IdToken:
         if (claims.azp is not None or len(audience) > 1) and claims.azp != client.client_id:
             raise IdTokenRefused(f"its authorized party is not {client.client_id}")
         if now >= claims.exp:
-            raise IdTokenRefused("it has expired; run 'swarmlet login'")
+            raise IdTokenRefused("it has expired; run 'swarmlet auth login'")
         if max(claims.iat, claims.nbf) > now + CLOCK_SKEW_S:
             raise IdTokenRefused("it is not valid yet; compare the clocks of this node and of the provider")
         name = claim_of(self._all, provider.username_claim)

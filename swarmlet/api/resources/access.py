@@ -129,7 +129,7 @@ def _added(state: ClusterState, new: Credential) -> Transaction:
     known = state.tables[CREDENTIALS].objects
     valid = {name for name, each in known.items() if each.value.expires_at > new.created_at}
     if new.name in valid:
-        message = f"a credential is called '{new.name}' already: use another name, or 'swarmlet access revoke' it"
+        message = f"a credential is called '{new.name}' already: use another name, or 'swarmlet auth rm' it"
         raise Refused(AdmissionRefusal("name-taken", new.key, message, RefusalKind.IN_THE_WAY))
     if len(valid) >= CREDENTIALS_MAX:
         message = f"the cluster has {CREDENTIALS_MAX} credentials already: revoke some"

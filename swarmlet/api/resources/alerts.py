@@ -103,12 +103,14 @@ async def send_test(request: web.Request) -> web.Response:
     await catch_up(peer)
     state, summary = peer.consensus.replica.state, f"{principal_of(request).name} sent this test from {peer.name}"
     test = AlertNotification(
-        secrets.token_hex(6), TEST, peer.cluster, TEST, name, summary, "swarmlet alerts", time.time()
+        secrets.token_hex(6), TEST, peer.cluster, TEST, name, summary, "swarmlet alert ls", time.time()
     )
     try:
         await notify(peer.vault, state, _known(state, RECEIVERS, name).value, test)
     except NotDelivered as error:
-        raise NotDelivered(f"{peer.name} can't notify {name}: {error}; see 'swarmlet receiver set --help'") from None
+        raise NotDelivered(
+            f"{peer.name} can't notify {name}: {error}; see 'swarmlet alert receiver set --help'"
+        ) from None
     return answer(WriteReply(revision=state.revision), state.revision)
 
 
@@ -153,7 +155,7 @@ async def remove_silence(request: web.Request) -> web.Response:
 def _known(state: ClusterState, prefix: str, name: str) -> Versioned[Any]:
     found, kind = state.tables[prefix].objects.get(name), prefix.removesuffix("s/")
     if found is None:
-        message = f"there is no {kind} {shown(name)}: see 'swarmlet {kind} list'"
+        message = f"there is no {kind} {shown(name)}: see 'swarmlet alert {kind} ls'"
         raise Refused(AdmissionRefusal(f"unknown-{kind}", prefix + name, message, kind=RefusalKind.UNKNOWN))
     return found
 
@@ -161,5 +163,5 @@ def _known(state: ClusterState, prefix: str, name: str) -> Versioned[Any]:
 def _check_room(prefix: str, count: int, most: int) -> None:
     if count >= most:
         kind = prefix.removesuffix("s/")
-        message = f"there are {most} {kind}s already: remove one with 'swarmlet {kind} remove'"
+        message = f"there are {most} {kind}s already: remove one with 'swarmlet alert {kind} rm'"
         raise Refused(AdmissionRefusal(f"too-many-{kind}s", prefix, message, kind=RefusalKind.IN_THE_WAY))

@@ -58,7 +58,7 @@ async def read_audit(request: web.Request) -> web.StreamResponse:
     options = query(request, AuditLogQuery)
     peer, wanted, only = request.app[PEER], _wanted(options), options.node
     if not (names := _names(peer, only)):
-        raise NotFound(f"no node is called {only!r}: see 'swarmlet nodes'")
+        raise NotFound(f"no node is called {only!r}: see 'swarmlet node ls'")
     if not options.follow:
         return answer(_view(await peer.audit_calls.gather(names, wanted), names), peer.consensus.store.revision)
     cursors: dict[NodeId, int] = {}

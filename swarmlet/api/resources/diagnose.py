@@ -94,4 +94,4 @@ def _scope(moment: Moment, principal: Principal, target: str) -> "DiagnosisScope
     service, _, slot = target.rpartition(".")
     if in_slot := tuple(each.value.id for each in state.tasks_of(ServiceId(service)) if str(each.value.slot) == slot):
         return DiagnosisScope(services=(service,), tasks=in_slot)
-    raise NotFound(f"no stack, service, task or node is called {shown(target)}: see 'swarmlet services'")
+    raise NotFound(f"no stack, service, task or node is called {shown(target)}: see 'swarmlet service ls'")

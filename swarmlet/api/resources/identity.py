@@ -71,7 +71,7 @@ async def revoke_join_token(request: web.Request) -> web.Response:
     """Nodes that have joined with the token stay."""
     peer = request.app[PEER]
     if not await peer.authority.revoke_token(request.match_info["id"]):
-        raise NotFound("there is no such join token: `swarmlet token list` shows their ids")
+        raise NotFound("there is no such join token: `swarmlet cluster join-token ls` shows their ids")
     return answer(WriteReply(revision=peer.consensus.store.revision), peer.consensus.store.revision)
 
 

@@ -137,7 +137,7 @@ async def read_object(request: web.Request) -> web.Response:
     store = peer.consensus.store
     found = store.get(PREFIX + name)
     if found is None:
-        told = f"no object has the key '{name}': see 'swarmlet kv list'"
+        told = f"no object has the key '{name}': see 'swarmlet cluster kv ls'"
         raise NotFound(told, headers={REVISION_HEADER: str(store.revision)})
     headers = {REVISION_HEADER: str(store.revision), "Content-Type": BYTES, "ETag": f'"{found.modified_revision}"'}
     return web.Response(body=_opened(peer, found.key, found.value), headers=headers)

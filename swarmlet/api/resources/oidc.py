@@ -42,7 +42,7 @@ async def set_provider(request: web.Request) -> web.Response:
         before = provider_of(state)
         mappings = before.value.mappings if before else ()
         if before and mappings and before.value.client.issuer != wanted.client.issuer:
-            told = f"the mappings are for people of {before.value.client.issuer}: run 'swarmlet oidc unset' first"
+            told = f"the mappings are for people of {before.value.client.issuer}: run 'swarmlet auth oidc unset' first"
             raise _refused("other-issuer", told, RefusalKind.IN_THE_WAY)
         after = OidcProvider(client=wanted.client, username_claim=wanted.username_claim, mappings=mappings)
         return transaction.write(after, before, f"people log in at {wanted.client.issuer}")
@@ -79,13 +79,15 @@ def _mapped(state: ClusterState, name: str, mapping: ClaimMapping | None) -> Tra
     elif mappings.pop(name, None) is not None:
         reason = f"mapping {name} is removed"
     else:
-        raise _refused("unknown-mapping", f"no mapping is called {name!r}: see 'swarmlet oidc show'")
+        raise _refused("unknown-mapping", f"no mapping is called {name!r}: see 'swarmlet auth oidc inspect'")
     return transaction.write(OidcProvider(**dict(before.value, mappings=tuple(mappings.values()))), before, reason)
 
 
 def _known(state: ClusterState) -> Versioned[OidcProvider]:
     if (found := provider_of(state)) is None:
-        raise _refused("no-provider", "this cluster has no OpenID provider: an admin names one by 'swarmlet oidc set'")
+        raise _refused(
+            "no-provider", "this cluster has no OpenID provider: an admin names one by 'swarmlet auth oidc set'"
+        )
     return found
 
 

@@ -134,7 +134,7 @@ def named_task(request: web.Request, state: ClusterState) -> Task:
     """The task in the request's path. Raises `NotFound`."""
     found = state.tasks.get(TaskId(request.match_info["task"]))
     if found is None:
-        raise NotFound(f"no task has the id '{request.match_info['task']}': see 'swarmlet tasks --all'")
+        raise NotFound(f"no task has the id '{request.match_info['task']}': see 'swarmlet ps --all'")
     return found.value
 
 

@@ -59,7 +59,7 @@ class KeyView(Schema):
     revision: int
     """Of its last modification: what a conditional write has to name."""
     is_lost: bool = False
-    """No node can open its value, as after `restore --without-secrets`."""
+    """No node can open its value, as after `cluster restore --without-secrets`."""
 
 
 class KeyListing(Schema):

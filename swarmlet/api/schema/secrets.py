@@ -54,7 +54,7 @@ class SecretVersionView(Schema):
     services: list[str]
     """That mount it. Without any it is kept for a rollback, or for tasks that are being replaced."""
     is_lost: bool = False
-    """No node can open its value, as after `restore --without-secrets`."""
+    """No node can open its value, as after `cluster restore --without-secrets`."""
 
 
 class SecretView(Schema):

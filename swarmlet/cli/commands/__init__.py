@@ -1,1 +1,1 @@
-"""The commands: a file for what belongs together. `main` says which there are, and where."""
+"""One module or package per top-level command, named after it. Each exposes a Typer `app`."""

@@ -1,4 +1,4 @@
-"""`swarmlet diagnose`: from 'something is wrong' to its cause."""
+"""`swarmlet diagnose`: find the root cause of a failure."""
 
 import sys
 from collections.abc import Iterator
@@ -14,21 +14,23 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.output import report
 from swarmlet.errors import Failed
 
+app = typer.Typer()
 TargetArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="[STACK[.SERVICE]|TASK|NODE]",
-        help="What to examine; without it, everything.",
+        help="The stack, service, task or node to examine. Default: all.",
         autocompletion=names_of("stacks", "services", "tasks", "nodes"),
     ),
 ]
 BundleOption = Annotated[
-    Path | None, typer.Option("--bundle", metavar="FILE", help="Also write all facts to this file, as JSON.")
+    Path | None, typer.Option("--bundle", metavar="FILE", help="Also write a support bundle to this file, as JSON.")
 ]
 
 
+@app.command()
 def diagnose(target: TargetArgument = None, bundle: BundleOption = None) -> None:
-    """Say why something fails: the cause, the evidence, and what to do next."""
+    """Find the cause of a failure, with evidence and a fix."""
     found = connect().diagnosis.get(target) if bundle is None else _bundled(target, bundle)
     report(found, _lines(found, target))
 

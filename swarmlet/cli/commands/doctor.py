@@ -1,4 +1,4 @@
-"""`swarmlet doctor`: this process examines the host, and a voter the cluster."""
+"""`swarmlet doctor`: check the host from this process, and the cluster through a voter."""
 
 import os
 import sys
@@ -15,9 +15,9 @@ from swarmlet.api.client import ApiClient, NoPeer
 from swarmlet.api.client.contexts import LOCAL, chosen_context
 from swarmlet.api.client.errors import ADDRESS_VARIABLE
 from swarmlet.api.schema.doctor import CheckResultView
-from swarmlet.cli.commands.host import SettingsOption
+from swarmlet.cli.config_options import SettingsOption
 from swarmlet.cli.connection import connect
-from swarmlet.cli.entry import FAILURE_STATUS
+from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.options import CONTEXT
 from swarmlet.cli.output import counted, report
 from swarmlet.errors import SwarmletError, one_line
@@ -27,21 +27,29 @@ if TYPE_CHECKING:
 
 COLOURS = {"ok": "green", "warning": "yellow", "failure": "red"}
 
+app = typer.Typer()
+
 
 class DoctorScope(StrEnum):
     HOST = "host"
     CLUSTER = "cluster"
 
 
+@app.command()
 def doctor(
-    only: Annotated[DoctorScope | None, typer.Argument(help="Check only this.", show_default="both")] = None,
+    only: Annotated[
+        DoctorScope | None, typer.Argument(help="Run only the host or the cluster checks.", show_default="both")
+    ] = None,
     config: Annotated[
         Path | None,
         typer.Option("--config", "-c", help="The node's configuration file.", show_default="/etc/swarmlet/node.toml"),
     ] = None,
     settings: SettingsOption = None,
 ) -> None:
-    """Check this host and the cluster, and say how to fix each flaw. The host needs no agent for it."""
+    """Check this host and the cluster for setup problems.
+
+    Suggests a fix for each problem. The host checks need no running agent.
+    """
     results: list[CheckResultView] = []
     if not (only or config or settings) and _is_only_a_client():
         only, fix = DoctorScope.CLUSTER, "run `swarmlet doctor host` on a node, or on a host that is to become one"

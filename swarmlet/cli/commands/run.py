@@ -10,25 +10,35 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema.one_off import TIMEOUT_S_MAX, OneOffRequest, OneOffView
-from swarmlet.cli.commands.logs import printer
 from swarmlet.cli.completion import names_of
 from swarmlet.cli.connection import connect
 from swarmlet.cli.log_streams.following import follow_tasks
+from swarmlet.cli.log_streams.printing import printer
 from swarmlet.cli.log_streams.reading import LogOptions
 from swarmlet.cli.output import ProgressLines
 from swarmlet.cli.waiting import polls
 from swarmlet.cli.words import BadWord, duration_s
 from swarmlet.errors import Failed, SwarmletError, one_line, shown
 
+app = typer.Typer()
 
+
+@app.command(context_settings={"allow_interspersed_args": False})
 def run(
     service: Annotated[
-        str, typer.Argument(metavar="STACK.SERVICE", help="The service to copy.", autocompletion=names_of("services"))
+        str,
+        typer.Argument(
+            metavar="STACK.SERVICE",
+            help="The service whose settings the task gets.",
+            autocompletion=names_of("services"),
+        ),
     ],
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="The program and its arguments.")],
+    command: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="The command and its arguments.")],
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="Stop the command after this long.")] = "1h",
 ) -> None:
-    """Run a one-off command in a new task of a service: swarmlet run shop.web ./manage.py migrate.
+    """Run a one-off command in a new task of a service.
+
+    Example: swarmlet run shop.web ./manage.py migrate
 
     The task has the service's image, environment, secrets, networks and volumes, and gets no traffic. Its output is
     printed and its exit status returned. Ctrl-C stops it. Options go before the service.

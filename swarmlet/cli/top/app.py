@@ -155,6 +155,8 @@ class TopScreen(Screen[None]):
 
     def action_run(self, command: str) -> None:
         words = command.split()
+        if command == "inspect":
+            words.insert(0, self._kind.removesuffix("s"))
         if words[0] == "logs" and self._kind == NODES:
             self.notify("A node has no logs here: Enter shows its tasks.")
         elif row := self._selected():

@@ -97,7 +97,7 @@ class AuthorityKeeper:
     async def rotate(self, overlap_s: float, *, dry_run: bool = False) -> None:
         await self._catch_up()
         if len(roots_of(self._state)) >= (CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1):
-            raise AuthorityRefused("too many roots overlap: wait until one has retired (`swarmlet ca status`)")
+            raise AuthorityRefused("too many roots overlap: wait until one has retired (`swarmlet cluster ca status`)")
         await self._change(lambda state, now: new_root(state, self._vault, now, overlap_s), dry_run=dry_run)
 
     # What nodes ask

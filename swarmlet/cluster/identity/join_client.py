@@ -119,6 +119,6 @@ class JoinClient:
 def _port_advice(address: Address, *, speaks_tls: bool = False) -> str:
     """The number alone counts, too: an API that listens on loopback shows another host nothing."""
     if address.port == API_PORT or (speaks_tls and address.port != PEER_PORT):
-        meant = f"{Address(address.host, PEER_PORT)}, or the address that `swarmlet token create` prints"
+        meant = f"{Address(address.host, PEER_PORT)}, or the address that `swarmlet cluster join-token create` prints"
         return f"; that looks like the API's port, and a join uses the peers' port: write {meant}"
     return ""

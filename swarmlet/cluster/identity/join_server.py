@@ -92,7 +92,7 @@ class JoinServer:
         return JoinAnswer(bundle=bundle)
 
     def _recovered(self, request: JoinRequest) -> str:
-        """After `ca recover` a member gets a certificate, however long ago its own ended."""
+        """After `cluster ca recover` a member gets a certificate, however long ago its own ended."""
         recovery, member = self._trust.bundle.recovery, member_asking(request, self._trust.current)
         if member is None or recovery is None or time.time() > recovery.until or recovery.root not in self._trust.roots:
             return ""

@@ -28,7 +28,9 @@ TOKENS_MAX = 1_000
 
 class BadJoinToken(SwarmletError):
     def __init__(self) -> None:
-        super().__init__(f"that is no join token: copy all of the word {PREFIX}-… that `swarmlet token create` prints")
+        super().__init__(
+            f"that is no join token: copy all of the word {PREFIX}-… that `swarmlet cluster join-token create` prints"
+        )
 
 
 class TokenText(NamedTuple):

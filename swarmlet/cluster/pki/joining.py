@@ -39,9 +39,9 @@ from swarmlet.model.transaction import Transaction, write
 
 PURPOSE = "join"
 POINT_BYTES = 33
-NEW_TOKEN = "`swarmlet token create` on a voter makes a new one"
+NEW_TOKEN = "`swarmlet cluster join-token create` on a voter makes a new one"
 AS_NEW = "empty its data directory, and it can join as a new node"
-RECOVER = "if all nodes' certificates have ended, run `swarmlet ca recover` on a voter"
+RECOVER = "if all nodes' certificates have ended, run `swarmlet cluster ca recover` on a voter"
 
 
 class JoinRefused(SwarmletError):
@@ -175,7 +175,7 @@ def registration(state: ClusterState, vault: Vault, new: NodeIdentity) -> Transa
     for other in TrustedNodes.of(state).identities.values():
         if other.name == new.name and not other.is_removed:
             raise JoinRefused(
-                f"the name {new.name} is taken: choose another one, or run `swarmlet node remove {new.name}` first"
+                f"the name {new.name} is taken: choose another one, or run `swarmlet node rm {new.name}` first"
             )
         if not set(other.keys).isdisjoint(new.keys):
             raise JoinRefused(f"the keys of {new.name} are those of another node: {AS_NEW}")

@@ -43,7 +43,7 @@ def alarms(state: ClusterState, trusted: TrustedNodes, own: NodeId, now: float) 
     others = (each for each in trusted.identities.values() if each.node != own and not each.is_removed)
     return [
         f"the certificate of {each.name} was not renewed and is valid until {day(ends_at)}: "
-        f"start its agent, or run `swarmlet node remove {each.name}`"
+        f"start its agent, or run `swarmlet node rm {each.name}`"
         for each in others
         if each.node in in_use and now > (ends_at := in_use[each.node].value.ends_at) - LIFE_S + ALARM_AFTER_S
     ]

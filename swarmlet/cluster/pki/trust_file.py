@@ -23,7 +23,8 @@ class BadTrustFile(SwarmletError):
 
 
 class CaRecovery(Frozen):
-    """Left by `swarmlet ca recover`. Without a leader a voter can't apply its log, so it needs the root at hand."""
+    """Left by `swarmlet cluster ca recover`. Without a leader a voter can't apply its log, so it needs the root
+    at hand."""
 
     until: float
     root: str

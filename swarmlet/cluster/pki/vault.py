@@ -41,7 +41,7 @@ class SecretLost(SwarmletError):
 
     def __init__(self) -> None:
         super().__init__(
-            "it is sealed with a key that is not here, as after `restore --without-secrets`: give it again"
+            "it is sealed with a key that is not here, as after `cluster restore --without-secrets`: give it again"
         )
 
 

@@ -154,7 +154,7 @@ class Consensus:
         if (lost := self.raft.lost_tail) is not None:
             told.append(
                 f"the disk has lost the end of the log, of what was acknowledged up to entry {lost.last_index}: this "
-                "node votes for nobody until it has caught up; if it is the only voter, see `swarmlet recover`"
+                "node votes for nobody until it has caught up; if it is the only voter, see `swarmlet cluster recover`"
             )
         return told
 

@@ -75,7 +75,7 @@ def recover_survivor(config: Config, confirmed: Confirmed) -> None:
             if Replica(store).state.role_of(node) is not NodeRole.VOTER:
                 raise RecoveryRefused(
                     f"node {config.name} does not have the role voter, so no other node would follow it: run this on "
-                    "a node with that role; if none is left, `swarmlet restore` a backup"
+                    "a node with that role; if none is left, `swarmlet cluster restore` a backup"
                 )
             if confirmed(_findings(node, restored, database.lineage, store, voters)):
                 (last_index, _), term = _end(restored), restored.hard_state.term + 1
@@ -130,8 +130,8 @@ def _findings(
         f"entries up to {certain} are certainly committed; the later ones are kept too",
         f"the voters were: {', '.join(sorted(voters.values())) or 'none'}",
         f"LOST is whatever {', '.join(others)} agreed on after entry {last_index}, if anything: "
-        "compare `swarmlet recover --survivor` without --yes on the other survivors, and take the one whose last "
-        "entry has the highest term, and of those the highest number"
+        "compare `swarmlet cluster recover --survivor` without --yes on the other survivors, and take the one "
+        "whose last entry has the highest term, and of those the highest number"
         if others
         else "nothing is lost: there was no other voter",
         "this node will be the only voter; other survivors put their logs aside when they hear of it, and join "

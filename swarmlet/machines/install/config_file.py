@@ -14,7 +14,7 @@ from swarmlet.node.config.checks import ELSEWHERE
 from swarmlet.node.config.reading import ConfigFile, override
 from swarmlet.node.config.values import toml_text
 
-HEADER = "# This host's swarmlet agent. `swarmlet config example` prints every key there is.\n"
+HEADER = "# This host's swarmlet agent. `swarmlet agent example-config` prints every key there is.\n"
 NAME_LENGTH_MAX = 63
 
 

@@ -104,8 +104,8 @@ class TaskCase(Struct, frozen=True, dict=True):
     @property
     def logs_command(self) -> str:
         if self.symptom is Symptom.NOT_STARTED:
-            return f"swarmlet inspect {self.service.id}"
-        return f"swarmlet {'deaths' if self.run.end else 'logs'} {self.task.id}"
+            return f"swarmlet service inspect {self.service.id}"
+        return f"swarmlet {'task crashes' if self.run.end else 'logs'} {self.task.id}"
 
     @property
     def failed_probe(self) -> ProbeResult | None:

@@ -75,7 +75,7 @@ def rollback_command(case: TaskCase) -> str:
     revision = case.revision
     if revision is None or revision.was_healthy or revision.healthy_before is None:
         return ""
-    return f"swarmlet rollback {case.service.id}" if revision.revision == case.service.revision else ""
+    return f"swarmlet service rollback {case.service.id}" if revision.revision == case.service.revision else ""
 
 
 def _is_well(task: TaskFacts) -> bool:

@@ -64,13 +64,14 @@ def _certificate(state: ClusterState, name: str, now: float) -> str:
     host, found = shown(state, name, now)
     if found is None:
         whose = f"the node's own, since no route or certificate names {name}" if host == ANY else f"for {host}"
-        return f"{whose}, from the cluster's authority: browsers warn until they trust that (swarmlet cert authority)"
+        advice = "browsers warn until they trust that (swarmlet network cert authority)"
+        return f"{whose}, from the cluster's authority: {advice}"
     told = f"for {', '.join(found.names)}, from {found.issuer}"
     told += " (imported)" if found.source is Source.IMPORTED else ""
     if now < found.begins_at:
         return f"{told}, not valid before {day(found.begins_at)}: browsers warn"
     if now >= found.ends_at:
-        return f"{told}, ended on {day(found.ends_at)}: browsers warn (swarmlet cert list)"
+        return f"{told}, ended on {day(found.ends_at)}: browsers warn (swarmlet network cert ls)"
     return f"{told}, valid until {day(found.ends_at)}"
 
 

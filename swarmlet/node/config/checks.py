@@ -1,7 +1,7 @@
 """What a file alone can't tell: whether an agent could start with it on this host, as this user.
 
-`check_host` is the whole list, for the agent's start and for `swarmlet config check` alike. Nothing is written and
-nothing stays open. What was free here may be taken later; the agent finds that out itself.
+`check_host` is the whole list, for the agent's start and for `swarmlet agent check-config` alike. Nothing is written
+and nothing stays open. What was free here may be taken later; the agent finds that out itself.
 """
 
 import errno

@@ -50,6 +50,8 @@ MESSAGES = {
 class ConfigError(SwarmletError):
     """Something in a configuration file is wrong: where it is, and what would be right."""
 
+    is_usage_error = True
+
     def __init__(self, file: Path, key: str, value: str, message: str, line: int | None = None) -> None:
         """`key`: dotted path, empty for the file as a whole; `value`: as written in TOML, empty where there is none."""
         place = str(file) if line is None else f"{file}:{line}"

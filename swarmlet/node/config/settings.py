@@ -1,5 +1,5 @@
 """The agent's configuration as one typed, frozen model. What stands below each field is its documentation:
-`swarmlet config example` is made of it.
+`swarmlet agent example-config` is made of it.
 
 Rules:
 - Every key is optional but `name` and `address`. What is not given is derived here, once.
@@ -55,7 +55,7 @@ class ApiSettings(ConfigSection):
     """The Unix socket on which the API listens too, for root and the agent's own user. Not given: `api.sock` in the
     data directory. "" for none."""
     token_file: values.FilePath | None = Field(default=None, examples=["api.token"])
-    """A file (mode 0600) with a token that is an admin's on this node. Tokens of `swarmlet access token` are better:
+    """A file (mode 0600) with a token that is an admin's on this node. Tokens of `swarmlet auth token` are better:
     they have roles, expire and can be revoked."""
     names: tuple[values.HostName, ...] = Field(default=(), strict=False, examples=[["swarm.example.org"]])
     """More host names and addresses for a voter's certificate, by which clients reach its API."""
@@ -214,7 +214,7 @@ class RaftTiming(ConfigSection):
 
 
 class AutopilotSettings(ConfigSection):
-    """Who votes, while people leave it to the cluster (`swarmlet voters`). Every node should have the same."""
+    """Who votes, while people leave it to the cluster (`swarmlet cluster voters`). Every node should have the same."""
 
     dead_after: GraceS = 10.0
     """A voter that has been dead for so long gives its place to another node: seconds, or a duration as in "90s" or
@@ -230,7 +230,7 @@ class SchedulingSettings(ConfigSection):
     itself is not waited for."""
     rebalance: Literal["off", "gentle"] = "off"
     """"gentle": in a cluster at rest the leader moves one task at a time to where it would be placed today, for the
-    sake of evenness or of people's wishes; its successor starts first. `swarmlet rebalance` does so at once,
+    sake of evenness or of people's wishes; its successor starts first. `swarmlet cluster rebalance` does so at once,
     whatever this says. "off": tasks stay where they are."""
 
 
@@ -271,7 +271,7 @@ class OfferedResources(ConfigSection):
 
 
 class AuditSettings(ConfigSection):
-    """What this node records of changes and refusals (`swarmlet audit`)."""
+    """What this node records of changes and refusals (`swarmlet auth audit`)."""
 
     size_max: values.SizeBytes = Field(default=160 * MIB, ge=MIB, le=1024 * MIB, examples=["160MiB"])
     """On disk; a record takes about 200 bytes. Changes have a fifth of it, from which nothing else pushes them out."""
@@ -284,7 +284,7 @@ class AuditSettings(ConfigSection):
 
 
 class AlertSettings(ConfigSection):
-    """What this node measures for alerts. `swarmlet receiver set` says where they go."""
+    """What this node measures for alerts. `swarmlet alert receiver set` says where they go."""
 
     disk_hours: float = Field(default=4.0, gt=0, le=720)
     """A disk that will be full within so many hours is an alert."""
@@ -324,7 +324,7 @@ class Config(ConfigSection):
     """Peers through which to find the cluster; one that answers is enough. Tried for ever while none does."""
     join_token: str = Field(default="", repr=False)
     """With it the agent joins at its first start, through the peers of `join`: take it from the first node's
-    `join-token` file or from `swarmlet token create`. A member ignores it. Keep this file from other users
+    `join-token` file or from `swarmlet cluster join-token create`. A member ignores it. Keep this file from other users
     (mode 0600) while the token is valid."""
     labels: dict[str, str] = Field(
         default_factory=dict, max_length=LABELS_MAX, examples=[{"disk": "ssd", "owner": "team-a"}]

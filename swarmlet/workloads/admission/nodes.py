@@ -47,7 +47,7 @@ def only_the_gone_are_forgotten(review: Review) -> Iterator[AdmissionRefusal]:
         elif tasks := sum(task.desired is Desired.RUN for task in review.state.tasks_on(id_)):
             message = (
                 f"{tasks} {'task is' if tasks == 1 else 'tasks are'} still assigned to {node.name}: wait until the "
-                f"cluster has replaced them, see 'swarmlet tasks --node {node.name}'"
+                f"cluster has replaced them, see 'swarmlet ps --node {node.name}'"
             )
             yield AdmissionRefusal("node-has-tasks", node.key, message, RefusalKind.IN_THE_WAY)
 

@@ -114,7 +114,7 @@ def known_run(state: ClusterState, run: RunId) -> Versioned[JobRun]:
     found = state.job_runs.get(run)
     if found is None:
         message = (
-            f"no run has the id '{run}', or it is forgotten by now; a job is written STACK.JOB: see 'swarmlet job list'"
+            f"no run has the id '{run}', or it is forgotten by now; a job is written STACK.JOB: see 'swarmlet job ls'"
         )
         raise Refused(AdmissionRefusal("unknown-run", JOB_RUNS + run, message, RefusalKind.UNKNOWN))
     return found

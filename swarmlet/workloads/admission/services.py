@@ -39,8 +39,8 @@ def numbers_can_be_set(review: Review) -> Iterator[AdmissionRefusal]:
     elif (scaling := autoscaled(spec)) is not None and review.who is Who.PERSON:
         message = (
             f"'{id_}' is scaled by what its tasks use, between {scaling.replicas_min} and {scaling.replicas_max}: "
-            "change 'min' and 'max' at 'x-swarmlet: autoscale:' (or remove it) and deploy again; 'swarmlet explain' "
-            "says why it has as many as it has"
+            "change 'min' and 'max' at 'x-swarmlet: autoscale:' (or remove it) and deploy again; "
+            "'swarmlet service explain' says why it has as many as it has"
         )
         yield AdmissionRefusal("autoscaled", SERVICES + id_, message, key="x-swarmlet.autoscale")
 

@@ -75,7 +75,7 @@ def check_certificates(state: ClusterState, principal: Principal, stack: StackSp
         if name not in own or tenancy.others_answer_at(name):
             message = (
                 f"{principal.name} may not bring a certificate for {name}, which is not a host of this stack alone: "
-                "have an operator run 'swarmlet cert import'"
+                "have an operator run 'swarmlet network cert import'"
             )
             raise Refused(AdmissionRefusal("other-stack", STACKS + stack.name, message, RefusalKind.FORBIDDEN))
 

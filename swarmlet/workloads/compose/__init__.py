@@ -13,5 +13,5 @@ from swarmlet.workloads.compose.reading import (
     RecordedLookups,
     Unbuilt,
 )
-from swarmlet.workloads.compose.stack import ParsedStack, check_stack, parse_stack
+from swarmlet.workloads.compose.stack import STACK_VARIABLE, ParsedStack, check_stack, declared_name, parse_stack
 from swarmlet.workloads.compose.tree.env_file import parse_env_file

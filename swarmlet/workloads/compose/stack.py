@@ -104,6 +104,19 @@ def check_stack(name: str, given: Given) -> ParsedStack:
     return _parsed(name, given, deploying=False)
 
 
+def declared_name(provisional: str, given: Given) -> str | None:
+    """Return the top-level `name` after merging and interpolation, or None if it is missing or unreadable.
+
+    `provisional` is the value of `COMPOSE_PROJECT_NAME` while the files are read.
+    """
+    findings = Findings(given.sources[0].filename)
+    given = replace(given, variables=layered({STACK_VARIABLE: provisional}, given.variables))
+    reading = StackReading(findings, given, provisional, False)
+    with suppress(ComposeError), findings.collecting():
+        return File(Assembly(reading).stack(), reading).name or None
+    return None
+
+
 def _parsed(name: str, given: Given, deploying: bool) -> ParsedStack:
     """As far as it can be read: what is wrong is among the findings."""
     findings = Findings(given.sources[0].filename)
@@ -185,7 +198,7 @@ def _why_empty(left_out: Services, stack: str) -> str:
     """An empty stack is nothing that anybody deploys: it would end all that runs of it."""
     profiles = sorted({profile for service in left_out.values() for profile in service.keys.profiles})
     if not profiles:
-        return f"every service is left out, since none has an image: 'swarmlet remove {stack}' ends a stack"
+        return f"every service is left out, since none has an image: 'swarmlet stack rm {stack}' ends a stack"
     wanted = f"'--profile {profiles[0]}'"
     others = f" ({', '.join(profiles)} or '*' for all)" if len(profiles) > 1 else ""
     return f"every service is left out, since none of their profiles is active: deploy with {wanted}{others}"

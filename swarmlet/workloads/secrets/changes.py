@@ -165,7 +165,7 @@ def known_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
     found = state.tables[SECRETS].objects.get(id_)
     if found is None:
         kind, _, name = id_.partition("/")
-        message = f"there is no {kind} '{name}': see `swarmlet {kind} list`"
+        message = f"there is no {kind} '{name}': see `swarmlet {kind} ls`"
         raise Refused(AdmissionRefusal("unknown-secret", SECRETS + id_, message, RefusalKind.UNKNOWN))
     return found
 

@@ -28,8 +28,8 @@ async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     """With the contexts `admin`, which has a token, and `ada`, which is in use."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     async with a_peer(tmp_path) as peer, an_api(peer) as made:
-        await run(f"context add admin http://127.0.0.1:{made.port} --token-stdin", TOKEN + "\n")
-        await run(f"context add ada http://127.0.0.1:{made.port}")
+        await run(f"context create admin http://127.0.0.1:{made.port} --token-stdin", TOKEN + "\n")
+        await run(f"context create ada http://127.0.0.1:{made.port}")
         assert "is in use" in await run("context use ada")
         yield made
 
@@ -38,9 +38,9 @@ async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 async def provider(api: TestClient, tmp_path: Path) -> AsyncIterator[OpenIdProvider]:
     """Ada has logged in."""
     async with an_openid_provider(tmp_path) as made:
-        await run(f"--context admin oidc set {made.issuer} --client-id {CLIENT_ID} --ca-file {made.ca_file}")
-        await run("oidc map shop groups=shop --role deployer --stack 'shop-*' --context admin")
-        told = await run("login")
+        await run(f"--context admin auth oidc set {made.issuer} --client-id {CLIENT_ID} --ca-file {made.ca_file}")
+        await run("auth oidc map shop groups=shop --role deployer --stack 'shop-*' --context admin")
+        told = await run("auth login")
         assert "WDJB-MJHT" in told and "as oidc:ada@example.org: deployer of shop-*" in told
         yield made
 
@@ -55,15 +55,15 @@ async def test_a_login_is_refreshed_until_the_logout_revokes_it(provider: OpenId
     for _ in range(2):
         before = set(provider.refresh_tokens)
         let_pass(1)
-        assert (await run("whoami")).startswith("oidc:ada")
+        assert (await run("auth whoami")).startswith("oidc:ada")
         assert provider.refresh_tokens != before
 
-    assert "logged out" in await run("logout")
+    assert "logged out" in await run("auth logout")
 
     assert not provider.refresh_tokens
-    refusal = await run("whoami")
+    refusal = await run("auth whoami")
     assert "needs a credential" in refusal
-    assert "'swarmlet login'" in refusal
+    assert "'swarmlet auth login'" in refusal
 
 
 async def test_commands_side_by_side_use_a_refresh_token_once(provider: OpenIdProvider) -> None:
@@ -79,28 +79,28 @@ async def test_t5_13_a_session_that_the_provider_has_ended_lasts_as_long_as_its_
     provider.refresh_tokens.clear()
 
     let_pass(0.8)
-    assert (await run("whoami")).startswith("oidc:ada")
+    assert (await run("auth whoami")).startswith("oidc:ada")
     let_pass(0.2)
-    assert "invalid_grant): run 'swarmlet login'" in await run("whoami")
+    assert "invalid_grant): run 'swarmlet auth login'" in await run("auth whoami")
 
 
 async def test_an_admin_sees_and_removes_mappings(provider: OpenIdProvider) -> None:
-    assert "deployer of shop-*" in await run("oidc show --context admin")
-    await run("oidc unset --dry-run --context admin")
-    await run("oidc unmap shop --context admin")
-    assert "no role" in await run("stacks")
-    await run("oidc unset --context admin")
-    assert "has no OpenID provider" in await run("login")
+    assert "deployer of shop-*" in await run("auth oidc inspect --context admin")
+    await run("auth oidc unset --dry-run --context admin")
+    await run("auth oidc unmap shop --context admin")
+    assert "no role" in await run("stack ls")
+    await run("auth oidc unset --context admin")
+    assert "has no OpenID provider" in await run("auth login")
 
 
 async def test_t5_14_credentials_of_a_context_and_of_the_environment_do_not_mix(api: TestClient) -> None:
     await run("context use admin")
 
-    assert "needs a credential" in await run("whoami", SWARMLET_ADDR=f"127.0.0.1:{api.port}")
-    assert "needs a credential" in await run("whoami --context ada", SWARMLET_TOKEN=TOKEN)
-    assert "unset one" in await run("whoami", SWARMLET_TOKEN=TOKEN)
-    assert "unset one" in await run("whoami", SWARMLET_CONTEXT="admin", SWARMLET_ADDR="127.0.0.1:1")
-    assert "already" in await run("context add admin elsewhere.example.org")
+    assert "needs a credential" in await run("auth whoami", SWARMLET_ADDR=f"127.0.0.1:{api.port}")
+    assert "needs a credential" in await run("auth whoami --context ada", SWARMLET_TOKEN=TOKEN)
+    assert "unset one" in await run("auth whoami", SWARMLET_TOKEN=TOKEN)
+    assert "unset one" in await run("auth whoami", SWARMLET_CONTEXT="admin", SWARMLET_ADDR="127.0.0.1:1")
+    assert "already" in await run("context create admin elsewhere.example.org")
 
 
 async def test_t5_14_a_running_command_takes_no_token_of_another_cluster(provider: OpenIdProvider) -> None:
@@ -114,22 +114,22 @@ async def test_t5_14_a_running_command_takes_no_token_of_another_cluster(provide
 
 
 async def test_t5_15_nobody_logs_in_unencrypted(api: TestClient) -> None:
-    await run("context add plain http://127.0.0.1.example.org")
+    await run("context create plain http://127.0.0.1.example.org")
 
-    assert "unencrypted" in await run("login --context plain")
+    assert "unencrypted" in await run("auth login --context plain")
 
 
 async def test_t5_16_others_cannot_read_the_credentials(api: TestClient) -> None:
     assert stat.S_IMODE(contexts_path().stat().st_mode) == 0o600
-    listed = await run("context list -o json")
+    listed = await run("context ls -o json")
     assert '"credential": "token"' in listed and TOKEN not in listed
 
     contexts_path().chmod(0o644)
 
-    assert "chmod 600" in await run("whoami --context admin")
+    assert "chmod 600" in await run("auth whoami --context admin")
 
 
 async def test_commands_go_to_no_other_cluster_when_their_context_is_removed(api: TestClient) -> None:
-    await run("context remove ada")
+    await run("context rm ada")
 
-    assert "no context is called 'ada'" in await run("whoami")
+    assert "no context is called 'ada'" in await run("auth whoami")

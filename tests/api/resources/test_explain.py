@@ -9,7 +9,7 @@ import pytest
 
 from swarmlet.api.resources import explain
 from swarmlet.api.schema.services import PlacementExplanation
-from swarmlet.cli.commands.explain import placement_lines
+from swarmlet.cli.explanations import placement_lines
 from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
 from swarmlet.model.objects import Node, NodeStatus, Task
 from swarmlet.model.observed import ServiceProblem, UnplaceableTasks

@@ -1,4 +1,4 @@
-"""`GET /v1/stacks/X/export/kubernetes` and `swarmlet export kubernetes`, from a peer and from files."""
+"""`GET /v1/stacks/X/export/kubernetes` and `swarmlet stack export`, from a peer and from files."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ async def test_a_deployed_stack_is_exported_without_contents_of_secrets(api: Tes
 
     view = await (await api.get("/v1/stacks/shop/export/kubernetes")).json()
     environment = cli_environment(api)
-    shown = await asyncio.to_thread(CliRunner().invoke, app, ["export", "kubernetes", "shop"], env=environment)
+    shown = await asyncio.to_thread(CliRunner().invoke, app, ["stack", "export", "shop"], env=environment)
 
     assert list(yaml.safe_load_all(shown.stdout)) == view["documents"]
     assert {each["kind"] for each in view["documents"]} == {"Secret", "Service", "Deployment"}
@@ -53,10 +53,8 @@ async def test_asking_for_the_compose_file_leads_to_the_deployed_settings(api: T
     }
     await api.put("/v1/stacks/shop", json={"compose": yaml.dump({"services": {"web": web}, "networks": {"back": {}}})})
 
-    refused = CliRunner().invoke(app, "export compose shop")
-    shown = await asyncio.to_thread(CliRunner().invoke, app, "inspect shop --settings", env=cli_environment(api))
+    shown = await asyncio.to_thread(CliRunner().invoke, app, "stack inspect shop --settings", env=cli_environment(api))
 
-    assert "'swarmlet inspect shop --settings'" in str(refused.exception)
     assert set(shown.stdout.splitlines()) >= {
         "shop.web",
         "  deploy.resources.limits.cpus: 0.05",
@@ -79,7 +77,7 @@ def test_files_are_exported_without_an_agent(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("hunter2")
     (tmp_path / "compose.yaml").write_text(f"name: market\n{COMPOSE}")
 
-    done = CliRunner().invoke(app, ["export", "kubernetes", "-f", str(tmp_path / "compose.yaml")])
+    done = CliRunner().invoke(app, ["stack", "export", "-f", str(tmp_path / "compose.yaml")])
 
     documents = list(yaml.safe_load_all(done.stdout))
     assert done.exit_code == 0
@@ -101,7 +99,7 @@ async def test_files_are_exported_as_a_deploy_would_store_them(api: TestClient[A
     await api.put("/v1/stacks/shop", json={"compose": PODS})
     view = await (await api.get("/v1/stacks/shop/export/kubernetes")).json()
 
-    arguments = ["export", "kubernetes", "shop", "-f", str(tmp_path / "compose.yaml")]
+    arguments = ["stack", "export", "shop", "-f", str(tmp_path / "compose.yaml")]
     done = await asyncio.to_thread(CliRunner().invoke, app, arguments)
 
     exported = list(yaml.safe_load_all(done.stdout))
@@ -116,7 +114,7 @@ def without_revisions(documents: object) -> str:
 def test_services_that_no_deploy_would_take_are_not_exported(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text(PODS.replace("{image: x, x", "{image: x, deploy: {replicas: 2}, x", 1))
 
-    done = CliRunner().invoke(app, ["export", "kubernetes", "-f", str(tmp_path / "compose.yaml")])
+    done = CliRunner().invoke(app, ["stack", "export", "-f", str(tmp_path / "compose.yaml")])
 
     assert done.exit_code == 1
     assert "give both as many" in str(done.exception)
@@ -125,11 +123,11 @@ def test_services_that_no_deploy_would_take_are_not_exported(tmp_path: Path) -> 
 def test_a_broken_file_is_refused_with_its_place(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services:\n  web: {image: x, prots: []}\n")
 
-    done = CliRunner().invoke(app, ["export", "kubernetes", "-f", str(tmp_path / "compose.yaml")])
+    done = CliRunner().invoke(app, ["stack", "export", "-f", str(tmp_path / "compose.yaml")])
 
     assert done.exit_code == 1
     assert "compose.yaml:2:19" in str(done.exception)
 
 
 def test_nothing_to_export_is_a_usage_error() -> None:
-    assert CliRunner().invoke(app, ["export", "kubernetes"]).exit_code == 2
+    assert CliRunner().invoke(app, ["stack", "export"]).exit_code == 2

@@ -76,7 +76,7 @@ async def test_what_is_not_there_is_not_found_and_says_as_of_which_revision(api:
 
     assert response.status == 404
     assert response.headers["Swarmlet-Revision"] == str(made)
-    assert (await response.json())["detail"] == "no object has the key 'none': see 'swarmlet kv list'"
+    assert (await response.json())["detail"] == "no object has the key 'none': see 'swarmlet cluster kv ls'"
 
 
 async def test_a_deleted_value_is_gone_and_deleting_it_again_does_no_harm(api: Client) -> None:

@@ -59,7 +59,7 @@ def test_a_port_that_does_not_answer_everywhere_is_told_with_the_nodes() -> None
 def test_one_name_for_different_images_is_told_with_the_nodes() -> None:
     assert told(a_node("n1", "aaa"), a_node("n2", "bbb"), a_node("n3", "aaa")) == (
         "its tasks run different images called 'app:1', aaa on n1 and n3, bbb on n2: load one of them on all nodes, "
-        "then 'swarmlet restart web.app'"
+        "then 'swarmlet service restart web.app'"
     )
     assert told(a_node("n1", "aaa"), a_node("n2", "aaa"), a_node("n3")) == ""
     assert told(a_node("n1", "aaa"), a_node("n2", "bbb", "aarch64")) == "", "each platform has its own"

@@ -69,7 +69,7 @@ async def test_a_change_that_takes_too_many_steps_is_no_failure(
     file = tmp_path / "compose.yaml"
     file.write_text(WEB)
 
-    done = await command(api, "plan", "shop", str(file))
+    done = await command(api, "plan", "shop", "-f", str(file))
 
     assert done.exit_code == 0
     assert "this is how it begins, the rest takes too many steps to be foreseen" in done.stdout
@@ -81,7 +81,7 @@ async def test_a_global_job_with_a_schedule_is_called_scheduled(api: TestClient[
         "services:\n  sweep: {image: 'work:1', deploy: {mode: global-job}, x-swarmlet: {job: {schedule: '@daily'}}}\n"
     )
 
-    table = (await command(api, "plan", "shop", str(file))).stdout
+    table = (await command(api, "plan", "shop", "-f", str(file))).stdout
 
     assert " scheduled " in table and "0/0" not in table
 
@@ -94,7 +94,7 @@ async def test_a_job_is_told_with_its_completions(api: TestClient[Any, Any], tmp
         "  once: {image: 'work:1', x-swarmlet: {job: {completions: 3}}}\n"
     )
 
-    table = (await command(api, "plan", "shop", str(file))).stdout.splitlines()
+    table = (await command(api, "plan", "shop", "-f", str(file))).stdout.splitlines()
 
     (nightly,) = (line for line in table if "shop.nightly" in line)
     (once,) = (line for line in table if "shop.once" in line)
@@ -174,7 +174,7 @@ async def test_what_has_no_room_is_told_with_the_reason(api: TestClient[Any, Any
 
     plan = await planned(api, compose)
     (tmp_path / "compose.yaml").write_text(compose)
-    shown = await command(api, "plan", "shop", str(tmp_path / "compose.yaml"))
+    shown = await command(api, "plan", "shop", "-f", str(tmp_path / "compose.yaml"))
 
     (service,) = plan["services"]
     assert (plan["settled"], service["tasks_after"], service["wanted"]) == (False, 2, 3)
@@ -197,8 +197,8 @@ async def test_tasks_of_other_stacks_that_have_to_give_way_are_told(api: TestCli
         await api.app[PEER].consensus.submit(Transaction((), (put(task.key, task),)))
     (tmp_path / "compose.yaml").write_text(reserved.format(name="high", cpus=7) + "    x-swarmlet: {priority: 9}\n")
 
-    plan = json.loads((await command(api, "plan", "shop", str(tmp_path / "compose.yaml"), "-o", "json")).stdout)
-    table = (await command(api, "plan", "shop", str(tmp_path / "compose.yaml"))).stdout
+    plan = json.loads((await command(api, "plan", "shop", "-f", str(tmp_path / "compose.yaml"), "-o", "json")).stdout)
+    table = (await command(api, "plan", "shop", "-f", str(tmp_path / "compose.yaml"))).stdout
 
     assert [(each["service"], each["node"]) for each in plan["tasks"]] == [("shop.high", "node1")]
     displaced = sorted((each["action"], each["task"], each["node"]) for each in plan["elsewhere"])
@@ -212,8 +212,8 @@ async def test_the_exit_status_tells_changes_where_asked(api: TestClient[Any, An
     file = tmp_path / "compose.yaml"
     file.write_text(WEB)
 
-    plain = await command(api, "plan", "shop", str(file))
-    detailed = await command(api, "plan", "shop", str(file), "--detailed-exitcode")
+    plain = await command(api, "plan", "shop", "-f", str(file))
+    detailed = await command(api, "plan", "shop", "-f", str(file), "--detailed-exitcode")
     await api.put("/v1/stacks/shop", json={"compose": WEB})
     nothing = await command(api, "plan", "shop", "-f", str(file), "--detailed-exitcode")
 
@@ -226,7 +226,7 @@ async def test_a_real_stack_is_shown_right(api: TestClient[Any, Any], tmp_path: 
     await api.patch("/v1/policies/_cluster", json={"level": "privileged"})
     declared = declared_in(path, tmp_path)
     placed = {name: each for name, each in declared.items() if not each.placement.platform.startswith("wasi")}
-    words = ("plan", "real", str(tmp_path / "compose.yaml"), "--unbuilt", "expect")
+    words = ("plan", "real", "-f", str(tmp_path / "compose.yaml"), "--unbuilt", "expect")
 
     table = await command(api, *words)
     plan = json.loads((await command(api, *words, "--output", "json")).stdout)

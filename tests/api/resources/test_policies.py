@@ -17,7 +17,7 @@ from tests.api.api_builders import a_peer, an_api, cli_environment
 
 Api = TestClient[Any, Any]
 COMPOSE = "services:\n  web:\n    image: web:1\n    volumes:\n      - /data\n      - /srv/www:/www\n"
-DEPLOY = "deploy shop - --detach"
+DEPLOY = "deploy shop -f - --detach"
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ async def test_a_dry_run_says_what_would_be_refused_and_changes_nothing(api: Api
 
     assert "shop.web: host-paths" in await typed(api, "policy set --stack shop --reset --dry-run")
     assert "shop.web: two" in await typed(api, "policy add-rule two 'service.replicas > 1' --dry-run")
-    assert await typed(api, "policy show") == "cluster: baseline\nstack shop: privileged\n"
+    assert await typed(api, "policy inspect") == "cluster: baseline\nstack shop: privileged\n"
 
 
 async def test_all_that_is_set_is_enforced_shown_and_taken_back(api: Api, tmp_path: Path) -> None:
@@ -66,11 +66,11 @@ async def test_all_that_is_set_is_enforced_shown_and_taken_back(api: Api, tmp_pa
     refusals = (await (await api.put("/v1/stacks/shop", json={"compose": COMPOSE})).json())["refusals"]
     rules = {each["rule"].removeprefix("policy:") for each in refusals}
     assert rules == {"host-paths", "registries", "limits", "two", "signature"}
-    assert len((await typed(api, "policy show")).splitlines()) == 5
+    assert len((await typed(api, "policy inspect")).splitlines()) == 5
 
-    for line in ("set --registry any --require none", "remove-rule two", "remove-signer ci"):
+    for line in ("set --registry any --require none", "rm-rule two", "rm-signer ci"):
         await typed(api, f"policy {line}")
-    assert await typed(api, "policy show") == "cluster: baseline\n"
+    assert await typed(api, "policy inspect") == "cluster: baseline\n"
 
 
 @pytest.mark.parametrize(

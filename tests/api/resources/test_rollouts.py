@@ -131,10 +131,10 @@ async def test_an_operator_finds_the_revision_that_lowered_a_limit_and_sees_no_v
             await client.put("/v1/stacks/shop", data=text, headers=YAML)
             await all_is_rolled_out(peer)
 
-        history = await asyncio.to_thread(CliRunner().invoke, app, "history shop", env=cli_environment(client))
-        task = await asyncio.to_thread(CliRunner().invoke, app, "inspect shop.web.1", env=cli_environment(client))
+        history = await asyncio.to_thread(CliRunner().invoke, app, "service history shop", env=cli_environment(client))
+        task = await asyncio.to_thread(CliRunner().invoke, app, "task inspect shop.web.1", env=cli_environment(client))
 
     _, second, first = history.stdout.splitlines()
     assert "limits.cpus" in second and "environment.MODE" in second and "limits" not in first
     assert "SAME" not in second and "hush" not in second
-    assert json.loads(task.stdout)["task"]["cpus_limit"] == 0.5
+    assert json.loads(task.stdout)["cpus_limit"] == 0.5

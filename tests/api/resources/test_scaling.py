@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.schema.services import ScalingView
-from swarmlet.cli.commands.explain import scaling_lines
+from swarmlet.cli.explanations import scaling_lines
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service
 from swarmlet.model.service.autoscale import Autoscale, Autoscaling, Level, ScaleChange

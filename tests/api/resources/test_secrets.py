@@ -42,7 +42,7 @@ class Desk:
         return done.stdout if done.exit_code == 0 else f"FAILED {done.exception} {done.output}"
 
     async def deploy(self, stack: str, compose: str, value: str = VALUE) -> str:
-        return await self.typed(f"deploy {stack} - --detach", compose, KEY=value)
+        return await self.typed(f"deploy {stack} -f - --detach", compose, KEY=value)
 
     async def token(self, role: str, *stacks: str, rights: tuple[str, ...] = ()) -> str:
         wanted = {"name": role, "role": role, "stacks": stacks, "rights": rights}
@@ -102,7 +102,7 @@ async def test_a_rotation_makes_new_revisions_in_all_stacks_and_one_by_signal_ma
 
     assert "nothing changed" in await desk.deploy("shop", EXTERNAL) and desk.web() == rolled
     assert await desk.typed("secret reveal db") == "third"
-    assert (await desk.typed("secret list")).splitlines()[1].split()[:2] == ["db", "3"]
+    assert (await desk.typed("secret ls")).splitlines()[1].split()[:2] == ["db", "3"]
 
 
 async def test_values_are_forgotten_once_nothing_mounts_them(desk: Desk) -> None:
@@ -157,17 +157,26 @@ async def test_t6_7_a_stack_does_not_mount_the_secret_of_another(desk: Desk, nam
 async def test_t6_7_a_rollback_brings_back_no_secret_that_was_taken_away_or_made_anew(desk: Desk) -> None:
     await desk.deploy("shop", EXTERNAL)
     back = DesiredChange({desk.web().id: desk.web().spec})
-    for line in ("secret remove db", "secret allow db --stack blog"):
+    for line in ("secret rm db", "secret allow db --stack blog"):
         assert "is mounted by shop.web" in await desk.typed(line)
     await desk.deploy("shop", OWN)
 
     await desk.typed("secret allow db --stack blog")
     with pytest.raises(Refused, match="no secret 'db' for the stack shop"):
         admitted(desk.state, back)
-    await desk.typed("secret remove db")
+    await desk.typed("secret rm db")
     await desk.typed("secret create db --stack shop", "other")
     with pytest.raises(Refused, match="was removed"):
         admitted(desk.state, back)
+
+
+async def test_inspect_shows_the_versions_but_not_the_value(desk: Desk) -> None:
+    await desk.typed("secret create db --stack shop", "hunter2")
+
+    shown = await desk.typed("secret inspect db")
+
+    assert [version["version"] for version in json.loads(shown)["versions"]] == [1] and "hunter2" not in shown
+    assert "there is no config 'db'" in await desk.typed("config inspect db")
 
 
 @pytest.mark.parametrize(
@@ -178,8 +187,8 @@ async def test_t6_7_a_rollback_brings_back_no_secret_that_was_taken_away_or_made
         ("deployer blog", "secret rotate shop:key", "deploy"),
         ("deployer shop", "secret rotate db", "operate"),
         ("deployer blog", "secret allow db --stack blog", "operate"),
-        ("deployer", "secret remove db", "operate"),
-        ("operator", "backup recipients --none", "administer"),
+        ("deployer", "secret rm db", "operate"),
+        ("operator", "cluster backup recipients --none", "administer"),
     ],
 )
 async def test_t6_8_a_role_does_no_more_with_secrets_than_it_may(desk: Desk, grant: str, line: str, right: str) -> None:
@@ -194,7 +203,7 @@ async def test_t6_8_who_reads_the_secrets_of_one_stack_sees_no_others(desk: Desk
     typed = partial(desk.typed, SWARMLET_TOKEN=await desk.token("viewer", "blog", rights=("read-secrets",)))
 
     assert await typed("secret reveal blog:key") == VALUE
-    assert [each["name"] for each in json.loads(await typed("secret list -o json"))] == ["blog:key"]
+    assert [each["name"] for each in json.loads(await typed("secret ls -o json"))] == ["blog:key"]
     for name in ("shop:key", "db"):
         assert "lacks the right" in await typed(f"secret reveal {name}")
 
@@ -220,4 +229,4 @@ async def test_t6_9_a_deploy_overwrites_no_secret_of_others(desk: Desk) -> None:
 
 @pytest.mark.parametrize("key", ["age1nothing", "age1" + "q" * 52 + "5cu47z"])
 async def test_a_recipient_for_whom_nothing_can_be_wrapped_is_refused(desk: Desk, key: str) -> None:
-    assert "no recipient of age" in await desk.typed(f"backup recipients {key}")
+    assert "no recipient of age" in await desk.typed(f"cluster backup recipients {key}")

@@ -1,4 +1,4 @@
-"""`swarmlet cert` against a real little server that answers as a peer would."""
+"""`swarmlet network cert` against a real little server that answers as a peer would."""
 
 import json
 from collections.abc import Iterator
@@ -47,7 +47,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, str, str]
 
 
 def test_certificates_are_a_table() -> None:
-    shown = CliRunner().invoke(app, ["cert", "list"])
+    shown = CliRunner().invoke(app, ["network", "cert", "ls"])
 
     assert [line.split("  ")[0] for line in shown.stdout.splitlines()] == [
         "HOST", "a.example.org", "b.example.org", "localhost",
@@ -63,9 +63,11 @@ def test_a_certificate_is_imported_from_files_renewed_and_removed(
     cert.write_text("chain")
     key.write_text("secret")
 
-    imported = CliRunner().invoke(app, ["cert", "import", "*.example.org", "--cert", str(cert), "--key", str(key)])
-    for command in ("renew", "remove"):
-        assert CliRunner().invoke(app, ["cert", command, "a.example.org"]).exit_code == 0
+    imported = CliRunner().invoke(
+        app, ["network", "cert", "import", "*.example.org", "--cert", str(cert), "--key", str(key)]
+    )
+    for command in ("renew", "rm"):
+        assert CliRunner().invoke(app, ["network", "cert", command, "a.example.org"]).exit_code == 0
 
     assert imported.stdout == "*.example.org has this certificate now\n"
     assert json.loads(asked[0][2]) == {"certificate": "chain", "key": "secret"}
@@ -77,4 +79,4 @@ def test_a_certificate_is_imported_from_files_renewed_and_removed(
 
 
 def test_the_authoritys_certificate_is_printed_as_it_is() -> None:
-    assert CliRunner().invoke(app, ["cert", "authority"]).stdout == "-----BEGIN"
+    assert CliRunner().invoke(app, ["network", "cert", "authority"]).stdout == "-----BEGIN"

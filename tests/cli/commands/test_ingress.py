@@ -1,4 +1,4 @@
-"""`swarmlet ingress` against a real little server that answers as a peer would."""
+"""`swarmlet network ingress ls` against a real little server that answers as a peer would."""
 
 import json
 from collections.abc import Iterator
@@ -50,7 +50,7 @@ def _peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_places_are_a_table_and_nodes_that_answer_are_named_for_dns() -> None:
-    shown = CliRunner().invoke(app, ["ingress"])
+    shown = CliRunner().invoke(app, ["network", "ingress", "ls"])
 
     assert shown.stdout.splitlines() == [
         "HOST           PATH        SERVICE                      TASKS  HTTP  CERTIFICATE",
@@ -63,17 +63,16 @@ def test_places_are_a_table_and_nodes_that_answer_are_named_for_dns() -> None:
         "Floating address 192.0.2.9: held by n1; standby: none",
         "  n2 can't hold it: the node is drained",
     ]
-    assert CliRunner().invoke(app, ["ingress", "list"]).stdout == shown.stdout
 
 
 def test_programs_get_all_of_it() -> None:
-    shown = CliRunner().invoke(app, ["ingress", "--output", "json"])
+    shown = CliRunner().invoke(app, ["network", "ingress", "ls", "--output", "json"])
 
     assert [node["node"] for node in json.loads(shown.stdout)["nodes"]] == ["n1", "n2"]
 
 
 def test_a_request_that_nobody_answers_fails_the_command() -> None:
-    shown = CliRunner().invoke(app, ["ingress", "trace", "x"])
+    shown = CliRunner().invoke(app, ["network", "ingress", "trace", "x"])
 
     assert shown.stdout == "rule  no service answers at x/\n"
     assert isinstance(shown.exception, Failed)

@@ -13,9 +13,9 @@ from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import LOG_LINES_TYPE, LogLineView, TaskView
 from swarmlet.api.server import LOCAL_CONNECTIONS_MAX
-from swarmlet.cli.commands import logs
 from swarmlet.cli.log_streams import following
 from swarmlet.cli.log_streams.following import follow_tasks
+from swarmlet.cli.log_streams.printing import printer
 from swarmlet.cli.log_streams.reading import TASKS_MAX, LogOptions
 from swarmlet.cli.main import app
 from tests.cli.cli_builders import JsonAnswers, a_task, asked_by_the_command
@@ -188,7 +188,7 @@ def test_a_tail_counts_the_lines_that_match_and_are_in_time(peer: Logs) -> None:
 
 
 def test_each_task_has_a_colour_and_only_a_programs_colours_pass(capsys: pytest.CaptureFixture[str]) -> None:
-    say = logs.printer(False, {"t1": "a", "t2": "b"}, color=True)
+    say = printer(False, {"t1": "a", "t2": "b"}, color=True)
 
     for task, text in (("t1", "\x1b]52;c;eA==\x07\x1b[2Jx"), ("t2", "\x1b[31mred")):
         say(LogLineView(task=task, node="n", at=1, stream="stdout", text=text))

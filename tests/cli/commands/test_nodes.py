@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema.cluster import DrainRequest, DrainView, NodeChange, NodeView, RaftRole
-from swarmlet.cli.commands import nodes
+from swarmlet.cli.commands import node
 from swarmlet.cli.main import app
 from swarmlet.cli.words import BadWord
 from swarmlet.errors import Failed
@@ -121,7 +121,7 @@ def test_a_drain_that_is_not_done_in_time_fails_and_says_what_is_left(peer: OneN
 def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
     peer: OneNode, monkeypatch: pytest.MonkeyPatch, grace_s: float, status: int
 ) -> None:
-    monkeypatch.setattr(nodes, "DEADLINE_PATIENCE_S", 0.0)
+    monkeypatch.setattr(node, "DEADLINE_PATIENCE_S", 0.0)
     peer.grace_s, peer.lefts = grace_s, [*[{"shop.web": 1}] * 4, {}]
 
     assert CliRunner().invoke(app, ["node", "drain", "node1", "--deadline", "1ms"]).exit_code == status
@@ -153,7 +153,7 @@ def test_a_deadline_that_is_no_duration_says_what_to_write(peer: OneNode, deadli
 
 def test_the_question_before_forgetting_a_node_names_its_data(peer: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     peer.data, questions = ["volume shop_data"], []
-    monkeypatch.setattr(nodes, "confirm", lambda question, _yes: questions.append(question))
+    monkeypatch.setattr(node, "confirm", lambda question, _yes: questions.append(question))
 
     shown = CliRunner().invoke(app, ["node", "forget", "node1"])
 

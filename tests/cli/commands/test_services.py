@@ -1,4 +1,4 @@
-"""The words in the tables of `swarmlet services` and `swarmlet tasks`."""
+"""The words in the tables of `swarmlet service ls` and `swarmlet ps`."""
 
 from collections.abc import Callable
 
@@ -19,7 +19,7 @@ def table(raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch) -> 
 
     def rows(command: str, listing: Listing[ServiceView] | Listing[TaskView]) -> list[list[str]]:
         monkeypatch.setenv("SWARMLET_ADDR", raw_peer(an_answer(200, listing.model_dump_json())).address)
-        return [line.split() for line in CliRunner().invoke(app, [command]).stdout.splitlines()[1:]]
+        return [line.split() for line in CliRunner().invoke(app, command).stdout.splitlines()[1:]]
 
     return rows
 
@@ -32,7 +32,7 @@ def a_job(name: str, tasks: int) -> ServiceView:
 
 
 def test_a_job_is_done_or_scheduled_and_one_that_waits_counts_no_tasks(table: Table) -> None:
-    ended, waiting = table("services", Listing[ServiceView](revision=3, items=[a_job("once", 2), a_job("daily", 0)]))
+    ended, waiting = table("service ls", Listing[ServiceView](revision=3, items=[a_job("once", 2), a_job("daily", 0)]))
 
     assert ended[:3] == ["shop.once", "done", "2/2"]
     assert waiting[:2] == ["shop.daily", "scheduled"] and "0/0" not in waiting
@@ -41,7 +41,7 @@ def test_a_job_is_done_or_scheduled_and_one_that_waits_counts_no_tasks(table: Ta
 def test_a_task_that_was_killed_as_it_was_told_shows_no_exit_status(table: Table) -> None:
     tasks = [a_task("t1", desired="stop", phase="stopped", exit_code=137), a_task("t2", phase="backoff", exit_code=137)]
 
-    stopped, crashed = table("tasks", Listing[TaskView](revision=3, items=tasks))
+    stopped, crashed = table("ps", Listing[TaskView](revision=3, items=tasks))
 
     assert ("137" in stopped, "137" in crashed) == (False, True)
 
@@ -52,7 +52,7 @@ def test_retry_of_a_service_with_several_tasks_says_how_to_name_one(
     listing = Listing[TaskView](revision=3, items=[a_task("t1"), a_task("t2", slot=2)])
     monkeypatch.setenv("SWARMLET_ADDR", raw_peer(an_answer(200, listing.model_dump_json())).address)
 
-    refusal = CliRunner().invoke(app, ["retry", "shop.web"]).exception
+    refusal = CliRunner().invoke(app, ["task", "retry", "shop.web"]).exception
 
     assert str(refusal) == "'shop.web' has 2 tasks: name one, such as shop.web.1 or t1"
 

@@ -1,4 +1,4 @@
-"""`swarmlet voters` against a real little server that answers as a peer would."""
+"""`swarmlet cluster voters` against a real little server that answers as a peer would."""
 
 import json
 from collections.abc import Iterator
@@ -65,7 +65,7 @@ def peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[FewVoters]:
 
 
 def test_the_table_shows_zone_health_and_lag_and_what_is_not_known(peer: FewVoters) -> None:
-    shown = CliRunner().invoke(app, ["voters"])
+    shown = CliRunner().invoke(app, ["cluster", "voters"])
 
     assert shown.exit_code == 0
     rows = [line.split() for line in shown.stdout.splitlines()]
@@ -75,7 +75,7 @@ def test_the_table_shows_zone_health_and_lag_and_what_is_not_known(peer: FewVote
 
 
 def test_a_list_is_waited_for_and_its_warnings_are_shown(peer: FewVoters) -> None:
-    shown = CliRunner().invoke(app, ["voters", "--set", "node1, node2", "-o", "json"])
+    shown = CliRunner().invoke(app, ["cluster", "voters", "--set", "node1, node2", "-o", "json"])
 
     assert shown.exit_code == 0
     assert peer.asked >= FOLLOWED_AFTER
@@ -86,7 +86,7 @@ def test_a_list_is_waited_for_and_its_warnings_are_shown(peer: FewVoters) -> Non
 def test_a_list_that_is_not_followed_in_time_says_why(peer: FewVoters) -> None:
     peer.follows = False
 
-    shown = CliRunner().invoke(app, ["voters", "--set", "node1,node3", "--timeout", "0.1"])
+    shown = CliRunner().invoke(app, ["cluster", "voters", "--set", "node1,node3", "--timeout", "0.1"])
 
     assert isinstance(shown.exception, Failed) and shown.exception.kind == "NotFollowed"
     assert str(shown.exception) == "committed, but not so after 0.1 s: node3 not yet"
@@ -95,12 +95,12 @@ def test_a_list_that_is_not_followed_in_time_says_why(peer: FewVoters) -> None:
 def test_the_choice_is_given_back(peer: FewVoters) -> None:
     peer.listed = ["node1"]
 
-    shown = CliRunner().invoke(app, ["voters", "--auto"])
+    shown = CliRunner().invoke(app, ["cluster", "voters", "--auto"])
 
     assert shown.exit_code == 0
     assert peer.listed is None
 
 
 def test_only_one_of_both(peer: FewVoters) -> None:
-    failure = CliRunner().invoke(app, ["voters", "--auto", "--set", "node1"]).exception
+    failure = CliRunner().invoke(app, ["cluster", "voters", "--auto", "--set", "node1"]).exception
     assert isinstance(failure, Failed) and failure.kind == "BothWays"

@@ -65,7 +65,7 @@ def test_a_service_without_tasks_matters_only_when_it_is_called() -> None:
     db = a_service("db", replicas=0)
 
     assert causes(db) == []
-    assert [each.command for each in diagnosed(API, db)] == ["swarmlet scale shop.db 1"]
+    assert [each.command for each in diagnosed(API, db)] == ["swarmlet service scale shop.db 1"]
 
 
 def test_services_that_wait_for_each_other_are_one_finding() -> None:
@@ -95,7 +95,7 @@ def test_a_failing_revision_is_told_with_its_changes_and_what_else_began() -> No
 
     (found,) = diagnosed(web, a_service("db", revisions=[second]))
 
-    assert found.command == "swarmlet rollback shop.web"
+    assert found.command == "swarmlet service rollback shop.web"
     assert set(found.evidence) >= {
         "only this revision fails: tasks of another one are healthy",
         "revision 2 (30 s old) differs from healthy revision 1: command changed",

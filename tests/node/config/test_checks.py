@@ -155,7 +155,7 @@ def test_config_check_refuses_the_token_file_that_an_agent_would_and_names_who_r
     file, key = tmp_path / "node.toml", tmp_path / "api.token"
     file.write_text(a_local_text(tmp_path, *free_ports(2)).replace("[api]", f'[api]\ntoken_file = "{key}"'))
     key.write_text("t" * 20)
-    argv = ["config", "check", str(file), "-o", "json"]
+    argv = ["agent", "check-config", str(file), "-o", "json"]
 
     key.chmod(0o644)
     assert f"chmod 600 {key}" in str(CliRunner().invoke(app, argv).exception)

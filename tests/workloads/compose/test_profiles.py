@@ -32,7 +32,7 @@ def test_a_file_of_which_nothing_is_left_is_refused_since_it_would_end_all_that_
     unbuilt = "services:\n  web: {build: .}\n"
 
     assert "deploy with '--profile debug' (debug, test or '*' for all)" in the_error(optional).message
-    assert "'swarmlet remove shop' ends a stack" in the_error(unbuilt, unbuilt=Unbuilt.SKIP).message
+    assert "'swarmlet stack rm shop' ends a stack" in the_error(unbuilt, unbuilt=Unbuilt.SKIP).message
     assert parse(optional, profiles=frozenset({"test"})).spec.services.keys() == {"probe"}
 
 

@@ -67,7 +67,7 @@ class SavedContexts(Schema):
 
     def named(self, name: str) -> SavedContext:
         if name not in self.contexts:
-            raise Failed("NoSuchContext", f"no context is called {name!r}: see 'swarmlet context list'")
+            raise Failed("NoSuchContext", f"no context is called {name!r}: see 'swarmlet context ls'")
         return self.contexts[name]
 
 
@@ -123,5 +123,5 @@ def _refreshed(login: SavedLogin) -> SavedLogin:
     except SwarmletError as error:
         if not login.has_lived(1):
             return login  # the provider may be back before the token ends
-        raise Failed("LoginEnded", f"your login can't be renewed ({error}): run 'swarmlet login'") from error
+        raise Failed("LoginEnded", f"your login can't be renewed ({error}): run 'swarmlet auth login'") from error
     return SavedLogin.received(login.client, issued.id_token, issued.refresh_token)

@@ -24,7 +24,7 @@ from swarmlet.api.schema.audit import AuditView
 from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest, ProviderView
 from swarmlet.model.oidc import OidcClient
 
-SHOWN_BY = "swarmlet access list"
+SHOWN_BY = "swarmlet auth ls"
 AUDIT_SILENCE_S_MAX = 60.0
 """A peer sends a line after each round of the nodes, also without news."""
 
@@ -71,7 +71,7 @@ class OidcApi(Calls[ModeT]):
 
     @call
     def unset(self) -> Call[WriteReply]:
-        return change("DELETE", path_to("oidc"), WriteReply, shown_by="swarmlet oidc show")
+        return change("DELETE", path_to("oidc"), WriteReply, shown_by="swarmlet auth oidc inspect")
 
     @call
     def map(self, name: str, wanted: MappingRequest) -> Call[WriteReply]:
@@ -79,7 +79,7 @@ class OidcApi(Calls[ModeT]):
 
     @call
     def unmap(self, name: str) -> Call[WriteReply]:
-        return change("DELETE", path_to("oidc", "mappings", name), WriteReply, shown_by="swarmlet oidc show")
+        return change("DELETE", path_to("oidc", "mappings", name), WriteReply, shown_by="swarmlet auth oidc inspect")
 
 
 class AuditSearch(NamedTuple):

@@ -37,7 +37,7 @@ class AlertsApi(Calls[ModeT]):
 
     @call
     def add_silence(self, wanted: SilenceRequest) -> Call[SilenceView]:
-        return change("POST", path_to("silences"), SilenceView, wanted, shown_by="swarmlet silence list")
+        return change("POST", path_to("silences"), SilenceView, wanted, shown_by="swarmlet alert silence ls")
 
     @call
     def remove_silence(self, silence: str) -> Call[WriteReply]:

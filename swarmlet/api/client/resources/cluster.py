@@ -76,7 +76,7 @@ class ClusterApi(Calls[ModeT]):
     @call
     def rebalance(self, moves_max: int = schema.MOVES_MAX, *, dry_run: bool = False) -> Call[schema.RebalanceReply]:
         wanted = schema.RebalanceRequest(dry_run=dry_run, moves_max=moves_max)
-        shown_by = None if dry_run else "swarmlet rebalance --dry-run"
+        shown_by = None if dry_run else "swarmlet cluster rebalance --dry-run"
         return change("POST", path_to("rebalance"), schema.RebalanceReply, wanted, shown_by=shown_by)
 
 
@@ -110,12 +110,12 @@ class NodesApi(Calls[ModeT]):
     @call
     def forget(self, node: str) -> Call[WriteReply]:
         """Strike off a node that is down."""
-        return change("DELETE", path_to("nodes", node), WriteReply, shown_by="swarmlet nodes")
+        return change("DELETE", path_to("nodes", node), WriteReply, shown_by="swarmlet node ls")
 
     @call
     def remove(self, node: str) -> Call[schema.RightsReply]:
         """Cut it off for good, also while it runs."""
-        return change("POST", path_to("nodes", node, "remove"), schema.RightsReply, shown_by="swarmlet nodes")
+        return change("POST", path_to("nodes", node, "remove"), schema.RightsReply, shown_by="swarmlet node ls")
 
 
 class VotersApi(Calls[ModeT]):

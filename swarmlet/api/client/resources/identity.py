@@ -23,7 +23,9 @@ class JoinTokensApi(Calls[ModeT]):
 
     @call
     def create(self, wanted: schema.JoinTokenRequest) -> Call[schema.NewJoinToken]:
-        return change("POST", path_to("join-tokens"), schema.NewJoinToken, wanted, shown_by="swarmlet token list")
+        return change(
+            "POST", path_to("join-tokens"), schema.NewJoinToken, wanted, shown_by="swarmlet cluster join-token ls"
+        )
 
     @call
     def revoke(self, token_id: str) -> Call[WriteReply]:
@@ -37,4 +39,4 @@ class CaApi(Calls[ModeT]):
 
     @call
     def rotate(self, wanted: schema.RotationRequest) -> Call[schema.CaView]:
-        return change("POST", path_to("ca", "rotate"), schema.CaView, wanted, shown_by="swarmlet ca status")
+        return change("POST", path_to("ca", "rotate"), schema.CaView, wanted, shown_by="swarmlet cluster ca status")

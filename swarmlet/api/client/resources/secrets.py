@@ -35,7 +35,7 @@ class SecretsApi(Calls[ModeT]):
     def create(self, name: str, value: schema.SealedValue | str, stacks: Sequence[str]) -> Call[WriteReply]:
         """`value`: sealed, or in base64. `stacks` may mount it."""
         wanted = schema.SecretCreation.model_construct(value=value, stacks=[*stacks])
-        return change("POST", self._path(name), WriteReply, wanted, shown_by=f"swarmlet {self.kind} list")
+        return change("POST", self._path(name), WriteReply, wanted, shown_by=f"swarmlet {self.kind} ls")
 
     @call
     def rotate(self, name: str, value: schema.SealedValue | str, signal: int = 0) -> Call[schema.RotationReply]:
@@ -50,7 +50,7 @@ class SecretsApi(Calls[ModeT]):
 
     @call
     def remove(self, name: str) -> Call[WriteReply]:
-        return change("DELETE", self._path(name), WriteReply, shown_by=f"swarmlet {self.kind} list")
+        return change("DELETE", self._path(name), WriteReply, shown_by=f"swarmlet {self.kind} ls")
 
     @call
     def sealed_for(self, name: str, public_key: str) -> Call[schema.SealedValue]:

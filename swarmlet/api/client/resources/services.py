@@ -78,19 +78,19 @@ class ServicesApi(Calls[ModeT]):
     @call
     def restart(self, service: str, *, rolling: bool = False) -> Call[WriteReply]:
         wanted = schema.RestartRequest(rolling=True) if rolling else None
-        shown_by = f"swarmlet rollout status {service}"
+        shown_by = f"swarmlet service rollout status {service}"
         return change("POST", path_to("services", service, "restart"), WriteReply, wanted, shown_by=shown_by)
 
     @call
     def rollback(self, service: str, to: int | None = None) -> Call[WriteReply]:
         """`to`: a revision's number; None is the last healthy one."""
-        wanted, shown_by = schema.RollbackRequest(to=to), f"swarmlet history {service}"
+        wanted, shown_by = schema.RollbackRequest(to=to), f"swarmlet service history {service}"
         return change("POST", path_to("services", service, "rollback"), WriteReply, wanted, shown_by=shown_by)
 
     @call
     def rollout(self, service: str, action: schema.RolloutAction) -> Call[WriteReply]:
         """Pause, resume or abort its rollout."""
-        wanted, shown_by = schema.RolloutRequest(action=action), f"swarmlet rollout status {service}"
+        wanted, shown_by = schema.RolloutRequest(action=action), f"swarmlet service rollout status {service}"
         return change("POST", path_to("services", service, "rollout"), WriteReply, wanted, shown_by=shown_by)
 
 
@@ -167,4 +167,4 @@ class JobsApi(Calls[ModeT]):
 
     @call
     def cancel(self, run: str) -> Call[WriteReply]:
-        return change("POST", path_to("runs", run, "cancel"), WriteReply, shown_by=f"swarmlet job show {run}")
+        return change("POST", path_to("runs", run, "cancel"), WriteReply, shown_by=f"swarmlet job inspect {run}")

@@ -43,7 +43,7 @@ class StacksApi(Calls[ModeT]):
     @call
     def remove(self, stack: str) -> Call[WriteReply]:
         """Named volumes stay."""
-        return change("DELETE", path_to("stacks", stack), WriteReply, shown_by="swarmlet stacks")
+        return change("DELETE", path_to("stacks", stack), WriteReply, shown_by="swarmlet stack ls")
 
     @call
     def history(self, stack: str) -> Call[Sequence[RevisionView]]:

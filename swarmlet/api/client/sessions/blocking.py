@@ -123,7 +123,7 @@ class SessionsApi:
             return target
         service, slot = (found[1], int(found[2])) if (found := SLOT_NAME.fullmatch(target)) else (target, None)
         if not (tasks := [each for each in self._client.tasks.list(service=service) if slot in (None, each.slot)]):
-            raise Failed("NoTask", f"{target} has no task: see 'swarmlet explain {service}'")
+            raise Failed("NoTask", f"{target} has no task: see 'swarmlet service explain {service}'")
         return min(tasks, key=lambda each: (not each.ready, each.phase != "running", each.slot)).id
 
     def abort(self) -> None:
@@ -134,7 +134,7 @@ class SessionsApi:
                 each.abort()
 
     def _open(self, path: str, wanted: BaseModel, more_s: float = 0.0) -> OpenSession:
-        shown_by = "swarmlet audit" if isinstance(wanted, ExecRequest) else None  # a command must not run twice
+        shown_by = "swarmlet auth audit" if isinstance(wanted, ExecRequest) else None  # a command must not run twice
         content = wanted.model_dump_json(exclude_defaults=True).encode()
         request = ApiRequest("POST", path, {}, content, HEADERS, shown_by, OPENED_WITHIN_S + more_s)
         opened = ExitStack()

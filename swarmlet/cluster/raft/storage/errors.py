@@ -5,8 +5,8 @@ from pathlib import Path
 from swarmlet.errors import SwarmletError
 
 RECOVER = (
-    "run `swarmlet recover --discard --config FILE` on this host: it sets the log aside, and the node gets it anew "
-    "from its peers"
+    "run `swarmlet cluster recover --discard --config FILE` on this host: it sets the log aside, and the node gets it "
+    "anew from its peers"
 )
 REJOIN = (
     "move the whole data directory away and start the agent with `join`: "

@@ -34,13 +34,13 @@ def _quorum(voters: Sequence[ExaminedNode], leader: str | None) -> Iterator[Flaw
     if not voters:
         yield Flaw("failure", "this node belongs to no cluster yet", "`swarmlet status` says what it waits for")
     elif present < needed:
-        yield Flaw("failure", told, f"{fix}; if they are lost for good, see `swarmlet recover --help`")
+        yield Flaw("failure", told, f"{fix}; if they are lost for good, see `swarmlet cluster recover --help`")
     elif leader is None:
         yield Flaw("failure", "the voters have no leader", "mend their links, and run `swarmlet doctor` on each")
     elif away:
-        yield Flaw("warning", told, f"{fix}, or join another voter (`swarmlet token create --role voter`)")
+        yield Flaw("warning", told, f"{fix}, or join another voter (`swarmlet cluster join-token create --role voter`)")
     elif present == needed:
-        fix = "join hosts until three vote (`swarmlet token create --role voter`)"
+        fix = "join hosts until three vote (`swarmlet cluster join-token create --role voter`)"
         yield Flaw("note", "nothing can be changed once a single voter fails", fix)
 
 
@@ -50,7 +50,7 @@ def _nodes(nodes: Sequence[ExaminedNode]) -> Iterator[Flaw]:
         if node.is_alive:
             yield from (Flaw("warning", f"{node.name}: {each}", fix) for each in node.problems[:PROBLEMS_MAX])
         else:
-            yield Flaw("warning", f"{node.name} is down", f"{fix}; if it is lost, `swarmlet node remove {node.name}`")
+            yield Flaw("warning", f"{node.name} is down", f"{fix}; if it is lost, `swarmlet node rm {node.name}`")
 
 
 def _lag(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:
@@ -99,13 +99,17 @@ def _certificates(cluster: ExaminedCluster) -> Iterator[Flaw]:
     for node in cluster.nodes:
         left_s, subject = node.certificate_left_s, f"the certificate of {node.name}"
         if left_s is not None and left_s <= 0:
-            fix = f"if the clocks are right, join {node.name} again with a new token (`swarmlet token create`)"
+            fix = f"if the clocks are right, join {node.name} again (`swarmlet cluster join-token create`)"
             yield Flaw("failure", f"{subject} has expired", fix)
         elif left_s is not None and left_s < cluster.certificate_alarm_s:
             fix = f"start the agent of {node.name}; if it runs, `swarmlet status` there says why"
             yield Flaw("warning", f"{subject} was not renewed, and expires in {left_s / DAY_S:.1f} days", fix)
     for problem in cluster.certificate_problems:
-        yield Flaw("warning", problem, "`swarmlet cert renew` asks again, and `swarmlet cert import` takes your own")
+        yield Flaw(
+            "warning",
+            problem,
+            "`swarmlet network cert renew` asks again, and `swarmlet network cert import` takes your own",
+        )
 
 
 def _links(alive: Sequence[ExaminedNode]) -> Iterator[Flaw]:

@@ -38,7 +38,7 @@ class ExaminedNode(Struct, frozen=True):
     """The feature level of its release."""
     health: str = "healthy"
     lag: int | None = 0
-    """Both as `swarmlet voters` shows them."""
+    """Both as `swarmlet cluster voters` shows them."""
     certificate_left_s: float | None = None
     """None until the node's first certificate is on record."""
     problems: tuple[str, ...] = ()

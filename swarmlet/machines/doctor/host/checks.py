@@ -71,7 +71,7 @@ def check_space(check: str, disk: DiskFacts, move: str) -> list[CheckResult]:
 def check_disk_speed(syncs_s: Sequence[float], election_s: float) -> list[CheckResult]:
     median_s = sorted(syncs_s)[len(syncs_s) // 2]
     told = f"a synced write takes {median_s * 1000:.1f} ms, the slowest of {len(syncs_s)} {max(syncs_s) * 1000:.1f} ms"
-    fix = "set data_dir to an SSD that no busy program shares, or let other nodes vote (`swarmlet voters`)"
+    fix = "set data_dir to an SSD that no busy program shares, or let other nodes vote (`swarmlet cluster voters`)"
     is_slow = median_s > SLOW_SYNC_S or max(syncs_s) > election_s
     return judged("disk speed", [Flaw("warning", told, fix)] if is_slow else [], told)
 

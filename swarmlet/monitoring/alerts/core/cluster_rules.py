@@ -101,7 +101,7 @@ def quorum_at_risk(facts: AlertFacts) -> Iterator[AlertCondition]:
         yield AlertCondition(
             AlertKey(AlertRule.QUORUM_AT_RISK, CLUSTER),
             f"the voter {facts.name(voter)} does not follow the leader{facts.quorum_risk(voter)}",
-            "swarmlet voters",
+            "swarmlet cluster voters",
             STEADY_S if is_settled else UNSURE_S,
             is_critical=True,
             explained_by=facts.faults(voter),
@@ -162,7 +162,7 @@ def certificate_old(facts: AlertFacts) -> Iterator[AlertCondition]:
     for each in served(facts.state, (), facts.now).values():
         is_renewed, left_s = each.source is Source.ACME, each.ends_at - facts.now
         if left_s < TOLD_BEFORE_S and (not is_renewed or left_s < ACME_LIFE_LEFT * (each.ends_at - each.begins_at)):
-            yield ending(each.name, each.ends_at, "swarmlet cert list")
+            yield ending(each.name, each.ends_at, "swarmlet network cert ls")
     for node, shown in facts.state.tables[NODE_CERTIFICATES].objects.items():
         if node in facts.state.nodes and shown.value.ends_at < facts.now + NODE_CERTIFICATE_LEFT_S:
             yield ending(facts.name(node), shown.value.ends_at, "swarmlet doctor", *facts.faults(node))

@@ -90,4 +90,4 @@ def delivery_problems(state: ClusterState, incidents: Collection[Incident]) -> I
     for name in state.tables[RECEIVERS].objects:
         tried = (each.deliveries[name] for each in incidents if name in each.deliveries and not each.resolved_at)
         if missed := [each for each in tried if not each.is_sent and (each.problem or each.attempts > 1)]:
-            yield f"alerts don't reach {name} ({delivery_text(missed[-1])}): run `swarmlet receiver test {name}`"
+            yield f"alerts don't reach {name} ({delivery_text(missed[-1])}): run `swarmlet alert receiver test {name}`"

@@ -28,18 +28,18 @@ class UnschedulableRule:
             summary,
             (service.problem, *nodes),
             advice,
-            f"swarmlet explain {service.id}",
+            f"swarmlet service explain {service.id}",
         )
 
 
 class NoTasksRule:
     def examine(self, service: ServiceFacts) -> Hypothesis | None:
         if service.replicas == 0:
-            why, command = "it is scaled to 0", f"swarmlet scale {service.id} 1"
+            why, command = "it is scaled to 0", f"swarmlet service scale {service.id} 1"
         elif not service.is_job and (wanted := [task.status for task in service.tasks if task.is_wanted]):
             if not all(each and each.phase == "exited" and each.exit_code == 0 for each in wanted):
                 return None
-            why, command = "all have exited with status 0", f"swarmlet restart {service.id}"
+            why, command = "all have exited with status 0", f"swarmlet service restart {service.id}"
         else:
             return None
         summary, advice = f"has no tasks: {why}", "start it, or stop calling it"
@@ -58,7 +58,7 @@ class AwaitedDependencyRule:
             f"waits for {', '.join(awaited)}",
             (service.problem,),
             "it starts when its `depends_on` is met",
-            f"swarmlet tasks {awaited[0]}",
+            f"swarmlet ps {awaited[0]}",
             callees=awaited,
         )
 
@@ -73,7 +73,7 @@ class PublishedPortTakenRule:
             "publishes a port that a node can't listen on",
             service.closed_ports[:NODES_SHOWN_MAX],
             "stop the other program on that node ('ss -ltnp' shows it), or publish another port",
-            f"swarmlet inspect {service.id}",
+            f"swarmlet service inspect {service.id}",
         )
 
 
@@ -84,7 +84,7 @@ class FailedAttemptRule:
         if not service.failure:
             return None
         summary = "failed in its last run" if service.is_job else "was rolled back"
-        command = f"swarmlet {'logs' if service.is_job else 'history'} {service.id}"
+        command = f"swarmlet {'logs' if service.is_job else 'service history'} {service.id}"
         advice, why = UnknownCauseRule.advice, quoted(service.failure)
         return Hypothesis(RootCause.UNKNOWN, Grounds.NONE, summary, (why,), advice, command, why)
 
@@ -95,7 +95,7 @@ class NodeDownRule:
             return None
         advice = "check the host, its network and its agent (systemctl status swarmlet)"
         evidence = ("the other nodes do not hear from it",)
-        return Hypothesis(RootCause.NODE_DOWN, Grounds.MEASURED, "is down", evidence, advice, "swarmlet nodes")
+        return Hypothesis(RootCause.NODE_DOWN, Grounds.MEASURED, "is down", evidence, advice, "swarmlet node ls")
 
 
 class EngineDownRule:

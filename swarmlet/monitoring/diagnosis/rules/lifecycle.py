@@ -57,7 +57,7 @@ class CrashAfterRunningRule(TaskRule):
 
 
 class ExitZeroLoopRule(TaskRule):
-    cause, command = RootCause.EXIT_ZERO_LOOP, "swarmlet inspect {service}"
+    cause, command = RootCause.EXIT_ZERO_LOOP, "swarmlet service inspect {service}"
     advice = "keep a server in the foreground; give work that ends `restart: on-failure`, or make it a job"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
@@ -97,7 +97,7 @@ class FailingProbeRule(TaskRule):
 
 
 class ProbeTooEarlyRule(TaskRule):
-    cause, command = RootCause.PROBE_TOO_EARLY, "swarmlet inspect {service}"
+    cause, command = RootCause.PROBE_TOO_EARLY, "swarmlet service inspect {service}"
     advice = "set `healthcheck.start_period` to more than the program needs to start"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:

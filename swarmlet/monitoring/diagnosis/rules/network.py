@@ -26,7 +26,7 @@ _REFUSED_BECAUSE = {
 
 
 class ForbiddenCallRule(TaskRule):
-    cause, command = RootCause.NETWORK_RULE, "swarmlet networks"
+    cause, command = RootCause.NETWORK_RULE, "swarmlet network ls"
     advice = "give both a network in common, or allow the call with `x-swarmlet.allow_from` or `allow_to_nodes`"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:
@@ -148,7 +148,9 @@ def _told(refused: RefusedCall | None) -> str:
 def _trace(case: TaskCase, callee: str, port: int | None) -> str:
     """People paste commands: nothing that a container or its node said is part of one, except a number."""
     known = case.facts.services.get(callee)
-    return f"swarmlet trace {case.task.id} {known.name}.{known.stack}{f':{port}' if port else ''}" if known else ""
+    return (
+        f"swarmlet network trace {case.task.id} {known.name}.{known.stack}{f':{port}' if port else ''}" if known else ""
+    )
 
 
 def _listening(case: TaskCase, service: str) -> list[str]:

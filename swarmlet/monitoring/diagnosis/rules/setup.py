@@ -8,7 +8,7 @@ from swarmlet.monitoring.diagnosis.hypotheses import Grounds, Hypothesis, RootCa
 from swarmlet.monitoring.diagnosis.phrases import VARIABLE
 from swarmlet.monitoring.diagnosis.rules.rule import PhraseRule, TaskRule, score_of
 
-INSPECT = "swarmlet inspect {service}"
+INSPECT = "swarmlet service inspect {service}"
 NOT_FOUND, EX_CONFIG = 127, 78
 """Exit statuses, by the conventions of shells and of sysexits.h."""
 CLOCK_OFF_S = 30.0
@@ -16,7 +16,7 @@ CLOCK_OFF_S = 30.0
 
 
 class BadImageRule(TaskRule):
-    cause, command = RootCause.BAD_IMAGE, "swarmlet retry {task}"
+    cause, command = RootCause.BAD_IMAGE, "swarmlet task retry {task}"
     advice = "correct the name and tag in `image`; or push the image, or log the node in to its registry, and retry"
 
     def examine(self, case: TaskCase) -> Hypothesis | None:

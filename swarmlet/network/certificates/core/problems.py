@@ -34,7 +34,7 @@ def _of_orders(state: ClusterState, now: float) -> Iterator[str]:
         if order.problem:
             present = by_host.get(order.name)
             until = f"is valid until {day(present.ends_at)}" if present and present.ends_at > now else "is not trusted"
-            again = "`swarmlet cert renew` tries again at once"
+            again = "`swarmlet network cert renew` tries again at once"
             yield f"{', '.join(order.names)}: no new certificate ({order.problem}); the present one {until}; {again}"
 
 

@@ -168,7 +168,7 @@ def _secret(node: Node, reading: StackReading) -> bytes:
     if found is None:
         return b""
     if owner_of(found.source) is None:
-        raise refused(node, "is external, write a secret with 'file' or use `swarmlet cert import`")
+        raise refused(node, "is external, write a secret with 'file' or use `swarmlet network cert import`")
     reading.sealable.pop(secret_id(SecretKind.SECRET, found.source), None)  # a peer has to check the certificate
     return base64.b64decode(found.content_base64)
 

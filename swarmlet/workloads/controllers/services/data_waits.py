@@ -69,7 +69,7 @@ def _names(locations: Sequence[DataLocation]) -> str:
 def _next_step(view: ClusterView, node: NodeId) -> str:
     record, name = view.nodes.get(node), view.name_of(node)
     if record is None or not record.is_alive:
-        return f"bring it back, or give up the data with 'swarmlet node remove {name}'"
+        return f"bring it back, or give up the data with 'swarmlet node rm {name}'"
     if record.node.cordoned:
         return f"run 'swarmlet node uncordon {name}'"
     return f"change the service or {name} so that it fits there"

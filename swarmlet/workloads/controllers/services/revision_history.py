@@ -256,7 +256,7 @@ def _rollout(state: ClusterState, service: ServiceId, what: str) -> Versioned[Ro
 
 
 def _nothing_to(service: ServiceId, what: str) -> Refused:
-    return _refused("no-rollout", service, f"has no rollout to {what}: see 'swarmlet rollout status {service}'")
+    return _refused("no-rollout", service, f"has no rollout to {what}: see 'swarmlet service rollout status {service}'")
 
 
 def _refused(rule: str, service: ServiceId, why: str) -> Refused:

@@ -54,7 +54,7 @@ def test_damage_before_a_good_record_is_an_error_that_names_it_and_what_to_do(pa
         loaded(path)
 
     assert f"{path}: log entry 6 is damaged or missing, before entry 7" in str(refused.value)
-    assert "run `swarmlet recover --discard --config FILE`" in str(refused.value)
+    assert "run `swarmlet cluster recover --discard --config FILE`" in str(refused.value)
     assert "\n" not in str(refused.value)
 
 

@@ -80,7 +80,7 @@ def has_image(cluster: FakeCluster, node: str, image: str) -> None:
 def test_a_replica_waits_for_its_lost_node_however_long_and_whoever_leads(mount: Mount) -> None:
     cluster = deployed(stateful(mount))
 
-    assert "is on n2 (is down): bring it back, or give up the data with 'swarmlet node remove n2'" in lose(cluster)
+    assert "is on n2 (is down): bring it back, or give up the data with 'swarmlet node rm n2'" in lose(cluster)
     cluster.now += 7 * 86_400
     cluster._passes = Passes()
     cluster.forget_statuses()

@@ -1,0 +1,63 @@
+"""`swarmlet agent`: run this host's agent, and work with its configuration file.
+
+The agent runs for months in this process, so this module imports as little as possible.
+"""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.config_options import SettingsOption
+from swarmlet.cli.output import is_for_programs, print_record
+
+app = typer.Typer(name="agent", subcommand_metavar="[COMMAND]")
+
+
+@app.callback(invoke_without_command=True)
+def agent(
+    context: typer.Context,
+    config: Annotated[Path | None, typer.Option("--config", "-c", help="The node's configuration file (TOML).")] = None,
+    settings: SettingsOption = None,
+) -> None:
+    """Run this host's agent: swarmlet agent --config FILE.
+
+    It runs in the foreground until SIGTERM or Ctrl-C. Containers keep running when it stops.
+    """
+    if context.invoked_subcommand is not None:
+        if config or settings:
+            raise typer.BadParameter(f"write the file and --set after '{context.invoked_subcommand}'")
+        return
+    if config is None:
+        raise typer.BadParameter("missing option '--config'")
+    from swarmlet.agent.process import run_agent
+    from swarmlet.node.config import Config
+
+    raise typer.Exit(run_agent(Config.load(config, settings or [])))
+
+
+@app.command()
+def check_config(
+    file: Annotated[Path, typer.Argument(help="The configuration file.")], settings: SettingsOption = None
+) -> None:
+    """Check that an agent could start on this host with a configuration file."""
+    from swarmlet.node.config import Config, check_engine, check_host, is_running, load_secrets
+
+    loaded = Config.load(file, settings or [])
+    running = is_running(loaded)
+    load_secrets(loaded) if running else check_host(loaded)
+    engine = check_engine(loaded)
+    if is_for_programs():
+        node = {"name": loaded.name, "cluster": loaded.cluster}
+        print_record({"file": str(file), **node, "running": running, "runtime": engine})
+        return
+    rest = "; its agent is running, so its addresses were not tried" if running else ""
+    print(f"{file}: good: node '{loaded.name}' of cluster '{loaded.cluster}', with {engine}{rest}")
+
+
+@app.command()
+def example_config() -> None:
+    """Print a commented configuration file with every key."""
+    from swarmlet.node.config import example
+
+    print(example(), end="")

@@ -1,0 +1,41 @@
+"""`swarmlet alert`: list alerts, and manage their receivers and silences."""
+
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.client import ApiError
+from swarmlet.cli.commands.alert import receiver, silence
+from swarmlet.cli.commands.alert.receiver import OFF
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.output import age
+
+app = typer.Typer(name="alert", no_args_is_help=True, help="List alerts, and manage receivers and silences.")
+app.add_typer(receiver.app)
+app.add_typer(silence.app)
+
+
+@app.command("ls")
+@listing
+def list_alerts(
+    everything: Annotated[bool, typer.Option("--all", "-a", help="Include resolved alerts.")] = False,
+) -> None:
+    """List open alerts and the delivery status of their notifications."""
+    found = connect().alerts.list(resolved=everything)
+    show_table(
+        found,
+        "rule *subject severity state since=opened_at delivery summary | verdict command id",
+        empty="no alert fires" if found or _may_be_on() else OFF,
+        since=lambda each: age(each.opened_at),
+        delivery=lambda each: "; ".join(f"{name}: {text}" for name, text in each.deliveries.items()) or "-",
+    )
+
+
+def _may_be_on() -> bool:
+    try:
+        return bool(connect().alerts.receivers())
+    except ApiError as error:
+        if error.problem.status != 403:  # a role for some stacks sees no receivers
+            raise
+        return True

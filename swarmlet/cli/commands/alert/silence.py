@@ -1,0 +1,82 @@
+"""`swarmlet alert silence`: suppress notifications for a limited time."""
+
+import sys
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema.alerts import SilenceRequest, SilenceView
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import report
+from swarmlet.cli.words import checked_options, duration_s
+from swarmlet.model.alerts import AlertRule
+
+app = typer.Typer(name="silence", no_args_is_help=True, help="Suppress notifications for a limited time.")
+
+
+@app.command("ls")
+@listing
+def list_silences() -> None:
+    """List active silences."""
+    show_table(
+        connect().alerts.silences(),
+        "silence=id subject rule until=ends_at by=created_by reason",
+        empty="nothing is silenced",
+        subject=lambda each: each.subject or "(all)",
+        rule=lambda each: each.rule or "(all)",
+        until=_until,
+    )
+
+
+@app.command("add")
+def add_silence(
+    subject: Annotated[
+        str,
+        typer.Argument(
+            help="A stack, or a subject from 'swarmlet alert ls'. Default: all alerts.",
+            autocompletion=names_of("stacks", "services", "nodes"),
+        ),
+    ] = "",
+    duration: Annotated[str, typer.Option("--for", metavar="DURATION", help="Duration, such as 30m, 2h or 7d.")] = "1h",
+    rule: Annotated[
+        AlertRule | None, typer.Option("--rule", metavar="RULE", help=f"Silence only one rule: {', '.join(AlertRule)}.")
+    ] = None,
+    reason: Annotated[str, typer.Option(help="A note on the reason.")] = "",
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Silence alerts. Those still open when the silence ends are sent then."""
+    with checked_options():
+        wanted = SilenceRequest(subject=subject, rule=rule, duration_s=duration_s(duration), reason=reason)
+    if subject and subject not in _subjects():
+        print(f"warning: no stack, service, node or certificate is called {subject!r} now", file=sys.stderr)
+    made = connect().alerts.add_silence(wanted)
+    what = f"{rule or 'all'} alerts of {subject or 'the whole cluster'}"
+    report(made, f"{what} are silenced until {_until(made)}, or until 'swarmlet alert silence rm {made.id}'")
+
+
+@app.command("rm")
+def remove_silence(
+    silence: Annotated[str, typer.Argument(help="The silence's ID.")],
+    yes: YesOption = False,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """End a silence."""
+    confirm(f"End the silence {silence}, and send the alerts that it holds back?", yes)
+    report(connect().alerts.remove_silence(silence), f"the silence {silence} has ended")
+
+
+def _subjects() -> Iterator[str]:
+    client = connect()
+    yield "cluster"
+    yield from (name for each in client.services.list() for name in (each.stack, each.id))
+    yield from (each.name for each in client.nodes.list())
+    yield from (each.host for each in client.certificates.list())
+
+
+def _until(silence: SilenceView) -> str:
+    return datetime.fromtimestamp(silence.ends_at).astimezone().strftime("%Y-%m-%d %H:%M")

@@ -1,0 +1,179 @@
+"""`swarmlet auth`: log in, manage API credentials, and read the audit log."""
+
+import asyncio
+import re
+import sys
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.contexts import LOCAL, chosen_context
+from swarmlet.api.client.contexts.file import SavedLogin, changing_contexts, read_contexts
+from swarmlet.api.schema import access as schema
+from swarmlet.cli.commands.auth import audit, oidc
+from swarmlet.cli.commands.context import context_view
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption, confirm
+from swarmlet.cli.output import is_for_programs, report
+from swarmlet.cli.role_options import RightsOption, RoleOption, StacksOption
+from swarmlet.cli.words import checked_request, duration_s
+from swarmlet.errors import Failed, SwarmletError, one_line
+from swarmlet.model.access import AccessGrant
+
+if TYPE_CHECKING:
+    from swarmlet.api.oidc.device_flow import DeviceCode
+
+
+app = typer.Typer(name="auth", no_args_is_help=True, help="Log in, manage API credentials and read the audit log.")
+app.add_typer(oidc.app)
+app.add_typer(audit.app)
+PROTECTED = re.compile(r"(https://|unix:).*|http://(localhost|127(\.[0-9]+){3}|\[::1\])(:[0-9]+)?/?")
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name shown in the audit log.")]
+TtlOption = Annotated[
+    str, typer.Option("--ttl", metavar="DURATION", help="Lifetime, such as 12h or 30d; at most 365d.")
+]
+
+
+@app.command()
+def login() -> None:
+    """Log in to the current context's cluster with OpenID Connect.
+
+    Confirm the printed code in a browser, on any device.
+    """
+    from swarmlet.api.oidc.device_flow import log_in
+
+    name = _context_name()
+    context = read_contexts().named(name).model_copy(update={"login": None})
+    if plain := [each for each in context.addresses if not PROTECTED.fullmatch(each)]:
+        raise Failed("NotEncrypted", f"{plain[0]} would get your token unencrypted: add a context with https://")
+    if context.token is not None:
+        raise Failed("HasToken", f"the context {name!r} has a token: add another one, without it, to log in")
+    client = ApiClient.of_context(name, context).oidc.login_client()
+    print(f"logging in at {client.issuer} for the client {client.client_id}", file=sys.stderr)
+    issued = asyncio.run(log_in(client, _show_code))
+    trial = context.model_copy(update={"token": issued.id_token})
+    me = ApiClient.of_context(name, trial).access.whoami()
+    context.login = SavedLogin.received(client, issued.id_token, issued.refresh_token)
+    with changing_contexts() as saved:
+        saved.contexts[name] = context
+    roles = "; ".join(str(AccessGrant(**each.model_dump())) for each in me.grants)
+    report(me, f"logged in to {name} as {me.name}: {roles}")
+
+
+@app.command()
+def logout() -> None:
+    """Log out and revoke the refresh token."""
+    from swarmlet.api.oidc.device_flow import revoke
+
+    name = _context_name()
+    with changing_contexts() as saved:
+        context = saved.named(name)
+        ended, context.login = context.login, None
+    if ended is not None and ended.refresh_token:
+        try:
+            asyncio.run(revoke(ended.client, ended.refresh_token))
+        except SwarmletError as error:
+            print(f"warning: the refresh token is not revoked ({error}): end the session there", file=sys.stderr)
+    report(context_view(saved, name), f"logged out of {name}" if ended else f"you were not logged in to {name}")
+
+
+@app.command()
+def whoami() -> None:
+    """Show your identity and roles."""
+    view = connect().access.whoami()
+    roles = "; ".join(str(AccessGrant(**each.model_dump())) for each in view.grants)
+    report(view, f"{view.name}: {roles}" + (f", until {_minute(view.expires_at)}" if view.expires_at else ""))
+
+
+@app.command("ls")
+@listing
+def list_credentials() -> None:
+    """List API tokens and client certificates."""
+    show_table(
+        connect().access.list(),
+        "name kind role stacks valid_until=expires_at created_by note | created=created_at",
+        empty="no credential is issued: 'swarmlet auth token NAME --role ROLE' makes one",
+        created=lambda each: _minute(each.created_at),
+        note=lambda each: "its root is outdated: issue it again" if each.is_outdated else "",
+        role=lambda each: " + ".join((each.role, *each.rights)),
+        stacks=lambda each: ", ".join(each.stacks) or "(the cluster)",
+        valid_until=lambda each: _minute(each.expires_at),
+    )
+
+
+@app.command()
+def token(
+    name: NameArgument,
+    role: RoleOption,
+    stacks: StacksOption = None,
+    rights: RightsOption = None,
+    ttl: TtlOption = "720h",
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Create an API token for SWARMLET_TOKEN. It is printed only once."""
+    wanted = checked_request(
+        schema.CredentialRequest, name=name, role=role, stacks=stacks, rights=rights, ttl_s=duration_s(ttl)
+    )
+    issued = connect().access.issue_token(wanted)
+    report(issued, issued.credential)
+    if not is_for_programs():
+        print(f"the token of {name} expires at {_minute(issued.expires_at)}", file=sys.stderr)
+
+
+@app.command()
+def certificate(
+    name: NameArgument,
+    role: RoleOption,
+    csr: Annotated[Path, typer.Option("--csr", exists=True, help="A PEM certificate signing request for a P-256 key.")],
+    stacks: StacksOption = None,
+    rights: RightsOption = None,
+    ttl: TtlOption = "720h",
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Sign and print a client certificate for SWARMLET_CERT_FILE."""
+    terms = {"name": name, "role": role, "stacks": stacks, "rights": rights, "ttl_s": duration_s(ttl)}
+    wanted = checked_request(schema.ClientCertificateRequest, csr=csr.read_text(errors="replace"), **terms)
+    issued = connect().access.issue_certificate(wanted)
+    report(issued, issued.credential.splitlines())
+
+
+@app.command("rm")
+def revoke(
+    name: Annotated[str, typer.Argument(help="The credential's name.", autocompletion=names_of("credentials"))],
+    yes: YesOption = False,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Revoke an API token or client certificate, and close its open streams."""
+    confirm(f"Revoke the credential {name} for good?", yes)
+    reply = connect().access.revoke(name)
+    report(reply, f"{name} is revoked")
+
+
+@app.command()
+def roots() -> None:
+    """Print the API's CA certificates, for SWARMLET_CA_FILE, curl or Prometheus."""
+    view = connect().access.roots()
+    if not view.certificates:
+        raise Failed("NoAuthority", "this node has not received the cluster's CA yet: try again")
+    report(view, "".join(view.certificates).splitlines())
+
+
+def _minute(at: float) -> str:
+    return datetime.fromtimestamp(at).astimezone().strftime("%Y-%m-%d %H:%M")
+
+
+def _context_name() -> str:
+    if (name := chosen_context(CONTEXT.get())) is None or name == LOCAL:
+        told = "a login belongs to a context: run 'swarmlet context create NAME ADDRESS --ca-file FILE', and use it"
+        raise Failed("NoContext", told)
+    return name
+
+
+def _show_code(code: "DeviceCode") -> None:
+    told = f"open {code.verification_uri_complete or code.verification_uri} and confirm the code {code.user_code}"
+    print(one_line(told), file=sys.stderr, flush=True)

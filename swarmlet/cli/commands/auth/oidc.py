@@ -1,0 +1,92 @@
+"""`swarmlet auth oidc`: configure the OpenID Connect provider, and map its claims to roles."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema.oidc import MappingRequest, ProviderRequest
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import is_for_programs, report
+from swarmlet.cli.role_options import RightsOption, RoleOption, StacksOption
+from swarmlet.cli.words import checked_request
+from swarmlet.errors import Failed
+
+app = typer.Typer(name="oidc", no_args_is_help=True, help="Configure single sign-on with OpenID Connect.")
+MappingArgument = Annotated[str, typer.Argument(metavar="NAME", help="The mapping's name.")]
+
+
+@app.command()
+@listing
+def inspect() -> None:
+    """Show the provider and the role mappings."""
+    view = connect().oidc.get()
+    if not is_for_programs():
+        print(f"{view.client.issuer}, client {view.client.client_id}; people are named by {view.username_claim}")
+    show_table(
+        view.mappings,
+        "name claim value role=grant",
+        whole=view,
+        empty="nobody has a role: see 'swarmlet auth oidc map'",
+    )
+
+
+@app.command("set")
+def set_provider(
+    issuer: Annotated[str, typer.Argument(help="The issuer URL, exactly as it appears in tokens.")],
+    client_id: Annotated[str, typer.Option(help="A public client with the device flow, used only by this cluster.")],
+    scopes: Annotated[
+        list[str] | None, typer.Option("--scope", help="Scopes besides openid. Default: email and offline_access.")
+    ] = None,
+    username_claim: Annotated[str, typer.Option(help="The claim that identifies users in the audit log.")] = "email",
+    ca_file: Annotated[Path | None, typer.Option(exists=True, help="CA certificate of a private provider.")] = None,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Set the provider. Users have no role until a mapping grants one."""
+    client: dict[str, object] = {"issuer": issuer, "client_id": client_id}
+    if ca_file:
+        client["ca"] = ca_file.read_text(errors="replace")
+        if "PRIVATE KEY" in str(client["ca"]):
+            raise Failed("BadOption", f"{ca_file} has a private key, and would be public: give the certificate alone")
+        if "BEGIN CERTIFICATE" not in str(client["ca"]):
+            raise Failed("BadOption", f"{ca_file} has no certificate: give the provider's authority in PEM")
+    if scopes:
+        client["scopes"] = list(dict.fromkeys(["openid", *scopes]))
+    wanted = checked_request(ProviderRequest, client=client, username_claim=username_claim)
+    report(connect().oidc.set(wanted), f"people log in at {issuer}")
+
+
+@app.command()
+def unset(yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
+    """Remove the provider and all mappings. All logins end."""
+    confirm("Forget the provider and all mappings, and end all logins?", yes)
+    report(connect().oidc.unset(), "people no longer log in")
+
+
+@app.command("map")
+def set_mapping(
+    name: MappingArgument,
+    claim: Annotated[str, typer.Argument(metavar="CLAIM=VALUE", help="Such as groups=shop or email=ada@example.org.")],
+    role: RoleOption,
+    stacks: StacksOption = None,
+    rights: RightsOption = None,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Grant a role to all users whose token has a claim."""
+    key, _, value = claim.partition("=")
+    if not value:
+        raise Failed("BadOption", f"{claim!r} has no value: write CLAIM=VALUE, like groups=shop")
+    grant = {"role": role, "stacks": stacks or (), "rights": rights or ()}
+    wanted = checked_request(MappingRequest, claim=key, value=value, grant=grant)
+    reply = connect().oidc.map(name, wanted)
+    report(reply, f"people with {claim} are {wanted.grant}")
+
+
+@app.command()
+def unmap(name: MappingArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
+    """Remove a mapping. Logged-in users lose its role too."""
+    confirm(f"Remove the mapping {name}?", yes)
+    reply = connect().oidc.unmap(name)
+    report(reply, f"mapping {name} is removed")

@@ -1,0 +1,149 @@
+"""`swarmlet cluster`: operate the cluster as a whole."""
+
+import sys
+import time
+from collections.abc import Callable
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.client import ApiClient, may_pass
+from swarmlet.api.client.resources.cluster import EventCursor
+from swarmlet.api.schema import cluster as schema
+from swarmlet.api.schema.cluster import EventView
+from swarmlet.cli.commands.cluster import backup, ca, join_token, kv, recovery
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import WATCHING, listing, show_table
+from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.output import ProgressLines, is_for_programs, print_record, report, told_programs
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, polls
+from swarmlet.errors import Failed, SwarmletError
+
+RECONNECT_S = 1.0
+MISSED = (
+    "connected again: all that was agreed meanwhile follows, but not how tasks and nodes changed (see 'swarmlet ps')"
+)
+
+app = typer.Typer(name="cluster", no_args_is_help=True, help="Manage voters, join tokens, the CA and backups.")
+app.add_typer(recovery.app)
+app.add_typer(backup.app)
+app.add_typer(join_token.app)
+app.add_typer(ca.app)
+app.add_typer(kv.app)
+
+
+@app.command()
+def events(
+    since: Annotated[int | None, typer.Option("--from", help="Replay events after this store revision.")] = None,
+) -> None:
+    """Stream changes of desired and observed state."""
+
+    def say(event: EventView) -> None:
+        if is_for_programs():
+            print_record(event)
+        else:
+            at = time.strftime("%H:%M:%S", time.localtime(event.at))
+            print(f"{at}  {event.revision:>6}  {event.kind:<6}  {event.key}  {event.message}", flush=True)
+
+    if since is None and sys.stdout.isatty() and not is_for_programs():
+        print("waiting for new events, until Ctrl-C; 'swarmlet auth audit' shows earlier changes", file=sys.stderr)
+    follow_events(connect(), since, say)
+
+
+def follow_events(client: ApiClient, since: int | None, say: Callable[[EventView], None]) -> None:
+    """For ever; after a lost connection it goes on behind the last revision seen, through any peer.
+
+    What nodes said in between of themselves and their tasks is not kept by anybody: people are told so.
+    """
+    cursor = EventCursor(since, on_resume=lambda: print(MISSED, file=sys.stderr, flush=True))
+    while True:
+        try:
+            for event in client.cluster.events(cursor):
+                say(event)
+        except SwarmletError as error:
+            if not may_pass(error):
+                raise
+        time.sleep(RECONNECT_S)
+
+
+@app.command()
+@listing
+def voters(
+    chosen: Annotated[
+        str | None,
+        typer.Option("--set", metavar="NODE,NODE,…", help="Make exactly these nodes the voters, by name or ID."),
+    ] = None,
+    auto: Annotated[bool, typer.Option("--auto", help="Let the cluster choose its voters.")] = False,
+    timeout: Annotated[float, typer.Option("--timeout", help="Seconds to wait for --set to take effect.")] = 60.0,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """List Raft members and their lag, or set the voters."""
+    if chosen is not None and auto:
+        raise Failed("BothWays", "--set and --auto exclude each other: give one of them")
+    client = connect()
+    if chosen is not None or auto:
+        if WATCHING.get():
+            raise typer.BadParameter("--watch only looks: leave out --set and --auto")
+        names = None if chosen is None else [name.strip() for name in chosen.split(",") if name.strip()]
+        reply = client.voters.set(names)
+        for warning in reply.warnings:
+            print(f"warning: {warning}", file=sys.stderr)
+        if names is not None:
+            _wait_followed(client, timeout, ProgressLines())
+    view = client.voters.get()
+    if not is_for_programs():
+        print(f"chosen by  {'the cluster' if view.automatic else 'a list: ' + ', '.join(view.listed)}")
+        if view.problem:
+            print(f"problem    {view.problem}")
+    show_table(
+        view.items,
+        "node=name role zone health lag index=match_index id | votes listed",
+        whole=view,
+        zone=lambda voter: voter.zone or "-",
+    )
+
+
+def _wait_followed(client: ApiClient, timeout_s: float, progress: ProgressLines) -> None:
+    """Until those who vote are those on the list, as the peer that answers knows it."""
+    for view in polls(client.latest.voters.get, timeout_s, progress):
+        if not view.changing and all(one.votes == one.listed for one in view.items):
+            return
+    why = view.problem or "see swarmlet cluster voters"
+    raise Failed("NotFollowed", f"committed, but not so after {timeout_s:g} s: {why}")
+
+
+@app.command()
+def rebalance(
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the moves without making them.")] = False,
+    moves: Annotated[
+        int, typer.Option("--moves", min=1, max=schema.MOVES_MAX, help="Maximum number of tasks to move.")
+    ] = schema.MOVES_MAX,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = TIMEOUT_S,
+) -> None:
+    """Move tasks to even out the load across nodes.
+
+    Each task stops only after its replacement is ready.
+    """
+    client = connect()
+    reply = client.cluster.rebalance(moves, dry_run=dry_run)
+    if not reply.moves:
+        report(reply, "the cluster is even: nothing to move")
+    elif not told_programs(reply):
+        show_table(reply.moves, "task service from=source to=target why")
+    if reply.moves and not dry_run and not detach:
+        _wait_moved(client, [move.task for move in reply.moves], timeout, ProgressLines())
+        print(f"{len(reply.moves)} moved", file=sys.stderr)
+
+
+def _wait_moved(client: ApiClient, tasks: list[str], timeout_s: float, progress: ProgressLines) -> None:
+    for listed in polls(client.latest.tasks.list, timeout_s, progress):
+        running = {task.id for task in listed}
+        left = [task for task in tasks if task in running]
+        if not left:
+            return
+    raise Failed(
+        "NotMoved",
+        f"not moved after {progress.passed_s:.0f} s: {', '.join(left)}; they go on serving where they are, and "
+        "'swarmlet service ls' says what they wait for",
+    )

@@ -1,0 +1,90 @@
+"""`swarmlet cluster backup`: save and verify backups, and choose the keys that can decrypt them."""
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.config_options import IdentityOption
+from swarmlet.cli.connection import connect
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import counted, is_for_programs, print_record, report
+from swarmlet.cluster.recovery import backup_file
+from swarmlet.errors import Failed
+
+app = typer.Typer(name="backup", no_args_is_help=True, help="Back up the cluster state.")
+
+
+@app.command()
+def save(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file to write.")],
+    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
+    local: Annotated[
+        bool, typer.Option("--local", help="Use the node's local state, which needs no leader but may be stale.")
+    ] = False,
+) -> None:
+    """Save the cluster state to a file.
+
+    Secrets, configs and private keys in it are encrypted; the rest is not.
+    """
+    if file == Path("-"):
+        raise Failed("NotSaved", "a backup is not written to standard output: name a file")
+    if not force and file.exists():
+        raise Failed("NotSaved", f"{file} was not written: it is there already; --force replaces it")
+    client = connect()
+    try:
+        head = backup_file.save(file, client.backups.take(local=local))
+    except OSError as error:
+        raise Failed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
+    if is_for_programs():
+        print_record({"file": str(file), **head.shown()})
+        return
+    size_bytes = file.stat().st_size
+    print(f"{file}: cluster {head.cluster}, store revision {head.revision}, from {head.node}, {size_bytes} bytes")
+    if not client.backups.recipients().recipients:
+        told = "only a voter's node.key opens its secrets: name your age key with `swarmlet cluster backup recipients`"
+        print(f"warning: {told}", file=sys.stderr)
+
+
+@app.command()
+def verify(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")], identity: IdentityOption = None
+) -> None:
+    """Verify a backup file offline.
+
+    With --identity, also checks that all encrypted values can be decrypted. None is shown.
+    """
+    from swarmlet.cluster.recovery.sealed import verified
+
+    found = verified(file, identity)
+    if is_for_programs():
+        print_record({**found._asdict(), "head": found.head.shown(), "opened": identity is not None})
+        return
+    stacks = counted(found.stacks, "stack")
+    print(f"{file}: whole: cluster {found.head.cluster}, store revision {found.head.revision}, {stacks}")
+    sealed = f"{counted(found.values, 'value')} of secrets and configs, {counted(found.private_keys, 'private key')}"
+    print(f"opened: {sealed}" if identity else f"NOT opened, give --identity: {sealed}")
+    print(f"recipients: {', '.join(found.recipients) or 'none'}")
+
+
+@app.command()
+def recipients(
+    keys: Annotated[list[str] | None, typer.Argument(metavar="KEY", help="age public keys (age1…).")] = None,
+    none: Annotated[bool, typer.Option("--none", help="Remove all recipients.")] = False,
+    yes: YesOption = False,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Show or replace the age keys that can decrypt future backups."""
+    if keys and none:
+        raise typer.BadParameter("give recipients or --none, not both")
+    if any(not each.startswith("age1") for each in keys or ()):
+        raise typer.BadParameter("write the public key that age-keygen prints, age1…")
+    client = connect()
+    if keys or none:
+        confirm("Replace the keys that open the secrets in future backups?", yes)
+        client.backups.set_recipients(keys or [])
+    view = client.latest.backups.recipients()
+    report(view, view.recipients or "none")
+    if none:
+        print("warning: only a voter's node.key opens the secrets in future backups", file=sys.stderr)

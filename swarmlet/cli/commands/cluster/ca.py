@@ -1,0 +1,66 @@
+"""`swarmlet cluster ca`: manage the CA that issues the nodes' certificates."""
+
+import sys
+import time
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema.identity import RotationRequest
+from swarmlet.cli.config_options import ConfigOption, SettingsOption
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import format_time, is_for_programs, report
+from swarmlet.cli.words import checked_options, duration_s
+
+app = typer.Typer(name="ca", no_args_is_help=True, help="Manage the CA that issues node certificates.")
+
+
+@app.command()
+@listing
+def status() -> None:
+    """Show the root certificates and each node's certificate."""
+    view = connect().ca.get()
+    if not is_for_programs():
+        for root in view.roots:
+            part = f"retires after {format_time(root.retires_at)}" if root.retires_at else "signs"
+            print(f"root {root.id}, made {format_time(root.made_at)}, {part}")
+    show_table(view.nodes, "node=name role root ends=ends_at", whole=view, ends=lambda each: format_time(each.ends_at))
+
+
+@app.command()
+def rotate(
+    overlap: Annotated[
+        str, typer.Option(metavar="DURATION", help="How long the old root stays trusted. Use 0s if its key has leaked.")
+    ] = "24h",
+    yes: YesOption = False,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Replace the root certificate.
+
+    Nodes renew their certificates immediately. Join tokens expire with the old root; API credentials stay valid.
+    """
+    with checked_options():
+        wanted = RotationRequest(overlap_s=duration_s(overlap))
+    confirm(f"Replace the root, and end all join tokens after {overlap}?", yes)
+    view = connect().ca.rotate(wanted)
+    report(view, f"root {view.roots[0].id} signs from now on: `swarmlet cluster ca status` shows the nodes follow")
+    if outdated := ", ".join(view.outdated_credentials):
+        print(f"warning: clients can't verify the cluster by the root of {outdated}: issue them again", file=sys.stderr)
+
+
+@app.command()
+def recover(config: ConfigOption, settings: SettingsOption = None) -> None:
+    """Recover a cluster whose certificates expired while it was off.
+
+    Run it on one voter, with its agent stopped.
+    """
+    from swarmlet.cluster.recovery.recover import recover_certificates
+    from swarmlet.node.config import Config
+
+    until = recover_certificates(Config.load(config, settings or []), time.time())
+    print(
+        f"this node has a new certificate: start its agent. "
+        f"Until {format_time(until)} it renews the other members', too"
+    )

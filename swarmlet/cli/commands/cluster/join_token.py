@@ -1,0 +1,75 @@
+"""`swarmlet cluster join-token`: manage the tokens with which hosts join."""
+
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema.identity import JoinTokenRequest
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import format_time, report
+from swarmlet.cli.words import checked_options, duration_s
+from swarmlet.errors import Failed
+from swarmlet.model.identity import NodeRole
+
+app = typer.Typer(name="join-token", no_args_is_help=True, help="Manage the tokens with which hosts join the cluster.")
+
+
+@app.command("ls")
+@listing
+def list_tokens() -> None:
+    """List join tokens and the nodes that used them."""
+    show_table(
+        connect().join_tokens.list(),
+        "id role state ends=ends_at used by labels",
+        empty="there is no join token: 'swarmlet cluster join-token create' makes one",
+        ends=lambda each: format_time(each.ends_at),
+        used=lambda each: f"{len(each.used_by)} of {each.uses}",
+        by=lambda each: ",".join(each.used_by) or None,
+        labels=lambda each: ",".join(map("=".join, each.labels.items())) or None,
+    )
+
+
+@app.command()
+def create(
+    ttl: Annotated[str, typer.Option(metavar="DURATION", help="The token's lifetime.")] = "1h",
+    uses: Annotated[int, typer.Option(help="Number of hosts that can join with it.")] = 1,
+    role: Annotated[
+        NodeRole,
+        typer.Option(help="A node only runs tasks. A voter also takes part in Raft and can read all secrets."),
+    ] = NodeRole.NODE,
+    label: Annotated[
+        list[str] | None, typer.Option(metavar="KEY=VALUE", help="A label for the joining nodes. Repeatable.")
+    ] = None,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Create a join token and print the join command. The token is shown only once."""
+    if any("=" not in each for each in label or ()):
+        raise Failed("BadOption", "--label: write KEY=VALUE")
+    labels = dict(each.split("=", 1) for each in label or ())
+    with checked_options():
+        wanted = JoinTokenRequest(role=role, ttl_s=duration_s(ttl), uses=uses, labels=labels)
+    made = connect().join_tokens.create(wanted)
+    report(made, f"swarmlet join {made.token} {' '.join(made.addresses)}")
+
+
+@app.command("rm")
+def revoke(
+    id_: Annotated[str, typer.Argument(metavar="ID", help="The token's ID, not the token itself.")],
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Revoke a join token. Nodes that joined with it stay."""
+    if "-" in id_:  # the path goes into the audit log
+        raise Failed(
+            "BadOption", "give the token's id, which `swarmlet cluster join-token ls` shows, and not the token itself"
+        )
+    if dry_run:
+        found = next((each for each in connect().join_tokens.list() if each.id == id_), None)
+        if found is None:
+            raise Failed("NoSuchToken", "there is no such join token: `swarmlet cluster join-token ls` shows their ids")
+        report(found, f"dry run: revoke the token {id_} ({found.state}, used {len(found.used_by)} of {found.uses})")
+        return
+    confirm(f"Revoke the join token {id_}?", yes)
+    report(connect().join_tokens.revoke(id_), f"token {id_} is revoked")

@@ -1,0 +1,97 @@
+"""`swarmlet cluster restore` and `recover`. Both work on the data directory of a stopped agent."""
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.config_options import ConfigOption, IdentityOption, SettingsOption
+from swarmlet.cli.options import DryRunOption
+from swarmlet.errors import Failed
+
+app = typer.Typer()
+
+
+@app.command()
+def restore(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")],
+    config: ConfigOption,
+    settings: SettingsOption = None,
+    other_cluster: Annotated[
+        bool, typer.Option("--other-cluster", help="Accept a backup of a cluster with a different name.")
+    ] = False,
+    identity: IdentityOption = None,
+    without_secrets: Annotated[
+        bool, typer.Option("--without-secrets", help="Restore without a decryption key. All encrypted values are lost.")
+    ] = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Restore a backup onto an empty node, as the first node of a new cluster.
+
+    Start the node's agent afterwards.
+    """
+    from swarmlet.cluster.recovery.recover import restore
+    from swarmlet.node.config import Config
+
+    loaded = Config.load(config, settings or [])
+    head = restore(loaded, file, other_cluster, identity, without_secrets, dry_run=dry_run)
+    node = f"{loaded.data_dir}: node '{loaded.name}'"
+    held = f"cluster '{head.cluster}' as of store revision {head.revision}"
+    if dry_run:
+        print(f"dry run: {node} would hold {held}")
+    else:
+        print(
+            f"{node} holds {held}; start its agent, then join the others with empty data directories "
+            "(and new tokens: `swarmlet cluster join-token create`)"
+        )
+    print("tokens and client certificates of the API are not restored: issue them again", file=sys.stderr)
+    if without_secrets:
+        lost = "secrets, configs, environments, commands, labels and kv values that no key here opens"
+        print(
+            f"warning: {lost} {'would be' if dry_run else 'are'} lost: rotate, deploy and put them again",
+            file=sys.stderr,
+        )
+
+
+@app.command()
+def recover(
+    config: ConfigOption,
+    survivor: Annotated[
+        bool, typer.Option("--survivor", help="After a permanent loss of quorum: continue from this node's state.")
+    ] = False,
+    discard: Annotated[
+        bool, typer.Option("--discard", help="Set this node's damaged log aside and fetch it from its peers.")
+    ] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="Apply the recovery. Without this, only report the findings.")
+    ] = False,
+    settings: SettingsOption = None,
+) -> None:
+    """Recover from a lost quorum or a damaged Raft log.
+
+    Stop the node's agent first.
+    """
+    from swarmlet.cluster.recovery.recover import recover_discard, recover_survivor
+    from swarmlet.node.config import Config
+
+    def confirmed(found: Sequence[str]) -> bool:
+        print(*found, sep="\n", file=sys.stderr)
+        return yes
+
+    if survivor == discard:
+        told = "give either --survivor (the quorum is lost) or --discard (this node's log is damaged)"
+        raise Failed("ChooseOne", told)
+    loaded = Config.load(config, settings or [])
+    if discard:
+        done = (
+            f"{recover_discard(loaded, confirmed)}: the old log; start the agent, it gets the log anew from its peers"
+        )
+    else:
+        recover_survivor(loaded, confirmed)
+        done = "this node is the only voter now: start its agent; the other survivors join it by themselves"
+    if not yes:
+        told = "nothing was changed: read what is above, then repeat the command with --yes"
+        raise Failed("NotConfirmed", told)
+    print(done)

@@ -1,0 +1,119 @@
+"""`swarmlet context`: manage the saved addresses and credentials of clusters. Credentials are never printed."""
+
+import re
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.contexts import LOCAL
+from swarmlet.api.client.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
+from swarmlet.api.client.tls import TlsFiles
+from swarmlet.api.schema import Schema
+from swarmlet.cli.completion import context_names
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import print_document, report
+from swarmlet.errors import Failed
+from swarmlet.model.token_forms import mistaken_for_api_token
+
+app = typer.Typer(name="context", no_args_is_help=True, help="Switch between clusters.")
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The context's name.", autocompletion=context_names)]
+
+
+class ContextView(Schema):
+    name: str
+    current: bool
+    addresses: tuple[str, ...] = ()
+    credential: str | None = None
+    """Its kind."""
+
+
+@app.command("ls")
+@listing
+def list_contexts() -> None:
+    """List contexts."""
+    saved = read_contexts()
+    show_table(
+        [context_view(saved, name) for name in (LOCAL, *sorted(saved.contexts))],
+        "current *name addresses credential",
+        current=lambda each: "*" if each.current else "",
+        addresses=lambda each: ", ".join(each.addresses) or "(the agent on this host)",
+    )
+
+
+@app.command()
+def inspect(name: NameArgument) -> None:
+    """Print a context as JSON, without its credential."""
+    print_document(context_view(read_contexts(), name))
+
+
+@app.command()
+def create(
+    name: NameArgument,
+    addresses: Annotated[
+        list[str], typer.Argument(help="API addresses of nodes. The defaults are https:// and port 8420.")
+    ],
+    ca_file: Annotated[
+        Path | None, typer.Option(exists=True, help="Output of 'swarmlet auth roots'. Not needed with a token.")
+    ] = None,
+    cert_file: Annotated[Path | None, typer.Option(exists=True, help="A client certificate.")] = None,
+    key_file: Annotated[Path | None, typer.Option(exists=True, help="The client certificate's private key.")] = None,
+    token_stdin: Annotated[bool, typer.Option("--token-stdin", help="Read an API token from standard input.")] = False,
+) -> None:
+    """Save a cluster's addresses and credentials under a name."""
+    if not re.fullmatch(r"[\w.@-]{1,63}", name, re.ASCII):
+        raise Failed("BadContext", f"{name!r} is no name for a context: write letters, digits, '.', '_' and '-'")
+    addresses = [part for each in addresses for part in each.split(",")]  # as in SWARMLET_ADDR
+    context = SavedContext(
+        addresses=tuple(each if "://" in each or each.startswith("unix:") else f"https://{each}" for each in addresses),
+        ca_file=ca_file and ca_file.absolute(),
+        cert_file=cert_file and cert_file.absolute(),
+        key_file=key_file and key_file.absolute(),
+        token=sys.stdin.read().strip() if token_stdin else None,
+    )
+    if context.token is not None and (problem := mistaken_for_api_token(context.token)):
+        raise Failed("BadToken", f"standard input holds {problem}: give the word that 'swarmlet auth token' prints")
+    TlsFiles(context.ca_file, context.cert_file, context.key_file).loaded()
+    ApiClient.of_context(name, context)  # refuses what is no address
+    with changing_contexts() as saved:
+        if name == LOCAL or name in saved.contexts:
+            raise Failed("ContextExists", f"there is a context {name!r} already: choose another name, or remove it")
+        saved.contexts[name] = context
+    report(context_view(saved, name), f"context {name} is added\nnext: swarmlet context use {name}")
+
+
+@app.command()
+def use(name: NameArgument) -> None:
+    """Set the current context. 'local' is the agent on this host."""
+    with changing_contexts() as saved:
+        saved.current = name
+        view = context_view(saved, name)
+    report(view, f"context {name} is in use")
+
+
+@app.command("rm")
+def remove(name: NameArgument, yes: YesOption = False) -> None:
+    """Delete a context and its credential.
+
+    If it is the current context, commands fail until you choose another.
+    """
+    if name == LOCAL:
+        raise Failed("BadContext", f"{LOCAL!r} stands for the agent on this host, and can't be removed")
+    confirm(f"Forget the context {name} and its credential?", yes, in_cluster=False)
+    with changing_contexts() as saved:
+        if saved.named(name).login is not None:
+            raise Failed("LoggedIn", f"you are logged in there: run 'swarmlet auth logout --context {name}' first")
+        view = context_view(saved, name)
+        del saved.contexts[name]
+    report(view, f"context {name} is removed" + (f"\nnext: swarmlet context use {LOCAL}" if view.current else ""))
+
+
+def context_view(saved: SavedContexts, name: str) -> ContextView:
+    if name == LOCAL:
+        return ContextView(name=name, current=name == saved.current)
+    context = saved.named(name)
+    kind = "login" if context.login else "token" if context.token else "certificate" if context.cert_file else None
+    return ContextView(name=name, current=name == saved.current, addresses=context.addresses, credential=kind)

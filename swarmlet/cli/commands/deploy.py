@@ -1,0 +1,56 @@
+"""`swarmlet deploy`: create or update a stack from Compose files."""
+
+import sys
+from functools import partial
+
+import typer
+
+from swarmlet.cli.compose_files import (
+    FilesOption,
+    ProfilesOption,
+    ProjectArgument,
+    UnbuiltOption,
+    default_files,
+    read_compose_files,
+    sealed_request,
+)
+from swarmlet.cli.connection import connect
+from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.output import ProgressLines, report
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, diagnosed_on_failure, wait_converged
+from swarmlet.workloads.compose import Unbuilt
+
+app = typer.Typer()
+
+
+@app.command()
+def deploy(
+    stack: ProjectArgument = None,
+    files: FilesOption = None,
+    profile: ProfilesOption = None,
+    unbuilt: UnbuiltOption = Unbuilt.REFUSE,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = TIMEOUT_S,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Create or update a stack from Compose files.
+
+    Changes only the services that differ, and waits until they are healthy. Without arguments it deploys ./compose.yaml
+    under Compose's project name.
+    """
+    stack, given = read_compose_files(files or default_files(), profile or [], unbuilt, stack=stack)
+    client = connect()
+    request = sealed_request(client, stack, given)
+    progress = ProgressLines()
+    reply = client.stacks.deploy(stack, request)
+    for warning in reply.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    changes = [*reply.changed, *(f"the certificate of {host}" for host in reply.imported)]
+    changed = f"changed: {', '.join(changes)}" if changes else "nothing changed"
+    if detach:
+        report(reply, f"{stack}: committed, {changed}")
+        return
+    poll = partial(client.latest.stacks.get, stack)
+    with diagnosed_on_failure(client, stack):
+        view = wait_converged(poll, timeout, progress, reply.revisions)
+    report(view, f"{stack}: healthy after {progress.passed_s:.1f} s, {changed}")

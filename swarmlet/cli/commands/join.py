@@ -1,0 +1,62 @@
+"""`swarmlet join`: add this host to a cluster."""
+
+import sys
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.installation import (
+    AddressOption,
+    FileOption,
+    KeysOption,
+    NameOption,
+    StartOption,
+    finish_installation,
+    merge_settings,
+)
+from swarmlet.errors import Failed
+
+app = typer.Typer()
+
+
+@app.command()
+def join(
+    token: Annotated[str, typer.Argument(metavar="TOKEN", help="A join token, or - to read it from standard input.")],
+    addresses: Annotated[
+        list[str], typer.Argument(metavar="ADDRESS", help="Addresses of existing nodes. The default port is 8421.")
+    ],
+    name: NameOption = "",
+    address: AddressOption = "",
+    config: FileOption = None,
+    settings: KeysOption = None,
+    start: StartOption = True,
+) -> None:
+    """Join this host to a cluster.
+
+    'swarmlet init' and 'swarmlet cluster join-token create' print the complete command.
+    """
+    import asyncio
+
+    from swarmlet.cluster.pki.join_tokens import TokenText
+    from swarmlet.machines.install.config_file import PlannedConfig, usual_path
+    from swarmlet.machines.install.joining import cluster_name, join_cluster
+    from swarmlet.model.ids import PEER_PORT
+    from swarmlet.node.config import check_host, is_running
+    from swarmlet.node.config.values import parse_address
+
+    parsed = TokenText.parse(sys.stdin.readline() if token == "-" else token)
+    try:
+        peers = [parse_address(each, PEER_PORT) for each in addresses]
+    except ValueError as error:
+        raise Failed("BadAddress", f"ADDRESS {error}") from error
+    cluster = asyncio.run(cluster_name(parsed, peers))
+    planned = PlannedConfig(
+        config or usual_path(), merge_settings(settings, name=name, address=address), cluster, peers
+    )
+    own = planned.config
+    if is_running(own):
+        raise Failed("AgentRuns", "this host's agent runs already (`swarmlet status`): to join again, stop it first")
+    check_host(own, is_joining=True)
+    role = asyncio.run(join_cluster(own, parsed, peers)).role
+    planned.write()
+    finish_installation(own, start, f"{own.name} has joined cluster {own.cluster} with the role {role}", role=role)

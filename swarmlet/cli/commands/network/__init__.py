@@ -1,0 +1,71 @@
+"""`swarmlet network`: service discovery, load balancing, ingress and certificates."""
+
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.commands.network import cert, ingress
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.output import report
+from swarmlet.cli.words import some_tasks
+from swarmlet.errors import Failed
+
+app = typer.Typer(name="network", no_args_is_help=True, help="Inspect networks, ports, ingress and HTTPS certificates.")
+app.add_typer(ingress.app)
+app.add_typer(cert.app)
+
+
+@app.command("ls")
+@listing
+def list_networks() -> None:
+    """List the services in each network, with their IPs and DNS names."""
+    show_table(
+        connect().services.networks(),
+        "network service address names",
+        empty="no service is in a network: see 'swarmlet service ls'",
+        address=lambda member: f"{member.address} {member.fixed_address}".strip() or "-",
+        names=lambda member: " ".join(member.names),
+    )
+
+
+@app.command()
+@listing
+def ports(
+    node: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="NODE", help="Default: the node that serves the request.", autocompletion=names_of("nodes")
+        ),
+    ] = None,
+) -> None:
+    """List the published ports and service IPs that a node proxies, with their backends."""
+    show_table(
+        connect().nodes.traffic(node),
+        "port service clients task node open=active connected failed connect=connect_ms state",
+        empty="the proxy carries nothing: no port is published, and no task there has connected to a service",
+        connect=lambda carried: f"{carried.connect_ms:g} ms" if carried.connected else "-",
+    )
+
+
+@app.command()
+def trace(
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="TASK|STACK.SERVICE",
+            help="The source: a task ID or a service.",
+            autocompletion=names_of("services", "tasks"),
+        ),
+    ],
+    to: Annotated[str, typer.Argument(metavar="NAME[:PORT]", help="The destination, as the task would address it.")],
+) -> None:
+    """Trace a connection through DNS, network policy and load balancing."""
+    client = connect()
+    task = some_tasks(client, target)[0]
+    found = client.tasks.trace(task.id, to)
+    width = max(len(step.what) for step in found.steps)
+    report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
+    if not found.arrives:
+        raise Failed("NoWay", f"a connection to {to} does not arrive: mend the last step above")

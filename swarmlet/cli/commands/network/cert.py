@@ -1,0 +1,80 @@
+"""`swarmlet network cert`: manage the ingress's HTTPS certificates. Private keys are never printed."""
+
+from datetime import datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema.certificates import CertificateImport, CertificateView
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import report
+
+app = typer.Typer(name="cert", no_args_is_help=True, help="Manage HTTPS certificates.")
+HostArgument = Annotated[
+    str, typer.Argument(metavar="HOST", help="A host name, such as shop.example.org or *.example.org.")
+]
+
+
+@app.command("ls")
+@listing
+def list_certificates() -> None:
+    """List certificates with their issuer, expiry and next renewal."""
+    found = connect().certificates.list()
+    show_table(
+        found,
+        "host from valid_until renewal=renewal_at problem | source",
+        empty="no host has a certificate: give a service 'x-swarmlet: {ingress: shop.example.org}'",
+        from_=_issuer,
+        valid_until=lambda each: _day(each.valid_until),
+        renewal=lambda each: _day(each.renewal_at),
+    )
+
+
+def _issuer(each: CertificateView) -> str:
+    match each.source:
+        case "imported":
+            return f"{each.issuer} (imported)"
+        case "authority":
+            return "the cluster's own"
+    return each.issuer
+
+
+def _day(at: float | None) -> str:
+    return "-" if at is None else datetime.fromtimestamp(at).astimezone().strftime("%Y-%m-%d %H:%M")
+
+
+@app.command("import")
+def import_certificate(
+    host: HostArgument,
+    cert: Annotated[Path, typer.Option("--cert", exists=True, help="The certificate chain, in PEM.")],
+    key: Annotated[Path, typer.Option("--key", exists=True, help="The unencrypted private key, in PEM.")],
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Import or replace the certificate for a host name."""
+    wanted = CertificateImport(certificate=cert.read_text(errors="replace"), key=key.read_text(errors="replace"))
+    reply = connect().certificates.put(host, wanted)
+    report(reply, f"{host} has this certificate now")
+
+
+@app.command()
+def renew(host: HostArgument, _dry_run: DryRunOption = False) -> None:
+    """Request a new certificate now, skipping any back-off."""
+    reply = connect().certificates.renew(host)
+    report(reply, "a certificate is asked for: see `swarmlet network cert ls`")
+
+
+@app.command("rm")
+def remove(host: HostArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
+    """Delete an imported certificate. The host falls back to the next best one."""
+    confirm(f"Delete the imported certificate of {host} and its key?", yes)
+    reply = connect().certificates.remove(host)
+    report(reply, f"the imported certificate of {host} is removed")
+
+
+@app.command()
+def authority() -> None:
+    """Print the certificate of the cluster's own CA, for clients to trust."""
+    print(connect().certificates.authority().certificate, end="")

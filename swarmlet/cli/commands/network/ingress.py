@@ -1,0 +1,70 @@
+"""`swarmlet network ingress`: list HTTP routes, and trace a request through them."""
+
+from collections.abc import Iterator
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema import ingress as schema
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.output import is_for_programs, report
+from swarmlet.errors import Failed
+
+app = typer.Typer(name="ingress", no_args_is_help=True, help="List and trace HTTP routes.")
+
+
+@app.command("ls")
+@listing
+def list_ingress() -> None:
+    """List routes, the addresses for DNS records, and floating IPs."""
+    found = connect().ingress.get()
+    show_table(
+        found.places,
+        "host path service tasks http certificate",
+        whole=found,
+        path=lambda place: f"{place.path} (exact)" if place.exact else place.path,
+        service=_who_answers,
+        certificate=lambda place: place.certificate or "the cluster's own",
+        tasks=lambda place: "" if place.redirect else f"{place.ready}/{place.wanted}",
+    )
+    if not is_for_programs():
+        print("\n".join(["", *_nodes(found), *_vips(found)]))
+
+
+def _who_answers(place: schema.AnsweredPlace) -> str:
+    if place.redirect:
+        return f"→ {place.redirect}"
+    canary = f", {place.canary_percent} % {place.canary}" if place.canary else ""
+    return f"{place.service}:{place.port}{canary}"
+
+
+def _nodes(found: schema.IngressView) -> Iterator[str]:
+    answering = [f"{each.node} ({each.address})" for each in found.nodes if not each.problems]
+    if not found.places:
+        yield "No service has an ingress: see docs/ingress.md."
+        return
+    yield f"Nodes that answer: {', '.join(answering) or 'none'}"
+    for each in found.nodes:
+        if each.problems:
+            yield f"{each.node} ({each.address}) does not: {'; '.join(each.problems)}"
+    if found.round_robin:
+        yield f"DNS round robin: {' '.join(found.round_robin)}"
+
+
+def _vips(found: schema.IngressView) -> Iterator[str]:
+    for vip in found.vips:
+        standby = ", ".join(vip.standby) or "none"
+        yield f"Floating address {vip.address}: held by {vip.holder or 'no node'}; standby: {standby}"
+        for node, problem in vip.problems.items():
+            yield f"  {node} can't hold it: {problem}"
+
+
+@app.command()
+def trace(url: Annotated[str, typer.Argument(metavar="URL", help="The URL to trace.")]) -> None:
+    """Trace a URL through certificate selection and routing to its tasks."""
+    found = connect().ingress.trace(url)
+    width = max(len(step.what) for step in found.steps)
+    report(found, (f"{step.what:{width}}  {step.says}" for step in found.steps))
+    if not found.arrives:
+        raise Failed("NoWay", f"nobody answers at {url}: mend the last step above")

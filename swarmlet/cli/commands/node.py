@@ -1,0 +1,247 @@
+"""`swarmlet node`: list nodes, and change their scheduling state, labels, taints and roles."""
+
+import math
+from typing import Annotated, Literal
+
+import typer
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.schema import cluster as schema
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import ProgressLines, print_document, report, tasks_counted
+from swarmlet.cli.waiting import polls
+from swarmlet.cli.words import BadWord, duration_s
+from swarmlet.errors import Failed
+
+DEADLINE_PATIENCE_S = 60.0
+"""After a drain's deadline and the longest grace period: for the engine, and the word of it to get here."""
+EFFECTS = {"noschedule": "no-schedule", "noexecute": "no-execute"}
+"""As Kubernetes writes them, too; without the hyphen and in lower case."""
+
+app = typer.Typer(name="node", no_args_is_help=True, help="Manage nodes.")
+NodeArgument = Annotated[
+    str,
+    typer.Argument(metavar="NODE", help="A node's name or ID.", autocompletion=names_of("nodes")),
+]
+
+
+@app.command("ls")
+@listing
+def list_nodes() -> None:
+    """List nodes."""
+    show_table(
+        connect().nodes.list(),
+        "name address liveness role tasks cpus memory=memory_bytes devices runtime scheduling taints id problems "
+        "| version architecture labels",
+        role=lambda node: "worker" if node.node_role == "node" else node.role,
+        cpus=lambda node: f"{node.cpus:g}",
+        memory=lambda node: f"{node.memory_bytes / 1024**3:.1f} GiB",
+        devices=lambda node: " ".join(f"{kind}:{count}" for kind, count in sorted(node.devices.items())),
+        scheduling=_scheduling,
+        taints=lambda node: " ".join(map(_taint_text, node.taints)),
+        problems=lambda node: "; ".join(node.problems),
+    )
+
+
+def _scheduling(node: schema.NodeView) -> str:
+    if node.drain is not None:
+        left = sum(node.drain.left.values())
+        return f"draining ({left} left)" if left else "drained"
+    return "cordoned" if node.cordoned else ""
+
+
+def _taint_text(taint: schema.TaintView) -> str:
+    value = f"={taint.value}" if taint.value else ""
+    return f"{taint.key}{value}:{taint.effect}"
+
+
+@app.command()
+def inspect(node: NodeArgument) -> None:
+    """Print a node's details as JSON."""
+    print_document(connect().nodes.get(node).model_dump(exclude_none=True))
+
+
+@app.command()
+def cordon(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+    """Stop scheduling new tasks on a node. Running tasks stay."""
+    _change(node, schema.NodeChange(cordoned=True), "cordoned")
+
+
+@app.command()
+def uncordon(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+    """Resume scheduling on a node, and end its drain."""
+    _change(node, schema.NodeChange(cordoned=False), "uncordoned")
+
+
+@app.command()
+def drain(
+    node: NodeArgument,
+    deadline: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION", help="Force-stop remaining tasks after this time, such as 5m; 0 is immediately."
+        ),
+    ] = None,
+    wait: Annotated[
+        bool, typer.Option("--wait/--detach", help="Wait until the node is empty, or return immediately.")
+    ] = True,
+    timeout: Annotated[
+        float | None, typer.Option("--timeout", help="Seconds to wait. The drain continues afterwards.")
+    ] = None,
+    _dry_run: DryRunOption = False,
+    yes: YesOption = False,
+) -> None:
+    """Cordon a node and move its tasks elsewhere.
+
+    Respects each service's max_unavailable. Tasks whose data is on the node cannot move: they keep running, unless
+    --deadline stops them. 'swarmlet node uncordon' ends the drain.
+    """
+    client = connect()
+    deadline_s = None if deadline is None else duration_s(deadline)
+    if deadline is not None:
+        confirm(f"Stop all that is left on {node} after {deadline}, also without a replacement?", yes)
+    reply = client.nodes.drain(node, deadline_s)
+    if not wait:
+        report(reply, f"{node}: drains")
+        return
+    progress = ProgressLines()
+    _wait_drained(client, node, timeout, deadline_s, progress)
+    report(reply, f"{node}: drained after {progress.passed_s:.1f} s")
+
+
+@app.command()
+def label(
+    node: NodeArgument,
+    labels: Annotated[
+        list[str], typer.Argument(metavar="KEY=VALUE|KEY-", help="KEY=VALUE sets a label; KEY- removes it.")
+    ],
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Set or remove labels. They override those in the node's configuration file."""
+    wanted: dict[str, str | None] = {}
+    for word in labels:
+        key, equals, value = word.partition("=")
+        if equals:
+            wanted[key] = value
+        elif word.endswith("-"):
+            wanted[word[:-1]] = None
+        else:
+            raise BadWord(word, "KEY=VALUE to set a label, KEY- to remove it")
+    _change(node, schema.NodeChange(labels=wanted), "labelled")
+
+
+@app.command()
+def taint(
+    node: NodeArgument,
+    taints: Annotated[
+        list[str],
+        typer.Argument(metavar="TAINT", help="KEY[=VALUE]:no-schedule or :no-execute. KEY[:EFFECT]- removes a taint."),
+    ],
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Add or remove taints.
+
+    no-schedule keeps new tasks away unless they tolerate the taint; no-execute also evicts running ones.
+    """
+    wanted = schema.NodeChange()
+    for word in taints:
+        named, _, effect = word.removesuffix("-").partition(":")
+        if word.endswith("-"):
+            unwanted = {"key": named.partition("=")[0], "effect": _effect(word, effect) if effect else None}
+            wanted.untaint.append(schema.UnwantedTaintView.model_validate(unwanted))
+        else:
+            key, _, value = named.partition("=")
+            added = {"key": key, "value": value, "effect": _effect(word, effect)}
+            wanted.taints.append(schema.TaintView.model_validate(added))
+    _change(node, wanted, "tainted" if wanted.taints else "untainted")
+
+
+def _effect(word: str, effect: str) -> str:
+    plain = effect.lower().replace("-", "")
+    if plain not in EFFECTS:
+        raise BadWord(word, "KEY:no-schedule or KEY=VALUE:no-execute, and KEY- to remove it")
+    return EFFECTS[plain]
+
+
+@app.command()
+def promote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+    """Make a node a voter, which can lead the cluster and decrypt all secrets."""
+    _set_role(node, "voter")
+
+
+@app.command()
+def demote(node: NodeArgument, _dry_run: DryRunOption = False) -> None:
+    """Make a node a worker, which only runs tasks and proxies traffic."""
+    _set_role(node, "node")
+
+
+@app.command("rm")
+def remove(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
+    """Remove a node and revoke its certificate immediately. Drain a healthy node first."""
+    client = connect()
+    loss = _data_loss(client, node)
+    confirm(" ".join([*loss, f"Cut the node {node} off for good?"]), yes)
+    reply = client.nodes.remove(node)
+    report(reply, [f"{node}: removed; its certificate and its join token are useless now", *loss, *reply.warnings])
+
+
+@app.command()
+def forget(node: NodeArgument, _dry_run: DryRunOption = False, yes: YesOption = False) -> None:
+    """Delete the record of a host that is gone. It must be down and have no tasks."""
+    client = connect()
+    loss = _data_loss(client, node)
+    confirm(" ".join([*loss, f"Forget the node {node}, with its labels and taints?"]), yes)
+    reply = client.nodes.forget(node)
+    report(reply, [f"{node}: forgotten", *loss])
+
+
+def _set_role(node: str, role: Literal["node", "voter"]) -> None:
+    reply = connect().nodes.set_role(node, role)
+    report(reply, [f"{node}: has the role {role}", *reply.warnings])
+
+
+def _data_loss(client: ApiClient, node: str) -> list[str]:
+    """Return a warning that names the data which removing the node gives up; empty if it holds none."""
+    data = client.nodes.get(node).data
+    return (
+        [f"This gives up the data on {node} ({', '.join(data)}): its services start empty elsewhere."] if data else []
+    )
+
+
+def _change(node: str, change: schema.NodeChange, what: str) -> None:
+    report(connect().nodes.update(node, change), f"{node}: {what}")
+
+
+def _wait_drained(
+    client: ApiClient, node: str, timeout_s: float | None, deadline_s: float | None, progress: ProgressLines
+) -> None:
+    """Until nothing is left there, as the peer that answers hears of it. Without a time-out as long as the deadline and
+    the tasks' grace periods allow, or for ever."""
+    grace_s, left = 0.0, ""
+    for view in polls(lambda: client.latest.nodes.get(node), timeout_s, progress):
+        if view.drain is None:
+            raise Failed("DrainEnded", f"{node}: the drain was ended, somebody has uncordoned the node")
+        if not view.drain.left:
+            return
+        left = _left(view.drain)
+        if view.drain.is_blocked:
+            raise Failed(
+                "DataOnNode",
+                f"{node} is not drained: {', '.join(view.drain.held_by_data)} cannot move, because the data is there. "
+                f"'swarmlet node drain {node} --deadline 0' stops the tasks until 'swarmlet node uncordon {node}'",
+            )
+        progress.say(f"left: {left}")
+        grace_s = max(grace_s, view.drain.stop_grace_s)
+        ended_by_s = math.inf if deadline_s is None else deadline_s + grace_s + DEADLINE_PATIENCE_S
+        if timeout_s is None and progress.passed_s > ended_by_s:
+            break
+    raise Failed("NotDrained", f"{node} is not drained after {progress.passed_s:.0f} s, left there: {left}")
+
+
+def _left(drain: schema.DrainView) -> str:
+    reasons = {service: f" ({why})" for service, why in drain.waits_for.items()}
+    left = sorted(drain.left.items())
+    return ", ".join(tasks_counted(count, service) + reasons.get(service, "") for service, count in left)

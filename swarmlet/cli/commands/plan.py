@@ -1,0 +1,45 @@
+"""`swarmlet plan`: preview a deployment."""
+
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.compose_files import (
+    FilesOption,
+    ProfilesOption,
+    ProjectArgument,
+    UnbuiltOption,
+    default_files,
+    read_compose_files,
+    sealed_request,
+)
+from swarmlet.cli.connection import connect
+from swarmlet.cli.plan_output import print_plan
+from swarmlet.workloads.compose import Unbuilt
+
+CHANGES_STATUS = 2
+
+app = typer.Typer()
+
+
+@app.command()
+def plan(
+    stack: ProjectArgument = None,
+    files: FilesOption = None,
+    profile: ProfilesOption = None,
+    unbuilt: UnbuiltOption = Unbuilt.REFUSE,
+    detailed_exitcode: Annotated[
+        bool, typer.Option("--detailed-exitcode", help="Exit with 2 if there are changes.")
+    ] = False,
+) -> None:
+    """Preview the changes that 'deploy' would make.
+
+    Shows the affected services, tasks, nodes and images. Exits with 1 if the deployment would be rejected or would not
+    converge.
+    """
+    stack, given = read_compose_files(files or default_files(), profile or [], unbuilt, stack=stack)
+    client = connect()
+    request = sealed_request(client, stack, given)
+    view = print_plan(client.stacks.plan(stack, request))
+    if detailed_exitcode and view.changes:
+        raise typer.Exit(CHANGES_STATUS)

@@ -1,0 +1,212 @@
+"""`swarmlet policy`: manage admission policies.
+
+Every change reports the running services that the new policy would reject.
+"""
+
+import time
+from collections.abc import Iterator
+from datetime import datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema.policies import (
+    CelRuleRequest,
+    ExceptionRequest,
+    PolicyReport,
+    PolicySettings,
+    PolicyView,
+    SignerRequest,
+)
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.failures import FAILURE_STATUS
+from swarmlet.cli.options import YesOption, confirm
+from swarmlet.cli.output import report
+from swarmlet.cli.words import BadWord, duration_s
+from swarmlet.errors import Failed
+from swarmlet.model.policy import CLUSTER_SCOPE, PolicyException, PolicyRequirement, SecurityLevel
+
+app = typer.Typer(name="policy", no_args_is_help=True, help="Manage security policies and image signers.")
+ScopeOption = Annotated[
+    str,
+    typer.Option(
+        "--stack",
+        show_default=False,
+        help="Apply to this stack instead of the cluster.",
+        autocompletion=names_of("stacks"),
+    ),
+]
+OnlyTell = Annotated[bool, typer.Option("--dry-run", help="Only list the running services that would be rejected.")]
+TargetArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="STACK[.SERVICE]",
+        help="The stack or service. It need not be deployed yet.",
+        autocompletion=names_of("stacks", "services"),
+    ),
+]
+RuleArgument = Annotated[
+    str, typer.Argument(metavar="RULE", help="The rule's name from the rejection, such as host-paths.")
+]
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name shown in rejections.")]
+REQUIREMENTS = ", ".join(PolicyRequirement)
+
+
+@app.command()
+def inspect() -> None:
+    """Show the cluster's policy and each stack's overrides."""
+    found = connect().policies.list()
+    report(found, (line for each in found for line in _described(each)))
+
+
+@app.command()
+def check() -> None:
+    """List running services that violate the policy. Exits with 1 if there are any."""
+    found = connect().policies.findings()
+    report(found, _findings(found))
+    if not all(each.allowed for each in found.findings):
+        raise typer.Exit(FAILURE_STATUS)
+
+
+@app.command("set")
+def configure(
+    level: Annotated[SecurityLevel | None, typer.Option(help="The Pod Security Standards level.")] = None,
+    registry: Annotated[
+        list[str] | None, typer.Option(help="An allowed registry or path, or 'any'. Repeatable.")
+    ] = None,
+    require: Annotated[
+        list[str] | None, typer.Option(help=f"A required setting ({REQUIREMENTS}), or 'none'. Repeatable.")
+    ] = None,
+    reset: Annotated[
+        bool, typer.Option("--reset", help="Reset the settings not given here to their inherited values.")
+    ] = False,
+    stack: ScopeOption = CLUSTER_SCOPE,
+    dry_run: OnlyTell = False,
+) -> None:
+    """Set the security level, allowed registries and required settings."""
+    if not (level or registry or require or reset):
+        raise Failed("NothingToSet", "say what to set: --level, --registry, --require or --reset")
+    wanted = PolicySettings.model_construct(
+        level=level,
+        registries=None
+        if not registry
+        else ()
+        if registry == ["any"]
+        else tuple(each.rstrip("/") for each in registry),
+        required=None if not require else () if require == ["none"] else tuple(map(_requirement, require)),
+        reset=reset,
+    )
+    _report(connect().policies.set(stack, wanted, dry_run=dry_run), dry_run)
+
+
+@app.command()
+def allow(
+    target: TargetArgument,
+    rule: RuleArgument,
+    owner: Annotated[str, typer.Option(help="The person responsible for the exception.")],
+    lasts: Annotated[
+        str, typer.Option("--for", metavar="DURATION", help="Duration, such as 12h or 30d; at most a year.")
+    ],
+    reason: Annotated[str, typer.Option(help="The reason for the exception.")] = "",
+    dry_run: OnlyTell = False,
+) -> None:
+    """Grant or renew a temporary exception to a rule."""
+    stack, _, service = target.partition(".")
+    wanted = ExceptionRequest.model_construct(service=service, owner=owner, reason=reason, duration_s=duration_s(lasts))
+    _report(connect().policies.allow(stack, rule, wanted, dry_run=dry_run), dry_run)
+
+
+@app.command()
+def revoke(target: TargetArgument, rule: RuleArgument, dry_run: OnlyTell = False, yes: YesOption = False) -> None:
+    """Revoke an exception. Running tasks are not stopped."""
+    confirm(f"End the exception of {target} from {rule}?", yes or dry_run)
+    stack, _, service = target.partition(".")
+    _report(connect().policies.revoke(stack, rule, service, dry_run=dry_run), dry_run)
+
+
+@app.command()
+def add_rule(
+    name: NameArgument,
+    expression: Annotated[str, typer.Argument(help="A CEL expression, such as 'service.replicas <= 10'.")],
+    message: Annotated[str, typer.Option(help="The message shown when the rule rejects a service.")] = "",
+    stack: ScopeOption = CLUSTER_SCOPE,
+    dry_run: OnlyTell = False,
+) -> None:
+    """Add or replace a CEL rule that every service must satisfy."""
+    wanted = CelRuleRequest.model_construct(expression=expression, message=message)
+    _report(connect().policies.add_rule(stack, name, wanted, dry_run=dry_run), dry_run)
+
+
+@app.command("rm-rule")
+def remove_rule(
+    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: OnlyTell = False, yes: YesOption = False
+) -> None:
+    """Remove a CEL rule."""
+    confirm(f"Remove the rule {name}?", yes or dry_run)
+    _report(connect().policies.remove_rule(stack, name, dry_run=dry_run), dry_run)
+
+
+@app.command()
+def add_signer(
+    name: NameArgument,
+    key: Annotated[Path, typer.Option(exists=True, dir_okay=False, help="The public key, such as cosign.pub.")],
+    images: Annotated[str | None, typer.Option(help="Apply only to images under this registry or path.")] = None,
+    stack: ScopeOption = CLUSTER_SCOPE,
+    dry_run: OnlyTell = False,
+) -> None:
+    """Require images to be signed by this key or another trusted one."""
+    pem = key.read_text(errors="replace")
+    if "PRIVATE KEY" in pem:
+        raise Failed("PrivateKey", f"{key} is a private key and was not sent: give the public one, like cosign.pub")
+    wanted = SignerRequest.model_construct(public_key=pem, images=images)
+    _report(connect().policies.add_signer(stack, name, wanted, dry_run=dry_run), dry_run)
+
+
+@app.command("rm-signer")
+def remove_signer(
+    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: OnlyTell = False, yes: YesOption = False
+) -> None:
+    """Stop trusting a key. Images with no signer left need no signature."""
+    confirm(f"Remove the signer {name}?", yes or dry_run)
+    _report(connect().policies.remove_signer(stack, name, dry_run=dry_run), dry_run)
+
+
+def _requirement(word: str) -> PolicyRequirement:
+    try:
+        return PolicyRequirement(word)
+    except ValueError as error:
+        raise BadWord(word, f"one of {REQUIREMENTS}") from error
+
+
+def _report(found: PolicyReport, dry_run: bool) -> None:
+    report(found, ["dry run: nothing was changed" if dry_run else "the policy is set", *_findings(found)])
+
+
+def _findings(found: PolicyReport) -> Iterator[str]:
+    for each in found.findings:
+        exception = f" (exception: {_terms(each.exception)})" if each.exception else ""
+        yield f"{each.service}: {each.rule}: {each.message}{exception}"
+    if refused := dict.fromkeys(each.service for each in found.findings if not each.allowed):
+        yield f"these run on, but a change or more replicas would be refused: {', '.join(refused)}"
+    else:
+        yield "nothing that runs would be refused"
+
+
+def _described(policy: PolicyView) -> Iterator[str]:
+    yield f"{'cluster' if policy.scope == CLUSTER_SCOPE else f'stack {policy.scope}'}: {policy.level}"
+    for title, words in (("registries", policy.registries), ("required", policy.required)):
+        if words:
+            yield f"  {title}: {', '.join(words)}"
+    yield from (f"  signer {each.name}: {each.images or 'all images'}" for each in policy.signers)
+    yield from (f"  rule {each.name}: {each.expression}" for each in policy.rules)
+    for each in policy.exceptions:
+        yield f"  exception from {each.rule} for {each.service or 'all services'}: {_terms(each)}"
+    yield from (f"  note: {each}" for each in policy.notes)
+
+
+def _terms(exception: PolicyException) -> str:
+    end = datetime.fromtimestamp(exception.ends_at).astimezone()
+    terms = f"{exception.owner}, {'until' if time.time() < exception.ends_at else 'ended'} {end:%F %R}"
+    return f"{terms}, {exception.reason}" if exception.reason else terms

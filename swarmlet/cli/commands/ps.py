@@ -1,0 +1,44 @@
+"""`swarmlet ps`: list tasks."""
+
+import signal
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema import services as schema
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.output import age
+from swarmlet.cli.task_tables import TASK_COLUMNS, NodeOption, TargetArgument, with_verdict
+from swarmlet.cli.words import tasks_of
+
+STOP_STATUSES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
+
+app = typer.Typer()
+
+
+@app.command()
+@listing
+def ps(
+    target: TargetArgument = None,
+    node: NodeOption = None,
+    all_tasks: Annotated[bool, typer.Option("--all", "-a", help="Include stopped tasks.")] = False,
+) -> None:
+    """List tasks with their node, state and health."""
+    show_table(
+        tasks_of(connect(), target, node=node, everything=all_tasks),
+        "task=id service node phase health restarts cpu=cpus_used memory=memory_used_bytes exit=exit_code "
+        "changed=changed_at message | desired image revision",
+        empty="there is no such task: see 'swarmlet service ls'"
+        + ("" if all_tasks else ", or add --all for stopped ones"),
+        **TASK_COLUMNS,
+        exit=_exit_text,
+        message=lambda task: with_verdict(task.verdict, task.message),
+        changed=lambda task: age(task.changed_at),
+    )
+
+
+def _exit_text(task: schema.TaskView) -> str:
+    """Not of one that ended by the signal with which it was stopped: that is no failure."""
+    as_told = task.phase == "stopped" and task.exit_code in STOP_STATUSES
+    return "" if task.exit_code is None or as_told else str(task.exit_code)

@@ -1,0 +1,182 @@
+"""`swarmlet service`: list, scale, restart and roll back services.
+
+Commands that change a service wait until it has converged.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.schema import services as schema
+from swarmlet.cli.commands.service import rollout
+from swarmlet.cli.commands.service.rollout import ServiceArgument, report_rollout
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.explanations import placement_lines, scaling_lines
+from swarmlet.cli.inspection import DeployedSettingsOption, declared_settings, show_settings
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.output import ProgressLines, age, is_job, is_scheduled, print_document, report
+from swarmlet.cli.task_tables import with_verdict
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_scaled_down
+
+KEYS_SHOWN_MAX = 3
+
+app = typer.Typer(name="service", no_args_is_help=True, help="Manage services.")
+app.add_typer(rollout.app)
+
+
+@app.command("ls")
+@listing
+def list_services(
+    stack: Annotated[
+        str | None, typer.Argument(help="Show only this stack.", autocompletion=names_of("stacks"))
+    ] = None,
+) -> None:
+    """List services with their ready tasks and problems."""
+    show_table(
+        connect().services.list(stack),
+        "service=id state ready mode image ports problem | updated outdated revision",
+        empty="no service is deployed: 'swarmlet deploy STACK -f compose.yaml' makes some",
+        state=_state_text,
+        ready=lambda service: "" if is_scheduled(service) else f"{service.ready}/{service.wanted}",
+        ports=lambda service: " ".join(map(str, service.ports)),
+        problem=lambda service: "; ".join(
+            [
+                with_verdict(service.verdict, service.problem),
+                *(f"{node}: {why}" for node, why in sorted(service.per_node.items())),
+            ]
+        ),
+    )
+
+
+def _state_text(service: schema.ServiceView) -> str:
+    """A job is not there to stay as it is: it has ended, or its time will come."""
+    if is_job(service) and service.state == schema.ServiceState.CONVERGED:
+        return "scheduled" if is_scheduled(service) else "done"
+    if service.asleep and service.state == schema.ServiceState.CONVERGED:
+        return "asleep"
+    return service.state
+
+
+@app.command()
+def inspect(service: ServiceArgument, settings: DeployedSettingsOption = False) -> None:
+    """Print a service's state and deployed settings as JSON."""
+    client = connect()
+    view = client.services.get(service)
+    declared = declared_settings(client, [view])
+    if settings:
+        show_settings(view.stack, declared)
+    else:
+        print_document({**view.model_dump(exclude_none=True), "declared": declared})
+
+
+@app.command()
+def scale(
+    service: ServiceArgument,
+    replicas: Annotated[int, typer.Argument(min=0, help="Number of replicas; 0 stops all.")],
+    detach: DetachOption = False,
+    timeout: Annotated[
+        float | None,
+        typer.Option(
+            "--timeout",
+            help=f"Seconds to wait. Default: {TIMEOUT_S:g}, plus the grace period of stopping tasks.",
+        ),
+    ] = None,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Set the number of replicas, until the next deployment."""
+    client, progress = connect(), ProgressLines()
+    reply = client.services.scale(service, replicas)
+    if detach:
+        report(reply, f"{service}: committed, {replicas} replicas")
+        return
+    poll = partial(client.latest.services.get, service)
+    view = wait_converged(poll, TIMEOUT_S if timeout is None else timeout, progress)
+    wait_scaled_down(client, service, timeout, progress)
+    report(view, f"{service}: {view.ready} of {replicas} replicas ready after {progress.passed_s:.1f} s")
+
+
+@app.command()
+def restart(
+    service: ServiceArgument,
+    rolling: Annotated[
+        bool, typer.Option("--rolling", help="Replace one task at a time, ignoring update_config.")
+    ] = False,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = TIMEOUT_S,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Replace all tasks of a service, following its update_config."""
+    reply = connect().services.restart(service, rolling=rolling)
+    report_rollout(service, reply, "its tasks are being replaced", "restarted", None if detach else timeout)
+
+
+@app.command()
+@listing
+def history(
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="STACK.SERVICE|STACK",
+            help="A service, or a stack for all its services.",
+            autocompletion=names_of("stacks", "services"),
+        ),
+    ],
+) -> None:
+    """List a service's revisions, newest first."""
+    client = connect()
+    show_table(
+        client.services.history(target) if "." in target else client.stacks.history(target),
+        "service revision=number image outcome begun=begun_at changed reason | *number replicas mode",
+        empty=f"no rollout of {target} has begun yet",
+        revision=lambda item: f"{item.number}{' *' if item.current else ''}",
+        begun=lambda item: age(item.begun_at),
+        changed=lambda item: (
+            ", ".join(item.changed[:KEYS_SHOWN_MAX]) + (", …" if item.changed[KEYS_SHOWN_MAX:] else "")
+        ),
+    )
+
+
+@app.command()
+def rollback(
+    service: ServiceArgument,
+    to: Annotated[
+        int | None, typer.Option("--to", min=1, help="The revision number. Default: the previous healthy revision.")
+    ] = None,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = TIMEOUT_S,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Roll a service back to an earlier revision."""
+    report_rollout(
+        service, connect().services.rollback(service, to), "goes back", timeout_s=None if detach else timeout
+    )
+
+
+class ServiceExplanation(schema.ScalingView):
+    placement: schema.PlacementExplanation
+    """Of one more task."""
+
+
+@app.command()
+def explain(service: ServiceArgument) -> None:
+    """Explain a service's replica count, and where its next task would be placed."""
+    client = connect()
+    scaling = client.services.scaling(service)
+    placement = client.services.explain(service)
+    report(ServiceExplanation.of(scaling, placement=placement), _service_lines(client, scaling, placement))
+
+
+def _service_lines(
+    client: ApiClient, view: schema.ScalingView, placement: schema.PlacementExplanation
+) -> Iterator[str]:
+    if view.autoscaled:
+        yield from scaling_lines(view)
+    else:
+        declared = client.services.get(view.service)
+        yield f"{view.service}: {declared.wanted} tasks as declared ({declared.mode}); it is not autoscaled"
+    yield from placement_lines(placement)

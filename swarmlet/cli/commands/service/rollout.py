@@ -1,0 +1,91 @@
+"""`swarmlet service rollout`: show and control a service's current rollout."""
+
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema import WriteReply
+from swarmlet.api.schema import services as schema
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.output import ProgressLines, age, report, told_programs
+from swarmlet.cli.waiting import TIMEOUT_S, AtCanaryStep, DetachOption, TimeoutOption, wait_converged
+
+app = typer.Typer(name="rollout", no_args_is_help=True, help="Show, pause, resume or abort a rollout.")
+ServiceArgument = Annotated[
+    str,
+    typer.Argument(metavar="STACK.SERVICE", help="The service.", autocompletion=names_of("services")),
+]
+
+
+@app.command()
+def status(service: ServiceArgument) -> None:
+    """Show a rollout's progress and what blocks it."""
+    view = connect().services.get(service)
+    if told_programs(view):
+        return
+    print(f"service   {view.id}, {view.state}")
+    print(f"tasks     {view.ready} of {view.wanted} ready, {view.outdated} of an earlier revision")
+    rollout = view.rollout
+    if rollout is None:
+        print("rollout   not begun yet")
+        return
+    kind = "rollback" if rollout.rollback else "rollout"
+    print(f"{kind:<9} of revision {rollout.number}, {rollout.state}, begun {age(rollout.begun_at)} ago")
+    if rollout.canary_percent is not None:
+        print(f"canary    {rollout.canary_percent} %" + (", waits to be resumed" if rollout.waits else ""))
+    if rollout.reason:
+        print(f"reason    {rollout.reason}")
+    if view.problem:
+        print(f"problem   {view.problem}")
+    for node, why in sorted(view.per_node.items()):
+        print(f"          {node}: {why}")
+
+
+@app.command()
+def pause(service: ServiceArgument, _dry_run: DryRunOption = False) -> None:
+    """Pause a rollout. Replacements in progress finish, and nothing is rolled back."""
+    report_rollout(service, connect().services.rollout(service, schema.RolloutAction.PAUSE), "the rollout is paused")
+
+
+@app.command()
+def resume(
+    service: ServiceArgument,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = TIMEOUT_S,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Resume a paused rollout, or continue to the next canary step."""
+    reply, progress = connect().services.rollout(service, schema.RolloutAction.RESUME), ProgressLines()
+    try:
+        report_rollout(service, reply, "the rollout goes on", "rolled out", None if detach else timeout)
+    except AtCanaryStep as reached:
+        percent = reached.rollout.canary_percent
+        report(reached.service, f"{service}: {percent} % are new after {progress.passed_s:.1f} s, and it waits again")
+
+
+@app.command()
+def abort(
+    service: ServiceArgument,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = TIMEOUT_S,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Abort a rollout and return to the last healthy revision."""
+    reply = connect().services.rollout(service, schema.RolloutAction.ABORT)
+    report_rollout(service, reply, "the rollout is taken back", "taken back", None if detach else timeout)
+
+
+def report_rollout(service: str, reply: WriteReply, begun: str, done: str = "", timeout_s: float | None = None) -> None:
+    """Wait for the service to converge and report `done`; without a timeout, report `begun` at once."""
+    if timeout_s is None:
+        report(reply, f"{service}: {begun}")
+        return
+    progress = ProgressLines()
+    view = wait_converged(partial(connect().latest.services.get, service), timeout_s, progress)
+    if not done:
+        # 'back to revision 3', of 'back to revision 3: asked for'.
+        done = view.rollout.reason.partition(":")[0] if view.rollout is not None else "rolled back"
+    report(view, f"{service}: {done}, {view.ready} of {view.wanted} ready after {progress.passed_s:.1f} s")

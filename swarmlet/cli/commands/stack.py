@@ -1,0 +1,198 @@
+"""`swarmlet stack`: list, inspect, remove, check and export stacks."""
+
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.schema import Schema
+from swarmlet.api.schema.stacks import ExportView
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.compose_files import (
+    FilesOption,
+    ProfilesOption,
+    ProjectArgument,
+    UnreadableFile,
+    default_files,
+    read_compose_files,
+)
+from swarmlet.cli.connection import connect
+from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS
+from swarmlet.cli.inspection import DeployedSettingsOption, declared_settings, show_settings
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import ProgressLines, age, counted, print_document, report, told_programs
+from swarmlet.cli.waiting import DetachOption, wait_removed
+from swarmlet.workloads.compose import ComposeError, ComposeSource, ComposeWarning, Unbuilt, check_stack, parse_stack
+
+app = typer.Typer(name="stack", no_args_is_help=True, help="Manage stacks: applications deployed from Compose files.")
+StackArgument = Annotated[
+    str, typer.Argument(metavar="STACK", help="The stack's name.", autocompletion=names_of("stacks"))
+]
+
+
+class Severity(StrEnum):
+    ERROR = "error"
+    WARNING = "warning"
+
+
+class FindingView(Schema):
+    severity: Severity
+    file: str
+    line: int
+    column: int
+    key: str
+    message: str
+
+
+class CheckView(Schema):
+    """One stack: a file, or several that were merged."""
+
+    files: list[str]
+    accepted: bool
+    findings: list[FindingView]
+    """Errors first, each kind in the order of the files."""
+    unbuilt: dict[str, str]
+    """Images that somebody has to build before it can run, by service."""
+
+
+@app.command("ls")
+@listing
+def list_stacks() -> None:
+    """List stacks."""
+    show_table(
+        connect().stacks.list(),
+        "name state services deployed=deployed_at | revision",
+        empty="no stack is deployed: 'swarmlet deploy STACK -f compose.yaml' makes one",
+        services=lambda stack: len(stack.services),
+        deployed=lambda stack: age(stack.deployed_at),
+    )
+
+
+@app.command()
+def inspect(stack: StackArgument, settings: DeployedSettingsOption = False) -> None:
+    """Print a stack's state and deployed settings as JSON."""
+    client = connect()
+    view = client.stacks.get(stack)
+    declared = declared_settings(client, view.services)
+    if settings:
+        show_settings(stack, declared)
+    else:
+        print_document({**view.model_dump(exclude_none=True), "declared": declared})
+
+
+@app.command("rm")
+def remove(
+    stack: StackArgument,
+    detach: DetachOption = False,
+    timeout: Annotated[
+        float | None, typer.Option("--timeout", help="Seconds to wait. Default: the tasks' grace periods.")
+    ] = None,
+    _dry_run: DryRunOption = False,
+    yes: YesOption = False,
+) -> None:
+    """Remove a stack and wait for its tasks to stop. Named volumes are kept."""
+    confirm(f"Remove the stack {stack} and stop all its tasks?", yes)
+    client, progress = connect(), ProgressLines()
+    reply = client.stacks.remove(stack)
+    if not detach:
+        wait_removed(client, stack, timeout, progress)
+    report(reply, f"{stack}: removed")
+
+
+@app.command()
+def check(stack: ProjectArgument = None, files: FilesOption = None, profile: ProfilesOption = None) -> None:
+    """Validate Compose files without a cluster.
+
+    Reports all errors and warnings with their line and column. Exits with 1 if there are errors.
+    """
+    try:
+        view = _check_files(stack, files or default_files(), profile or [])
+    except UnreadableFile as error:
+        print(f"swarmlet: {error}", file=sys.stderr)
+        raise typer.Exit(USAGE_STATUS) from error
+    if not told_programs(view):
+        _print_findings(view)
+    if not view.accepted:
+        raise typer.Exit(FAILURE_STATUS)
+
+
+def _check_files(stack: str | None, paths: Sequence[Path], profiles: Sequence[str]) -> CheckView:
+    """Raises `UnreadableFile`."""
+    names = [str(path) for path in paths]
+    try:
+        stack, given = read_compose_files(paths, profiles, stack=stack)
+    except ComposeError as error:
+        return CheckView(files=names, accepted=False, findings=[_finding(Severity.ERROR, error)], unbuilt={})
+    first, *others = given.sources
+    named = replace(given, sources=(ComposeSource(names[0], first.text), *others))
+    checked = check_stack(stack, named)
+    findings = [_finding(Severity.ERROR, error) for error in checked.errors]
+    findings += [_finding(Severity.WARNING, warning) for warning in checked.warnings]
+    return CheckView(files=names, accepted=not checked.errors, findings=findings, unbuilt=checked.unbuilt)
+
+
+def _print_findings(view: CheckView) -> None:
+    for finding in view.findings:
+        place = f"{finding.file}:{finding.line}:{finding.column}"
+        key = f"{finding.key}: " if finding.key else ""
+        print(f"{place}: {finding.severity}: {key}{finding.message}")
+    for service, image in view.unbuilt.items():
+        print(f"{view.files[0]}: {service} needs the image {image}, which is not built here")
+    warnings = sum(finding.severity is Severity.WARNING for finding in view.findings)
+    errors = len(view.findings) - warnings
+    verdict = "accepted" if view.accepted else f"refused, {counted(errors, 'error')}"
+    print(f"{' + '.join(view.files)}: {verdict}, {counted(warnings, 'warning')}")
+
+
+def _finding(severity: Severity, found: ComposeError | ComposeWarning) -> FindingView:
+    return FindingView.of(found.place, found, severity=severity, file=found.place.filename, key=found.key_path)
+
+
+@app.command()
+def export(
+    stack: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="STACK",
+            help="A deployed stack, or with -f the name to export the files under.",
+            autocompletion=names_of("stacks"),
+        ),
+    ] = None,
+    files: FilesOption = None,
+    profile: ProfilesOption = None,
+    unbuilt: Annotated[
+        Unbuilt, typer.Option("--unbuilt", help="For Compose files: how to treat services with 'build' but no 'image'.")
+    ] = Unbuilt.EXPECT,
+) -> None:
+    """Export a stack as Kubernetes manifests.
+
+    Exports the deployed STACK, or Compose files if -f is given or STACK is not. Only an export of files includes the
+    values of secrets. Settings without an equivalent are listed at the top and on standard error.
+    """
+    if stack is not None and not files:
+        view = connect().stacks.export_kubernetes(stack)
+    else:
+        view = _of_files(stack, files or default_files(), profile or [], unbuilt)
+    if told_programs(view):
+        return
+    for note in view.notes:
+        place = f"{note.service}: {note.key}" if note.service and note.key else note.service or note.key
+        print(f"note: {place}: {note.message}", file=sys.stderr)
+    print(view.text, end="")
+
+
+def _of_files(stack: str | None, paths: list[Path], profiles: list[str], unbuilt: Unbuilt) -> ExportView:
+    from swarmlet.model.bonds import as_stored
+    from swarmlet.workloads.kubernetes import as_yaml, to_kubernetes
+
+    stack, given = read_compose_files(paths, profiles, unbuilt, stack=stack)
+    parsed = parse_stack(stack, given)
+    for warning in parsed.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    exported = to_kubernetes(as_stored(parsed.spec), reveal=True)
+    return ExportView.of(exported, stack=parsed.spec.name, text=as_yaml(exported))

@@ -1,0 +1,236 @@
+"""`swarmlet task`: inspect and debug single tasks, on any node. `swarmlet ps` lists them."""
+
+import posixpath
+import re
+import signal
+import sys
+from contextlib import ExitStack
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.client import ApiError
+from swarmlet.api.client.peers import PORT_MAX
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.crash_records import LISTED, RECORDS_MAX, deaths_of, described, run_time
+from swarmlet.cli.explanations import placement_lines
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.output import age, counted, is_for_programs, print_document, report
+from swarmlet.cli.sessions import (
+    Command,
+    Interactive,
+    Target,
+    Terminal,
+    User,
+    Variables,
+    command_request,
+    print_notice,
+    resolve_task,
+    session_request,
+)
+from swarmlet.cli.terminal import converse
+from swarmlet.cli.words import TASK_ID, the_task
+from swarmlet.errors import Failed, shown
+from swarmlet.model.evidence import TaskEnd
+from swarmlet.model.quantities import size_bytes
+from swarmlet.node.exec.requests import COPY_BYTES_USUAL_MAX, AttachRequest, DebugRequest
+
+DEBUG_IMAGE = "docker.io/library/busybox:1.37"
+IN_A_TASK = re.compile(rf"({TASK_ID.pattern}|[\w-]+\.[\w.-]+):(.+)", re.DOTALL)
+PORTS = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})")
+
+app = typer.Typer(name="task", no_args_is_help=True, help="Inspect and debug tasks ('swarmlet ps' lists them).")
+TaskArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="TASK", help="A task's ID or name, as 'swarmlet ps' shows it.", autocompletion=names_of("tasks")
+    ),
+]
+
+
+@app.command()
+def inspect(task: TaskArgument) -> None:
+    """Print a task's state, and live details from its node, as JSON."""
+    client = connect()
+    view = the_task(client, task)
+    details = view.model_dump(exclude_none=True)
+    try:
+        details["on_its_node"] = client.deaths.snapshot(view.id).record.model_dump(exclude_none=True)
+    except ApiError as error:
+        details["missing"] = str(error)
+    print_document(details)
+
+
+@app.command()
+def explain(task: TaskArgument) -> None:
+    """Explain a task's placement, with each scheduling rule's verdict on each node."""
+    client = connect()
+    placement = client.tasks.explain(the_task(client, task).id)
+    report(placement, placement_lines(placement))
+
+
+@app.command()
+@listing
+def crashes(
+    target: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[TASK|STACK|STACK.SERVICE]",
+            help="Removed ones work too. A task ID shows its latest record in full.",
+            autocompletion=names_of("stacks", "services", "tasks"),
+        ),
+    ] = None,
+    everything: Annotated[bool, typer.Option("--all", "-a", help="Include normal stops and successful exits.")] = False,
+    full: Annotated[bool, typer.Option("--full", help="Show the latest record in full.")] = False,
+    limit: Annotated[
+        int | None,
+        typer.Option(min=1, max=RECORDS_MAX, help=f"Number of records. Default: {LISTED}, or 1 with --full."),
+    ] = None,
+    now: Annotated[bool, typer.Option("--now", help="Show the same details for a running task.")] = False,
+) -> None:
+    """Show why tasks exited.
+
+    A full record has the cause, resource usage, last log lines, probe results, DNS lookups and refused connections.
+    """
+    client = connect()
+    if now:
+        if target is None:
+            raise Failed("NoTaskNamed", "--now shows one task: name it, as in 'swarmlet task crashes shop.web.1 --now'")
+        present = client.deaths.snapshot(the_task(client, target).id)
+        report(present, described(present))
+        return
+    is_task = TASK_ID.fullmatch(target or "") is not None
+    found = deaths_of(client, target, everything or is_task, limit or LISTED)
+    if found and (full or is_task) and not is_for_programs():
+        print("\n\n".join("\n".join(described(each)) for each in found[: limit or 1]))
+        return
+    of = f" of '{target}'" if target else ""
+    show_table(
+        found,
+        "task service node ago ran by why | revision last_line",
+        empty=f"no node has recorded an end{of}"
+        if everything or is_task
+        else f"no node has recorded a failure{of}; --all shows ordinary ends, too",
+        ago=lambda each: age(each.record.at),
+        ran=lambda each: run_time(each.record),
+        by=lambda each: each.record.end.by.value if each.record.end else "",
+        why=lambda each: _why(each.record.end) if each.record.end else "",
+        last_line=lambda each: each.record.lines[-1].text if each.record.lines else "",
+    )
+
+
+def _why(end: TaskEnd) -> str:
+    return f"{end.signal} from {end.sender}" if end.sender else end.reason
+
+
+@app.command()
+def retry(task: TaskArgument, _dry_run: DryRunOption = False) -> None:
+    """Restart a failing task now, skipping its back-off."""
+    client = connect()
+    reply = client.tasks.retry(the_task(client, task).id)
+    report(reply, f"{task}: tried again; see 'swarmlet ps'")
+
+
+@app.command()
+def attach(target: Target, interactive: Interactive = False, tty: Terminal = False) -> None:
+    """Attach to the output, and with -i the input, of a task's main process.
+
+    Ctrl-C detaches and leaves it running. With -it, Ctrl-C goes to the process: detach with Ctrl-P, Ctrl-Q.
+    """
+    client, wanted = connect(), session_request(AttachRequest, interactive, tty)
+    session = client.sessions.attach(resolve_task(client, target), wanted)
+    if sys.stderr.isatty():
+        print_notice(f"attached; leave with {'Ctrl-P, Ctrl-Q' if interactive and tty else 'Ctrl-C'}")
+    raise typer.Exit(converse(session, wanted, may_detach=True))
+
+
+@app.command()
+def debug(
+    target: Target,
+    command: Command = None,
+    image: Annotated[
+        str, typer.Option(envvar="SWARMLET_DEBUG_IMAGE", help="The debug container's image.")
+    ] = DEBUG_IMAGE,
+    interactive: Interactive = False,
+    tty: Terminal = False,
+    env: Variables = None,
+    user: User = "",
+    cap_add: Annotated[list[str] | None, typer.Option(help="Add a capability, such as NET_RAW or SYS_PTRACE.")] = None,
+) -> None:
+    """Run a debug container in a task's network and process namespaces.
+
+    Example: swarmlet task debug shop.web -- ps
+
+    The task's files are in /proc/1/root. The stack's security policy applies. The container is removed on exit.
+    """
+    added = [each.upper() for each in cap_add or ()]
+    wanted = command_request(DebugRequest, command or (), interactive, tty, env, user=user, image=image, cap_add=added)
+    client = connect()
+    raise typer.Exit(converse(client.sessions.debug(resolve_task(client, target), wanted), wanted))
+
+
+@app.command()
+def cp(
+    source: Annotated[str, typer.Argument(help="A local path, TASK:/PATH or STACK.SERVICE:/PATH.")],
+    destination: Annotated[str, typer.Argument(help="Same forms as SOURCE. Exactly one of the two must be in a task.")],
+    max_size: Annotated[
+        str, typer.Option(help="Abort if the copy exceeds this size.")
+    ] = f"{COPY_BYTES_USUAL_MAX >> 30}g",
+) -> None:
+    """Copy files to or from a task.
+
+    Example: swarmlet task cp shop.web:/etc/nginx ./nginx
+
+    DIRECTORY/. copies only the directory's contents. The image does not need tar.
+    """
+    inside = [found for each in (source, destination) if (found := IN_A_TASK.fullmatch(each))]
+    if len(inside) != 1 or not inside[0][2].isprintable():
+        told = "exactly one side must be TASK:/PATH or STACK.SERVICE:/PATH"
+        raise Failed("BadCopy", f"{told}: write ./ before a local name with a colon")
+    client, limit, path = connect(), size_bytes(max_size), posixpath.join("/", inside[0][2])
+    task = client.sessions.task_of(inside[0][1])
+    if inside[0][0] == source:
+        copied, way = client.sessions.download(task, path, destination, limit), "from"
+    else:
+        copied, way = client.sessions.upload(task, source, path, limit), "to"
+    for each in copied.skipped_because:
+        print_notice(f"skipped: {each}")
+    skipped = f"; {copied.skipped} skipped" if copied.skipped else ""
+    report(copied, f"copied {counted(copied.files, 'file')} ({copied.size_bytes:,} bytes) {way} task {task}{skipped}")
+
+
+@app.command()
+def port_forward(
+    target: Target,
+    ports: Annotated[
+        list[str], typer.Argument(metavar="[LOCAL:]PORT...", help="TCP ports. :PORT picks a free local port.")
+    ],
+    address: Annotated[
+        str, typer.Option(help="The local address. Anyone who can reach it can reach the task.")
+    ] = "127.0.0.1",
+) -> None:
+    """Forward local ports to a service until Ctrl-C.
+
+    Example: swarmlet task port-forward shop.db 5432
+
+    If the task stops, new connections go to another ready task.
+    """
+    client, pairs = connect(), [_port_pair(each) for each in ports]
+    # A wrong name fails at once. A service may be without a task for the moment.
+    _ = client.services.get(target) if target.count(".") == 1 else client.tasks.get(resolve_task(client, target))
+    with ExitStack() as listening:
+        for local, port in pairs:
+            forwarder = listening.enter_context(client.sessions.forward(target, port, (address, local), print_notice))
+            host = f"[{address}]" if ":" in address else address
+            print(f"forwarding {host}:{forwarder.address[1]} to port {port} of {target}", flush=True)
+        signal.pause()
+
+
+def _port_pair(text: str) -> tuple[int, int]:
+    if found := PORTS.fullmatch(text):
+        local, port = int(found[2] if found[1] is None else found[1] or 0), int(found[2])
+        if local <= PORT_MAX and 0 < port <= PORT_MAX:
+            return local, port
+    raise Failed("BadPort", f"{shown(text)} names no port: write 80, 8080:80 or :80")

@@ -1,0 +1,111 @@
+"""Fetch and format the records that nodes keep of ended tasks, for `task crashes` and `logs --previous`."""
+
+import shlex
+import sys
+import time
+from collections.abc import Iterator
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.schema.deaths import SnapshotView
+from swarmlet.cli.output import age, counted, megabytes
+from swarmlet.cli.words import NUMBERED, TASK_ID
+from swarmlet.errors import one_line
+from swarmlet.model.evidence import EndedBy, TaskSnapshot
+
+LISTED, RECORDS_MAX = 50, 500
+ENDED_BY = {
+    EndedBy.ITSELF: "the program itself",
+    EndedBy.OUT_OF_MEMORY: "the kernel, for lack of memory",
+    EndedBy.HEALTH_CHECK: "the agent, because its health check failed",
+    EndedBy.STOP: "the agent, because it was no longer wanted",
+    EndedBy.LEASE: "the agent, because its lease ran out",
+    EndedBy.SIGNAL: "a signal from inside the container or from the host",
+    EndedBy.NOT_STARTED: "nobody: it never started",
+    EndedBy.UNKNOWN: "unknown",
+}
+
+
+def deaths_of(client: ApiClient, target: str | None, everything: bool, limit: int = RECORDS_MAX) -> list[SnapshotView]:
+    """Newest first. Says on standard error which are missing."""
+    if target is None or "." not in target:
+        task = target if TASK_ID.fullmatch(target or "") else None
+        found = client.deaths.list(task=task, stack=None if task else target, ordinary=everything, limit=limit)
+    else:
+        found = client.deaths.list(service=target, ordinary=everything, limit=limit)
+        if not found.items and (replica := NUMBERED.fullmatch(target)):
+            found = client.deaths.list(service=replica["service"], ordinary=everything, limit=RECORDS_MAX)
+            found.items = [each for each in found.items if str(each.slot) == replica["number"]][:limit]
+    for missing in found.missing:
+        print(f"swarmlet: not shown: {one_line(missing)}", file=sys.stderr)
+    return found.items
+
+
+def described(view: SnapshotView) -> Iterator[str]:
+    record = view.record
+    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(record.at))
+    yield one_line(f"task {view.task} ({view.service}.{view.slot}, revision {view.revision}) on {view.node}, {when}")
+    for title, text in (*_run(record), *_used(record), *_around(record), *(("unknown", x) for x in record.missing)):
+        for number, line in enumerate(text.splitlines()):
+            yield f"  {'' if number else title:<12}{line}"
+    if record.lines:
+        yield "  last lines"
+    for each in record.lines:
+        yield f"    {time.strftime('%H:%M:%S', time.localtime(each.at))} {each.stream[3:]}  {each.text}"
+
+
+def run_time(record: TaskSnapshot) -> str:
+    if record.started_at is None:
+        return "-"
+    ran_s = max(0.0, record.at - record.started_at)
+    return f"{ran_s:.1f} s" if ran_s < 10 else age(time.time() - ran_s)
+
+
+def _run(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
+    if (end := record.end) is not None:
+        yield "end", end.reason + ("; it ignored its stop signal and was killed" if end.ignored_stop_signal else "")
+        yield "ended by", f"a signal from {end.sender}" if end.sender else ENDED_BY[end.by]
+    if record.started_at is not None:
+        ready = "has been ready" if record.was_ready else "not seen ready"
+        yield "run", f"{run_time(record)}, {ready}, after {counted(record.restarts, 'restart')}"
+    yield "image", " ".join(filter(None, (record.image, record.image_id, record.image_digest)))
+    yield "command", shlex.join(record.command)
+    yield "listens on", ", ".join(record.listening_ports)
+    for probe in record.probes:
+        said = f"{probe.verdict} {counted(probe.count, 'time')}" + (f": {probe.message}" if probe.message else "")
+        quoted = "".join(f"\n> {line}" for line in probe.output.splitlines())
+        yield "readiness" if probe.is_readiness else "health", said + quoted
+
+
+def _used(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
+    gauges = record.gauges
+    sizes = {"used": gauges.memory_bytes, "peak": gauges.memory_peak_bytes, "limit": gauges.memory_limit_bytes}
+    events = {f"{name} events": count or None for name, count in gauges.memory_events.items()}
+    yield "memory", _figures(**{name: megabytes(size) for name, size in sizes.items() if size}, **events)
+    refused = gauges.forks_refused or None
+    yield "processes", _figures(used=gauges.pids, peak=gauges.pids_peak, limit=gauges.pids_limit, refused=refused)
+    yield "open files", _figures(used=gauges.open_files, limit=gauges.open_files_limit)
+    if gauges.cpu_periods_throttled:
+        yield "processor", f"throttled in {gauges.cpu_periods_throttled} of {gauges.cpu_periods} periods"
+
+
+def _around(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
+    yield "pressure", _figures(**{name: f"{part:.0f} %" for name, part in record.pressure if part is not None})
+    for disk in record.disks:
+        notes = (", read-only" if disk.read_only else "") + (", no inode left" if disk.free_inodes == 0 else "")
+        free = f"{megabytes(disk.free_bytes)} of {megabytes(disk.size_bytes)} free"
+        yield "disk", f"{disk.path or 'of the agent'}: {free}{notes}"
+    for each in record.dependencies:
+        state = f"{each.completed} completed" if each.completed else f"{each.ready} of {each.wanted} ready"
+        yield "depends on", f"{each.service}: {state}"
+    for lookup in record.lookups:
+        outcome = "no record" if lookup.outcome == "NOERROR" else lookup.outcome
+        yield "asked for", f"{lookup.name} ({lookup.type}): {', '.join(lookup.answers) or outcome}"
+    for call in record.refused:
+        yield (
+            "refused",
+            f"{counted(call.count, 'connection')} to {call.to}:{call.port}: {call.reason.replace('_', ' ')}",
+        )
+
+
+def _figures(**named: object) -> str:
+    return ", ".join(f"{name} {value}" for name, value in named.items() if value is not None)

@@ -1,0 +1,67 @@
+"""Format the scheduler's and the autoscaler's decisions, for `service explain` and `task explain`."""
+
+import time
+from collections.abc import Iterator
+
+from swarmlet.api.schema import services as schema
+from swarmlet.cli.output import age, counted, megabytes
+
+CHANGES_SHOWN_MAX = 5
+
+
+def scaling_lines(view: schema.ScalingView) -> list[str]:
+    lines = [f"{view.service}: {counted(view.replicas, 'task')}, between {view.replicas_min} and {view.replicas_max}"]
+    lines += [f"metric    {proposal.why}" for proposal in view.proposals]
+    lines += [f"but       {reason}" for reason in view.reasons]
+    outcome = f"now       {view.recommended} recommended, "
+    if view.wanted != view.replicas:
+        outcome += f"goes from {view.replicas} to {view.wanted}"
+    else:
+        outcome += f"stays at {view.replicas}"
+        if view.changes_at is not None and view.recommended != view.replicas:
+            outcome += f", at least for the next {max(0.0, view.changes_at - time.time()):.0f} s"
+    lines.append(outcome)
+    for change in view.changes[:CHANGES_SHOWN_MAX]:
+        lines.append(f"changed   {age(change.at)} ago from {change.before} to {change.after}: {change.why}")
+    return lines
+
+
+def placement_lines(view: schema.PlacementExplanation) -> Iterator[str]:
+    if view.task:
+        yield f"{view.service}: task {view.task} on {view.node} {view.state}"
+        if view.leaves:
+            yield f"leaves    {view.leaves}"
+    elif view.state:
+        yield f"problem   {view.state}"
+    what = "placed now, it would go to" if view.task else "one more task would go to"
+    for each in view.unplaceable:
+        yield f"waiting   {each.count} without a node ({each.reason}){_asking_for(each)}"
+    best = next((node for node in view.nodes if node.accepted), None)
+    yield f"placement {what} {best.node if best else 'no node'}"
+    for rank, node in enumerate(view.nodes, start=1):
+        verdict = f"rank {rank}" if node.accepted else "refused"
+        here = ", is there" if view.task and node.node_id == view.node_id else ""
+        yield f"{node.node} ({verdict}{here})"
+        yield from _rules(node)
+
+
+def _asking_for(tasks: schema.UnplaceableView) -> str:
+    said = [f"{tasks.cpus:g} CPUs"] if tasks.cpus else []
+    said += [f"{megabytes(tasks.memory_bytes)} of memory"] if tasks.memory_bytes else []
+    said += [f"{'all' if count < 0 else count} × {kind}" for kind, count in tasks.devices.items()]
+    said += [*tasks.constraints, *([tasks.platform] if tasks.platform else [])]
+    return f": each asks for {', '.join(said)}" if said else ""
+
+
+def _rules(node: schema.NodeVerdictView) -> Iterator[str]:
+    """Of a node that refuses, first what it refuses for."""
+    ordered = sorted(node.rules, key=lambda rule: not rule.refused)
+    width = max((len(rule.rule) for rule in ordered), default=0)
+    for rule in ordered:
+        yield f"  {rule.rule:{width}}  {_verdict(rule):8}  {rule.text}"
+
+
+def _verdict(rule: schema.RuleVerdictView) -> str:
+    if rule.value is not None:
+        return f"{rule.value:g}"
+    return "refuses" if rule.refused else "passes"

@@ -1,0 +1,53 @@
+"""The deployed settings of services, for `stack inspect` and `service inspect`."""
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.schema import services as schema
+from swarmlet.cli.output import told_programs
+
+DeployedSettingsOption = Annotated[
+    bool, typer.Option("--settings", help="Print only the deployed settings, one per line.")
+]
+
+
+def show_settings(stack: str, declared: dict[str, dict[str, object]]) -> None:
+    """Print the result of `declared_settings`, one setting per line, with control characters escaped."""
+    if told_programs(declared):
+        return
+    for service, fields in declared.items():
+        print(service)
+        for key, value in fields.items():
+            for line in _setting_lines(key, value):
+                print("  " + "".join(each if each.isprintable() else repr(each)[1:-1] for each in line))
+    plan = f"swarmlet plan {stack} -f FILE"
+    print(f"note: the Compose file is not kept. Write one from these; '{plan}' shows what differs", file=sys.stderr)
+
+
+def _setting_lines(key: str, value: object) -> Iterator[str]:
+    if isinstance(value, dict):
+        for name, part in value.items():
+            if part not in (None, "", [], {}):
+                yield from _setting_lines(f"{key}.{name}", part)
+    else:
+        yield f"{key}: {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
+
+
+def declared_settings(client: ApiClient, services: list[schema.ServiceView]) -> dict[str, dict[str, object]]:
+    """Return each service's deployed settings by their Compose keys. Secrets are redacted."""
+    found = (client.services.declared(each.id) for each in services)
+    return {each.id: {key: _unquoted(key, text) for key, text in each.fields.items()} for each in found}
+
+
+def _unquoted(key: str, text: str) -> object:
+    """The API gives lists and mappings as JSON in a text. What users wrote as a text stays one."""
+    if text.startswith(("[", "{")) and not key.startswith(("environment.", "labels.", "annotations.")):
+        with suppress(ValueError, RecursionError):
+            return json.loads(text)
+    return text

@@ -1,0 +1,88 @@
+"""Options and final steps that `init` and `join` share: check the host, start the agent, wait for it."""
+
+import json
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from swarmlet.cli.output import is_for_programs, print_record
+from swarmlet.errors import Failed, SwarmletError, one_line
+
+if TYPE_CHECKING:
+    from swarmlet.machines.install.service import StartedAgent
+    from swarmlet.node.config import Config
+
+READY_WITHIN_S, POLL_S = 60.0, 0.03
+NameOption = Annotated[str, typer.Option(help="The node's name.", show_default="the host's name")]
+AddressOption = Annotated[
+    str, typer.Option(help="The IP address at which other nodes reach this host.", show_default="by its routes")
+]
+FileOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--config", "-c", help="The configuration file to create or reuse.", show_default="/etc/swarmlet/node.toml"
+    ),
+]
+KeysOption = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="Set a key in the configuration file. Repeatable."),
+]
+StartOption = Annotated[
+    bool, typer.Option(help="Start the agent, with systemd if available or else in the background.")
+]
+
+
+def merge_settings(settings: list[str] | None, **given: str) -> list[str]:
+    return [*(f"{key}={json.dumps(value)}" for key, value in given.items() if value), *(settings or ())]
+
+
+def finish_installation(config: "Config", start: bool, done: str, **fields: str) -> None:
+    from swarmlet.api.client.peers import SYSTEM_SOCKET, USER_SOCKETS
+    from swarmlet.machines.install.service import start_agent
+
+    _warn_of_flaws(config)
+    command = f"swarmlet agent --config {config.file}"
+    runs, pid = f"Start its agent: {command}", None
+    if start:
+        agent = start_agent(config)
+        _wait_until_ready(config, agent)
+        runs, pid = f"Its agent runs as a service (log: {agent.log}).", agent.pid
+        if pid is not None:
+            runs = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
+    if is_for_programs():
+        print_record({"name": config.name, "config": str(config.file), "pid": pid, **fields})
+    else:
+        print(f"{done}. Its configuration is {config.file}.\n{runs}")
+        if (socket := config.api.unix) is not None and str(socket) != SYSTEM_SOCKET and not socket.match(USER_SOCKETS):
+            print(f"Commands find it with SWARMLET_ADDR=unix://{socket}")
+
+
+def _warn_of_flaws(config: "Config") -> None:
+    """The short form of `swarmlet doctor`."""
+    from swarmlet.machines.doctor.host.basics import examine_basics
+    from swarmlet.machines.doctor.host.checks import check_ports
+    from swarmlet.machines.doctor.host.ports import tried_ports
+
+    for result in (*examine_basics(config), *check_ports(tried_ports(config))):
+        if result.needs_attention:
+            print(one_line(f"warning: {result.message}: {result.fix}"), file=sys.stderr)
+
+
+def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
+    """Until the agent knows the leader. Without a socket it can't be asked."""
+    from swarmlet.api.client import ApiClient
+
+    deadline = time.monotonic() + READY_WITHIN_S
+    while config.api.unix is not None:
+        try:
+            if ApiClient(f"unix://{config.api.unix}").cluster.status().leader:
+                return
+            problem = f"has found no leader: open port {config.address.port}, TCP and UDP, between the hosts"
+        except SwarmletError:
+            problem = "does not answer"
+        if agent.has_ended() or time.monotonic() > deadline:
+            raise Failed("NotReady", f"this host is a member, but its agent {problem} (log: {agent.log})")
+        time.sleep(POLL_S)

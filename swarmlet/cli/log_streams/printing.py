@@ -1,0 +1,53 @@
+"""Print log lines, with a color per task on a terminal.
+
+A terminal gets a program's own colors but none of its other escape sequences. Files and pipes get the lines unchanged.
+"""
+
+import os
+import re
+import sys
+import time
+from collections.abc import Mapping
+
+from swarmlet.api.schema.services import GAP, LogLineView
+from swarmlet.cli.log_streams.reading import Say
+from swarmlet.cli.output import is_for_programs, print_record
+from swarmlet.errors import one_line
+from swarmlet.model.evidence import printable
+
+COLOURS = (36, 32, 33, 35, 34, 96, 92, 93, 95, 94)
+"""No red: it would look like an error."""
+STYLE, PLAIN = re.compile(r"(\x1b\[[0-9;]*m)"), "\x1b[0m"
+
+
+def printer(timestamps: bool, names: Mapping[str, str], color: bool | None = None) -> Say:
+    """`names`: how to call the tasks, by their ids. Nothing stands before the lines of one without."""
+    colours: dict[str, int] = {}
+
+    def say(line: LogLineView) -> None:
+        whose = one_line(f"{names.get(line.task, line.task)}@{line.node}")
+        if is_for_programs():
+            print_record(line)
+        elif line.stream == GAP:
+            print(f"swarmlet: {whose}: {one_line(line.text)}", file=sys.stderr, flush=True)
+        else:
+            file = sys.stderr if line.stream == "stderr" else sys.stdout
+            if color or (color is None and file.isatty() and not os.environ.get("NO_COLOR")):
+                whose = f"\x1b[{colours.setdefault(line.task, COLOURS[len(colours) % len(COLOURS)])}m{whose}{PLAIN}"
+                text = _with_styles_only(line.text)
+            else:
+                text = printable(line.text) if file.isatty() else line.text
+            at = f"{_iso(line.at)}  " if timestamps else ""
+            print(f"{at}{whose}  {text}" if line.task in names else at + text, file=file, flush=True)
+
+    return say
+
+
+def _with_styles_only(text: str) -> str:
+    parts = STYLE.split(text)
+    parts[::2] = map(printable, parts[::2])
+    return "".join(parts) + (PLAIN if len(parts) > 1 else "")
+
+
+def _iso(at: float) -> str:
+    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.localtime(at))}.{int(at * 1000) % 1000:03}"

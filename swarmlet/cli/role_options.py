@@ -1,0 +1,22 @@
+"""Options that grant a role, for `auth token`, `auth certificate` and `auth oidc map`."""
+
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.completion import names_of
+from swarmlet.model.access import AccessRole
+
+RoleOption = Annotated[AccessRole, typer.Option("--role", help="The role to grant.")]
+StacksOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--stack",
+        metavar="PATTERN",
+        help="Limit the role to matching stacks, such as 'shop-*'.",
+        autocompletion=names_of("stacks"),
+    ),
+]
+RightsOption = Annotated[
+    list[str] | None, typer.Option("--allow", metavar="RIGHT", help="An additional permission: exec or read-secrets.")
+]

@@ -1,0 +1,224 @@
+"""The subcommands of both `swarmlet secret` and `swarmlet config`; the parent command selects the kind.
+
+A value is never an argument, where other users and the shell's history would see it.
+"""
+
+import shlex
+import subprocess
+import sys
+from functools import partial
+from getpass import getpass
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.resources.secrets import SecretsApi
+from swarmlet.api.schema.secrets import SealedValue, SecretGrant, SecretView
+from swarmlet.cli.completion import names_of
+from swarmlet.cli.connection import connect
+from swarmlet.cli.listing import listing, show_table
+from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.output import ProgressLines, age, print_document, report
+from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged
+from swarmlet.cli.words import checked_options
+from swarmlet.errors import Failed
+from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, owner_of, secret_id
+from swarmlet.model.signals import signal_name, signal_number
+
+COMMAND_TIMEOUT_S = 300.0
+"""It may ask for a passphrase."""
+
+app = typer.Typer()
+
+
+def _names(context: typer.Context, incomplete: str) -> list[str]:
+    return names_of(f"{_kind(context)}s")(context, incomplete)
+
+
+def _patterns(context: typer.Context, stacks: list[str]) -> list[str]:
+    """They are checked before the value is asked for."""
+    if context.resilient_parsing:  # the shell completes a line that is half written
+        return stacks
+    with checked_options():
+        return SecretGrant(stacks=stacks).stacks
+
+
+NameArgument = Annotated[
+    str,
+    typer.Argument(metavar="NAME", help="The name; STACK:NAME if it comes from a Compose file.", autocompletion=_names),
+]
+FileOption = Annotated[
+    Path | None, typer.Option("--file", help="Read the value from a file instead of standard input.")
+]
+CommandOption = Annotated[
+    str | None, typer.Option("--command", help="Read the value from a local command, such as 'pass show db'. No shell.")
+]
+StacksOption = Annotated[
+    list[str],
+    typer.Option(
+        "--stack",
+        metavar="STACK",
+        callback=_patterns,
+        help="A stack that may mount it; * is a wildcard. Repeatable.",
+        autocompletion=names_of("stacks"),
+    ),
+]
+
+
+@app.command("ls")
+@listing
+def list_secrets(context: typer.Context) -> None:
+    """List names, versions and the services that mount them. Values are not shown."""
+    show_table(
+        _of(connect(), context).list(),
+        "name version changed stacks mounted_by note",
+        empty=f"there is none: 'swarmlet {_kind(context)} create NAME --stack STACK' stores one",
+        version=lambda each: next(one.version for one in each.versions if one.is_current),
+        changed=lambda each: age(each.versions[0].created_at),
+        stacks=lambda each: ", ".join(each.stacks),
+        mounted_by=_users,
+        note=lambda each: _note(each, _kind(context)),
+    )
+
+
+def _note(secret: SecretView, kind: SecretKind) -> str:
+    if any(each.is_lost and each.is_current for each in secret.versions):
+        stack = owner_of(secret.name)
+        step = f"deploy {stack} again" if stack else f"give it again with 'swarmlet {kind} rotate {secret.name}'"
+        return f"its value is lost: {step}"
+    if services := [service for each in secret.versions if each.is_lost for service in each.services]:
+        return f"an older version is lost: deploy {', '.join(services)} again"
+    return ""
+
+
+def _users(secret: SecretView) -> str:
+    return ", ".join(
+        service if each.is_current else f"{service} (version {each.version})"
+        for each in secret.versions
+        for service in each.services
+    )
+
+
+@app.command()
+def inspect(context: typer.Context, name: NameArgument) -> None:
+    """Print the versions and their users as JSON. The value is not shown."""
+    kind = _kind(context)
+    found = next((view for view in _of(connect(), context).list() if view.name == name), None)
+    if found is None:
+        raise Failed("NotFound", f"there is no {kind} '{name}': see 'swarmlet {kind} ls'")
+    print_document(found)
+
+
+@app.command()
+def create(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name that Compose files refer to.")],
+    stacks: StacksOption,
+    file: FileOption = None,
+    command: CommandOption = None,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Store a value that Compose files can mount with 'external: true'."""
+    client, kind = connect(), _kind(context)
+    reply = _of(client, context).create(name, _sealed(client, kind, name, _value(file, command)), stacks)
+    report(reply, f"{name}: created for {', '.join(stacks)}")
+
+
+@app.command()
+def rotate(
+    context: typer.Context,
+    name: NameArgument,
+    file: FileOption = None,
+    command: CommandOption = None,
+    signal: Annotated[
+        str | None, typer.Option("--signal", help="Update the files in place and send this signal, such as HUP.")
+    ] = None,
+    detach: DetachOption = False,
+    timeout: TimeoutOption = TIMEOUT_S,
+    _dry_run: DryRunOption = False,
+) -> None:
+    """Store a new version, then roll out or signal the services that mount it."""
+    number = 0 if signal is None else signal_number(signal)
+    if number is None:
+        raise typer.BadParameter(f"{signal} is no signal, write one like HUP or USR1", param_hint="--signal")
+    client, kind, progress = connect(), _kind(context), ProgressLines()
+    reply = _of(client, context).rotate(name, _sealed(client, kind, name, _value(file, command)), number)
+    for service in () if detach else reply.revisions:
+        poll = partial(client.latest.services.get, service)
+        wait_converged(poll, timeout, progress, {service: reply.revisions[service]})
+    told = [f"{name}: {'rotated' if reply.changed else 'it has that value already'}"]
+    if number and reply.changed:
+        told.append(f"its tasks get the new file and {signal_name(number)}")
+    if reply.revisions:
+        told.append(f"{'rolling' if detach else 'rolled'} out {', '.join(reply.revisions)}")
+    report(reply, "; ".join(told))
+
+
+@app.command()
+def allow(context: typer.Context, name: NameArgument, stacks: StacksOption, _dry_run: DryRunOption = False) -> None:
+    """Replace the list of stacks that may mount it."""
+    report(_of(connect(), context).allow(name, stacks), f"{name}: allowed for {', '.join(stacks)}")
+
+
+@app.command()
+def reveal(context: typer.Context, name: NameArgument) -> None:
+    """Print the current value. Requires the read-secrets permission, and is audited."""
+    from swarmlet.api.client.sealing import revealed
+
+    sys.stdout.buffer.write(revealed(_of(connect().latest, context), name))
+
+
+@app.command("rm")
+def remove(context: typer.Context, name: NameArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
+    """Delete all versions. Fails while a service mounts it."""
+    confirm(f"Delete the {_kind(context)} {name} with all its versions?", yes)
+    reply = _of(connect(), context).remove(name)
+    report(reply, f"{name}: removed")
+
+
+def _of(client: ApiClient, context: typer.Context) -> SecretsApi[ApiClient]:
+    return client.secrets if _kind(context) is SecretKind.SECRET else client.configs
+
+
+def _kind(context: typer.Context) -> SecretKind:
+    assert context.parent is not None
+    return SecretKind(str(context.parent.info_name))
+
+
+def _sealed(client: ApiClient, kind: SecretKind, name: str, value: bytes) -> SealedValue:
+    from swarmlet.api.client.sealing import sealed, sealing_keys
+
+    return sealed(sealing_keys(client), secret_id(kind, name), value)
+
+
+def _value(file: Path | None, command: str | None) -> bytes:
+    if file is not None and command is not None:
+        raise typer.BadParameter("give --file or --command, not both")
+    if command is not None:
+        value = _printed_by(command)
+    elif file is not None:
+        with file.open("rb") as opened:
+            value = opened.read(VALUE_BYTES_MAX + 1)
+    else:
+        value = getpass("Value: ").encode() if sys.stdin.isatty() else sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
+    if not value:
+        raise Failed("NoValue", "the value is empty, so nothing was stored: did the command before the pipe fail?")
+    if len(value) > VALUE_BYTES_MAX:
+        raise Failed("TooLarge", f"the value has more than {VALUE_BYTES_MAX:,} bytes: write it into a volume")
+    return value
+
+
+def _printed_by(command: str) -> bytes:
+    """Without its last line end, as a shell's `$(…)` has it."""
+    try:
+        words = shlex.split(command) or [""]
+        done = subprocess.run(words, stdout=subprocess.PIPE, timeout=COMMAND_TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired:
+        raise Failed("CommandFailed", f"--command did not end within {COMMAND_TIMEOUT_S:g} s") from None
+    except (OSError, ValueError) as error:
+        raise Failed("CommandFailed", f"--command can't be run: {error}") from None
+    if done.returncode:
+        raise Failed("CommandFailed", f"--command ended with status {done.returncode}, so nothing was stored")
+    return done.stdout.removesuffix(b"\n")

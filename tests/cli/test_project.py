@@ -1,0 +1,111 @@
+"""Which Compose files and which stack name a command uses when they are not given."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from swarmlet.cli.compose_files import default_files, read_compose_files
+from swarmlet.cli.main import app
+from swarmlet.errors import Failed
+from tests.cli.cli_builders import RawPeer, an_answer
+
+WEB = "services: {web: {image: 'web:1'}}\n"
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (directory := tmp_path / "_My Shop.2").mkdir()
+    monkeypatch.chdir(directory)
+    for variable in ("COMPOSE_FILE", "COMPOSE_PROJECT_NAME"):
+        monkeypatch.delenv(variable, raising=False)
+
+
+def write(files: dict[str, str]) -> None:
+    for name, text in files.items():
+        Path(name).write_text(text)
+
+
+@pytest.mark.parametrize(
+    ("present", "chosen"),
+    [
+        ("docker-compose.yml compose.yml compose.yaml", "compose.yaml"),
+        ("docker-compose.yaml docker-compose.yml", "docker-compose.yml"),
+        ("compose.yaml compose.override.yaml docker-compose.override.yml", "compose.yaml compose.override.yaml"),
+    ],
+)
+def test_files_are_found_in_compose_s_order(present: str, chosen: str) -> None:
+    write(dict.fromkeys(present.split(), WEB))
+
+    assert default_files() == [Path(name) for name in chosen.split()]
+
+
+def test_compose_file_replaces_the_search() -> None:
+    write({"compose.yaml": WEB, "compose.override.yaml": WEB, ".env": "COMPOSE_FILE=a.yaml:b.yaml\n"})
+
+    assert default_files() == [Path("a.yaml"), Path("b.yaml")]
+    assert default_files({"COMPOSE_FILE": "c.yaml"}) == [Path("c.yaml")]
+
+
+@pytest.mark.parametrize(
+    ("files", "environment", "argument", "expected"),
+    [
+        ({}, {}, None, "myshop2"),
+        ({"compose.yaml": f"name: declared\n{WEB}"}, {}, None, "declared"),
+        ({"compose.yaml": f"name: shop-${{STAGE}}\n{WEB}"}, {"STAGE": "test"}, None, "shop-test"),
+        ({"compose.yaml": f"name: a\n{WEB}", "compose.override.yaml": "name: b\n"}, {}, None, "b"),
+        ({"compose.yaml": f"name: a\n{WEB}", ".env": "COMPOSE_PROJECT_NAME=dotenv"}, {}, None, "dotenv"),
+        ({".env": "COMPOSE_PROJECT_NAME=dotenv"}, {"COMPOSE_PROJECT_NAME": "shell"}, None, "shell"),
+        ({}, {"COMPOSE_PROJECT_NAME": "shell"}, "argument", "argument"),
+    ],
+)
+def test_the_stack_is_named_as_compose_names_a_project(
+    files: dict[str, str], environment: dict[str, str], argument: str | None, expected: str
+) -> None:
+    write({"compose.yaml": WEB, **files})
+
+    assert read_compose_files(default_files(), environment=environment, stack=argument).stack == expected
+
+
+def test_a_directory_without_a_usable_name_needs_an_explicit_one() -> None:
+    Path("日本").mkdir()
+    write({"日本/compose.yaml": WEB})
+
+    with pytest.raises(Failed, match="no stack name"):
+        read_compose_files([Path("日本/compose.yaml")])
+
+
+def test_deploy_without_arguments_deploys_the_current_directory(raw_peer: Callable[..., RawPeer]) -> None:
+    write({"compose.yaml": WEB})
+    reply = {"revision": 1, "stack": "myshop2", "changed": [], "warnings": []}
+    peer = raw_peer(an_answer(200, json.dumps(reply)))
+
+    done = CliRunner().invoke(app, "deploy --detach", env={"SWARMLET_ADDR": peer.address})
+
+    assert (done.exit_code, peer.asked) == (0, ["PUT /v1/stacks/myshop2"])
+
+
+def test_the_override_file_is_merged_only_without_an_explicit_file() -> None:
+    write({"compose.yaml": WEB, "compose.override.yaml": "services: {web: {image: 'web:2'}}"})
+
+    assert "web:2" in CliRunner().invoke(app, "stack export").stdout
+    assert "web:1" in CliRunner().invoke(app, "stack export -f compose.yaml").stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("deploy", "there is no compose.yaml"),
+        ("plan shop", "there is no compose.yaml"),
+        ("stack check", "there is no compose.yaml"),
+        ("deploy prod.yaml", "write -f prod.yaml"),
+    ],
+)
+def test_a_missing_or_misplaced_file_is_a_usage_error(words: str, message: str) -> None:
+    write({"../compose.yaml": WEB})  # parent directories are not searched
+
+    done = CliRunner().invoke(app, words)
+
+    assert done.exit_code == 2 and message in done.stderr
