@@ -19,6 +19,7 @@ from swarmlet._util.logging import configure_logging
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.gossip.memberlist import Memberlist

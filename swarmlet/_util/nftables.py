@@ -14,7 +14,8 @@ from contextlib import suppress
 from threading import Lock, RLock
 
 from swarmlet.errors import SwarmletError
-from swarmlet.network.host.conntrack import NETLINK_NETFILTER
+
+NETLINK_NETFILTER = 12
 
 LIBRARY = "libnftables.so.1"
 SYSTEM_PROGRAMS = "/usr/sbin:/sbin"

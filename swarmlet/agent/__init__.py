@@ -1,1 +1,1 @@
-"""An agent: all parts of the program, wired together. `process` runs one, `parts` says what it consists of."""
+"""The agent process: `process` runs it, and `agent` assembles it from `components`."""

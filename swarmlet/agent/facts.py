@@ -98,7 +98,7 @@ async def keep_address(config: Config, membership: Memberlist, data: DataDirecto
 
 
 async def tell_problems(
-    parts: tuple[NodeLoop, ...],
+    tasks: NodeLoop,
     traffic: DataPlaneController,
     consensus: Consensus,
     membership: Memberlist,
@@ -110,7 +110,7 @@ async def tell_problems(
         if not consensus.takes_part:
             disk_failed_at = time.monotonic()
         found = NodeProblems(
-            messages=(*(line for part in parts for line in part.problems()), *consensus.disk_problems()),
+            messages=(*tasks.problems(), *consensus.disk_problems()),
             ports={each.published.port: each.reason for each in traffic.reports.port_problems},
             disk_failed=time.monotonic() - disk_failed_at < DISK_STEADY_S,
             readings=readings(),

@@ -10,7 +10,7 @@ from enum import Flag, auto
 
 from swarmlet._util.waiting import listening
 from swarmlet.agent import peer_calls
-from swarmlet.agent.evidence_parts import EVIDENCE
+from swarmlet.agent.crashes import EVIDENCE
 from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION
 from swarmlet.cluster.audit import gathering
 from swarmlet.cluster.audit.log import AuditLog
@@ -24,12 +24,13 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.machines.doctor.cluster.survey import TRY_LINKS
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
+from swarmlet.network.certificates.key_calls import HTTPS_KEYS
 from swarmlet.network.floating_ips.calls import VIP_LEASE
 from swarmlet.network.routing import sleepers
 from swarmlet.node import exclusive_leases
 from swarmlet.node.exec.orders import SESSION
 from swarmlet.workloads.leader import death_quorum
-from swarmlet.workloads.secrets.calls import HTTPS_KEYS, SEALED_FIELDS, VALUE_KEYS
+from swarmlet.workloads.secrets.calls import SEALED_FIELDS, VALUE_KEYS
 
 
 class PeerKind(Flag):

@@ -11,8 +11,8 @@ import uvloop
 from swarmlet._util import interpreter
 from swarmlet._util.logging import configure_logging
 from swarmlet._util.side_threads import start_side_threads
-from swarmlet.agent.identity_parts import found_first, join_first
-from swarmlet.agent.parts import Agent
+from swarmlet.agent.agent import Agent
+from swarmlet.agent.components.identity import found_first, join_first
 from swarmlet.cluster.raft.log_filter import LogSuperseded
 from swarmlet.cluster.raft.storage import DataDirectory, LogProgress, set_log_aside
 from swarmlet.errors import SwarmletError

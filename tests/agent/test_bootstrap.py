@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.agent.identity_parts import found_first
+from swarmlet.agent.components.identity import found_first
 from swarmlet.cluster.identity.founding import JOIN_TOKEN_FILE
 from swarmlet.cluster.pki.authority import fingerprint, verify_node
 from swarmlet.cluster.pki.join_tokens import TokenText, find_token

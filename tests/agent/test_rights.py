@@ -7,7 +7,7 @@ import pytest
 
 from lab.certificates import LabCa
 from lab.ports import a_free_address
-from swarmlet.agent.parts import Agent
+from swarmlet.agent.agent import Agent
 from swarmlet.agent.peer_rights import RIGHTS
 from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.cluster.gossip.twins import IDENTITY
@@ -34,16 +34,16 @@ async def test_an_unknown_node_with_a_certificate_may_ask_what_a_new_node_has_to
     config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
     await asyncio.to_thread(found_cluster, config.data_dir, config.cluster, config.name, ())
     async with Agent.opened(config, None) as agent:
-        agent.network.inbound.open()
+        agent.cluster.network.inbound.open()
         stranger = NodeId("f" * 16)
-        credentials = LabCa(signer_of(agent.consensus.replica.state, agent.secrets.vault)).credentials(stranger)
+        credentials = LabCa(signer_of(agent.cluster.state, agent.cluster.vault)).credentials(stranger)
         async with PeerNetwork(stranger, credentials, Address("127.0.0.1", 0), lambda _: address) as network:
-            assert await network.call(agent.node_id, IDENTITY, b"", 5.0)
+            assert await network.call(agent.cluster.node_id, IDENTITY, b"", 5.0)
             with pytest.raises(RemoteError, match="does not know it") as refused:
-                await network.call(agent.node_id, SUBMIT, b"", 5.0)
+                await network.call(agent.cluster.node_id, SUBMIT, b"", 5.0)
 
         assert refused.value.code == NOT_PERMITTED
-        (record,) = (await agent.audit.find(AuditQuery(outcome="denied"))).records
+        (record,) = (await agent.peer.audit.find(AuditQuery(outcome="denied"))).records
         assert (record.who, record.action, record.target) == (f"node:{stranger}", "peer.call", SUBMIT)
-        handlers = agent.network._handlers
+        handlers = agent.cluster.network._handlers
         assert {*handlers.notify, *handlers.call, *handlers.stream, *handlers.duplex} == RIGHTS.keys()

@@ -17,6 +17,7 @@ from base64 import b64encode
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
+from typing import Protocol
 
 from swarmlet.cluster.identity.founding import Founding
 from swarmlet.cluster.pki.node_key import NodeKey, wrap_for
@@ -52,7 +53,6 @@ from swarmlet.model.objects import NODES, VOTERS, Node
 from swarmlet.model.pieces import joined
 from swarmlet.model.secrets import SECRETS, STATE_KEYS
 from swarmlet.model.transaction import Delete, Transaction
-from swarmlet.node.config import Config
 
 RENEWS_OTHERS_S = 86_400.0
 Confirmed = Callable[[Sequence[str]], bool]
@@ -63,7 +63,23 @@ class RecoveryRefused(SwarmletError):
     """Nothing was changed."""
 
 
-def recover_survivor(config: Config, confirmed: Confirmed) -> None:
+class NodeLocation(Protocol):
+    """The settings that identify a node's data directory. The agent's `Config` satisfies this."""
+
+    @property
+    def data_dir(self) -> Path:
+        """The node's data directory."""
+
+    @property
+    def cluster(self) -> str:
+        """The cluster's name."""
+
+    @property
+    def name(self) -> str:
+        """The node's name."""
+
+
+def recover_survivor(config: NodeLocation, confirmed: Confirmed) -> None:
     """Raises `RecoveryRefused`, `DamagedLog` and what opening a data directory raises."""
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_setting_aside(directory.raft_log)
@@ -89,7 +105,7 @@ def recover_survivor(config: Config, confirmed: Confirmed) -> None:
                 database.change(change, database.lineage.recovered())
 
 
-def _no_state(config: Config) -> RecoveryRefused:
+def _no_state(config: NodeLocation) -> RecoveryRefused:
     return RecoveryRefused(
         f"data directory {config.data_dir} holds no cluster's state, so there is nothing to go on with: run this on a "
         "node that was part of the cluster, or restore a backup"
@@ -148,7 +164,7 @@ def _findings(
     return found
 
 
-def recover_discard(config: Config, confirmed: Confirmed) -> Path | None:
+def recover_discard(config: NodeLocation, confirmed: Confirmed) -> Path | None:
     """Where the old log is kept; None where it was not confirmed. Raises `RecoveryRefused`."""
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_setting_aside(directory.raft_log)
@@ -173,7 +189,7 @@ def recover_discard(config: Config, confirmed: Confirmed) -> Path | None:
 
 
 def restore(
-    config: Config,
+    config: NodeLocation,
     file: Path,
     other_cluster: bool = False,
     key_file: Path | None = None,
@@ -227,7 +243,7 @@ def restore(
     return head
 
 
-def _check_restorable(config: Config) -> None:
+def _check_restorable(config: NodeLocation) -> None:
     """It makes neither a directory, nor an identity, nor a log."""
     if check_owner(config.data_dir, config.cluster, config.name) is None:
         return
@@ -237,7 +253,7 @@ def _check_restorable(config: Config) -> None:
                 _check_empty(config, database)
 
 
-def _check_empty(config: Config, database: LogDatabase) -> None:
+def _check_empty(config: NodeLocation, database: LogDatabase) -> None:
     database.load()
     if not database.is_empty():
         raise RecoveryRefused(
@@ -246,7 +262,7 @@ def _check_empty(config: Config, database: LogDatabase) -> None:
         )
 
 
-def recover_certificates(config: Config, now: float) -> float:
+def recover_certificates(config: NodeLocation, now: float) -> float:
     """Sign this voter's certificate with the root in its log; until when it will do so for the other members.
 
     The log does not change. Raises `RecoveryRefused`, `AuthorityRefused` and what opening a data directory raises.

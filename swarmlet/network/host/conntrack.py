@@ -15,12 +15,12 @@ from collections.abc import Iterator
 from types import TracebackType
 from typing import NamedTuple
 
+from swarmlet._util.nftables import NETLINK_NETFILTER
 from swarmlet.model.ids import Address
 
 KERNEL_PATH = 0x5379
 """The mark of connections that were admitted to the kernel path (`traffic.kernel_path`)."""
 
-NETLINK_NETFILTER = 12
 GET, DELETE, ERROR, DONE = 1 << 8 | 1, 1 << 8 | 2, 2, 3
 """IPCTNL_MSG_CT_GET and _DELETE of NFNL_SUBSYS_CTNETLINK; NLMSG_ERROR and _DONE"""
 REQUEST, ACKNOWLEDGED, DUMP = 1, 4, 0x300

@@ -13,12 +13,11 @@ from collections.abc import Hashable, Iterable, Iterator
 from ipaddress import IPv4Network
 from typing import Protocol
 
-from swarmlet._util.nftables import CannotProgram, Nftables
+from swarmlet._util.nftables import NETLINK_NETFILTER, CannotProgram, Nftables
 from swarmlet.network.host.conntrack import (
     ANSWER_BYTES_MAX,
     MESSAGE_HEAD,
     NETFILTER_HEAD,
-    NETLINK_NETFILTER,
     REQUEST,
     attributes,
 )

@@ -1,10 +1,8 @@
-"""What a worker asks a voter for, since it has no data key: its tasks' keys and templates, and HTTPS certificates.
+"""Peer calls by which a worker, which has no data key, gets its tasks' keys and encrypted fields from a voter.
 
-Rules:
-- A voter judges by the agreed state and by who the stream says that the caller is, never by what the caller says.
-- The caller names its store revision, and the voter catches up to that first. No quorum is needed.
-- A node gets a task's keys and sealed fields while the task is assigned to it, is to run and has not ended.
-- A node gets certificates if the voter's own `ingress.nodes` is empty or names it. No authority's key ever leaves.
+- A voter decides by the committed state and the caller's mTLS identity, never by what the caller claims.
+- The caller sends its store revision, and the voter catches up to it first. No quorum is needed.
+- A node gets a task's keys and encrypted fields only while the task is assigned to it and may still start.
 """
 
 import asyncio
@@ -13,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from msgspec import DecodeError, msgpack
+from msgspec import DecodeError, Raw, msgpack
 
 from swarmlet._util.waiting import listening
 from swarmlet.cluster.audit.log import AuditLog
@@ -22,21 +20,21 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
-from swarmlet.model.identity import NodeIdentity, NodeRole
-from swarmlet.model.ids import NodeId, TaskId, is_ip_address
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.sealed_fields import FieldValue, PrivateField
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
 from swarmlet.model.state import ClusterState
-from swarmlet.network.certificates.host import FETCHED_AT_ONCE, GivenCertificates, HostCertificates
 from swarmlet.workloads.secrets.templates import value_of
 
-VALUE_KEYS, HTTPS_KEYS = "secrets.value_keys", "secrets.https_keys"
+VALUE_KEYS = "secrets.value_keys"
 SEALED_FIELDS = {each: f"secrets.{each}" for each in PrivateField}
 CAUGHT_UP_WITHIN_S, CALL_TIMEOUT_S = 2.0, 5.0
 VOTERS_ASKED_MAX = 3
-T = TypeVar("T")
+AUDITED_TARGETS_MAX = 50
+T = TypeVar("T", bound=Sequence[str])
 
 
 class KeysRefused(SwarmletError):
@@ -66,52 +64,33 @@ def values_for(state: ClusterState, node: NodeId, task_id: TaskId) -> list[Secre
     return [values[file.value].value for file in task.template.files if file.value]
 
 
-class KeyCalls:
+class VoterCalls:
+    """Both ends of a call that needs the data key: asks any voter, and serves and audits such requests."""
+
     def __init__(
-        self,
-        consensus: Consensus,
-        membership: Memberlist,
-        network: PeerNetwork,
-        vault: Vault,
-        audit: AuditLog,
-        ingress_nodes: Sequence[str],
+        self, consensus: Consensus, membership: Memberlist, network: PeerNetwork, vault: Vault, audit: AuditLog
     ) -> None:
         self._consensus, self._membership, self._network = consensus, membership, network
-        self._vault, self._audit, self._ingress_nodes = vault, audit, ingress_nodes
-        network.on_call(VALUE_KEYS, self._on_value_keys)
-        for field, method in SEALED_FIELDS.items():
-            network.on_call(method, partial(self._on_sealed_field, field))
-        network.on_call(HTTPS_KEYS, self._on_https_keys)
+        self._vault, self._audit = vault, audit
+        self.node_id = network.node_id
 
     @property
-    def _state(self) -> ClusterState:
+    def state(self) -> ClusterState:
+        """This node's replica of the desired state."""
         return self._consensus.replica.state
 
-    async def value_keys(self, task: TaskId) -> dict[str, bytes]:
-        """By the values' ids. Raises `KeysRefused`, `SecretLost`."""
-        if self._vault.is_ready(self._state):
-            return self._value_keys(self._network.node_id, task)
-        return msgpack.decode(await self._ask(VALUE_KEYS, task), type=dict[str, bytes])
+    async def ask(self, method: str, target: str | Sequence[str]) -> bytes:
+        """Call up to `VOTERS_ASKED_MAX` voters, live ones first, and return the first response (MessagePack).
 
-    async def sealed_field(self, task: TaskId, field: PrivateField) -> FieldValue:
-        """Raises `KeysRefused`, `SecretLost`."""
-        if self._vault.is_ready(self._state):
-            return self._sealed_field(self._network.node_id, task, field)
-        value: FieldValue = msgpack.decode(await self._ask(SEALED_FIELDS[field], task), type=FieldValue)
-        return value
-
-    async def certificates(self, hosts: Sequence[str]) -> GivenCertificates:
-        """Raises `KeysRefused`."""
-        given: GivenCertificates = msgpack.decode(await self._ask(HTTPS_KEYS, hosts), type=GivenCertificates)
-        return given
-
-    async def _ask(self, method: str, about: object) -> bytes:
+        Raises:
+            KeysRefused: If none of them grants the request.
+        """
         observed = self._membership.observed()
-        others = self._state.identities.keys() - {self._network.node_id}
-        voters = [node for node in others if self._state.role_of(node) is NodeRole.VOTER]
+        others = self.state.identities.keys() - {self.node_id}
+        voters = [node for node in others if self.state.role_of(node) is NodeRole.VOTER]
         random.SystemRandom().shuffle(voters)
         voters.sort(key=lambda node: observed.liveness(node) is not Liveness.ALIVE)
-        body, failure = msgpack.encode((self._state.revision, about)), "none is known"
+        body, failure = msgpack.encode((self.state.revision, target)), "none is known"
         for voter in voters[:VOTERS_ASKED_MAX]:
             try:
                 return await self._network.call(voter, method, body, CALL_TIMEOUT_S)
@@ -119,60 +98,30 @@ class KeyCalls:
                 failure = str(error)
         raise KeysRefused(f"no voter gives the keys: {failure}")
 
-    # A voter's side
+    def serve(self, method: str, respond: Callable[[NodeId, T], object], target_type: type[T]) -> None:
+        """Register `respond(caller, target)` for a method. It raises `KeysRefused` to deny a request."""
 
-    async def _on_value_keys(self, sender: NodeId, body: bytes) -> bytes:
-        revision, task = _request(body, tuple[int, str])
-        await self._reach(revision)
-        return self._audited(sender, VALUE_KEYS, task, lambda: self._value_keys(sender, TaskId(task)))
+        async def handle(caller: NodeId, body: bytes) -> bytes:
+            try:
+                revision, encoded = msgpack.decode(body, type=tuple[int, Raw])
+                target = msgpack.decode(encoded, type=target_type)
+            except (DecodeError, UnicodeDecodeError):
+                raise KeysRefused("the request can't be read") from None
+            await self._reach(revision)
+            if not self._vault.is_ready(self.state):
+                raise KeysRefused("the node that was asked has no data key")
+            identity = self.state.identities.get(caller)
+            principal = f"node:{identity.value.name if identity else caller}"
+            resource = target if isinstance(target, str) else ",".join(target[:AUDITED_TARGETS_MAX])
+            try:
+                response = respond(caller, target)
+            except KeysRefused as refused:
+                self._audit.record(principal, method, resource, "denied", reason=str(refused))
+                raise
+            self._audit.record(principal, method, resource, "read")
+            return msgpack.encode(response)
 
-    async def _on_sealed_field(self, field: PrivateField, sender: NodeId, body: bytes) -> bytes:
-        revision, task = _request(body, tuple[int, str])
-        await self._reach(revision)
-        return self._audited(
-            sender, SEALED_FIELDS[field], task, lambda: self._sealed_field(sender, TaskId(task), field)
-        )
-
-    async def _on_https_keys(self, sender: NodeId, body: bytes) -> bytes:
-        revision, asked = _request(body, tuple[int, list[str]])
-        hosts = asked[:FETCHED_AT_ONCE]
-        await self._reach(revision)
-        return self._audited(sender, HTTPS_KEYS, ",".join(hosts), lambda: self._certificates(sender, hosts))
-
-    def _value_keys(self, node: NodeId, task: TaskId) -> dict[str, bytes]:
-        return {each.id: self._vault.open(self._state, each.value_key) for each in values_for(self._state, node, task)}
-
-    def _sealed_field(self, node: NodeId, task_id: TaskId, field: PrivateField) -> FieldValue:
-        task = _own_task(self._state, node, task_id)
-        return value_of(self._state, self._vault, task.service, task.template, field)
-
-    def _certificates(self, node: NodeId, hosts: Sequence[str]) -> GivenCertificates:
-        identity = self._identity(node)
-        if identity is None or identity.is_removed:
-            raise KeysRefused("this node is no member")
-        if self._ingress_nodes and identity.name not in self._ingress_nodes:
-            raise KeysRefused(f"ingress.nodes in the voter's configuration does not name {identity.name}")
-        address = self._membership.address(node)
-        # A node says its address itself: a host name there would get it a certificate for any name.
-        names = (identity.name, *([address.host] if address and is_ip_address(address.host) else []))
-        return HostCertificates(self._vault, names).given(self._state, hosts)
-
-    def _audited(self, sender: NodeId, action: str, target: str, answer: Callable[[], object]) -> bytes:
-        if not self._vault.is_ready(self._state):
-            raise KeysRefused("the node that was asked has no data key")
-        identity = self._identity(sender)
-        who = f"node:{identity.name if identity else sender}"
-        try:
-            found = answer()
-        except KeysRefused as refused:
-            self._audit.record(who, action, target, "denied", reason=str(refused))
-            raise
-        self._audit.record(who, action, target, "read")
-        return msgpack.encode(found)
-
-    def _identity(self, node: NodeId) -> NodeIdentity | None:
-        stored = self._state.identities.get(node)
-        return stored.value if stored else None
+        self._network.on_call(method, handle)
 
     async def _reach(self, revision: int) -> None:
         try:
@@ -186,8 +135,34 @@ class KeyCalls:
                 raise KeysRefused("the voter that was asked is behind") from None
 
 
-def _request(body: bytes, shape: type[T]) -> T:
-    try:
-        return msgpack.decode(body, type=shape)
-    except (DecodeError, UnicodeDecodeError):
-        raise KeysRefused("the request can't be read") from None
+class KeyCalls:
+    """Gets the keys and private fields of this node's tasks: from the local vault on a voter, else from a voter."""
+
+    def __init__(self, calls: VoterCalls, vault: Vault) -> None:
+        self._calls, self._vault = calls, vault
+        calls.serve(VALUE_KEYS, self._value_keys, str)
+        for field, method in SEALED_FIELDS.items():
+            calls.serve(method, partial(self._sealed_field, field), str)
+
+    async def value_keys(self, task: TaskId) -> dict[str, bytes]:
+        """Return the keys of a task's secret values, by value id. Raises `KeysRefused` or `SecretLost`."""
+        if self._vault.is_ready(self._calls.state):
+            return self._value_keys(self._calls.node_id, task)
+        return msgpack.decode(await self._calls.ask(VALUE_KEYS, task), type=dict[str, bytes])
+
+    async def sealed_field(self, task: TaskId, field: PrivateField) -> FieldValue:
+        """Return one decrypted field of a task's template. Raises `KeysRefused` or `SecretLost`."""
+        if self._vault.is_ready(self._calls.state):
+            return self._sealed_field(field, self._calls.node_id, task)
+        value: FieldValue = msgpack.decode(await self._calls.ask(SEALED_FIELDS[field], task), type=FieldValue)
+        return value
+
+    def _value_keys(self, node: NodeId, task_id: str) -> dict[str, bytes]:
+        state = self._calls.state
+        return {
+            value.id: self._vault.open(state, value.value_key) for value in values_for(state, node, TaskId(task_id))
+        }
+
+    def _sealed_field(self, field: PrivateField, node: NodeId, task_id: str) -> FieldValue:
+        task = _own_task(self._calls.state, node, TaskId(task_id))
+        return value_of(self._calls.state, self._vault, task.service, task.template, field)

@@ -2,23 +2,16 @@
 
 Rules:
 - A value that the service has, or had, is stored as it was then: the same file changes nothing.
-- A node gets the values of its own tasks, and keeps them in memory while it has these tasks. So it can make
-  a container again while no voter answers. To restart a container it needs nothing.
 """
 
-import asyncio
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Callable
 
-import structlog
 from msgspec import msgpack
 
-from swarmlet._util.waiting import Signal, listening
 from swarmlet.cluster.pki.vault import NoDataKey, SecretLost, Vault
 from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId, service_id
-from swarmlet.model.objects import SERVICES, Task
+from swarmlet.model.ids import ServiceId, StackName, service_id
+from swarmlet.model.objects import SERVICES
 from swarmlet.model.sealed_fields import (
     FieldValue,
     PrivateField,
@@ -30,13 +23,9 @@ from swarmlet.model.sealed_fields import (
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.node.runtime.interface import HostLacks
 from swarmlet.workloads.secrets import state_keys
 
 ATTEMPTS_MAX = 5
-REST_S, RETRY_S = 0.5, 5.0
-
-log = structlog.get_logger()
 
 
 async def key_to_write_with(consensus: Consensus, vault: Vault) -> StateKey:
@@ -119,41 +108,3 @@ def _readable(
 
 def _place(service: ServiceId, field: PrivateField) -> str:
     return f"{SERVICES}{service}/{field}"
-
-
-class TemplateDelivery:
-    def __init__(self, fetch: Callable[[TaskId, PrivateField], Awaitable[FieldValue]]) -> None:
-        self._fetch = fetch
-        self._opened: dict[str, FieldValue] = {}
-        """By their sealed texts."""
-
-    async def provide(self, task: Task) -> TaskTemplate:
-        """The task's template, in clear. Raises `HostLacks`."""
-        values = {}
-        for field, text in sealed_texts(task.template).items():
-            if text not in self._opened:
-                try:
-                    self._opened[text] = await self._fetch(task.id, field)
-                except SwarmletError as error:
-                    raise HostLacks(f"its {field} ({error})") from None
-            values[field] = self._opened[text]
-        return task.template.model_copy(update=as_opened(values))
-
-    async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: Signal) -> None:
-        """Also fetches those of tasks that ran before this agent did."""
-        with listening(changed) as woken:
-            while True:
-                woken.clear()
-                own = (each for each in state().tasks_on(node) if each.may_start)
-                tasks = {text: each for each in own for text in sealed_texts(each.template).values()}
-                self._opened = {text: each for text, each in self._opened.items() if text in tasks}
-                pause_s = REST_S
-                for task in (each for text, each in tasks.items() if text not in self._opened):
-                    try:
-                        await self.provide(task)
-                    except HostLacks as error:
-                        log.debug("template_not_opened", task=task.id, problem=str(error))
-                        pause_s = RETRY_S
-                        woken.set()
-                await asyncio.sleep(pause_s)
-                await woken.wait()

@@ -31,11 +31,12 @@ from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.interface import HostLacks
+from swarmlet.node.template_delivery import TemplateDelivery
 from swarmlet.workloads.controllers.changes.garbage_collection import collected
 from swarmlet.workloads.controllers.stacks.differences import field_changes
 from swarmlet.workloads.secrets import state_keys
 from swarmlet.workloads.secrets.calls import KeysRefused
-from swarmlet.workloads.secrets.templates import TemplateDelivery, opened_fields, value_of
+from swarmlet.workloads.secrets.templates import opened_fields, value_of
 from tests.api.api_builders import NODE, a_peer, an_api
 
 COMPOSE = """services:

@@ -14,6 +14,7 @@ from swarmlet.agent.peer_rights import RIGHTS, PeerKind
 from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.settings import GossipSettings
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.voter_clocks import CLOCK, SECONDS

@@ -11,6 +11,7 @@ from swarmlet.cluster.gossip.datagrams import DATAGRAM_SIZE_BYTES_MAX, PAYLOAD_S
 
 from lab.certificates import CA, LabCa
 from lab.ports import a_free_port
+from swarmlet.cluster.gossip.datagrams import DATAGRAM_SIZE_BYTES_MAX, PAYLOAD_SIZE_BYTES_MAX, DatagramEndpoint
 from swarmlet.cluster.gossip.encryption.handshake import PairKind
 from swarmlet.cluster.gossip.encryption.pair_seal import HELLO_GAP_S, PairSealer
 from swarmlet.cluster.transport.errors import CannotListen

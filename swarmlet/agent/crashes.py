@@ -29,7 +29,7 @@ class NoEvidence(CallFailed):
     """A node can't say what it knows."""
 
 
-class EvidenceParts:
+class CrashEvidence:
     def __init__(
         self,
         data_dir: Path,
@@ -43,14 +43,13 @@ class EvidenceParts:
         has_containers: bool,
     ) -> None:
         self._network, self._membership, self._consensus = network, membership, consensus
-        self._requests: CallNoteRequests | None = None
+        self.call_notes: CallNoteRequests | None = None
         sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.contents, self._notes)
         self._signals = sources.signals if has_containers else None
         self.recorder = DeathRecorder(sources, DeathArchive(data_dir / DEATHS_DIR), recorded)
         network.on_call(EVIDENCE, self._on_asked)
 
-    async def run(self, requests: CallNoteRequests) -> None:
-        self._requests = requests
+    async def run(self) -> None:
         if self._signals is not None:
             await to_side_thread(self._signals.start)
         await self.recorder.run()
@@ -79,7 +78,7 @@ class EvidenceParts:
         return answer.model_dump_json(exclude_defaults=True).encode()
 
     async def _notes(self, address: str, since: float) -> Notes | None:
-        return await self._requests.ask(address, since) if self._requests else None
+        return await self.call_notes.ask(address, since) if self.call_notes else None
 
     def _dependencies(self, task: Task) -> tuple[DependencyState, ...]:
         stored = self._consensus.replica.state.services.get(task.service)

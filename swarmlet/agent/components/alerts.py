@@ -1,14 +1,18 @@
-"""Wires alerts. Nothing is measured or evaluated while the cluster has no receiver."""
+"""Alerts. Nothing is measured or evaluated while the cluster has no receiver."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import structlog
+from typing_extensions import override
 
 from swarmlet._util.waiting import next_multiple_of
-from swarmlet.agent.node_parts import NodeParts
-from swarmlet.cluster.pki.vault import Vault
-from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.agent.component import Component, Loop
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.agent.components.network import NetworkComponent
+from swarmlet.agent.components.tasks import TasksComponent
+from swarmlet.agent.facts import tell_problems
 from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.observed import NodeReadings
 from swarmlet.monitoring.alerts.core.readings import SAMPLE_EVERY_S
@@ -23,26 +27,43 @@ RULES_EVERY_S = 1.0
 log = structlog.get_logger()
 
 
-class AlertParts:
-    def __init__(self, config: Config, node: NodeParts, clocks: VoterClocks, vault: Vault, verdict: VerdictOf) -> None:
-        consensus = node.consensus
-        self._file = ReceiverFile(node.data.path, consensus)
-        disks, grace_s = (node.data.path, *config.alerts.disks), config.scheduling.agent_grace
-        self._gauges = NodeGauges(consensus, clocks, node.runtime, disks, config.alerts.disk_hours * 3600)
+class AlertsComponent(Component):
+    """Samples this node, evaluates the alert rules, and gossips this node's problems and readings."""
+
+    def __init__(
+        self,
+        config: Config,
+        cluster: ClusterComponent,
+        tasks: TasksComponent,
+        network: NetworkComponent,
+        verdict: VerdictOf,
+    ) -> None:
+        consensus, membership, clocks = cluster.consensus, cluster.membership, cluster.clocks
+        self._file = ReceiverFile(cluster.data.path, consensus)
+        disks, grace_s = (cluster.data.path, *config.alerts.disks), config.scheduling.agent_grace
+        self._gauges = NodeGauges(consensus, clocks, tasks.runtime, disks, config.alerts.disk_hours * 3600)
         self._watch = AlertWatch(
-            consensus, self._file.state, node.membership, clocks, vault, verdict, config.cluster, grace_s
+            consensus, self._file.state, membership, clocks, cluster.vault, verdict, config.cluster, grace_s
+        )
+        self._publish_problems = partial(
+            tell_problems, tasks.loop, network.traffic, consensus, membership, self._readings
         )
         self._failures: dict[str, str] = {}
 
-    async def run(self) -> None:
+    @override
+    def loops(self) -> list[Loop]:
+        return [self._publish_problems(), self._run()]
+
+    async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._repeat("measuring", SAMPLE_EVERY_S, self._gauges.look))
             group.create_task(self._repeat("saving receivers", SAMPLE_EVERY_S, self._file.save, also_off=True))
             await self._repeat("evaluating", RULES_EVERY_S, lambda: self._watch.look(group))
 
-    def readings(self) -> NodeReadings:
+    def _readings(self) -> NodeReadings:
         return self._gauges.readings if self._is_on else NodeReadings()
 
+    @override
     def problems(self) -> list[str]:
         return [*self._failures.values(), *self._gauges.problems, *self._watch.problems()] if self._is_on else []
 

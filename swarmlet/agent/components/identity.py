@@ -1,29 +1,25 @@
-"""The parts that give nodes their certificates: joins, renewal and the authority; and this node's first start."""
+"""Node identity: founding and joining a cluster, the CA, and renewal of this node's certificate."""
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
-from typing import Any
 
 import structlog
+from typing_extensions import override
 
 from swarmlet._util.waiting import wait_at_most
-from swarmlet.agent.peers import KnownPeers
+from swarmlet.agent.component import Component, Loop
+from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.identity.authority_keeper import RENEW, AuthorityKeeper
+from swarmlet.cluster.identity.catch_up import TrustCatchUp
 from swarmlet.cluster.identity.founding import FIRST_TOKEN, JOIN_TOKEN_FILE, AlreadyMember, found_cluster
 from swarmlet.cluster.identity.join_client import JoinUnanswered
 from swarmlet.cluster.identity.join_server import JoinServer
 from swarmlet.cluster.identity.renewal import NodeRenewal
-from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.join_tokens import TokenText
 from swarmlet.cluster.pki.lifecycle import alarms
-from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.trust_file import load_trust
-from swarmlet.cluster.raft.consensus import Consensus
-from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.machines.install.joining import join_cluster
-from swarmlet.model.observed import ObservedState
 from swarmlet.node.config import Config
 
 JOIN_PAUSE_FIRST_S, JOIN_PAUSE_MAX_S, JOIN_PAUSE_GROWTH = 0.1, 3.0, 1.3
@@ -31,31 +27,31 @@ JOIN_PAUSE_FIRST_S, JOIN_PAUSE_MAX_S, JOIN_PAUSE_GROWTH = 0.1, 3.0, 1.3
 log = structlog.get_logger()
 
 
-class IdentityParts:
-    def __init__(
-        self,
-        cluster: str,
-        key: NodeKey,
-        trust: TrustStore,
-        consensus: Consensus,
-        network: PeerNetwork,
-        authority: AuthorityKeeper,
-        peers: KnownPeers,
-        audit: AuditLog,
-    ) -> None:
-        self.authority, self._trust, self._consensus = authority, trust, consensus
-        self.renewal = NodeRenewal(cluster, key, trust, consensus, network, peers.all)
-        network.on_call(RENEW, authority.on_renewal)
-        network.inbound.on_join = JoinServer(cluster, key, trust, authority, audit, peers.address).serve
+class IdentityComponent(Component):
+    """Runs the CA on voters, serves joins, and renews this node's certificate."""
 
-    def loops(self, observed: Callable[[], ObservedState]) -> tuple[Coroutine[Any, Any, None], ...]:
-        return self.authority.run(observed), self.renewal.run()
+    def __init__(self, config: Config, cluster: ClusterComponent, audit: AuditLog) -> None:
+        self._cluster = cluster
+        key, trust, consensus, network = cluster.key, cluster.trust, cluster.consensus, cluster.network
+        self.authority = AuthorityKeeper(consensus, cluster.vault, trust, cluster.clocks)
+        self._renewal = NodeRenewal(config.cluster, key, trust, consensus, network, cluster.peers.all)
+        self._catch_up = TrustCatchUp(trust, consensus, network, lambda: cluster.storage.lineage)
+        network.on_call(RENEW, self.authority.on_renewal)
+        joins = JoinServer(config.cluster, key, trust, self.authority, audit, cluster.peers.address)
+        network.inbound.on_join = joins.serve
 
+    @override
+    def loops(self) -> list[Loop]:
+        return [self._catch_up.run(), self.authority.run(self._cluster.membership.observed), self._renewal.run()]
+
+    @override
     def problems(self) -> list[str]:
-        trust, state = self._trust, self._consensus.replica.state
-        # Where this node's own certificate or clock is at fault, what it thinks of the others' would mislead.
-        problems = self.renewal.problems() or alarms(state, trust.current, self._consensus.node_id, time.time())
-        return problems + trust.problems() + self.authority.problems()
+        cluster = self._cluster
+        # With a bad certificate or clock of its own, this node's view of the others' certificates would mislead.
+        problems = self._renewal.problems() or alarms(
+            cluster.state, cluster.trust.current, cluster.node_id, time.time()
+        )
+        return problems + cluster.trust.problems() + self.authority.problems() + self._catch_up.problems()
 
 
 def found_first(config: Config) -> None:

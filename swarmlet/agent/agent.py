@@ -1,0 +1,119 @@
+"""The agent: builds its components, runs them, and stops them in order. It makes no decisions of its own."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import TypeVar
+
+import structlog
+
+import swarmlet
+from swarmlet.agent.component import Component, CounterGroups
+from swarmlet.agent.components.alerts import AlertsComponent
+from swarmlet.agent.components.api import ApiComponent
+from swarmlet.agent.components.audit import AuditComponent
+from swarmlet.agent.components.certificates import CertificatesComponent
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.agent.components.identity import IdentityComponent
+from swarmlet.agent.components.leader import LeaderComponent
+from swarmlet.agent.components.network import NetworkComponent
+from swarmlet.agent.components.secrets import SecretsComponent
+from swarmlet.agent.components.tasks import TasksComponent
+from swarmlet.agent.components.watchdog import WatchdogComponent
+from swarmlet.agent.from_config import (
+    open_runtime,
+)
+from swarmlet.api.peer import Peer
+from swarmlet.api.resources.diagnose import verdict_of
+from swarmlet.cluster.raft.log_positions import LogPositionCalls
+from swarmlet.cluster.raft.storage import DataDirectory
+from swarmlet.machines.doctor.cluster.survey import Surveyor
+from swarmlet.model.identity import NodeRole
+from swarmlet.node.config import Config
+from swarmlet.node.runtime.interface import Runtime
+
+log = structlog.get_logger()
+
+ComponentT = TypeVar("ComponentT", bound=Component)
+
+
+class Agent:
+    """All components of one node. To add a capability, write a `Component` and register it in `__init__`."""
+
+    def __init__(self, config: Config, data: DataDirectory, runtime: Runtime, token: str | None) -> None:
+        self._components: list[Component] = []
+        register = self._register
+        self.cluster = cluster = register(ClusterComponent(config, data))
+        audit = register(AuditComponent(config, cluster))
+        identity = register(IdentityComponent(config, cluster, audit.log))
+        secrets = register(SecretsComponent(cluster, audit.log))
+        tasks = register(TasksComponent(config, cluster, secrets, runtime))
+        register(LeaderComponent(config, cluster, tasks))
+        network = register(NetworkComponent(config, cluster, tasks, audit.log))
+        certificates = register(CertificatesComponent(config, cluster, secrets, network))
+        self.peer = Peer(
+            cluster=config.cluster,
+            name=config.name,
+            consensus=cluster.consensus,
+            membership=cluster.membership,
+            log_positions=LogPositionCalls(cluster.consensus, cluster.network),
+            surveyor=Surveyor(cluster.network, cluster.membership),
+            authority=identity.authority,
+            logs=tasks.calls.logs,
+            evidence=tasks.evidence.ask,
+            retry=tasks.calls.retry,
+            traffic=network.calls.show,
+            imports=certificates.imports,
+            vault=cluster.vault,
+            problems=self._problems,
+            audit=audit.log,
+            audit_calls=audit.calls,
+            served=lambda: network.traffic.reports.ingress_metrics,
+            links=lambda: network.traffic.reports.links,
+            free_ports=range(config.proxy.free_ports[0], config.proxy.free_ports[1] + 1),
+            is_worker=lambda: cluster.trust.current.role_of(cluster.node_id) is not NodeRole.VOTER,
+            http_ports=config.ingress.ports,
+        )
+        """What the HTTP API can reach of this agent."""
+        register(AlertsComponent(config, cluster, tasks, network, partial(verdict_of, self.peer)))
+        register(ApiComponent(config, cluster, self.peer, token, self._counters))
+        register(WatchdogComponent(cluster))
+
+    @classmethod
+    @asynccontextmanager
+    async def opened(cls, config: Config, token: str | None) -> AsyncIterator["Agent"]:
+        """Lock the data directory, then build and start all components; release everything on exit."""
+        async with AsyncExitStack() as resources:
+            data = resources.enter_context(DataDirectory.open(config.data_dir, config.cluster, config.name))
+            runtime = open_runtime(config, data.path, data.node_id)
+            resources.push_async_callback(runtime.close)
+            agent = cls(config, data, runtime, token)
+            for component in agent._components:
+                await component.start(resources)
+            yield agent
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run all components until `stop` is set or one of them fails."""
+        log.info("agent_started", node=self.cluster.node_id, name=self.peer.name, version=swarmlet.__version__)
+        async with asyncio.TaskGroup() as group:
+            running = [group.create_task(loop) for component in self._components for loop in component.loops()]
+            await asyncio.sleep(0)  # lets every loop take its first step before any request arrives
+            for component in self._components:
+                component.open()
+            await stop.wait()
+            log.info("agent_stopping", node=self.cluster.node_id)
+            for component in reversed(self._components):
+                await component.stop()
+            for task in running:
+                task.cancel()
+
+    def _register(self, component: ComponentT) -> ComponentT:
+        self._components.append(component)
+        return component
+
+    def _problems(self) -> list[str]:
+        return [problem for component in self._components for problem in component.problems()]
+
+    def _counters(self) -> CounterGroups:
+        return {group: values for component in self._components for group, values in component.counters().items()}

@@ -1,0 +1,38 @@
+"""The interface through which the agent runs its components."""
+
+from collections.abc import Coroutine, Mapping
+from contextlib import AsyncExitStack
+from typing import Any
+
+Loop = Coroutine[Any, Any, None]
+"""A background task. An exception in one stops the agent."""
+CounterGroups = dict[str, Mapping[str, int]]
+"""Counters for `/metrics`, by group and name."""
+
+
+class Component:
+    """One capability of the agent. Subclasses override the methods they need.
+
+    Components start in the order of their registration in `Agent`, and stop in reverse order.
+    """
+
+    async def start(self, resources: AsyncExitStack) -> None:
+        """Acquire sockets and other resources before any loop runs; `resources` releases them after all have ended."""
+
+    def loops(self) -> list[Loop]:
+        """Return the background tasks. The agent owns them, and cancels them once all components have stopped."""
+        return []
+
+    def open(self) -> None:
+        """Begin to accept requests. Called once every component's loops have begun."""
+
+    async def stop(self) -> None:
+        """Hand duties over to other nodes, while all loops still run."""
+
+    def problems(self) -> list[str]:
+        """Return one line for each current problem, for `swarmlet status`."""
+        return []
+
+    def counters(self) -> CounterGroups:
+        """Return the current values of this component's counters."""
+        return {}

@@ -1,0 +1,186 @@
+"""This node's membership in the cluster: its identity, the peer transport, gossip and Raft."""
+
+import asyncio
+import time
+from contextlib import AsyncExitStack
+from random import SystemRandom
+
+from typing_extensions import override
+
+from swarmlet._util import interpreter
+from swarmlet._util.connection_budget import ConnectionBudget
+from swarmlet._util.counting import counters_of
+from swarmlet._util.waiting import listening, wait_at_most
+from swarmlet.agent.component import Component, CounterGroups, Loop
+from swarmlet.agent.facts import keep_address
+from swarmlet.agent.from_config import (
+    gossip_settings,
+    raft_settings,
+)
+from swarmlet.agent.peers import KnownPeers
+from swarmlet.cluster.gossip.core.gossip import Gossip
+from swarmlet.cluster.gossip.core.messages import Member
+from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
+from swarmlet.cluster.gossip.encryption.pair_seal import PairSealer
+from swarmlet.cluster.gossip.encryption.signers import GossipSigners
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.gossip.twins import Twins
+from swarmlet.cluster.identity.trust_store import TrustStore
+from swarmlet.cluster.pki.credentials import NodeCredentials
+from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.state_guard import StateGuard
+from swarmlet.cluster.raft.state_refresh import StateRefresh
+from swarmlet.cluster.raft.state_transfer import StateTransfer
+from swarmlet.cluster.raft.storage import DataDirectory, RaftStorage, finish_setting_aside
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Address
+from swarmlet.model.state import ClusterState
+from swarmlet.node.config import Config, advertised_address
+from swarmlet.workloads.controllers.nodes import feature_level
+
+HANDOVER_S = 1.0
+"""How long a stopping leader waits for another voter to take over."""
+
+
+class ClusterComponent(Component):
+    """Membership and consensus, on which all other components build."""
+
+    def __init__(self, config: Config, data: DataDirectory) -> None:
+        self.config, self.data, self.node_id = config, data, data.node_id
+        self.key = NodeKey.load_or_make(data.path)
+        self.vault = Vault(self.key)
+        self.trust = TrustStore(data.path)
+        self.credentials = NodeCredentials(self.key, self.trust.bundle)
+        self.peers = KnownPeers(data, config.join)
+        self.descriptor_limit = interpreter.raise_descriptor_limit()
+        self.budget = ConnectionBudget.of(self.descriptor_limit)
+        self.network = PeerNetwork(self.node_id, self.credentials, config.address, self.address_of, self.budget)
+        self.local_member, self._datagrams, self.membership = _create_gossip(
+            config, data, self.key, self.trust, self.network
+        )
+        self._twins = Twins(
+            self.network,
+            self.local_member.address,
+            str(data.path),
+            lambda: self.membership.twin_address,
+            self.membership.twin_seen,
+            data.save_address,
+        )
+        finish_setting_aside(data.raft_log)
+        self.storage = RaftStorage.open(data.raft_log)
+        self.consensus = Consensus(
+            self.node_id,
+            raft_settings(config),
+            self.storage,
+            self.network,
+            SystemRandom(),
+            config.raft.snapshot_every,
+            config.store.size_max,
+        )
+        self.consensus.replica.state.local_node_name = config.name
+        self.consensus.on_silent = self.membership.miss
+        self.clocks = VoterClocks(self.consensus, self.network)
+        transfer = StateTransfer(self.consensus, self.network)
+        self._state_guard = StateGuard(self.consensus, self.membership, transfer)
+        self._state_refresh = StateRefresh(self.consensus, transfer)
+
+    @property
+    def state(self) -> ClusterState:
+        """This node's replica of the desired state."""
+        return self.consensus.replica.state
+
+    def address_of(self, node: NodeId) -> Address | None:
+        """Return a peer's address from gossip, or else the last one saved on disk."""
+        return self.membership.address(node) or self.peers.address(node)
+
+    @override
+    async def start(self, resources: AsyncExitStack) -> None:
+        resources.push_async_callback(asyncio.to_thread, self.storage.close)
+        await self.network.start()
+        resources.push_async_callback(self.network.close)
+        await resources.enter_async_context(self._datagrams)
+        await self._twins.check(self.data.last_address())
+        await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [
+            self.consensus.run(),
+            self._gossip(),
+            self.membership.follow_trust(self.trust.changed),
+            self._twins.run(),
+            self.trust.run(self.consensus.replica),
+            self._state_guard.run(),
+            self._state_refresh.run(),
+            self._follow_feature_level(),
+            keep_address(self.config, self.membership, self.data),
+            self.peers.run(self.membership, self.consensus, self.network),
+        ]
+
+    @override
+    def open(self) -> None:
+        self.network.inbound.open()
+
+    @override
+    async def stop(self) -> None:
+        if self.consensus.is_leader:
+            with listening(self.consensus.role_changed) as changed:
+                self.consensus.transfer_leadership()
+                if self.consensus.is_leader:
+                    await wait_at_most(changed, HANDOVER_S)
+        self.membership.leave()
+
+    @override
+    def problems(self) -> list[str]:
+        consensus = self.consensus
+        problems = self._state_guard.problems() + self.budget.problems(asyncio.get_running_loop().time())
+        problems += consensus.problems() + consensus.replica.problems()
+        problems += feature_level.problems(self.state, self.membership.observed())
+        if (quota_problem := consensus.quota.problem(consensus.store)) is not None:
+            problems.append(quota_problem)
+        if (foreign_peer := self.network.foreign_peer()) is not None:
+            problems.append(str(foreign_peer))
+        if not consensus.formed:
+            problems.append("this node does not belong to a cluster yet: no peer has added it")
+        elif consensus.leader_id is None:
+            problems.append("no leader: nothing can be changed until a majority of voters is back")
+        return problems
+
+    @override
+    def counters(self) -> CounterGroups:
+        return {
+            "datagrams": counters_of(self._datagrams.counters),
+            "peers": counters_of(self.network.counters),
+            "gossip": counters_of(self.membership.counters),
+            "records": {"undecodable": self.membership.undecodable, "unpublishable": self.membership.unpublishable},
+            "storage": self.consensus.counters,
+            "state": self._state_guard.counters,
+        }
+
+    async def _gossip(self) -> None:
+        self.membership.join(self.peers.all())
+        await self.membership.run()
+
+    async def _follow_feature_level(self) -> None:
+        with listening(self.consensus.replica.changed) as changed:
+            while True:
+                changed.clear()
+                self.membership.reached(self.state.level)
+                await changed.wait()
+
+
+def _create_gossip(
+    config: Config, data: DataDirectory, key: NodeKey, trust: TrustStore, network: PeerNetwork
+) -> tuple[Member, DatagramEndpoint, Memberlist]:
+    now = asyncio.get_running_loop().time()
+    signers = GossipSigners(data.node_id, key, trust, time.time)
+    datagrams = DatagramEndpoint(config.address, PairSealer(signers, now))
+    # Peers refuse every name but that of its identity.
+    name = signers.name_of(data.node_id) or config.name
+    local = Member(data.node_id, name, advertised_address(config), data.next_generation())
+    gossip = Gossip(local, config.cluster, gossip_settings(config), SystemRandom(), now, signers)
+    return local, datagrams, Memberlist(gossip, datagrams, network)

@@ -1,0 +1,51 @@
+"""The leader's duties: confirming node failures and running the controllers."""
+
+from typing_extensions import override
+
+from swarmlet.agent.component import Component, CounterGroups, Loop
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.agent.components.tasks import TasksComponent
+from swarmlet.node.config import Config
+from swarmlet.workloads.admission.policies.cel_extra import cel_problems
+from swarmlet.workloads.controllers.outcome import ControllerSettings
+from swarmlet.workloads.controllers.voters import VoterSettings
+from swarmlet.workloads.leader.death_quorum import DeathQuorum, HostProbes
+from swarmlet.workloads.leader.leadership import Leadership
+from swarmlet.workloads.leader.policy_rules import keep_rules_compiled
+
+
+class LeaderComponent(Component):
+    """Runs the controllers while this node leads, and votes on node failures while it is a voter."""
+
+    def __init__(self, config: Config, cluster: ClusterComponent, tasks: TasksComponent) -> None:
+        consensus, membership, ranges = cluster.consensus, cluster.membership, tasks.ranges
+        self._consensus = consensus
+        self._deaths = DeathQuorum(consensus, membership, cluster.network)
+        self._hosts = HostProbes(membership, config.scheduling.agent_grace, lambda: consensus.votes)
+        self._leadership = Leadership(
+            consensus,
+            membership,
+            self._deaths,
+            self._hosts,
+            cluster.clocks,
+            VoterSettings(dead_after_s=config.autopilot.dead_after),
+            ControllerSettings(
+                agent_grace_s=config.scheduling.agent_grace,
+                rebalance=config.scheduling.rebalance == "gentle",
+                virtual_addresses=ranges.virtual,
+                task_addresses=config.proxy.task_addresses if ranges.virtual else "",
+            ),
+            tasks.exclusive.leases,
+        )
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [self._deaths.run(), self._hosts.run(), self._leadership.run(), keep_rules_compiled(self._consensus)]
+
+    @override
+    def problems(self) -> list[str]:
+        return cel_problems(self._consensus.replica.state) + self._deaths.problems() + self._leadership.problems()
+
+    @override
+    def counters(self) -> CounterGroups:
+        return {"leader": self._leadership.counters, "deaths": {"opinions_malformed": self._deaths.malformed}}

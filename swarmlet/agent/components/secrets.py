@@ -1,0 +1,30 @@
+"""Secrets: key management on the leader, and the calls by which workers get keys from voters."""
+
+from functools import partial
+
+from typing_extensions import override
+
+from swarmlet.agent.component import Component, Loop
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.cluster.audit.log import AuditLog
+from swarmlet.workloads.secrets.calls import KeyCalls, VoterCalls
+from swarmlet.workloads.secrets.keeper import SecretKeeper
+from swarmlet.workloads.secrets.templates import opened_fields
+
+
+class SecretsComponent(Component):
+    """Keeps stored secrets encrypted, and gives each node the keys for its own tasks."""
+
+    def __init__(self, cluster: ClusterComponent, audit: AuditLog) -> None:
+        self.voter_calls = VoterCalls(cluster.consensus, cluster.membership, cluster.network, cluster.vault, audit)
+        self.keys = KeyCalls(self.voter_calls, cluster.vault)
+        cluster.state.unseal = partial(opened_fields, cluster.vault)
+        self._keeper = SecretKeeper(cluster.consensus, cluster.vault)
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [self._keeper.run()]
+
+    @override
+    def problems(self) -> list[str]:
+        return self._keeper.problems()

@@ -1,0 +1,29 @@
+"""The health of the agent process itself: event loop stalls and memory."""
+
+from contextlib import AsyncExitStack
+
+from typing_extensions import override
+
+from swarmlet._util import interpreter
+from swarmlet.agent.component import Component, CounterGroups, Loop
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.node.watchdog import Watchdog
+
+
+class WatchdogComponent(Component):
+    """Counts event loop stalls, and returns freed memory to the operating system."""
+
+    def __init__(self, cluster: ClusterComponent) -> None:
+        self._watchdog = Watchdog(is_urgent=lambda: cluster.consensus.votes)
+
+    @override
+    async def start(self, resources: AsyncExitStack) -> None:
+        resources.enter_context(self._watchdog)
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [interpreter.give_memory_back()]
+
+    @override
+    def counters(self) -> CounterGroups:
+        return {"watchdog": {"event_loop_stalls": self._watchdog.stalls}}

@@ -1,0 +1,40 @@
+"""The peer call by which a worker gets ingress certificates and their private keys from a voter.
+
+A node gets them if the voter's own `ingress.nodes` is empty or names it. A CA's key never leaves a voter.
+"""
+
+from collections.abc import Sequence
+
+from msgspec import msgpack
+
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.ids import NodeId, is_ip_address
+from swarmlet.network.certificates.host import FETCHED_AT_ONCE, GivenCertificates, HostCertificates
+from swarmlet.workloads.secrets.calls import KeysRefused, VoterCalls
+
+HTTPS_KEYS = "secrets.https_keys"
+
+
+class CertificateKeyCalls:
+    """Both ends of the `HTTPS_KEYS` call."""
+
+    def __init__(self, calls: VoterCalls, membership: Memberlist, vault: Vault, ingress_nodes: Sequence[str]) -> None:
+        self._calls, self._membership, self._vault, self._ingress_nodes = calls, membership, vault, ingress_nodes
+        calls.serve(HTTPS_KEYS, self._respond, list[str])
+
+    async def fetch(self, hosts: Sequence[str]) -> GivenCertificates:
+        """Get the certificates for up to `FETCHED_AT_ONCE` host names from a voter. Raises `KeysRefused`."""
+        return msgpack.decode(await self._calls.ask(HTTPS_KEYS, hosts), type=GivenCertificates)
+
+    def _respond(self, node: NodeId, hosts: list[str]) -> GivenCertificates:
+        stored = self._calls.state.identities.get(node)
+        if stored is None or stored.value.is_removed:
+            raise KeysRefused("this node is no member")
+        name = stored.value.name
+        if self._ingress_nodes and name not in self._ingress_nodes:
+            raise KeysRefused(f"ingress.nodes in the voter's configuration does not name {name}")
+        address = self._membership.address(node)
+        # A node announces its own address, so accepting a host name there would get it a certificate for any name.
+        names = (name, *([address.host] if address and is_ip_address(address.host) else []))
+        return HostCertificates(self._vault, names).given(self._calls.state, hosts[:FETCHED_AT_ONCE])
