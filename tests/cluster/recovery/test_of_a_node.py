@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.certificates import CA
 from swarmlet.cluster.raft.core.durable import (
     Entry,
     EntryKind,
@@ -23,6 +24,7 @@ from swarmlet.cluster.raft.storage.progress import LogProgress, mark_path
 from swarmlet.cluster.recovery.backup_file import BackupHead, backup_parts, save
 from swarmlet.cluster.recovery.recover import RecoveryRefused, recover_discard, recover_survivor, restore
 from swarmlet.cluster.store import Store, decode_transaction, encode_transaction
+from swarmlet.model.identity import IDENTITIES
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import VoterList
 from swarmlet.model.transaction import Put, Transaction, put
@@ -47,13 +49,13 @@ def log_of(config: Config) -> Path:
 def a_voter(config: Config, *more: Put) -> tuple[Entry, ...]:
     """A log of five entries, and `more`, as a voter among three has it."""
     membership = encode_membership(Membership(frozenset({A, B, C})))
-    puts = [*(Put(f"kv/{number}", b"x") for number in range(4)), *more]
+    own = CA.identity(node_id(config), config.name)
+    puts = [put(own.key, own), *(Put(f"kv/{number}", b"x") for number in range(3)), *more]
     writes = (encode_transaction(Transaction((), (each,))) for each in puts)
     entries = (
         Entry(1, 1, EntryKind.MEMBERSHIP, membership),
         *(Entry(index, 2, EntryKind.NORMAL, data) for index, data in enumerate(writes, start=2)),
     )
-    node_id(config)
     with closing(RaftStorage.open(log_of(config))) as storage:
         storage.load()
         storage.initialize(RestoredState(HardState(4, B), None, entries), LINEAGE)
@@ -117,7 +119,7 @@ def test_a_survivor_takes_back_the_list_of_voters_that_may_name_the_lost(config:
         if entry.kind is EntryKind.NORMAL:
             store.apply(entry.index, decode_transaction(entry.data))
     assert [*store.scan(VOTER_LIST)] == []
-    assert len([*store.scan("kv/")]) == 4
+    assert len([*store.scan("kv/")]) == 3
 
 
 def test_a_survivor_whose_disk_lost_entries_is_told_so_and_goes_on_without_them(config: Config) -> None:
@@ -215,8 +217,10 @@ def test_a_backup_becomes_the_state_of_a_new_log_without_the_old_nodes_and_tasks
     restored, lineage = on_disk(config)
     assert restored.snapshot is not None
     assert restored.snapshot.membership == Membership(frozenset({node_id(config)}))
-    assert (restored.snapshot.last_index, restored.snapshot.last_term) == (10, 2)
-    assert [found.key for found in Store.restore(restored.snapshot.data).scan("")] == ["kv/kept"]
+    assert restored.snapshot.last_index > 9 and restored.snapshot.last_term == 2
+    keys = [found.key for found in Store.restore(restored.snapshot.data).scan("")]
+    assert [key for key in keys if key.startswith(("kv/", "nodes/", "tasks/"))] == ["kv/kept"]
+    assert IDENTITIES + node_id(config) in keys, "it is the first node of a new CA"
     assert lineage.epoch == 1 and lineage.log_id
 
 

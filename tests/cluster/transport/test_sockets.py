@@ -1,5 +1,6 @@
 """What the kernel can say of a connection whose other end is silent."""
 
+import os
 import select
 import socket
 import subprocess
@@ -109,8 +110,10 @@ def test_an_idle_relay_outlives_lost_probes() -> None:
 
 def _run_in_a_network_of_its_own(program: str) -> None:
     words = ["unshare", "--net", sys.executable, "-c", program]
+    root = Path(__file__).parents[3]
+    env = {**os.environ, "PYTHONPATH": str(root / "scripts")}
 
-    done = subprocess.run(words, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(words, cwd=root, env=env, capture_output=True, text=True, timeout=60, check=False)
 
     assert done.returncode == 0, done.stderr
 
