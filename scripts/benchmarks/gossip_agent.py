@@ -13,7 +13,6 @@ from pathlib import Path
 from random import SystemRandom
 
 import uvloop
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 
 from swarmlet._util.logging import configure_logging
 from swarmlet.cluster.gossip.core.gossip import Gossip

@@ -57,8 +57,7 @@ def names_of(*kinds: str) -> Callable[[typer.Context, str], list[str]]:
 
 
 def context_names() -> list[str]:
-    from swarmlet.api.client.contexts import LOCAL
-    from swarmlet.api.client.contexts.file import read_contexts
+    from swarmlet.api.client.contexts import LOCAL, read_contexts
 
     try:
         return [LOCAL, *filter(PLAIN_WORD.fullmatch, read_contexts().contexts)]

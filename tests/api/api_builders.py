@@ -8,7 +8,6 @@ from pathlib import Path
 from random import Random
 
 from aiohttp.test_utils import TestClient, TestServer
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 
 from swarmlet.api.peer import Peer
 from swarmlet.api.server import make_app

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from swarmlet.api.client.contexts.file import read_contexts
+from swarmlet.api.client.contexts import read_contexts
 from swarmlet.cli.main import app
 from swarmlet.errors import SwarmletError
 

@@ -8,8 +8,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
-
 from lab.certificates import LabCa
 from lab.ports import a_free_address
 from swarmlet.cluster.gossip.core.gossip import Gossip

@@ -16,20 +16,17 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from pydantic import ValidationError
 
 from swarmlet.api.client.calls import ApiRequest
-from swarmlet.api.client.contexts import LOCAL, chosen_context
+from swarmlet.api.client.contexts import LOCAL, SavedContext, chosen_context, present_token, read_contexts
 from swarmlet.api.client.errors import ADDRESS_VARIABLE, ApiError, BrokenOff, NoPeer, OutcomeUnknown
 from swarmlet.api.client.tls import ClientTls, PinMismatch, TlsFiles, explained
 from swarmlet.api.schema import Problem
 from swarmlet.errors import Failed, SwarmletError
 from swarmlet.model.ids import API_PORT, PEER_PORT
-
-if TYPE_CHECKING:
-    from swarmlet.api.client.contexts.file import SavedContext
 
 SYSTEM_SOCKET = "/var/lib/swarmlet/api.sock"
 USER_SOCKETS = ".local/share/swarmlet/*/api.sock"
@@ -88,8 +85,6 @@ class ApiPeers:
         if (name := chosen_context(context)) == LOCAL:
             return cls(addresses_here(), None, tls=TlsFiles())
         if name is not None:
-            from swarmlet.api.client.contexts.file import read_contexts
-
             return cls.of_context(name, read_contexts().named(name))
         given = tuple(part.strip() for part in os.environ.get(ADDRESS_VARIABLE, "").split(",") if part.strip())
         addresses = given or addresses_here()
@@ -99,9 +94,7 @@ class ApiPeers:
         return client
 
     @classmethod
-    def of_context(cls, name: str, context: "SavedContext") -> Self:
-        from swarmlet.api.client.contexts.file import present_token
-
+    def of_context(cls, name: str, context: SavedContext) -> Self:
         files = TlsFiles(context.ca_file, context.cert_file, context.key_file)
         client = cls(context.addresses, context.token, tls=files)
         client._token = lambda: present_token(name, context)  # a command may last longer than an ID token

@@ -8,8 +8,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.client import ApiClient
-from swarmlet.api.client.contexts import LOCAL
-from swarmlet.api.client.contexts.file import SavedContext, SavedContexts, changing_contexts, read_contexts
+from swarmlet.api.client.contexts import LOCAL, SavedContext, SavedContexts, changing_contexts, read_contexts
 from swarmlet.api.client.tls import TlsFiles
 from swarmlet.api.schema import Schema
 from swarmlet.cli.completion import context_names

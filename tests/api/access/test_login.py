@@ -10,8 +10,7 @@ from aiohttp.test_utils import TestClient
 from typer.testing import CliRunner
 
 from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider
-from swarmlet.api.client.contexts import contexts_path
-from swarmlet.api.client.contexts.file import changing_contexts, present_token, read_contexts
+from swarmlet.api.client.contexts import changing_contexts, contexts_path, present_token, read_contexts
 from swarmlet.cli.main import app
 from swarmlet.errors import Failed
 from tests.api.api_builders import TOKEN, a_peer, an_api

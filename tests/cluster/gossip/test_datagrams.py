@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 from random import SystemRandom
 
 import pytest
-from swarmlet.cluster.gossip.datagrams import DATAGRAM_SIZE_BYTES_MAX, PAYLOAD_SIZE_BYTES_MAX, DatagramEndpoint
 
 from lab.certificates import CA, LabCa
 from lab.ports import a_free_port

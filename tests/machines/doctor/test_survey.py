@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 from msgspec.msgpack import encode
-from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
 
 from lab.certificates import CA
 from lab.ports import a_free_address

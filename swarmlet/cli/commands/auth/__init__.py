@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from swarmlet.api.client import ApiClient
-from swarmlet.api.client.contexts import LOCAL, chosen_context
-from swarmlet.api.client.contexts.file import SavedLogin, changing_contexts, read_contexts
+from swarmlet.api.client.contexts import LOCAL, SavedLogin, changing_contexts, chosen_context, read_contexts
 from swarmlet.api.schema import access as schema
 from swarmlet.cli.commands.auth import audit, oidc
 from swarmlet.cli.commands.context import context_view

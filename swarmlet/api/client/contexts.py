@@ -1,6 +1,8 @@
-"""The file of contexts: each cluster's addresses and the credential for it. Only its owner may read it.
+"""Contexts: the saved addresses and credential of each cluster, and the choice of one for a command.
 
-It changes under a lock. A refresh token may work only once, so two commands must not both use it.
+Precedence: `--context`, then `SWARMLET_ADDR` or `SWARMLET_CONTEXT`, then the current context, then the local agent.
+A context's credential goes only to its own addresses, and credentials from the environment never go to a context's.
+Only its owner may read the file. It changes under a lock, because a refresh token may be valid for a single use.
 """
 
 import base64
@@ -15,11 +17,13 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from swarmlet._util.atomic_file import write_atomically
-from swarmlet.api.client.contexts import LOCAL, contexts_path
 from swarmlet.api.schema import Schema
 from swarmlet.errors import Failed, SwarmletError
 from swarmlet.model.oidc import OidcClient
 
+CONTEXT_VARIABLE = "SWARMLET_CONTEXT"
+LOCAL = "local"
+"""Stands for the agent on this host."""
 RENEWED_AFTER = 0.75
 """Of an ID token's life."""
 
@@ -125,3 +129,22 @@ def _refreshed(login: SavedLogin) -> SavedLogin:
             return login  # the provider may be back before the token ends
         raise Failed("LoginEnded", f"your login can't be renewed ({error}): run 'swarmlet auth login'") from error
     return SavedLogin.received(login.client, issued.id_token, issued.refresh_token)
+
+
+def contexts_path() -> Path:
+    home = os.environ.get("XDG_CONFIG_HOME") or Path(os.environ.get("HOME", "/"), ".config")
+    return Path(home, "swarmlet", "contexts.json")
+
+
+def chosen_context(named: str | None) -> str | None:
+    """None where no context applies. Raises `Failed` where the environment says two things."""
+    if named is not None:
+        return named
+    name = os.environ.get(CONTEXT_VARIABLE) or None
+    if name is None and not os.environ.get("SWARMLET_ADDR") and os.access(contexts_path(), os.F_OK):
+        name = None if (current := read_contexts().current) == LOCAL else current
+    for variable in ("SWARMLET_ADDR", "SWARMLET_TOKEN", "SWARMLET_CERT_FILE"):
+        if name is not None and os.environ.get(variable):
+            told = f"{variable} is set, and so is the context {name!r}: unset one, or decide by --context"
+            raise Failed("AmbiguousContext", told)
+    return name
