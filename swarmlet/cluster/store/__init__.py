@@ -1,7 +1,7 @@
-"""The replicated state machine: objects under keys, one revision counter, compare-and-swap transactions, changes.
+"""The replicated key-value store, with one revision counter, compare-and-swap transactions and a change history.
 
-Pure and deterministic: replicas that apply the same transactions at the same log indexes hold the same bytes.
-The shape is etcd's (keys, revisions, transactions, compaction) and that of Kubernetes' API server.
+It is deterministic and does no I/O: replicas that apply the same transactions at the same log indices hold the same
+bytes. The model is that of etcd (keys, revisions, transactions, compaction) and the Kubernetes API server.
 """
 
 from swarmlet.cluster.store.codec import (

@@ -1,11 +1,12 @@
-"""Whether replicas that applied the same log hold the same state, and if not, who is wrong.
+"""Detect replicas whose state has diverged although they applied the same log.
 
 Rules:
-- The state is hashed at the same places everywhere: at the log indices that `HASH_EVERY` divides. A replica remembers
-  the last few, some of them far apart, so that two that are not equally far still have one in common.
-- Two points are compared where index and term are equal: then both logs are the same up to there (Raft §5.3, log
-  matching), and so must be what was made of them. Anything else is no evidence.
-- A majority of the voters is right. Without one (two voters that disagree) nobody is, and people have to decide.
+
+- Every replica hashes its state at the log indices divisible by `HASH_EVERY`. It keeps a few recent hashes at several
+  spacings, so that replicas at different positions still have one in common.
+- Hashes are compared only at equal index and term, where the logs are identical (Raft §5.3, log matching) and so the
+  states must be too.
+- The state of a majority of voters is taken as correct. Without a majority, an operator has to decide.
 """
 
 from collections import deque
@@ -18,51 +19,59 @@ from swarmlet.model.observed import StateHash
 
 HASH_EVERY = 64
 LEVELS = tuple(HASH_EVERY * 4**step for step in range(5))
-"""At each of these distances the last `POINTS_KEPT` are remembered. The longest is more than replicas are apart."""
+"""The index spacings at which the last `POINTS_KEPT` hashes are kept. The largest exceeds any replica's lag."""
 POINTS_KEPT = 2
 
 
 class HashTrail:
-    """The points that a replica passed lately."""
+    """The state hashes that a replica computed at recent checkpoints in the log."""
 
     def __init__(self) -> None:
         self._levels: dict[int, deque[StateHash]] = {level: deque(maxlen=POINTS_KEPT) for level in LEVELS}
 
     def reached(self, point: StateHash) -> None:
+        """Record the state hash at a checkpoint, whose index must be divisible by `HASH_EVERY`."""
         assert point.index % HASH_EVERY == 0, f"index {point.index} is none of those agreed on"
         for level, points in self._levels.items():
             if point.index % level == 0:
                 points.append(point)
 
     def points(self) -> tuple[StateHash, ...]:
-        """In their order."""
+        """Return the retained state hashes in log order."""
         unique = {point.index: point for points in self._levels.values() for point in points}
         return tuple(unique[index] for index in sorted(unique))
 
     def clear(self) -> None:
-        """What was remembered says nothing of the present state, which was put in place as a whole."""
+        """Discard all hashes, for use after the state was replaced as a whole."""
         for points in self._levels.values():
             points.clear()
 
 
 class Disagreement(Struct, frozen=True):
+    """Evidence that a replica's state differs from that of the majority."""
+
     point: StateHash
-    """As the one that is wrong has it."""
+    """The diverged replica's state hash."""
     right: frozenset[NodeId]
-    """The majority that holds another state there."""
+    """The nodes of the majority, which have a different hash at that index."""
 
 
 class Comparison(Struct, frozen=True):
+    """The result of comparing the state hashes of all replicas."""
+
     wrong: Mapping[NodeId, Disagreement] = field(default_factory=dict)
     undecided: Mapping[int, frozenset[NodeId]] = field(default_factory=dict)
-    """Log index -> the nodes that differ there among each other; none of their states can be a majority's any more."""
+    """The nodes that disagree, by log index, where no hash can reach a majority any more."""
 
 
 def compare(
     known: Mapping[NodeId, Iterable[StateHash]], voters: Set[NodeId], awaited: Set[NodeId] = frozenset()
 ) -> Comparison:
-    """What the points known of each node say together. Voters that are `awaited` may still decide where they miss."""
-    wrong: dict[NodeId, Disagreement] = {}
+    """Compare the replicas' state hashes and identify the nodes that diverge from the majority of voters.
+
+    An index is not reported as undecided while `awaited` voters that have no hash for it could still form a majority.
+    """
+    diverged: dict[NodeId, Disagreement] = {}
     undecided: dict[int, frozenset[NodeId]] = {}
     for (index, _), points in _by_place(known).items():
         holders: dict[str, set[NodeId]] = {}
@@ -70,21 +79,21 @@ def compare(
             holders.setdefault(point.hash, set()).add(node)
         if len(holders) == 1:
             continue
-        right = max(holders.values(), key=lambda nodes: len(nodes & voters))
-        votes = len(right & voters)
+        majority = max(holders.values(), key=lambda nodes: len(nodes & voters))
+        votes = len(majority & voters)
         if 2 * votes <= len(voters):
             if 2 * (votes + len((awaited & voters) - points.keys())) <= len(voters):
                 undecided[index] = frozenset(points)
             continue
-        for node in points.keys() - right:
-            wrong[node] = Disagreement(points[node], frozenset(right))
-    return Comparison(wrong, undecided)
+        for node in points.keys() - majority:
+            diverged[node] = Disagreement(points[node], frozenset(majority))
+    return Comparison(diverged, undecided)
 
 
-def _by_place(known: Mapping[NodeId, Iterable[StateHash]]) -> dict[tuple[int, int], dict[NodeId, StateHash]]:
-    """The points by (index, term), the lowest first."""
-    places: dict[tuple[int, int], dict[NodeId, StateHash]] = {}
-    for node, points in known.items():
+def _by_place(hashes_by_node: Mapping[NodeId, Iterable[StateHash]]) -> dict[tuple[int, int], dict[NodeId, StateHash]]:
+    """Group the nodes' hashes by (index, term), in ascending order."""
+    positions: dict[tuple[int, int], dict[NodeId, StateHash]] = {}
+    for node, points in hashes_by_node.items():
         for point in points:
-            places.setdefault((point.index, point.term), {})[node] = point
-    return dict(sorted(places.items()))
+            positions.setdefault((point.index, point.term), {})[node] = point
+    return dict(sorted(positions.items()))

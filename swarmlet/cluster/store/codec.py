@@ -1,15 +1,16 @@
-"""What the store says as bytes: transactions, their results, and all that it holds as a snapshot.
+"""Serialize the store's transactions, results and snapshots.
 
-The bytes of a transaction are what the log keeps, so a format, once released, stays readable for ever. In every format
-the first byte begins a list of less than 16 and the second is the format's number, below 128.
+Encoded transactions are kept in the Raft log, so every released format must stay readable forever. In every format, the
+first byte starts a msgpack array of fewer than 16 items and the second is the format number, below 128.
 
-A snapshot compacts the log, is sent to a new learner, and is kept by a backup:
-- It is made and read in pieces of about `PIECE_SIZE_BYTES`, each done in a millisecond or so: whoever does it on an
-  event loop lets others have a turn in between.
-- Equal stores give equal bytes: objects are sorted by key, clients by how long they were silent. The history of
-  changes is left out; a restored store can tell nothing of what came before it.
-- A snapshot is msgpack values that follow each other: first [2, applied index, revision, objects, clients] (the last
-  two are counts), then lists of objects, then lists of clients.
+Snapshots are used for log compaction, new learners and backups:
+
+- They are written and read in chunks of about `PIECE_SIZE_BYTES`. Each takes about a millisecond, so a caller on an
+  event loop can yield in between.
+- Equal stores produce equal bytes: objects are sorted by key and clients from least to most recently active. The change
+  history is omitted, so a restored store has none.
+- A snapshot is a sequence of msgpack values: the header [2, applied index, revision, object count, client count], then
+  lists of objects, then lists of clients.
 """
 
 from collections.abc import Iterable, Iterator
@@ -29,17 +30,17 @@ FORMAT: Literal[1] = TRANSACTION_FORMAT
 T = TypeVar("T")
 
 OBJECTS_IN_PIECE_MAX = 500
-"""However small they are: each costs about two microseconds to pack and twice that to read."""
+"""Maximum objects per chunk. Even a tiny one takes about 2 µs to encode and 4 µs to decode."""
 CLIENTS_IN_PIECE = 500
 
 ClientRow = tuple[str, int, TransactionResult]
-"""(client, last sequence, its result)"""
+"""A client's id, its last sequence number and the result of that request."""
 
 
 class _Operation(Struct, array_like=True, forbid_unknown_fields=True):
     key: str
     value: bytes | None = None
-    """None: it is deleted."""
+    """The new value, or None to delete the key."""
 
 
 _TRANSACTION = Decoder(tuple[Literal[1], tuple[Compare, ...], tuple[_Operation, ...], RequestId | None, str])
@@ -47,59 +48,68 @@ _RESULT = Decoder(tuple[Literal[1], bool, int, tuple[Compare, ...], bool])
 
 
 class UndecodableTransaction(SwarmletError):
-    """Bytes that are no transaction, or no result, of a format that this version knows."""
+    """The bytes are not a transaction or result in a format that this version supports."""
 
     def __init__(self, what: str, problem: str) -> None:
         super().__init__(f"these bytes are no {what} this version can read: {problem}")
 
 
 def other_format(data: bytes, known: int) -> int | None:
-    """The number of a format that is not the one known here; None for that, and for what has no format."""
+    """Return the format number of encoded data if it differs from `known`. Otherwise, or if absent, return None."""
     has_format = len(data) > 1 and data[0] & 0xF0 == 0x90 and data[1] < 0x80
     return data[1] if has_format and data[1] != known else None
 
 
 def encode_transaction(transaction: Transaction) -> bytes:
-    of_it = transaction.compares, transaction.operations, transaction.request
+    """Serialize a store transaction for the Raft log."""
+    fields = transaction.compares, transaction.operations, transaction.request
     try:
-        return encode((FORMAT, *of_it, transaction.reason))
+        return encode((FORMAT, *fields, transaction.reason))
     except UnicodeEncodeError:
-        # A reason may quote anybody's words; keys were checked before.
-        return encode((FORMAT, *of_it, transaction.reason.encode(errors="replace").decode()))
+        # The reason may quote arbitrary text with lone surrogates. Keys were validated earlier.
+        return encode((FORMAT, *fields, transaction.reason.encode(errors="replace").decode()))
 
 
 def decode_transaction(data: bytes) -> Transaction:
-    """The inverse of `encode_transaction`; raises `UndecodableTransaction`."""
+    """Deserialize a store transaction. Raises `UndecodableTransaction`."""
     _, compares, operations, request, reason = _decoded(_TRANSACTION, data, "transaction")
-    written = [Delete(each.key) if each.value is None else Put(each.key, each.value) for each in operations]
-    return Transaction(compares, tuple(written), request, reason)
+    writes = [
+        Delete(operation.key) if operation.value is None else Put(operation.key, operation.value)
+        for operation in operations
+    ]
+    return Transaction(compares, tuple(writes), request, reason)
 
 
 def encode_result(result: TransactionResult) -> bytes:
+    """Serialize a transaction result."""
     return encode((FORMAT, result.succeeded, result.revision, result.failed, result.duplicate))
 
 
 def decode_result(data: bytes) -> TransactionResult:
-    """The inverse of `encode_result`; raises `UndecodableTransaction`."""
+    """Deserialize a transaction result. Raises `UndecodableTransaction`."""
     _, succeeded, revision, failed, duplicate = _decoded(_RESULT, data, "transaction result")
     return TransactionResult(succeeded, revision, failed, duplicate)
 
 
-def _decoded(decoder: Decoder[T], data: bytes, what: str) -> T:
+def _decoded(decoder: Decoder[T], data: bytes, description: str) -> T:
     try:
         return decoder.decode(data)
     except (MsgspecError, UnicodeDecodeError) as error:
         other = other_format(data, FORMAT)
         problem = str(error) if other is None else f"its format is {other}, this version knows {FORMAT}"
-        raise UndecodableTransaction(what, problem) from error
+        raise UndecodableTransaction(description, problem) from error
 
 
 class UnreadableSnapshot(SwarmletError):
+    """The bytes are not a store snapshot in a format that this version supports."""
+
     def __init__(self, problem: str) -> None:
         super().__init__(f"these bytes are no snapshot of a store this version can read: {problem}")
 
 
 class SnapshotHead(Struct, frozen=True):
+    """The header of a store snapshot: its log index, revision, and numbers of objects and clients."""
+
     applied_index: int
     revision: int
     objects: int
@@ -107,18 +117,21 @@ class SnapshotHead(Struct, frozen=True):
 
 
 def encoded(head: SnapshotHead, objects: Iterable[StoredObject], clients: Iterable[ClientRow]) -> Iterator[bytes]:
-    """The pieces one by one, as they are asked for. `objects` sorted by key, `clients` the longest silent first."""
+    """Lazily yield the chunks of a store snapshot.
+
+    `objects` must be sorted by key, and `clients` from least to most recently active.
+    """
     yield encode((SNAPSHOT_FORMAT, head.applied_index, head.revision, head.objects, head.clients))
     batch: list[StoredObject] = []
     size_bytes = 0
-    for found in objects:
-        batch.append(found)
-        size_bytes += len(found.value)
+    for stored in objects:
+        batch.append(stored)
+        size_bytes += len(stored.value)
         if size_bytes >= PIECE_SIZE_BYTES or len(batch) >= OBJECTS_IN_PIECE_MAX:
             yield encode(batch)
             batch, size_bytes = [], 0
     if batch:
         yield encode(batch)
     remaining = iter(clients)
-    while some := list(islice(remaining, CLIENTS_IN_PIECE)):
-        yield encode(some)
+    while client_batch := list(islice(remaining, CLIENTS_IN_PIECE)):
+        yield encode(client_batch)

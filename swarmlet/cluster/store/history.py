@@ -1,9 +1,10 @@
-"""The latest changes, for watches that resume from a revision. Bounded; what is older is compacted away.
+"""A bounded history of recent store changes, for watches that resume from a revision.
 
 Rules:
-- Whole transactions are dropped, oldest first, so that no reader ever sees half of one.
-- The floor is the newest revision whose changes are gone: a reader that has seen the floor misses nothing.
-- It is no part of what replicas agree on: one that was restored from a snapshot begins with an empty history.
+
+- Whole transactions are dropped, oldest first, so that no reader sees part of one.
+- The floor is the newest revision whose changes were dropped. A reader that has seen it misses nothing.
+- The history is not replicated state. A replica restored from a snapshot starts with an empty history.
 """
 
 from collections import deque
@@ -15,11 +16,11 @@ from swarmlet.errors import SwarmletError
 CHANGES_MAX = 10_000
 SIZE_BYTES_MAX = 64 * 1024 * 1024
 CHANGE_OVERHEAD_BYTES = 200
-"""What a change costs beside its key, value and reason, roughly: the objects around them."""
+"""The approximate memory that a change uses in addition to its key, value and reason."""
 
 
 class Compacted(SwarmletError):
-    """The changes asked for are gone; read everything and go on from its revision."""
+    """The requested changes are no longer kept. The caller must reread the state and resume from its revision."""
 
     def __init__(self, revision: int, floor: int) -> None:
         super().__init__(f"not all changes after revision {revision} are kept here, only those after {floor}")
@@ -28,6 +29,8 @@ class Compacted(SwarmletError):
 
 
 class ChangeHistory:
+    """The store's most recent changes, limited by count and size."""
+
     def __init__(self, floor: int = 0, changes_max: int = CHANGES_MAX, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         self.floor = floor
         self._changes_max, self._size_bytes_max = changes_max, size_bytes_max
@@ -35,7 +38,7 @@ class ChangeHistory:
         self._size_bytes = 0
 
     def record(self, changes: Iterable[Change]) -> None:
-        """Take over the changes of one transaction, newer than all that are here."""
+        """Append the changes of the newest transaction, evicting old transactions as needed."""
         for change in changes:
             self._changes.append(change)
             self._size_bytes += _size_bytes(change)
@@ -43,7 +46,7 @@ class ChangeHistory:
             self._drop_oldest_transaction()
 
     def since(self, revision: int) -> list[Change]:
-        """All changes after a revision, in order. Raises `Compacted` when some of them are gone."""
+        """Return all changes after a revision, in order. Raises `Compacted` if some were dropped."""
         if revision < self.floor:
             raise Compacted(revision, self.floor)
         newer: list[Change] = []

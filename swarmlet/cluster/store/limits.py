@@ -1,16 +1,16 @@
-"""What may enter the log: the limits on a transaction, and on the store as a whole.
+"""Size limits for single transactions and for the store as a whole.
 
-The former are checked where a transaction is made and again by the leader, before it is proposed. `Store.apply` does
-not check again: what is in the log has to be applied alike by every replica, whatever limits its version has.
+Transaction limits are checked by the node that creates the transaction, and again by the leader before proposing it.
+`Store.apply` does not check them, because every replica must apply the log identically whatever its version's limits.
 
-The store's total size is held by whoever leads:
-- The leader alone decides, by its own setting; what is in the log is applied by everybody, whatever their limits. So
-  replicas of different versions or settings can't diverge over it (etcd's quota works so too; its alarm, which is
-  state of its own, would be one more thing to be cleared by hand).
-- What counts is the growth: a transaction that makes the store no larger is always taken, so a full store can be
+The leader enforces the quota on the store's total size:
+
+- Only the leader's setting counts, so replicas with different versions or settings cannot diverge. etcd's quota works
+  the same way. Its alarm is omitted, since it would be more state to clear by hand.
+- Only growth is limited. A transaction that does not enlarge the store is always accepted, so a full store can be
   emptied.
-- Growth is set aside from the moment it is taken until it is applied. A leader that has just been elected may not have
-  applied all of its log yet; so the limit may be passed by what was under way then, at most Raft's own limit on it.
+- Growth is reserved from acceptance until it is applied. A new leader may not have applied its whole log yet, so the
+  quota can be exceeded by at most Raft's limit on uncommitted entries.
 """
 
 from swarmlet.cluster.store.codec import encode_transaction
@@ -20,34 +20,38 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.transaction import Put, Transaction
 
 OBJECT_SIZE_BYTES_MAX = 1024 * 1024
-"""An object is a declaration, not a file; etcd draws the line near (1.5 MiB a request)."""
+"""Maximum size of a value. Objects are declarations, not files. etcd allows 1.5 MiB per request."""
 TRANSACTION_SIZE_BYTES_MAX = 4 * 1024 * 1024
-"""Encoded; a log entry has to fit well into one frame (8 MiB) between peers."""
+"""Maximum encoded size of a transaction, which must fit easily into an 8 MiB peer frame."""
 OPERATIONS_MAX = 2_000
 COMPARES_MAX = 10_000
-"""A decision may rest on more objects than it writes."""
+"""Maximum comparisons per transaction. A decision may depend on more objects than it writes."""
 KEY_SIZE_BYTES_MAX = 512
 CLIENT_SIZE_BYTES_MAX = 128
-"""Of a request's client id: ten thousand of them are kept in every replica."""
+"""Maximum size of a client id. Every replica keeps ten thousand of them."""
 
 MIB = 1024 * 1024
 STORE_SIZE_BYTES_MAX = 512 * MIB
-"""The default. A node's memory holds all of it twice: the objects, and the snapshot of them."""
+"""The default store quota. A node holds the data in memory twice: as objects and as a snapshot."""
 NEARLY_FULL = 0.8
-"""From this part on people are told."""
+"""The fraction of the quota at which operators are warned."""
 
 
 class TransactionRefused(SwarmletError):
-    """It breaks a limit of the store and never enters the log; trying again does not help."""
+    """A transaction exceeds a store limit and never enters the log. Retrying does not help."""
 
 
 class InvalidKey(TransactionRefused):
+    """A store key is empty, too long or not valid UTF-8."""
+
     def __init__(self, key: str) -> None:
         shown = repr(key if len(key) <= 60 else key[:60] + "…")
         super().__init__(f"key {shown} is refused: a key has 1 to {KEY_SIZE_BYTES_MAX} bytes of UTF-8")
 
 
 class InvalidRequestId(TransactionRefused):
+    """A request's client id or sequence number is outside the allowed range."""
+
     def __init__(self, client: str, sequence: int) -> None:
         super().__init__(
             f"request id of sequence {sequence} is refused: a client has 1 to {CLIENT_SIZE_BYTES_MAX} bytes of UTF-8, "
@@ -56,9 +60,9 @@ class InvalidRequestId(TransactionRefused):
 
 
 def check_transaction(transaction: Transaction, encoded_bytes: int | None = None) -> None:
-    """Raises a `TransactionRefused` for the first limit that the transaction breaks.
+    """Raise `TransactionRefused` for the first limit that a transaction exceeds.
 
-    `encoded_bytes` is the size of its encoding, from whoever has it; else it is encoded to know.
+    Pass `encoded_bytes` if the encoded size is known. Otherwise the transaction is encoded to measure it.
     """
     if len(transaction.operations) > OPERATIONS_MAX:
         raise _too_much(len(transaction.operations), "operations", OPERATIONS_MAX)
@@ -79,12 +83,12 @@ def check_transaction(transaction: Transaction, encoded_bytes: int | None = None
         raise _too_much(size_bytes, "bytes", TRANSACTION_SIZE_BYTES_MAX)
 
 
-def _too_much(count: int, of: str, count_max: int) -> TransactionRefused:
-    return TransactionRefused(f"the transaction has {count} {of}; {count_max} are allowed: split it")
+def _too_much(count: int, unit: str, count_max: int) -> TransactionRefused:
+    return TransactionRefused(f"the transaction has {count} {unit}; {count_max} are allowed: split it")
 
 
 def _fits(text: str, size_bytes_max: int) -> bool:
-    """Whether it is text that can be written down (no lone surrogates), not empty and not too long."""
+    """Return whether text is non-empty, encodable as UTF-8 (no lone surrogates) and within the size limit."""
     try:
         return 0 < len(text.encode()) <= size_bytes_max
     except UnicodeEncodeError:
@@ -92,7 +96,7 @@ def _fits(text: str, size_bytes_max: int) -> bool:
 
 
 class StoreFull(TransactionRefused):
-    """It would make the store larger than is allowed. Transactions that free room are still taken."""
+    """A transaction would exceed the store's quota. Transactions that free space are still accepted."""
 
     def __init__(self, size_bytes: int, growth_bytes: int, size_bytes_max: int) -> None:
         super().__init__(
@@ -102,12 +106,14 @@ class StoreFull(TransactionRefused):
 
 
 class Quota:
+    """Enforces the store's size limit on the leader, counting transactions that are not yet applied."""
+
     def __init__(self, size_bytes_max: int = STORE_SIZE_BYTES_MAX) -> None:
         self.size_bytes_max = size_bytes_max
         self._set_aside_bytes = 0
 
     def take(self, store: Store, transaction: Transaction) -> int:
-        """Set aside what the transaction adds, to be given to `release`. Raises `StoreFull`."""
+        """Reserve the bytes that a transaction adds and return them for `release`. Raises `StoreFull`."""
         growth_bytes = growth_of(store, transaction)
         if growth_bytes <= 0:
             return 0
@@ -118,11 +124,11 @@ class Quota:
         return growth_bytes
 
     def release(self, growth_bytes: int) -> None:
-        """It is applied, or will not be."""
+        """Release a reservation after its transaction was applied or abandoned."""
         self._set_aside_bytes -= growth_bytes
 
     def problem(self, store: Store) -> str | None:
-        """For people, when there is little left."""
+        """Return a warning for operators if the store is nearly full, otherwise None."""
         if store.size_bytes < NEARLY_FULL * self.size_bytes_max:
             return None
         return (
@@ -132,7 +138,7 @@ class Quota:
 
 
 def growth_of(store: Store, transaction: Transaction) -> int:
-    """How many bytes larger the store will be, negative if smaller; as if the comparisons held."""
+    """Return by how many bytes a transaction would grow the store if it succeeded. Negative if it shrinks."""
     growth_bytes = 0
     for key, value in transaction.written().items():
         growth_bytes += (0 if value is None else object_size_bytes(key, value)) - store.size_bytes_of(key)

@@ -1,9 +1,9 @@
-"""Remembers each client's last request and what it brought, so that a retry is applied at most once.
+"""Deduplicate retried requests by remembering each client's last request and its result.
 
-A client numbers its requests upward and has one under way at a time (Raft thesis, §6.3). The table is part of
-what replicas agree on: same requests, same table, in the same order; so it is bounded by a rule that depends on
-nothing else, the client that was silent for longest goes first. A retry of a client that was forgotten is applied
-like a new request: that takes `CLIENTS_MAX` other clients who write between a request and its retry.
+A client numbers its requests in increasing order and has one in flight at a time (Raft thesis, §6.3). The table is
+replicated state, so its eviction rule is deterministic: the least recently active client goes first. A retry from an
+evicted client is applied as a new request, which requires `CLIENTS_MAX` other clients to write between a request and
+its retry.
 """
 
 from collections.abc import Iterable, Iterator
@@ -24,17 +24,19 @@ class _Last(Struct, frozen=True):
 
 
 class RequestTable:
+    """The last request and result of each client, which ensures that a retry is applied at most once."""
+
     def __init__(self, clients: Iterable[tuple[str, int, TransactionResult]] = (), clients_max: int = CLIENTS_MAX):
-        """`clients`: (client, last sequence, its result), the longest silent first."""
+        """Load (client, last sequence, result) rows, ordered from least to most recently active."""
         self.hash = 0
-        """The sum of what is remembered (`objects`)."""
+        """The sum of the digests of all remembered requests (see `objects`)."""
         self._last: dict[str, _Last] = {}
         self._clients_max = clients_max
         for client, sequence, result in clients:
             self.remember(RequestId(client, sequence), result)
 
     def copy(self) -> "RequestTable":
-        """Costs a copy of references."""
+        """Return a shallow copy of the table."""
         copy = RequestTable(clients_max=self._clients_max)
         copy.hash, copy._last = self.hash, self._last.copy()
         return copy
@@ -46,7 +48,7 @@ class RequestTable:
         return ((client, last.sequence, last.result) for client, last in self._last.items())
 
     def earlier_result(self, request: RequestId, revision: int) -> TransactionResult | None:
-        """What the request brought when it was applied before; None when it is new."""
+        """Return the result for a request that was already applied, or None if the request is new."""
         last = self._last.get(request.client)
         if last is None or request.sequence > last.sequence:
             return None
@@ -55,6 +57,7 @@ class RequestTable:
         return TransactionResult(succeeded=False, revision=revision, duplicate=True)
 
     def remember(self, request: RequestId, result: TransactionResult) -> None:
+        """Record a client's latest request and result, evicting the least recently active client if full."""
         digest = request_digest(request.client, request.sequence, result)
         earlier = self._last.pop(request.client, None)
         self.hash += digest - (earlier.digest if earlier else 0)

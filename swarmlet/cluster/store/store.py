@@ -1,11 +1,12 @@
-"""The replicated state machine: every peer applies the same log to one of these.
+"""The key-value state machine to which every peer applies the Raft log.
 
 Rules:
-- The state depends on the applied transactions and their order alone.
-- A transaction is applied whole or not at all, and one that changes something makes exactly one revision.
-  Writing a value that is there already is a change (as in etcd); deleting what is not there is none.
-- Where a transaction names a key several times, the last operation counts.
-- A request that was applied before is answered from memory and changes nothing, whether it had succeeded or not.
+
+- The state depends only on the applied transactions and their order.
+- Transactions are atomic, and each one that changes something creates exactly one revision. Writing an unchanged value
+  counts as a change (as in etcd). Deleting a missing key does not.
+- If a transaction has several operations on one key, the last one wins.
+- A retried request gets its earlier result and changes nothing, whether it succeeded or failed.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -33,12 +34,14 @@ from swarmlet.model.transaction import Transaction
 
 T = TypeVar("T")
 _Row = tuple[bytes, int, int, int]
-"""An object as it is kept: value, created revision, modified revision, digest. A plain tuple of plain values, because
-the garbage collector leaves those alone: a hundred thousand objects of a class would cost it tens of milliseconds."""
+"""A stored object as (value, created revision, modified revision, digest).
+
+The garbage collector skips plain tuples of plain values. 100,000 class instances would cost it tens of milliseconds.
+"""
 
 
 class StoreView(Struct, frozen=True):
-    """A store as it was at one moment, whatever is applied to it since. Taking it costs a copy of references."""
+    """An immutable point-in-time view of the store, made by a shallow copy."""
 
     applied_index: int
     revision: int
@@ -47,20 +50,22 @@ class StoreView(Struct, frozen=True):
     _requests: RequestTable
 
     def pieces(self) -> Iterator[bytes]:
-        """The snapshot of it, made piece by piece as they are asked for."""
+        """Lazily yield the view's serialized snapshot in chunks."""
         head = SnapshotHead(self.applied_index, self.revision, len(self._keys), len(self._requests))
         return encoded(head, (StoredObject(key, *self._rows[key][:3]) for key in self._keys), self._requests)
 
 
 class Store:
+    """The in-memory key-value store that holds the cluster's replicated state."""
+
     def __init__(self) -> None:
         self.revision = 0
         self.applied_index = 0
-        """Log index of the last transaction applied."""
+        """The log index of the last applied transaction."""
         self.last_changes: list[Change] = []
-        """What that transaction did."""
+        """The changes made by the last applied transaction."""
         self.size_bytes = 0
-        """Of all objects, as `object_size_bytes` counts."""
+        """The total size of all objects, as counted by `object_size_bytes`."""
         self._rows: dict[str, _Row] = {}
         self._sorted_keys: list[str] = []
         self._requests = RequestTable()
@@ -69,12 +74,13 @@ class Store:
 
     @property
     def object_count(self) -> int:
+        """The number of keys in the store."""
         return len(self._rows)
 
     # Writing
 
     def apply(self, index: int, transaction: Transaction) -> TransactionResult:
-        """Apply one committed transaction; `index` is its place in the log, which only grows."""
+        """Apply a committed transaction and return its result. `index` is its log index, which must increase."""
         assert index > self.applied_index, f"entry {index} comes after {self.applied_index} was applied"
         self.applied_index, self.last_changes = index, []
         request = transaction.request
@@ -101,21 +107,21 @@ class Store:
         return TransactionResult(succeeded=True, revision=self.revision)
 
     def _modified(self, key: str) -> int:
-        found = self._rows.get(key)
-        return found[2] if found else 0
+        row = self._rows.get(key)
+        return row[2] if row else 0
 
     def _take(self, key: str, value: bytes | None, revision: int) -> None:
-        known = self._rows.get(key)
-        if known is not None:
-            self.size_bytes -= object_size_bytes(key, known[0])
-            self._hash -= known[3]
+        existing = self._rows.get(key)
+        if existing is not None:
+            self.size_bytes -= object_size_bytes(key, existing[0])
+            self._hash -= existing[3]
         if value is None:
             del self._rows[key]
             del self._sorted_keys[bisect_left(self._sorted_keys, key)]
         else:
-            if known is None:
+            if existing is None:
                 insort(self._sorted_keys, key)
-            self._keep(key, value, known[1] if known else revision, revision)
+            self._keep(key, value, existing[1] if existing else revision, revision)
 
     def _keep(self, key: str, value: bytes, created: int, modified: int) -> None:
         digest = object_digest(key, value, created, modified)
@@ -126,51 +132,53 @@ class Store:
     # Reading
 
     def get(self, key: str) -> StoredObject | None:
+        """Return the object stored under a key, or None."""
         row = self._rows.get(key)
         return StoredObject(key, *row[:3]) if row else None
 
     def size_bytes_of(self, key: str) -> int:
-        """What an object counts for in `size_bytes`; 0 where there is none."""
+        """Return how many bytes a key's object counts towards the store's size, or 0 if it is absent."""
         row = self._rows.get(key)
         return object_size_bytes(key, row[0]) if row else 0
 
     def scan(self, prefix: str, after: str | None = None, limit: int | None = None) -> list[StoredObject]:
-        """All objects whose key begins so, sorted by key; an empty prefix gives all there are.
+        """Return the objects whose keys start with `prefix`, sorted by key.
 
-        With `after` only those beyond that key, with `limit` no more than so many.
+        For pagination, `after` skips all keys up to and including that key, and `limit` caps the number of results.
         """
-        found: list[StoredObject] = []
+        objects: list[StoredObject] = []
         first = bisect_left(self._sorted_keys, prefix)
         if after is not None:
             first = max(first, bisect_right(self._sorted_keys, after))
         for position in range(first, len(self._sorted_keys)):
             key = self._sorted_keys[position]
-            if not key.startswith(prefix) or len(found) == limit:
+            if not key.startswith(prefix) or len(objects) == limit:
                 break
-            found.append(StoredObject(key, *self._rows[key][:3]))
-        return found
+            objects.append(StoredObject(key, *self._rows[key][:3]))
+        return objects
 
     def changes_since(self, revision: int) -> list[Change]:
-        """All changes after a revision, in order; none for one that this replica has not reached yet.
+        """Return all changes after a revision, in order. Empty if this replica has not reached it.
 
-        Raises `Compacted` when some of them are no longer kept.
+        Raises:
+            Compacted: If some of the changes are no longer kept.
         """
         return self._history.since(revision)
 
     def state_hash(self) -> str:
-        """Equal on replicas that applied the same transactions: of all objects, remembered requests, the revision."""
+        """Return a hash of all objects, remembered requests and the revision, for comparing replicas."""
         return state_digest(self.revision, self._hash, self._requests.hash)
 
     # Snapshots
 
     def _adopt(self, objects: Iterable[StoredObject]) -> None:
-        """Objects of a snapshot, in their order."""
+        """Load objects from a snapshot, which must be in key order."""
         keys = self._sorted_keys
-        for found in objects:
-            if keys and found.key <= keys[-1]:
-                raise UnreadableSnapshot(f"its objects are not in order at {found.key!r}")
-            keys.append(found.key)
-            self._keep(found.key, found.value, found.created_revision, found.modified_revision)
+        for stored in objects:
+            if keys and stored.key <= keys[-1]:
+                raise UnreadableSnapshot(f"its objects are not in order at {stored.key!r}")
+            keys.append(stored.key)
+            self._keep(stored.key, stored.value, stored.created_revision, stored.modified_revision)
 
     def _complete(self, head: SnapshotHead, clients: Iterable[ClientRow]) -> None:
         self.revision, self.applied_index = head.revision, head.applied_index
@@ -178,25 +186,26 @@ class Store:
         self._history = ChangeHistory(floor=head.revision)
 
     def view(self) -> StoreView:
+        """Return a point-in-time view that later transactions do not affect."""
         return StoreView(
             self.applied_index, self.revision, self._sorted_keys.copy(), self._rows.copy(), self._requests.copy()
         )
 
     def snapshot(self) -> bytes:
-        """All of it at once. Where it may be large, take a `view` and its pieces one by one."""
+        """Serialize the whole store at once. For a large store, use `view` and its chunks instead."""
         return b"".join(self.view().pieces())
 
     @classmethod
     def restore(cls, data: SnapshotData) -> "Store":
-        """Raises `UnreadableSnapshot`."""
-        restoring = Restoring()
-        for piece in pieces_of(data):
-            restoring.feed(piece)
-        return restoring.finish()
+        """Create a store from a snapshot. Raises `UnreadableSnapshot`."""
+        loader = Restoring()
+        for chunk in pieces_of(data):
+            loader.feed(chunk)
+        return loader.finish()
 
 
 class Restoring:
-    """Makes a store from a snapshot, whose bytes may come in any pieces. All errors are `UnreadableSnapshot`."""
+    """Builds a store incrementally from snapshot chunks of any size. All errors are `UnreadableSnapshot`."""
 
     def __init__(self) -> None:
         self._store = Store()
@@ -206,6 +215,7 @@ class Restoring:
         self._objects_left = self._clients_left = 0
 
     def feed(self, piece: bytes) -> None:
+        """Decode the next chunk of the snapshot."""
         try:
             self._unpacker.feed(piece)
             for value in self._unpacker:
@@ -214,7 +224,7 @@ class Restoring:
             raise UnreadableSnapshot(" ".join(str(error).split()) or type(error).__name__) from error
 
     def finish(self) -> Store:
-        """After the last piece."""
+        """Return the restored store after the last chunk, checking that the snapshot was complete."""
         if self._head is None:
             raise UnreadableSnapshot("it has no beginning")
         if self._objects_left or self._clients_left:
@@ -243,5 +253,5 @@ class Restoring:
 
 
 def _typed(value: Any, kind: type[T]) -> T:
-    """Raises `MsgspecError`. Bytes come as they are, not as text."""
+    """Convert unpacked msgpack data to `kind`, keeping bytes as bytes. Raises `MsgspecError`."""
     return convert(value, kind, builtin_types=(bytes,))

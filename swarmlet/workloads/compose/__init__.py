@@ -1,7 +1,7 @@
-"""Compose files: text -> `StackSpec`, with the line and the remedy for whatever cannot be had.
+"""Parse Compose files into a `StackSpec`. Every error names its line and a fix.
 
-Source: https://github.com/compose-spec/compose-spec. Pure, but not free: a file of the largest size allowed takes some
-seconds, so a caller with an event loop parses in a thread.
+Source: https://github.com/compose-spec/compose-spec. Parsing does no I/O, but a file of the maximum size takes a few
+seconds, so callers with an event loop should parse in a thread.
 """
 
 from swarmlet.workloads.compose.file import FILE_BYTES_MAX as CONTENT_BYTES_MAX

@@ -1,12 +1,11 @@
-"""A Compose file from its top: `File`, and what it declares beside its services, for them to refer to.
+"""The top level of a Compose file (`File`) and its volume, network, config and secret declarations.
 
-A volume belongs to its stack (`STACK_KEY`) unless it says its own name or is external, and is local to a node. Contents
-of configs and secrets are read where the stack is deployed and sent along: tasks run on other hosts. The cluster
-stores them sealed as `STACK:NAME`; an external one is there already, under a name of its own.
+Volumes are local to a node and are named `STACK_KEY` unless they set `name` or are external. The client reads the
+contents of configs and secrets and sends them with the deploy, because tasks run on other hosts. The cluster stores
+them encrypted as `STACK:NAME`. External ones already exist under their own names.
 
-`KEYS` has all keys by their paths (`services.*.ports[].target`): `*` is a name that the user chooses, `[]` an item of a
-list. Files are merged by these paths, and tests hold them against the specification's schema and against
-docs/compose.md, which says what each key does.
+`KEYS` indexes all keys by path pattern (`services.*.ports[].target`), where `*` is a user-chosen name and `[]` a list
+item. Merging uses these patterns, and tests compare them with the Compose schema and the Compose reference in the docs.
 """
 
 import base64
@@ -51,49 +50,55 @@ from swarmlet.workloads.compose.service.service import ServiceFields
 FILE_BYTES_MAX = VALUE_BYTES_MAX
 _DRIVER_OPTIONS = ("type", "device", "o")
 _BINDS = frozenset({"bind", "rbind"})
-"""Of `o`: the device is a path then, and as in Compose a relative one is seen from the Compose file."""
+"""Mount options (`o`) that make `device` a path. As in Compose, a relative path starts at the Compose file."""
 
 
 class ExternalName(Fields):
+    """The legacy long form of `external`, which is `external: {name: NAME}`."""
+
     name = key(string, "")
 
 
 def _external(node: Node, reading: StackReading) -> str | None:
-    """None where it is the stack's own, else the name that the older form has for it."""
+    """Parse `external`: None if not external, otherwise the name from the legacy form or ""."""
     if isinstance(node, Mapping):
         return ExternalName(node, reading).name
     return "" if boolean(node, reading) else None
 
 
 class MayBeExternal(Fields):
+    """Base class for top-level declarations that can be marked `external`."""
+
     def check(self) -> None:
-        """Who made what is external said how."""
+        """Reject creation options on an external resource, which already exists."""
         is_external = self.value_of(self.keys["external"]) is not None
         for entry in mapping(self.node).entries if is_external else ():
-            says_nothing = is_null(entry.value) or (isinstance(entry.value, Mapping) and not entry.value.entries)
-            if entry.key not in ("external", "name") and not entry.key.startswith("x-") and not says_nothing:
+            is_empty = is_null(entry.value) or (isinstance(entry.value, Mapping) and not entry.value.entries)
+            if entry.key not in ("external", "name") and not entry.key.startswith("x-") and not is_empty:
                 message = "says how to make what is external and made already, remove this or 'external'"
                 self.reading.refuse(entry, message)
 
 
 def _driver_options(node: Node, reading: StackReading) -> dict[str, str]:
-    """Of the local driver: what mount(8) is given."""
-    found: dict[str, str] = {}
+    """Parse the options of the local volume driver, which are passed to mount(8)."""
+    options: dict[str, str] = {}
     device = node
     for pair in pairs(node):
         if pair.name not in _DRIVER_OPTIONS:
             raise refused(pair.node, f"{shown(pair.name)} is no option of the local driver, write type, device or o")
         if pair.value:
-            found[pair.name] = pair.value
+            options[pair.name] = pair.value
             device = pair.node if pair.name == "device" else device
-    if found and "device" not in found:
+    if options and "device" not in options:
         raise refused(node, "has no 'device', write what is mounted there, like ':/export/data' of an NFS server")
-    if not _BINDS.isdisjoint(found.get("o", "").split(",")):
-        found["device"] = path_on_nodes(device, found["device"], reading)
-    return dict(sorted(found.items()))
+    if not _BINDS.isdisjoint(options.get("o", "").split(",")):
+        options["device"] = path_on_nodes(device, options["device"], reading)
+    return dict(sorted(options.items()))
 
 
 class VolumeFields(MayBeExternal):
+    """The keys of a top-level volume declaration."""
+
     name = key(matching(VOLUME_NAME, "is no name for a volume, write letters, digits and _ . -"), "")
     external = key(_external, None, below=ExternalName)
     driver = key(one_of("local"), "local")
@@ -102,6 +107,8 @@ class VolumeFields(MayBeExternal):
 
 
 def read_volumes(node: Node, reading: StackReading) -> MappingOf[str, DeclaredVolume]:
+    """Parse the top-level `volumes` section into declared volumes by key."""
+
     def volume(entry: MappingEntry) -> DeclaredVolume:
         own = f"{reading.stack}_{entry.key}"
         if not re.fullmatch(VOLUME_NAME, entry.key):
@@ -114,14 +121,17 @@ def read_volumes(node: Node, reading: StackReading) -> MappingOf[str, DeclaredVo
             return DeclaredVolume(fields.name or own, fields.driver_opts)
         return DeclaredVolume(fields.name or fields.external or entry.key)
 
-    found = each_named(node, volume, reading)
-    # Also for a faulty declaration, lest its users were blamed for it.
+    volumes = each_named(node, volume, reading)
+    # Include invalid declarations, so that the services using them do not get follow-up errors.
     return {
-        each.key: found.get(each.key, DeclaredVolume(f"{reading.stack}_{each.key}")) for each in mapping(node).entries
+        entry.key: volumes.get(entry.key, DeclaredVolume(f"{reading.stack}_{entry.key}"))
+        for entry in mapping(node).entries
     }
 
 
 class NetworkFields(MayBeExternal):
+    """The keys of a top-level network declaration."""
+
     name = key(string, "")
     driver = warned("has no effect, networks reach over all nodes")
     driver_opts = warned("have no effect, networks reach over all nodes")
@@ -135,7 +145,10 @@ class NetworkFields(MayBeExternal):
 
 
 def read_networks(node: Node, reading: StackReading) -> MappingOf[str, str]:
-    """Their full names. An external one is whichever other stacks name, too: nobody has to make it."""
+    """Parse the top-level `networks` section into full network names by key.
+
+    An external network need not be created: all stacks that use its name share it.
+    """
 
     def full_name(entry: MappingEntry) -> str:
         own = f"{reading.stack}_{entry.key}"
@@ -148,10 +161,10 @@ def read_networks(node: Node, reading: StackReading) -> MappingOf[str, str]:
             reading.internal_networks.add(name)
         return name
 
-    found = each_named(node, full_name, reading)
-    # Also for a faulty declaration, lest its users were blamed for it.
-    named = {each.key: found.get(each.key, each.key) for each in mapping(node).entries}
-    return {DEFAULT_NETWORK: own_network(reading.stack), **named}
+    full_names = each_named(node, full_name, reading)
+    # Include invalid declarations, so that the services using them do not get follow-up errors.
+    networks = {entry.key: full_names.get(entry.key, entry.key) for entry in mapping(node).entries}
+    return {DEFAULT_NETWORK: own_network(reading.stack), **networks}
 
 
 def _base64(text: str) -> str:
@@ -189,7 +202,7 @@ def _refuse_missing(node: Node, message: str, reading: StackReading) -> None:
 
 
 class StoredFields(MayBeExternal):
-    """Of a config or a secret."""
+    """The keys that top-level config and secret declarations share."""
 
     kind = SecretKind.SECRET
     choices = "'file: PATH' or 'environment: NAME'"
@@ -200,10 +213,18 @@ class StoredFields(MayBeExternal):
     labels = warned("have no effect, it is known by its stack and its name")
     template_driver = unsupported("remove it and write the content as it is to be")
 
-    def declared(self, written: str, own: str) -> DeclaredFile | None:
-        """`own`: its name unless it is external. None as of `content`. Raises `ComposeError`."""
+    def declared(self, key_name: str, stack_scoped_name: str) -> DeclaredFile | None:
+        """Build the declared config or secret, or return None if its content is invalid or unavailable.
+
+        Args:
+            key_name: Its key in the Compose file.
+            stack_scoped_name: Its name in the cluster unless it is external.
+
+        Raises:
+            ComposeError: If the external name or the content is invalid.
+        """
         if self.external is not None:
-            name = self.name or self.external or written
+            name = self.name or self.external or key_name
             if not re.fullmatch(EXTERNAL_NAME, name):
                 raise refused(self.node, f"{shown(name)} is no name of a {self.kind}, write letters, digits and _ . -")
             return DeclaredFile(name)
@@ -211,36 +232,47 @@ class StoredFields(MayBeExternal):
             self.reading.warn(node, f"has no effect without 'external', the {self.kind} belongs to its stack")
         content = self.content()
         if content is not None and (self.has("file") or self.has("environment")):
-            self.reading.sealable[secret_id(self.kind, own)] = content
-        return None if content is None else DeclaredFile(own, content)
+            self.reading.sealable[secret_id(self.kind, stack_scoped_name)] = content
+        return None if content is None else DeclaredFile(stack_scoped_name, content)
 
     def content(self) -> str | None:
-        """In base64; None for a faulty one, or one that is not here yet. Raises `ComposeError`."""
+        """Return the content in base64, or None if it is invalid or not available yet.
+
+        Raises:
+            ComposeError: If there is not exactly one content source, or the content is too large.
+        """
         sources = [name for name in ("file", "environment", "content") if name in self.keys and self.has(name)]
         if len(sources) != 1:
             problem = "must have one content" if not sources else f"has more than one content ({', '.join(sources)})"
             raise self.lack(f"{problem}, write {self.choices}")
-        found: str | None = self.value_of(self.keys[sources[0]])
-        size = len(base64.b64decode(found or ""))
+        content: str | None = self.value_of(self.keys[sources[0]])
+        size = len(base64.b64decode(content or ""))
         if size > FILE_BYTES_MAX:
             message = f"has {size:,} bytes, at most {FILE_BYTES_MAX:,} are taken, write it into a volume"
             raise refused(self.node, message)
-        return found
+        return content
 
 
 class ConfigFields(StoredFields):
+    """The keys of a top-level config declaration."""
+
     choices = "'file: PATH' or 'environment: NAME' or 'content: …'"
     kind = SecretKind.CONFIG
     written = key(lambda node: _base64(any_string(node)), None, name="content", means_empty=True)
 
 
 class SecretFields(StoredFields):
+    """The keys of a top-level secret declaration."""
+
     driver = unsupported("remove it and write `file` or `environment`")
     driver_opts = unsupported("remove it and write `file` or `environment`")
 
 
 def stored(kind: type[StoredFields]) -> Callable[[Node, StackReading], MappingOf[str, DeclaredFile | None]]:
-    """Reads the contents of all configs or all secrets, by name; None for a faulty one, lest its users were blamed."""
+    """Return a reader for the top-level `configs` or `secrets` section.
+
+    The reader maps invalid declarations to None, so that the services using them do not get follow-up errors.
+    """
 
     def reader(node: Node, reading: StackReading) -> MappingOf[str, DeclaredFile | None]:
         def content(entry: MappingEntry) -> DeclaredFile | None:
@@ -252,14 +284,14 @@ def stored(kind: type[StoredFields]) -> Callable[[Node, StackReading], MappingOf
             stand_in = None if size is None else _base64("\0" * size)
             return kind(entry.value, replace(reading, stand_in=stand_in)).declared(entry.key, own)
 
-        found = each_named(node, content, reading)
-        return {entry.key: found.get(entry.key) for entry in mapping(node).entries}
+        files = each_named(node, content, reading)
+        return {entry.key: files.get(entry.key) for entry in mapping(node).entries}
 
     return reader
 
 
 class Include(Fields):
-    """An item of `include`, which is followed before the rest is read (`files.assembly`)."""
+    """An item of `include`. Includes are resolved before the other keys are parsed (see `files.assembly`)."""
 
     path = needed(texts, "other.yaml", moved=resolved)
     env_file = key(texts, None, moved=resolved)
@@ -267,6 +299,8 @@ class Include(Fields):
 
 
 class File(Fields):
+    """The top-level keys of a Compose file."""
+
     version = warned("obsolete, remove it: the format has no versions any more")
     name = key(string, "")
     include = elsewhere(below=Include, suffix="[]", moved=resolved)
@@ -291,18 +325,18 @@ _NOTHING_SAID = Options()
 
 
 def rules_of(pattern: str) -> Options:
-    """How values there are merged; an item of a list has its key's."""
+    """Return the merge options of the key at a path pattern."""
     return KEYS[pattern].options if pattern in KEYS else _NOTHING_SAID
 
 
 def has_effect(pattern: str) -> bool:
-    """False below keys without support, too."""
-    without = (path for path, declared in KEYS.items() if declared.why)
-    return not any(pattern == path or pattern.startswith((f"{path}.", f"{path}[")) for path in without)
+    """Return whether a path pattern is outside every ignored or unsupported key."""
+    ineffective_paths = (path for path, declared in KEYS.items() if declared.why)
+    return not any(pattern == path or pattern.startswith((f"{path}.", f"{path}[")) for path in ineffective_paths)
 
 
 def below_pattern(pattern: str, key: str) -> str:
-    """The pattern of a mapping's value, or of an item of a list, whose key is `[]`."""
+    """Return the path pattern of a child node. For a list item, `key` is `[]`."""
     if key == "[]":
         return f"{pattern}[]"
     if rules_of(pattern).get("suffix") == ".*":

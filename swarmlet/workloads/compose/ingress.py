@@ -1,7 +1,7 @@
-"""Which services of a stack answer HTTP from outside, and where: as `x-swarmlet: ingress` says, else as their labels
-for Traefik or Caddy do (`proxy_labels`).
+"""Derive a stack's HTTP ingress routes from `x-swarmlet: ingress` or else from Traefik and Caddy labels.
 
-What somebody says here and can't be had is refused. Of labels, which were written for another program, it is a warning.
+Problems in `x-swarmlet: ingress` are errors. Problems in labels (`proxy_labels`) are only warnings, because the labels
+were written for another program.
 """
 
 import re
@@ -27,7 +27,10 @@ _HTTP_PORTS = frozenset({80, 443})
 
 
 def with_ingress(services: Services, declared: Services, reading: StackReading) -> Services:
-    """`declared`: with those that are left out, whose labels others may refer to."""
+    """Return the services with their ingress routes and ingress ports filled in.
+
+    `declared` also includes the services that are not deployed, because their labels may define middlewares.
+    """
     stack = _Stack(services, declared, reading)
     for name, service in services.items():
         if service.keys.ours.has("ingress"):
@@ -41,14 +44,16 @@ def with_ingress(services: Services, declared: Services, reading: StackReading) 
 
 
 class _Stack:
+    """Collects a stack's ingress routes and detects conflicts between them."""
+
     def __init__(self, services: Services, declared: Services, reading: StackReading) -> None:
         self._services, self._reading = services, reading
         self._owners: dict[HostAndPath, str] = {}
         self._routes: dict[str, list[HttpRoute]] = defaultdict(list)
         self._ports: dict[str, set[int]] = defaultdict(set)
-        """Where services are asked, as far as that is certain."""
-        everybodys = (label for service in declared.values() for label in _labels(service))
-        self._middlewares = traefik.grouped(everybodys, "middlewares")
+        """Ports to which the ingress forwards, by service. Guessed ports are excluded."""
+        all_labels = (label for service in declared.values() for label in _labels(service))
+        self._middlewares = traefik.grouped(all_labels, "middlewares")
         self._proxy = reading.given.proxy or next((name for name in services if _is_proxy(services[name])), "")
 
     def completed(self, name: str, service: WrittenService) -> WrittenService:
@@ -59,83 +64,91 @@ class _Stack:
         return replace(service, spec=spec)
 
     def check_analysis(self, name: str, service: WrittenService) -> None:
-        """A canary that the ingress never asks would wait for ever."""
+        """Reject canary analysis on a service without ingress traffic, because it would wait forever."""
         canary = service.spec.rollout.canary
-        is_asked = self._ports[name] or any(each.policy and not each.policy.redirect for each in self._routes[name])
-        if canary is not None and canary.analysis is not None and not is_asked:
+        gets_requests = self._ports[name] or any(
+            route.policy and not route.policy.redirect for route in self._routes[name]
+        )
+        if canary is not None and canary.analysis is not None and not gets_requests:
             message = "has an analysis, which needs requests from the ingress: write 'ingress', or remove 'analysis'"
             service.keys.ours.rollout.refuse("canary", message)
 
-    # What is said here
+    # Routes from x-swarmlet
 
     def take_declared(self, name: str, service: WrittenService) -> None:
-        ours = service.keys.ours
-        node = ours.node_of("ingress")
-        if ours.ingress and (why := _against(service.spec)):
-            ours.refuse("ingress", why)
+        extension = service.keys.ours
+        node = extension.node_of("ingress")
+        if extension.ingress and (reason := _against(service.spec)):
+            extension.refuse("ingress", reason)
             return
-        for written in ours.ingress:
+        for route_fields in extension.ingress:
             with self._reading.collecting():
-                named = _named_ports(service) or _probed_ports(service.spec)
-                port = port_of(named)
-                if port is None and written.port is None and not written.redirect:
-                    ports = ", ".join(map(str, sorted(named)))
-                    raise refused(written.node, f"the service names several ports ({ports}), write 'port: …' here")
-                for route in written.routes(port or HTTP_PORT):
+                known_ports = _named_ports(service) or _probed_ports(service.spec)
+                port = port_of(known_ports)
+                if port is None and route_fields.port is None and not route_fields.redirect:
+                    ports = ", ".join(map(str, sorted(known_ports)))
+                    raise refused(route_fields.node, f"the service names several ports ({ports}), write 'port: …' here")
+                for route in route_fields.routes(port or HTTP_PORT):
                     if (owner := self._owner_of(route, name)) is not None:
                         message = f"services.{owner} answers at {_place(route)} already, write another host or path"
-                        raise refused(written.node, message)
-                    self._add(name, self._with_canary(route, name, written.node))
+                        raise refused(route_fields.node, message)
+                    self._add(name, self._with_canary(route, name, route_fields.node))
         if len(self._routes[name]) > ROUTES_MAX and node is not None:
             self._reading.refuse(node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
 
     def _with_canary(self, route: HttpRoute, name: str, node: Node) -> HttpRoute:
-        """With the other service's id. Raises `ComposeError`."""
+        """Validate the route's canary service and replace its name with its full id. Raises `ComposeError`."""
         policy = route.policy
         if policy is None or policy.canary is None:
             return route
-        other = policy.canary.service
-        if other not in self._services or other == name:
-            remedy = nearest(other, [each for each in self._services if each != name], "the name of one")
-            raise refused(node, f"canary: {other} is no other service of this stack, {remedy}")
-        if why := _against(self._services[other].spec):
-            raise refused(node, f"canary: {other} {why}")
-        self._ports[other].add(route.port)
-        canary = policy.canary.model_copy(update={"service": f"{self._reading.stack}.{other}"})
+        canary_service = policy.canary.service
+        if canary_service not in self._services or canary_service == name:
+            remedy = nearest(
+                canary_service, [candidate for candidate in self._services if candidate != name], "the name of one"
+            )
+            raise refused(node, f"canary: {canary_service} is no other service of this stack, {remedy}")
+        if reason := _against(self._services[canary_service].spec):
+            raise refused(node, f"canary: {canary_service} {reason}")
+        self._ports[canary_service].add(route.port)
+        canary = policy.canary.model_copy(update={"service": f"{self._reading.stack}.{canary_service}"})
         return route.model_copy(update={"policy": policy.model_copy(update={"canary": canary})})
 
-    # What labels say
+    # Routes from proxy labels
 
     def take_labelled(self, name: str, service: WrittenService) -> None:
         labels, warn = _labels(service), self._reading.warn
         if not labels or _is_switched_off(labels):
             return
         if self._proxy:
-            told = "which has the ports for HTTP: without it, every node answers by itself"
-            warn(labels[0].node, f"labels for Traefik and Caddy are left to {self._proxy}, {told}")
+            explanation = "which has the ports for HTTP: without it, every node answers by itself"
+            warn(labels[0].node, f"labels for Traefik and Caddy are left to {self._proxy}, {explanation}")
             return
-        found = [*traefik.routes_of(labels, self._middlewares, warn), *caddy.routes_of(labels, warn)]
-        if found and (why := _against(service.spec) or (len(found) > ROUTES_MAX and "has too many hosts and paths")):
-            warn(labels[0].node, f"nobody answers by these labels: the service {why}")
+        routes = [*traefik.routes_of(labels, self._middlewares, warn), *caddy.routes_of(labels, warn)]
+        if routes and (
+            reason := _against(service.spec) or (len(routes) > ROUTES_MAX and "has too many hosts and paths")
+        ):
+            warn(labels[0].node, f"nobody answers by these labels: the service {reason}")
             return
-        for each in found:
-            self._add_labelled(each, name, service)
+        for route in routes:
+            self._add_labelled(route, name, service)
 
-    def _add_labelled(self, found: LabelledRoute, name: str, service: WrittenService) -> None:
-        named = _named_ports(service) or _probed_ports(service.spec)
-        route = found.route(port_of(named) or HTTP_PORT)
+    def _add_labelled(self, labelled_route: LabelledRoute, name: str, service: WrittenService) -> None:
+        known_ports = _named_ports(service) or _probed_ports(service.spec)
+        route = labelled_route.route(port_of(known_ports) or HTTP_PORT)
         if owner := self._owner_of(route, name):
-            message = f"services.{owner} answers at {found.place} already, write another host or path"
-            self._reading.warn(found.node, message)
+            message = f"services.{owner} answers at {labelled_route.place} already, write another host or path"
+            self._reading.warn(labelled_route.node, message)
             return
-        is_certain = found.port is not None or bool(named)
-        if not is_certain and not found.policy.redirect:
+        is_certain = labelled_route.port is not None or bool(known_ports)
+        if not is_certain and not labelled_route.policy.redirect:
             remedy = "where it listens at another one, write 'expose: [\"8080\"]'"
-            self._reading.warn(found.node, f"no port is named, so the service is asked at {HTTP_PORT}: {remedy}")
+            self._reading.warn(
+                labelled_route.node, f"no port is named, so the service is asked at {HTTP_PORT}: {remedy}"
+            )
         self._add(name, route, is_certain=is_certain)
 
     def _owner_of(self, route: HttpRoute, name: str) -> str | None:
-        """Who answers at this place already. If nobody does, it is this service's now."""
+        """Claim the route's host and path for service `name`, or return the service that already has it."""
         place = _place(route)
         if place in self._owners:
             return self._owners[place]
@@ -153,7 +166,7 @@ def _place(route: HttpRoute) -> HostAndPath:
 
 
 def _against(spec: ServiceSpec) -> str:
-    """Why nobody can be let in to a service."""
+    """Return why a service cannot receive ingress traffic, or "" if it can."""
     if spec.job is not None:
         return "is a job, which ends and answers nobody: remove one of the two"
     if spec.template.options.network is NetworkMode.NONE:
@@ -164,33 +177,33 @@ def _against(spec: ServiceSpec) -> str:
 
 
 def _named_ports(service: WrittenService) -> set[int]:
-    """By `ports` and `expose`."""
+    """Return the TCP container ports listed in `ports` and `expose`."""
     published = {port.target for port in service.spec.template.ports if port.protocol == "tcp"}
-    exposed = (each.removesuffix("/tcp") for each in service.keys.expose)
-    return published | {int(each) for each in exposed if each.isascii() and each.isdecimal()}
+    exposed = (item.removesuffix("/tcp") for item in service.keys.expose)
+    return published | {int(port) for port in exposed if port.isascii() and port.isdecimal()}
 
 
 def _probed_ports(spec: ServiceSpec) -> set[int]:
     checks = (spec.template.health_check, spec.template.readiness)
-    return {each.probe.port for each in checks if each and isinstance(each.probe, HttpProbe | TcpProbe)}
+    return {check.probe.port for check in checks if check and isinstance(check.probe, HttpProbe | TcpProbe)}
 
 
 def _is_proxy(service: WrittenService) -> bool:
-    """Whether it has the ports at which nodes would answer, or reads labels itself."""
+    """Return whether a service publishes port 80 or 443, or runs a proxy that reads labels itself."""
     published = {port.published for port in service.spec.template.published_ports if port.protocol == "tcp"}
     return not published.isdisjoint(_HTTP_PORTS) or _PROXY.search(service.spec.template.image) is not None
 
 
 def _labels(service: WrittenService) -> list[Label]:
-    """Those for proxies, whichever way they are written."""
+    """Return a service's Traefik and Caddy labels from `deploy.labels`, `label_file` and `labels`."""
     keys = service.keys
-    own, of_files = keys.node_of("labels"), keys.node_of("label_file")
-    found = {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in keys.deploy.labels}
-    if of_files is not None:
-        found |= {name: Label(name, value, of_files) for name, value in keys.label_file.items()}
-    if own is not None:
-        found |= {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in pairs(own)}
-    return [label for label in found.values() if is_proxy_label(label.name)]
+    labels_node, label_file_node = keys.node_of("labels"), keys.node_of("label_file")
+    labels = {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in keys.deploy.labels}
+    if label_file_node is not None:
+        labels |= {name: Label(name, value, label_file_node) for name, value in keys.label_file.items()}
+    if labels_node is not None:
+        labels |= {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in pairs(labels_node)}
+    return [label for label in labels.values() if is_proxy_label(label.name)]
 
 
 def _is_switched_off(labels: Iterable[Label]) -> bool:

@@ -1,7 +1,7 @@
-"""A network's `ipam`, and the fixed addresses of its services (`ipv4_address`).
+"""Parse a network's `ipam` and the static addresses of its services (`ipv4_address`).
 
-A fixed address is a further virtual address of its service, known to the tasks of that network. It lies in one of the
-network's subnets, where the file declares any, and no two services of a network have the same. Decision record 0161.
+A static address is an additional service IP, known to the tasks on that network. It must lie in one of the network's
+subnets, if any are declared, and must be unique within the network.
 """
 
 from collections.abc import Collection
@@ -18,20 +18,22 @@ _EXAMPLE = "172.20.0.2"
 
 
 def _subnet(node: Node, reading: StackReading) -> IPv4Network | None:
-    written = string(node)
+    subnet_text = string(node)
     try:
-        found = ip_network(written, strict=False)
+        network = ip_network(subnet_text, strict=False)
     except ValueError:
-        raise refused(node, f"{shown(written)} is no subnet, write one like 172.20.0.0/24") from None
-    if not isinstance(found, IPv4Network):
+        raise refused(node, f"{shown(subnet_text)} is no subnet, write one like 172.20.0.0/24") from None
+    if not isinstance(network, IPv4Network):
         reading.warn(node, "has no effect, tasks speak IPv4 to each other")
         return None
     remedy = "a program that trusts callers by this subnet has to trust proxy.task_addresses (10.210.0.0/16)"
     reading.warn(node, f"services are called at their fixed addresses in it, but call from others: {remedy}")
-    return found
+    return network
 
 
 class IpamPool(Fields):
+    """The keys of one address pool in `ipam.config`."""
+
     subnet = key(_subnet, None)
     ip_range = warned(f"has {_NODES_CHOOSE}")
     gateway = warned("has no effect, a task reaches its node by 'host-gateway' in extra_hosts")
@@ -39,24 +41,28 @@ class IpamPool(Fields):
 
 
 class Ipam(Fields):
+    """The keys of a network's `ipam` (IP address management) section."""
+
     driver = warned(f"has {_NODES_CHOOSE}")
     config = items(IpamPool, nullable=True)
     options = warned(f"have {_NODES_CHOOSE}")
 
     @property
     def subnets(self) -> list[IPv4Network]:
+        """The IPv4 subnets of all address pools."""
         return [pool.subnet for pool in self.config if pool.subnet is not None]
 
 
 def fixed_address(node: Node) -> str:
-    found = ip_address(address(node, string(node), _EXAMPLE))
-    if found.version != 4 or found.is_loopback or found.is_multicast or found.is_unspecified or found.is_reserved:
-        raise refused(node, f"{found} is no IPv4 address that a service can have, write one like {_EXAMPLE}")
-    return str(found)
+    """Parse a service's static `ipv4_address`, which must be a usable unicast IPv4 address."""
+    ip = ip_address(address(node, string(node), _EXAMPLE))
+    if ip.version != 4 or ip.is_loopback or ip.is_multicast or ip.is_unspecified or ip.is_reserved:
+        raise refused(node, f"{ip} is no IPv4 address that a service can have, write one like {_EXAMPLE}")
+    return str(ip)
 
 
-def why_outside(fixed: str, subnets: Collection[IPv4Network]) -> str:
-    """Empty where the address fits its network."""
-    if not subnets or any(IPv4Address(fixed) in each for each in subnets):
+def why_outside(static_address: str, subnets: Collection[IPv4Network]) -> str:
+    """Return an error message if an address is outside all declared subnets, otherwise ""."""
+    if not subnets or any(IPv4Address(static_address) in subnet for subnet in subnets):
         return ""
-    return f"{fixed} is outside of the network's ipam, write an address of {' or '.join(map(str, subnets))}"
+    return f"{static_address} is outside of the network's ipam, write an address of {' or '.join(map(str, subnets))}"

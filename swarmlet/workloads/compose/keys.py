@@ -1,14 +1,14 @@
-"""A key of a Compose file, declared once: reader, default, how it is merged, what is said where it has no effect.
+"""Declare each Compose key once, with its reader, default, merge rules and level of support.
 
     class Healthcheck(Fields):
         test = key(_test, (), replaces=always)
         interval = key(duration, 0.0)
 
-A class of `Fields` is a mapping with fixed keys; an instance is one that was read. All its values are read at once: a
-fault of one is a finding, and the default counts. `healthcheck.interval` is the value then. Every key that is not
-declared, or declared without support, becomes a finding too, so nothing is dropped silently. An empty text
-(`user: ${RUN_AS:-}`) is as if its key were not there, as in Compose. `table` has the declarations of a whole file by
-their paths; a test holds docs/compose.md against it.
+A `Fields` subclass describes a mapping with fixed keys, and an instance holds the parsed values
+(`healthcheck.interval`). All values are parsed on construction. An invalid value is recorded as an error and replaced
+by its default. Unknown and unsupported keys are reported too, so nothing is dropped silently. As in Compose, an empty
+string (`user: ${RUN_AS:-}`) counts as an absent key. `KEYS` indexes all declarations by path, and a test compares it
+with the Compose reference in the docs.
 """
 
 import re
@@ -33,11 +33,14 @@ D = TypeVar("D")
 F = TypeVar("F", bound="Fields")
 ModelT = TypeVar("ModelT", bound=Frozen)
 Reader = Callable[[Node], T] | Callable[[Node, StackReading], T]
-"""Raises `ComposeError` at a value that is wrong. It takes the reading if it has something to note or to look up."""
+"""A function that parses a node and raises `ComposeError` if the value is invalid.
+
+It takes the parse context as a second argument if it needs to warn or to look something up.
+"""
 EMPTY: dict[str, Any] = {}
-"""The default of keys that hold names with values."""
+"""The default of keys whose value is a mapping of names to values."""
 LISTED_MAX = 8
-"""With more keys than these to choose from, a message names none of them."""
+"""Maximum number of alternative keys that an error message lists. With more, it lists none."""
 _ABSENT = Mapping(Place("", 0, 0), "", ())
 _OURS = re.compile(r"services\..+\.x-swarmlet(\.|$)")
 
@@ -47,41 +50,47 @@ def _nothing(*_: object) -> Any:
 
 
 class Support(StrEnum):
+    """Whether swarmlet implements, ignores or rejects a Compose key."""
+
     SUPPORTED = "supported"
     WARNED = "accepted with a warning"
     REFUSED = "refused"
 
 
 class Options(TypedDict, total=False):
+    """Optional settings for how a Compose key is parsed and merged."""
+
     name: str
-    """Where the attribute is called otherwise: as Python wants it, or as the model's field that it becomes."""
+    """The Compose key, if the attribute is named differently (for Python, or to match a model field)."""
     nullable: bool
-    """A key without a value is as if it were not there."""
+    """Treat a null value as an absent key."""
     means_empty: bool
-    """An empty text says something: that there is none."""
+    """Treat an empty string as an explicit empty value, not as an absent key."""
     form: Callable[[Node], Node]
-    """Of several ways to write it the one in which values are merged (`files.merging`)."""
+    """Converts alternative syntaxes to the one used for merging (see `files.merging`)."""
     replaces: Callable[[Node, Node], bool]
-    """Whether a later value counts alone."""
+    """Decides whether a later value replaces the earlier one instead of being merged into it."""
     unique: Callable[[Node], str]
-    """What tells the items of a merged list apart: the last of each counts."""
+    """Returns the identity of a list item. After a merge, the last item with each identity wins."""
     moved: Callable[[str, str], str]
-    """Of a path in a file that lies in another folder: the folder and the path, to the path from the stack's own."""
+    """Maps (directory, path) from a file in another directory to a path relative to the stack's directory."""
     below: "type[Fields]"
     suffix: str
-    """How `below` stands there: `[]` in a list, `.*` under names that users choose."""
+    """Where the nested keys (`below`) occur: `[]` in list items, `.*` under user-chosen names."""
 
 
 class Key(Struct, Generic[T], eq=False):
+    """The declaration of one Compose key, and the descriptor that returns its parsed value."""
+
     why: str = ""
-    """Warned: why it does nothing. Refused: what to write instead."""
+    """For an ignored key, why it has no effect. For a rejected key, what to write instead."""
     support: Support = Support.SUPPORTED
     read: Callable[[Node, StackReading], T] = _nothing
     default: Callable[[StackReading], T] = _nothing
     example: str | None = None
-    """What to write where it is missing; None: it may be missing."""
+    """An example value for the error message if this required key is missing. None for optional keys."""
     parts: tuple[str, ...] = ()
-    """What may stand below a key without support, as it follows the path: `.context`, `[].path`."""
+    """Path suffixes of the keys allowed under an ignored or rejected key, such as `.context` or `[].path`."""
     options: Options = field(default_factory=Options)
     name: str = ""
 
@@ -97,9 +106,11 @@ class Key(Struct, Generic[T], eq=False):
 
 
 class Fields:
+    """Base class for a Compose mapping with fixed keys. An instance holds the parsed values."""
+
     keys: ClassVar[MappingOf[str, Key[Any]]] = {}
     extensible: ClassVar[bool] = True
-    """Whether Compose allows `x-…` keys there."""
+    """Whether Compose allows `x-…` extension keys in this mapping."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -107,7 +118,7 @@ class Fields:
         cls.keys = {name: key for base in cls.__bases__ for name, key in getattr(base, "keys", {}).items()} | own
 
     def __init__(self, node: Node, reading: StackReading) -> None:
-        """Raises `ComposeError` where the node is no mapping at all."""
+        """Parse all keys. Raises `ComposeError` if the node is not a mapping or lacks a required key."""
         self.node = node
         self.reading = reading
         self._nodes: dict[str, Node] = {}
@@ -126,45 +137,53 @@ class Fields:
         self.check()
 
     def check(self) -> None:
-        """What the values must be together. Raises `ComposeError` where none of them can be taken."""
+        """Validate the values against each other. Subclasses raise `ComposeError` to reject the whole mapping."""
 
     def has(self, name: str) -> bool:
+        """Return whether the mapping sets the key `name`."""
         return self.node_of(name) is not None
 
     def node_of(self, name: str) -> Node | None:
+        """Return the YAML node of a key's value, or None if the key is absent."""
         assert name in self.keys, f"{name} is not declared"
         return self._nodes.get(name)
 
     def refuse(self, name: str, message: str) -> None:
-        """Notes a fault of this key's value, if it is there."""
+        """Record an error at the key's value, if the key is present."""
         node = self.node_of(name)
         if node is not None:
             self.reading.refuse(node, message)
 
     def warn(self, name: str, message: str) -> None:
-        """Likewise, a doubt."""
+        """Record a warning at the key's value, if the key is present."""
         node = self.node_of(name)
         if node is not None:
             self.reading.warn(node, message)
 
     def lack(self, message: str) -> ComposeError:
-        """The error for a key that must be there. A refused key beside it (misspelt, say) is the likelier cause."""
+        """Return the error to raise for a missing required key.
+
+        If another key was rejected (a misspelling, for example), its error is returned as the more likely cause.
+        """
         return self._first_refused or refused(self.node, message)
 
     def built(self, model: type[ModelT], **others: Any) -> ModelT:
-        """Its fields are the values of the keys whose attributes are called like them, but for these `others`."""
+        """Build a model from the keys whose attribute names match its fields. `others` add or override fields."""
         kind = type(self)
-        own = {name: getattr(self, name) for name in model.model_fields if isinstance(getattr(kind, name, None), Key)}
-        return model(**(own | others))
+        values = {
+            name: getattr(self, name) for name in model.model_fields if isinstance(getattr(kind, name, None), Key)
+        }
+        return model(**(values | others))
 
     def value_of(self, key: Key[T]) -> T:
+        """Return a key's parsed value, or its default if the key is absent or invalid."""
         if key.name not in self._values:
             self._values[key.name] = key.default(self.reading)
         return cast(T, self._values[key.name])
 
     def _read(self) -> None:
-        """Raises `ComposeError` for a key that must be there and is not, or is wrong: its fault is the mapping's."""
-        faults: dict[str, ComposeError] = {}
+        """Parse all values. Raises `ComposeError` for the whole mapping if a required key is missing or invalid."""
+        errors: dict[str, ComposeError] = {}
         for name, node in self._nodes.items():
             key = self.keys[name]
             try:
@@ -172,14 +191,14 @@ class Fields:
             except ComposeError as error:
                 if key.example is None:
                     self.reading.findings.refuse(error)
-                faults[name] = error
+                errors[name] = error
         for name, key in self.keys.items():
             if key.example is not None and name not in self._values:
                 message = f"has no {shown(name)}, write '{name}: {key.example}'"
-                raise faults.get(name) or self.lack(message)
+                raise errors.get(name) or self.lack(message)
 
     def _accepted(self, entry: MappingEntry) -> Key[Any] | None:
-        """The entry's key, if its value counts."""
+        """Return the entry's key declaration, or None if the entry is to be skipped."""
         key = self.keys.get(entry.key)
         if key is None:
             if not (entry.key.startswith("x-") and self.extensible and not _OURS.match(self.node.path)):
@@ -201,16 +220,20 @@ class Fields:
 
 
 class Section(Fields, Generic[M]):
-    """A mapping that means one value: a `model` of its keys, or the value of its only one, unless it says otherwise."""
+    """A Compose mapping that converts to a single value.
+
+    By default the value is a `model` built from the keys or, without a model, the value of the only key.
+    """
 
     model: ClassVar[type[Frozen] | None] = None
 
     @classmethod
     def read(cls, node: Node, reading: StackReading) -> M:
+        """Parse a node as this section and return the converted value."""
         return cls(node, reading).meaning()
 
     def meaning(self) -> M:
-        """Raises `ComposeError`."""
+        """Convert the parsed keys to the section's value. Raises `ComposeError` if they are inconsistent."""
         if self.model is not None:
             return cast(M, self.built(self.model))
         (key,) = self.keys.values()
@@ -218,40 +241,44 @@ class Section(Fields, Generic[M]):
 
 
 def key(reader: Reader[T], default: D, **options: Unpack[Options]) -> Key[T | D]:
-    """A key with its value where it is absent or wrong."""
+    """Declare an optional Compose key. `default` applies when the key is absent or invalid."""
     return Key(read=_uniform(reader), default=lambda _: default, options=_with_below(reader, options))
 
 
 def needed(reader: Reader[T], example: str, **options: Unpack[Options]) -> Key[T]:
-    """A key that must be there, with a value to write."""
+    """Declare a required Compose key. `example` appears in the error message if the key is missing."""
     return Key(read=_uniform(reader), example=example, options=_with_below(reader, options))
 
 
 def part(kind: type[F], **options: Unpack[Options]) -> Key[F]:
-    """A mapping that is the same without any key as not being there."""
+    """Declare a key that holds a nested mapping. If absent, it is treated as an empty mapping."""
     return Key(read=kind, default=lambda reading: kind(_ABSENT, reading), options=_with_below(kind, options))
 
 
 def items(
     kind: Reader[T], short: Reader[T] | str = "", or_one: bool = False, **options: Unpack[Options]
 ) -> Key[tuple[T, ...]]:
-    """A list of mappings. `short` reads an item that is none, or is the key that has its value then.
+    """Declare a key that holds a list of mappings.
 
-    `or_one`: one alone needs no list.
+    Args:
+        kind: Parses an item in the long syntax.
+        short: Parses an item that is not a mapping, or names the key that such an item stands for.
+        or_one: Also accept a single item without a list.
+        **options: Parse and merge options.
     """
-    long, brief = _uniform(kind), _uniform(short) if callable(short) else None
+    read_long, read_short = _uniform(kind), _uniform(short) if callable(short) else None
 
     def item(node: Node, reading: StackReading) -> T:
-        if brief is not None and not isinstance(node, Mapping):
-            return brief(node, reading)
-        return long(long_form(short, node) if isinstance(short, str) and short else node, reading)
+        if read_short is not None and not isinstance(node, Mapping):
+            return read_short(node, reading)
+        return read_long(long_form(short, node) if isinstance(short, str) and short else node, reading)
 
     reader = each_or_one(item) if or_one else each(item)
     return Key(read=reader, default=lambda _: (), options={**_with_below(kind, options), "suffix": "[]"})
 
 
 def long_form(short: str, node: Node) -> Mapping:
-    """A string alone is the value of this key; a mapping may say more."""
+    """Expand a string to the mapping `{short: string}`. A mapping is returned unchanged."""
     if isinstance(node, Mapping):
         return node
     string(node)
@@ -259,43 +286,48 @@ def long_form(short: str, node: Node) -> Mapping:
 
 
 def elsewhere(**options: Unpack[Options]) -> Key[Node | None]:
-    """A key that is not read with its mapping: its value is the node, for whoever does it before or after."""
+    """Declare a key whose value is left as an unparsed node, for another parsing stage to handle."""
     return Key(read=lambda node, _: node, options=options)
 
 
 def warned(why: str, parts: str = "", reader: Reader[Any] | None = None, **options: Unpack[Options]) -> Key[Any]:
-    """A key without effect, with its `parts` in one text. With a reader its value is checked all the same."""
+    """Declare a key that is ignored with a warning.
+
+    `parts` lists the allowed nested keys, separated by spaces. If `reader` is given, the value is still validated.
+    """
     return Key(why, Support.WARNED, _uniform(reader or _nothing), parts=tuple(parts.split()), options=options)
 
 
 def unsupported(why: str, parts: str = "") -> Key[Any]:
+    """Declare a key that is rejected. `why` tells the user what to write instead."""
     return Key(why, Support.REFUSED, parts=tuple(parts.split()))
 
 
 def each(reader: Reader[T]) -> Callable[[Node, StackReading], tuple[T, ...]]:
-    """The items of a list; a faulty one is a finding and left out."""
+    """Return a reader for a list. Invalid items are recorded as errors and skipped."""
     read = each_or_one(reader)
     return lambda node, reading: read(sequence(node), reading)
 
 
 def each_named(node: Node, reader: Callable[[MappingEntry], T], reading: StackReading) -> dict[str, T]:
-    """What stands under names that users choose; a faulty one is a finding and left out."""
-    found: dict[str, T] = {}
+    """Parse each entry of a mapping with user-chosen names. Invalid entries are recorded as errors and skipped."""
+    values: dict[str, T] = {}
     for entry in mapping(node).entries:
         with reading.collecting():
-            found[entry.key] = reader(entry)
-    return found
+            values[entry.key] = reader(entry)
+    return values
 
 
 def each_or_one(reader: Reader[T]) -> Callable[[Node, StackReading], tuple[T, ...]]:
+    """Return a reader for a list or a single item. Invalid items are recorded as errors and skipped."""
     read = _uniform(reader)
 
     def all_of(node: Node, reading: StackReading) -> tuple[T, ...]:
-        found: list[T] = []
+        values: list[T] = []
         for item in node.items if isinstance(node, Sequence) else (node,):
             with reading.collecting():
-                found.append(read(item, reading))
-        return tuple(found)
+                values.append(read(item, reading))
+        return tuple(values)
 
     return all_of
 
@@ -312,7 +344,7 @@ def _with_below(reader: object, options: Options) -> Options:
 
 
 def _check_parts(node: Node, parts: tuple[str, ...], reading: StackReading, above: str = "") -> None:
-    """What stands below a key that has no effect: a misspelt key is found there, too."""
+    """Report misspelt keys nested under an ignored key."""
     if isinstance(node, Sequence):
         for item in node.items:
             _check_parts(item, parts, reading, f"{above}[]")
@@ -328,8 +360,8 @@ def _check_parts(node: Node, parts: tuple[str, ...], reading: StackReading, abov
 
 
 def _remedy(name: str, keys: MappingOf[str, Key[Any]]) -> str:
-    ours = keys["x-swarmlet"].options.get("below") if "x-swarmlet" in keys else None
-    if ours is not None and name in ours.keys:
+    extension_fields = keys["x-swarmlet"].options.get("below") if "x-swarmlet" in keys else None
+    if extension_fields is not None and name in extension_fields.keys:
         return "move it below 'x-swarmlet'"
     usable = [key.name for key in keys.values() if key.support is Support.SUPPORTED]
     near = get_close_matches(name.lower(), usable, n=1, cutoff=0.7) or get_close_matches(name.lower(), keys, n=1)

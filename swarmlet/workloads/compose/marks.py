@@ -1,9 +1,9 @@
-"""Where things stand in a file, and the tree of what stands there.
+"""YAML tree nodes that carry their source locations.
 
-A parsed YAML text is a tree of `Scalar`, `Sequence` and `Mapping`, each with its place (file, line, column) and
-its path (`services.web.ports[0]`), so that whoever finds a fault in a value can say where it is. Scalars keep the
-text as written; what it means is decided by the reader that wants a number or a string, by the rules of YAML 1.2's
-core schema (https://yaml.org/spec/1.2.2/#103-core-schema): `yes`, `on` and `22:22` are strings.
+A parsed YAML document is a tree of `Scalar`, `Sequence` and `Mapping` nodes. Each has a location (file, line, column)
+and a key path (`services.web.ports[0]`) for error messages. Scalars keep their original text, and readers interpret it
+by the YAML 1.2 core schema (https://yaml.org/spec/1.2.2/#103-core-schema), in which `yes`, `on` and `22:22` are
+strings.
 """
 
 import re
@@ -20,9 +20,11 @@ NUMBER = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?|[-+]?\
 
 
 class Place(Struct, frozen=True):
+    """A file name, line and column in a source file."""
+
     filename: str
     line: int
-    """From 1, as editors count."""
+    """The line number, starting at 1."""
     column: int
 
     def __str__(self) -> str:
@@ -30,7 +32,7 @@ class Place(Struct, frozen=True):
 
 
 class YamlKind(StrEnum):
-    """What a node is, in the words of messages."""
+    """The type of a YAML node, worded for error messages."""
 
     STRING = "a string"
     INTEGER = "a whole number"
@@ -42,25 +44,28 @@ class YamlKind(StrEnum):
 
 
 class Tag(StrEnum):
-    """How a value meets that of an earlier file (`merging`)."""
+    """The YAML tag that controls how a value merges with one from an earlier file (see `merging`)."""
 
     MERGE = ""
     RESET = "!reset"
-    """The key is taken out, its own value does not matter."""
+    """Remove the key. The tagged value is ignored."""
     OVERRIDE = "!override"
     """The value replaces the earlier one instead of being merged into it."""
 
 
 class Scalar(Struct, frozen=True):
+    """A YAML scalar with its original text and source location."""
+
     place: Place
     path: str
     text: str
     plain: bool
-    """Written without quotes and without a substituted variable: its text says its type."""
+    """True if the scalar is unquoted and not interpolated, so that its text determines its type."""
     tag: Tag = Tag.MERGE
 
     @property
     def kind(self) -> YamlKind:
+        """The scalar's type under the YAML 1.2 core schema."""
         if not self.plain:
             return YamlKind.STRING
         if self.text in NULLS:
@@ -73,6 +78,8 @@ class Scalar(Struct, frozen=True):
 
 
 class Sequence(Struct, frozen=True):
+    """A YAML list with its source location."""
+
     place: Place
     path: str
     items: tuple["Node", ...]
@@ -81,7 +88,7 @@ class Sequence(Struct, frozen=True):
 
 
 class MappingEntry(Struct, frozen=True):
-    """One `key: value` of a mapping. Its place is the key's."""
+    """One `key: value` pair of a YAML mapping, with the source location of the key."""
 
     key: str
     place: Place
@@ -89,10 +96,13 @@ class MappingEntry(Struct, frozen=True):
 
     @property
     def path(self) -> str:
+        """The key path of the entry's value, such as `services.web.image`."""
         return self.value.path
 
 
 class Mapping(Struct, frozen=True):
+    """A YAML mapping with its source location."""
+
     place: Place
     path: str
     entries: tuple[MappingEntry, ...]
@@ -103,30 +113,30 @@ class Mapping(Struct, frozen=True):
 Node = Scalar | Sequence | Mapping
 
 
-def alike(one: Node, other: Node) -> bool:
-    """Whether the two say the same, wherever they stand."""
-    match one, other:
+def alike(left: Node, right: Node) -> bool:
+    """Return whether two YAML trees have the same content, ignoring source locations."""
+    match left, right:
         case Scalar(), Scalar():
-            return (one.text, one.kind) == (other.text, other.kind)
+            return (left.text, left.kind) == (right.text, right.kind)
         case Sequence(), Sequence():
-            return len(one.items) == len(other.items) and all(map(alike, one.items, other.items))
+            return len(left.items) == len(right.items) and all(map(alike, left.items, right.items))
         case Mapping(), Mapping():
-            theirs = {entry.key: entry.value for entry in other.entries}
-            same_keys = {entry.key for entry in one.entries} == theirs.keys()
-            return same_keys and all(alike(entry.value, theirs[entry.key]) for entry in one.entries)
+            right_values = {entry.key: entry.value for entry in right.entries}
+            same_keys = {entry.key for entry in left.entries} == right_values.keys()
+            return same_keys and all(alike(entry.value, right_values[entry.key]) for entry in left.entries)
     return False
 
 
 def every(node: Node) -> Iterator[Node]:
-    """The node and all below it."""
+    """Yield a node and all its descendants."""
     yield node
     if not isinstance(node, Scalar):
-        for below in node.items if isinstance(node, Sequence) else (entry.value for entry in node.entries):
-            yield from every(below)
+        for child in node.items if isinstance(node, Sequence) else (entry.value for entry in node.entries):
+            yield from every(child)
 
 
 def with_values(node: Node, change: Callable[[Node, str], Node]) -> Node:
-    """With other values in it: each is handed over with its key, or with `[]` in a list."""
+    """Return a copy of a node with each child replaced by `change(child, key)`. List items have the key `[]`."""
     match node:
         case Scalar():
             return node
@@ -138,14 +148,16 @@ def with_values(node: Node, change: Callable[[Node, str], Node]) -> Node:
 
 
 def value_in(node: Node | None, key: str) -> Node | None:
-    """Of a mapping, where it has the key."""
+    """Return the value of a mapping's key, or None if the key is absent or the node is not a mapping."""
     entries = node.entries if isinstance(node, Mapping) else ()
     return next((entry.value for entry in entries if entry.key == key), None)
 
 
 def is_null(node: Node) -> bool:
+    """Return whether a node is a YAML null."""
     return node.kind is YamlKind.NULL
 
 
 def below(path: str, key: str) -> str:
+    """Append a key to a dotted key path."""
     return f"{path}.{key}" if path else key

@@ -1,8 +1,8 @@
-"""One stack while it is read: what came from the deployer, what its services may refer to, and what is wrong or odd.
+"""The state of parsing one stack: its inputs, top-level declarations, errors and warnings.
 
-Readers raise `ComposeError` at the first fault of one value; whoever reads several values catches it here
-(`collecting`) and goes on, so that the first in file order is reported. Faults of the Compose file come before those of
-files it names.
+A reader raises `ComposeError` at the first problem in a value. Code that parses several values catches it with
+`collecting` and continues, so that errors can be reported in file order. Errors in the main Compose file come before
+errors in the files it refers to.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -16,9 +16,9 @@ from swarmlet.errors import SwarmletError, one_line, shown
 from swarmlet.workloads.compose.marks import MappingEntry, Node, Place
 
 ERRORS_MAX = 100
-"""Then reading stops: messages with suggestions take time, and nobody reads more of them."""
+"""Parsing stops after this many errors, because suggestions are slow to compute and nobody reads more."""
 NAMES_SHOWN = 20
-"""Of variables that are not set."""
+"""Maximum number of unset variables listed in one warning."""
 
 
 def _line(place: Place, key_path: str, message: str) -> str:
@@ -26,7 +26,7 @@ def _line(place: Place, key_path: str, message: str) -> str:
 
 
 class ComposeError(SwarmletError):
-    """The file is refused. `str(error)` is `compose.yaml:12:5: services.web.foo: what is wrong, what to write`."""
+    """An error in a Compose file, printed as `compose.yaml:12:5: services.web.foo: problem, fix`."""
 
     def __init__(self, place: Place, key_path: str, message: str) -> None:
         super().__init__(_line(place, key_path, message))
@@ -34,12 +34,12 @@ class ComposeError(SwarmletError):
         self.key_path = key_path
         self.message = message
         self.others: tuple[ComposeError, ...] = ()
-        """What else is wrong with the stack's files, where they were read to their end."""
+        """The stack's remaining errors, if parsing reached the end of its files."""
 
 
 @dataclass(frozen=True, slots=True)
 class ComposeWarning:
-    """Accepted, but not as the writer may think."""
+    """A warning about a Compose value that is accepted but may not do what the author expects."""
 
     place: Place
     key_path: str
@@ -50,47 +50,53 @@ class ComposeWarning:
 
 
 def refused(node: Node | MappingEntry, message: str) -> ComposeError:
+    """Create a `ComposeError` at a YAML node's location."""
     return ComposeError(node.place, node.path, message)
 
 
 def nearest(word: str, choices: Iterable[str], otherwise: str) -> str:
-    """What to write for a word that is none of these."""
+    """Return a "write …" hint with the choice closest to a misspelt word, or with `otherwise` if none is close."""
     near = get_close_matches(word, choices, n=1)
     return f"write {near[0]}" if near else f"write {otherwise}"
 
 
 class ReadingBudget:
+    """A limit on the total amount of something (nodes, characters, ports) that parsing may consume."""
+
     def __init__(self, limit: int, exhausted: str) -> None:
-        """`exhausted` is the message for whoever asks for more; `{limit}` in it is filled in."""
+        """Set the limit. `exhausted` is the error message, in which `{limit}` is substituted."""
         self._left = limit
         self._exhausted = exhausted.replace("{limit}", f"{limit:,}")
 
     def pay(self, amount: int, place: Place, path: str) -> None:
-        """Raises `ComposeError` there when the limit is passed."""
+        """Deduct `amount` from the budget. Raises `ComposeError` at `place` if the limit is exceeded."""
         self._left -= amount
         if self._left < 0:
             raise ComposeError(place, path, self._exhausted)
 
 
 class Findings:
+    """The errors and warnings collected while parsing a stack."""
+
     def __init__(self, filename: str) -> None:
         self._filename = filename
         self._errors: list[ComposeError] = []
         self._spoilt: set[Place] = set()
         self._unset: dict[str, dict[str, tuple[Place, str]]] = {}
-        """By file and name: where it was first asked for."""
-        # A dictionary for its order and its uniqueness: a template used twice by an alias warns once.
+        """The first use of each unset variable, by file name and variable name."""
+        # A dict keeps the order and removes duplicates, so an anchor that is aliased twice warns once.
         self._warnings: dict[tuple[Place, str], ComposeWarning] = {}
 
     def warn(self, place: Place, key_path: str, message: str) -> None:
+        """Record a warning, unless the same message is already recorded for that location."""
         self._warnings.setdefault((place, message), ComposeWarning(place, key_path, message))
 
     def unset(self, place: Place, name: str, key_path: str = "") -> None:
-        """Warns of a variable that a value asks for and nobody has set."""
+        """Record a warning that a value refers to an unset variable."""
         self._unset.setdefault(place.filename, {}).setdefault(name, (place, key_path))
 
     def refuse(self, error: ComposeError) -> None:
-        """Raises it once there are too many; every block that collects passes it on upwards."""
+        """Record an error. After `ERRORS_MAX` errors, raise it through all `collecting` blocks instead."""
         if error.place in self._spoilt:
             return
         self._errors.append(error)
@@ -98,30 +104,30 @@ class Findings:
             raise error
 
     def spoil(self, error: ComposeError) -> None:
-        """Refuses a value that nobody can judge any further: what else is said of it is a consequence."""
+        """Record an error and suppress later errors at the same location, which would only be consequences."""
         self.refuse(error)
         self._spoilt.add(error.place)
 
     def errors(self) -> tuple[ComposeError, ...]:
-        """In file order; of those at one place and of one message the first."""
+        """Return the errors in file order, without duplicates of the same location and message."""
         ordered = sorted(self._errors, key=lambda error: self._order(error.place))
         return tuple({(error.place, error.message): error for error in reversed(ordered)}.values())[::-1]
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Keeps a `ComposeError` of the block and leaves the block."""
+        """Catch and record a `ComposeError` raised in the `with` block, then continue after the block."""
         try:
             yield
         except ComposeError as error:
             self.refuse(error)
 
     def warnings(self) -> tuple[ComposeWarning, ...]:
-        """In file order. What is said of many places of one file is said at the first, with their number."""
-        alike: dict[tuple[str, str], list[ComposeWarning]] = {}
-        found = [*self._warnings.values(), *map(_unset, self._unset.values())]
-        for warning in sorted(found, key=lambda warning: self._order(warning.place)):
-            alike.setdefault((warning.place.filename, warning.message), []).append(warning)
-        return tuple(_counted(*warnings) for warnings in alike.values())
+        """Return the warnings in file order. Repeats within a file are folded into the first, with a count."""
+        by_message: dict[tuple[str, str], list[ComposeWarning]] = {}
+        all_warnings = [*self._warnings.values(), *map(_unset, self._unset.values())]
+        for warning in sorted(all_warnings, key=lambda warning: self._order(warning.place)):
+            by_message.setdefault((warning.place.filename, warning.message), []).append(warning)
+        return tuple(_counted(*warnings) for warnings in by_message.values())
 
     def _order(self, place: Place) -> tuple[bool, str, int, int]:
         return place.filename != self._filename, place.filename, place.line, place.column
@@ -140,41 +146,44 @@ def _unset(names: Mapping[str, tuple[Place, str]]) -> ComposeWarning:
         name = next(iter(names))
         problem, remedy = f"the variable {shown(name)} is not set", f"set it, or write ${{{name}:-default}}"
     else:
-        told = ", ".join(list(names)[:NAMES_SHOWN]) + (" …" if len(names) > NAMES_SHOWN else "")
-        problem, remedy = f"{len(names)} variables are not set ({told})", "set them, or write ${NAME:-default}"
+        listed = ", ".join(list(names)[:NAMES_SHOWN]) + (" …" if len(names) > NAMES_SHOWN else "")
+        problem, remedy = f"{len(names)} variables are not set ({listed})", "set them, or write ${NAME:-default}"
     return ComposeWarning(place, path, f"{problem} and taken as empty, {remedy}")
 
 
 VOLUME_NAME = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,199}"
-"""What Podman and Docker both take."""
+"""The pattern of volume names that both Podman and Docker accept."""
 PORTS_MAX = 1_000
-"""Of one stack: each is a listener on every node."""
+"""Maximum number of published ports per stack. Each needs a listener on every node."""
 ENV_TEXT_LENGTH_MAX = 4 * 1024 * 1024
-"""Of what env files give to all services together, in characters: the largest transaction a cluster takes."""
+"""Maximum characters from env files across all services. This is the cluster's largest transaction."""
 _MANY_PORTS = "more than {limit} published ports in one stack, write smaller ranges"
 _LONG_ENV_FILES = "env files give more than {limit} characters to this stack's services, write shorter ones"
 
 
 @dataclass(frozen=True, slots=True)
 class ComposeSource:
-    """A Compose file: its name for messages, and its text."""
+    """A Compose file's text and the file name to show in messages."""
 
     filename: str
     text: str
 
 
 class Unbuilt(StrEnum):
-    """What becomes of services that have a `build` and name no image: nobody builds here."""
+    """How to handle services that have `build` but no `image`, given that swarmlet does not build images."""
 
     REFUSE = "refuse"
     EXPECT = "expect"
-    """Their images are on every node, or will be."""
+    """Assume that their images are, or will be, on every node."""
     SKIP = "skip"
-    """They are left out."""
+    """Leave these services out of the deploy."""
 
 
 class RecordedLookups(Mapping[str, str]):
-    """Looks for what it is asked for, and then holds what it found: all that a stack needs of where it is read."""
+    """A lazy mapping that remembers each value it finds.
+
+    After parsing, it holds exactly the variables or files that the stack needs from the client's machine.
+    """
 
     def __init__(self, find: Callable[[str], str | None]) -> None:
         self._find = find
@@ -182,10 +191,10 @@ class RecordedLookups(Mapping[str, str]):
 
     def __getitem__(self, name: str) -> str:
         if name not in self._found:
-            found = self._find(name)
-            if found is None:
+            value = self._find(name)
+            if value is None:
                 raise KeyError(name)
-            self._found[name] = found
+            self._found[name] = value
         return self._found[name]
 
     def __iter__(self) -> Iterator[str]:
@@ -197,83 +206,92 @@ class RecordedLookups(Mapping[str, str]):
 
 @dataclass(frozen=True, slots=True)
 class Given:
-    """A stack's files, with what they need of the deployer's machine. Paths are seen from the first one's folder."""
+    """The parser's inputs: a stack's Compose files and the variables and files they need from the client.
+
+    Paths are relative to the directory of the first Compose file.
+    """
 
     sources: tuple[ComposeSource, ...]
-    """Merged in this order."""
+    """The Compose files in merge order."""
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """They fill `${…}`."""
+    """The values for `${…}` interpolation."""
     files: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """Texts (env files, label files, other Compose files) by path."""
+    """The text of env files, label files and other Compose files, by path."""
     contents: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """Of configs' and secrets' files, in base64, by path."""
+    """The contents of config and secret files in base64, by path."""
     profiles: frozenset[str] = frozenset()
-    """Those that are active."""
+    """The active Compose profiles."""
     folder: str = ""
-    """Where the first Compose file lies, absolute; empty: not known, and relative paths of mounts are refused."""
+    """The absolute directory of the first Compose file. If empty (unknown), relative mounts are rejected."""
     node: str = ""
-    """The name of one that has this folder; empty: none, as far as is known."""
+    """The name of a node that has this directory, or "" if none is known."""
     unbuilt: Unbuilt = Unbuilt.REFUSE
     proxy: str = ""
-    """Who has the ports for HTTP in the cluster, if it is no node: labels for proxies are left to that one."""
+    """The service that holds the cluster's HTTP ports instead of the nodes, if any. It handles proxy labels."""
     sealed: Mapping[str, int] = field(default_factory=dict)
-    """Sizes of the configs and secrets whose values travel sealed, by their ids. Zeros stand in for their contents."""
+    """Sizes of the configs and secrets that are sent encrypted, by id. They are parsed as that many zero bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeclaredFile:
-    """A config or a secret."""
+    """A config or secret declared at the top level of a Compose file."""
 
     source: str
-    """Its name in the cluster."""
+    """The name under which the cluster stores it."""
     content_base64: str = field(default="", repr=False)
 
 
 DEFAULT_NETWORK = "default"
-"""Every service is in it unless it says otherwise, and it needs no declaration."""
+"""The implicitly declared network that a service joins unless it lists others."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeclaredVolume:
+    """The source of a mount: a named volume, an anonymous volume or a host path."""
+
     name: str
-    """On its node, or a path there; empty: a task's own, which goes with it."""
+    """The volume name or host path. Empty for an anonymous volume, which is removed with its task."""
     driver_options: Mapping[str, str] = field(default_factory=dict)
     is_from_here: bool = False
-    """A path that is relative to the deployer's folder."""
+    """Whether the path was written relative to a directory on the client's machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class StackReading:
+    """The context passed to all readers while one stack is parsed."""
+
     findings: Findings
     given: Given
     stack: str = ""
     deploying: bool = True
-    """Where nothing is deployed, a content that is not here is no fault yet."""
+    """False when only validating. Missing config and secret contents are then warnings, not errors."""
     volumes: Mapping[str, DeclaredVolume] | None = None
-    """Those that services may name. None, as for networks: the declarations can't be read, and nothing can be said."""
+    """The declared volumes, or None if the section is invalid and references cannot be checked."""
     networks: Mapping[str, str] | None = None
-    """Full names of those that services may name."""
+    """The full names of the declared networks by key, or None if the section is invalid."""
     internal_networks: set[str] = field(default_factory=set)
-    """Of these, by which nobody gets out; filled while they are read."""
+    """The full names of `internal` networks, which allow no egress. Filled during parsing."""
     subnets: dict[str, list[IPv4Network]] = field(default_factory=dict)
-    """Of each network's `ipam`; filled likewise."""
+    """The `ipam` subnets of each network. Filled during parsing."""
     contents: Mapping[str, Mapping[str, DeclaredFile | None]] = field(default_factory=dict)
-    """By `configs` or `secrets` and then by name; None for a faulty one, or where its content is not here yet."""
+    """Declarations by section (`configs` or `secrets`) and name. None if invalid or not available."""
     sealable: dict[str, str] = field(default_factory=dict, repr=False)
-    """Contents from files and variables that a peer need not see, in base64 by the secret's id; filled while read."""
+    """Contents that the client may encrypt because peers need not read them, in base64 by secret id."""
     stand_in: str | None = None
-    """While a config or a secret is read whose value travels sealed."""
+    """Placeholder content, set while parsing a config or secret that is sent encrypted."""
     ports: ReadingBudget = field(default_factory=lambda: ReadingBudget(PORTS_MAX, _MANY_PORTS))
     env_texts: ReadingBudget = field(default_factory=lambda: ReadingBudget(ENV_TEXT_LENGTH_MAX, _LONG_ENV_FILES))
     unbuilt: dict[str, str] = field(default_factory=dict)
-    """Images that somebody must build, by service; filled while services are read."""
+    """The images that the user must build, by service. Filled during parsing."""
 
     def warn(self, node: Node | MappingEntry, message: str) -> None:
+        """Record a warning at a YAML node."""
         self.findings.warn(node.place, node.path, message)
 
     def refuse(self, node: Node | MappingEntry, message: str) -> None:
-        """Notes a fault and goes on. Raises `ComposeError` once there are too many."""
+        """Record an error at a YAML node and continue. Raises `ComposeError` after too many errors."""
         self.findings.refuse(refused(node, message))
 
     def collecting(self) -> AbstractContextManager[None]:
+        """Return a context manager that catches and records a `ComposeError`."""
         return self.findings.collecting()

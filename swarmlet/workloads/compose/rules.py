@@ -1,10 +1,11 @@
-"""What must fit together: a service's keys, each of which is right alone, and services beside each other.
+"""Validate combinations of keys within a service, and references between services.
 
-Found here, since an engine or the kernel would refuse it only when a task is made, each time anew.
+These are checked at parse time because the container engine or kernel would otherwise reject every task at start.
 
-- `depends_on` names services that are there and get ready or done, and no two wait for each other.
-- Services that share a network are a pod (`model.pods`): `x-swarmlet: pod`, `network_mode: service:` or `container:`.
-  The pod is named after the service whose network it is, unless that says its own.
+- `depends_on` must name existing services that can become healthy or complete, without cycles.
+- Services that share a network namespace form a pod (`model.pods`), through `x-swarmlet: pod` or through `network_mode:
+  service:` or `container:`. The pod is named after the service that owns the namespace, unless that service sets a pod
+  name.
 """
 
 import re
@@ -34,13 +35,13 @@ from swarmlet.workloads.compose.service.service import ServiceFields, WrittenSer
 
 Services = Mapping[str, WrittenService]
 ARGUMENT_BYTES_MAX = 128 * 1024 - 1
-"""Of one argument, or of one variable with its name: execve(2), MAX_ARG_STRLEN with its NUL."""
+"""Maximum size of one argument or `NAME=value` variable: MAX_ARG_STRLEN of execve(2), less the NUL."""
 CYCLE_SHOWN_MAX = 9
-"""Services of a cycle that are named."""
+"""Maximum number of services listed in the error message for a dependency cycle."""
 
 
 def check_together(service: WrittenService) -> None:
-    """Whatever is wrong becomes a finding."""
+    """Record an error for each combination of conflicting keys in a service."""
     keys, spec = service.keys, service.spec
     _check_options(keys, spec.template.options)
     _check_lengths(keys, spec.template)
@@ -51,16 +52,16 @@ def check_together(service: WrittenService) -> None:
         keys.refuse("scale", message)
     for message in _against_autoscale(service) if spec.autoscale else ():
         keys.ours.refuse("autoscale", message)
-    if spec.idle_s and (other := _without_sleep(spec)):
-        keys.ours.refuse("scale_to_zero", f"can't be had together with {other} (yet), remove one of the two")
-    if spec.template.proxy_protocol and (other := _past_the_proxy(spec)):
-        keys.ours.refuse("proxy_protocol", f"can't be had together with {other}, remove one of the two")
+    if spec.idle_s and (conflict := _without_sleep(spec)):
+        keys.ours.refuse("scale_to_zero", f"can't be had together with {conflict} (yet), remove one of the two")
+    if spec.template.proxy_protocol and (conflict := _past_the_proxy(spec)):
+        keys.ours.refuse("proxy_protocol", f"can't be had together with {conflict}, remove one of the two")
     if spec.template.exclusive and (message := _against_exclusive(service)):
         keys.ours.refuse("exclusive", message)
     if spec.job is not None:
         _check_job(service)
-    own = f"{keys.reading.stack}.{spec.name}"
-    if any(not wish.away and wish.service == own for wish in spec.placement.affinities):
+    service_id = f"{keys.reading.stack}.{spec.name}"
+    if any(not affinity.away and affinity.service == service_id for affinity in spec.placement.affinities):
         message = "a service is beside itself wherever it is: remove this, or write 'strategy: binpack'"
         keys.refuse("x-swarmlet", message)
 
@@ -81,7 +82,7 @@ def _check_options(keys: ServiceFields, options: ContainerOptions) -> None:
 
 
 def _check_own_users(keys: ServiceFields, template: TaskTemplate) -> None:
-    """Each task gets other ids of its node."""
+    """Reject options that conflict with `userns_mode: auto`, which gives each task different host UIDs."""
     options = template.options
     reasons = {
         "'privileged'": options.privileged,
@@ -92,8 +93,10 @@ def _check_own_users(keys: ServiceFields, template: TaskTemplate) -> None:
         ),
         "a config or secret whose 'mode' keeps others out": any(not file.mode & 0o004 for file in template.files),
     }
-    if options.security.own_users and (other := next((reason for reason, is_so in reasons.items() if is_so), "")):
-        keys.refuse("userns_mode", f"can't be had together with {other}: remove one of the two")
+    if options.security.own_users and (
+        conflict := next((reason for reason, applies in reasons.items() if applies), "")
+    ):
+        keys.refuse("userns_mode", f"can't be had together with {conflict}: remove one of the two")
 
 
 def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:
@@ -104,12 +107,14 @@ def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:
         ("healthcheck", check.probe.argv if check and check.probe.kind == "command" else ()),
         ("environment", [f"{name}={value}" for name, value in template.environment.items()]),
     ):
-        size, longest = max(((len(each.encode(errors="replace")), each) for each in arguments), default=(0, ""))
+        size, longest = max(
+            ((len(argument.encode(errors="replace")), argument) for argument in arguments), default=(0, "")
+        )
         if size > ARGUMENT_BYTES_MAX:
-            # Of a variable its name alone: its value may be a secret.
-            told = longest.partition("=")[0] if key == "environment" else longest
+            # Show only a variable's name, because its value may be a secret.
+            excerpt = longest.partition("=")[0] if key == "environment" else longest
             message = (
-                f"{shown(told)} has {size:,} bytes, and programs are given at most {ARGUMENT_BYTES_MAX:,} in one "
+                f"{shown(excerpt)} has {size:,} bytes, and programs are given at most {ARGUMENT_BYTES_MAX:,} in one "
                 "piece: write a file, and mount it by 'configs'"
             )
             keys.refuse(key if keys.has(key) else "env_file", message)
@@ -125,11 +130,11 @@ def _against_autoscale(service: WrittenService) -> Iterator[str]:
         yield "a global service has one task on every node, remove this or its mode"
     if spec.job is not None:
         yield "a job has no replicas to scale, remove this"
-    for name, percent, said, example in (
+    for name, percent, baseline, example in (
         ("cpu", scaling.cpu_percent, reservations.cpus or limits.cpus, "cpus: 0.5"),
         ("memory", scaling.memory_percent, reservations.memory_bytes or limits.memory_bytes, "memory: 256m"),
     ):
-        if percent and not said:
+        if percent and not baseline:
             yield (
                 f"{name} is a share of what is reserved, and nothing is: write '{example}' at "
                 "deploy.resources.reservations (or limits)"
@@ -140,14 +145,14 @@ def _against_autoscale(service: WrittenService) -> Iterator[str]:
 
 
 def _without_callers(template: TaskTemplate) -> str:
-    """What lets others reach it past the proxies."""
+    """Return the option that lets clients bypass `allow_from` in the proxies, or ""."""
     if template.options.network is NetworkMode.HOST:
         return "'network_mode: host', where its node's whole network reaches it"
     return "'pod', whose services all have one address" if template.pod else ""
 
 
 def _without_sleep(spec: ServiceSpec) -> str:
-    """What makes a service run while nobody calls it, or lets it be called while nobody sees it."""
+    """Return the option that prevents scale-to-zero by keeping tasks running or hiding their traffic, or ""."""
     reasons = {
         "'autoscale'": spec.autoscale is not None,
         "'mode: global'": spec.mode is Mode.GLOBAL,
@@ -156,21 +161,21 @@ def _without_sleep(spec: ServiceSpec) -> str:
         "'endpoint_mode: dnsrr'": spec.has_dns_round_robin,
         "'network_mode'": spec.template.options.network is not NetworkMode.BRIDGE,
     }
-    return next((reason for reason, is_so in reasons.items() if is_so), "")
+    return next((reason for reason, applies in reasons.items() if applies), "")
 
 
 def _past_the_proxy(spec: ServiceSpec) -> str:
-    """What lets connections reach a port that nobody tells who calls."""
+    """Return the option that lets connections arrive without a PROXY protocol header, or ""."""
     reasons = {
         "'endpoint_mode: dnsrr'": spec.has_dns_round_robin,
         "'network_mode'": spec.template.options.network is not NetworkMode.BRIDGE,
         "a metric at that port": not {*spec.template.scraped_ports}.isdisjoint(spec.template.proxy_protocol),
     }
-    return next((reason for reason, is_so in reasons.items() if is_so), "")
+    return next((reason for reason, applies in reasons.items() if applies), "")
 
 
 def _against_exclusive(service: WrittenService) -> str:
-    """`exclusive` is at most one task at any moment: the first thing that contradicts it."""
+    """Return the first conflict with `exclusive` (at most one task at any time), or ""."""
     spec, update, replicas = service.spec, service.keys.deploy.update_config, service.replicas
     if spec.job is not None:
         return "can't be had for a job (yet), whose concurrency policy keeps its runs apart: remove this"
@@ -206,51 +211,55 @@ def _check_job(service: WrittenService) -> None:
 def dependencies_of(
     services: Services, names: Collection[str], left_out: Services, reading: StackReading
 ) -> dict[str, dict[str, DependencyCondition]]:
-    """Per service those within the stack. What is wrong with them becomes findings.
+    """Return each service's `depends_on` conditions, recording errors for missing services and cycles.
 
-    `names` are those of all services that are to run, also of those that could not be read.
+    `names` lists all services to deploy, including those that failed to parse.
     """
-    found: dict[str, dict[str, DependencyCondition]] = {name: {} for name in names}
+    dependencies: dict[str, dict[str, DependencyCondition]] = {name: {} for name in names}
     for name, service in services.items():
         for awaited, dependency in service.keys.depends_on.items():
             if awaited in services:
                 _check_condition(dependency, services[awaited], reading)
             if awaited in names:
-                found[name][awaited] = dependency.condition
+                dependencies[name][awaited] = dependency.condition
             elif dependency.required:
                 reading.refuse(dependency.node, _why_missing(awaited, left_out.get(awaited), names))
-    if cycle := circle(found):
-        # Shortened in the middle: a cycle may be as long as the file.
-        told = cycle if len(cycle) <= CYCLE_SHOWN_MAX else (*cycle[: CYCLE_SHOWN_MAX - 2], "…", cycle[-1])
-        message = f"a cycle of services that wait for each other ({' → '.join(told)}), remove one of these dependencies"
+    if cycle := circle(dependencies):
+        # Elide the middle, because a cycle can be as long as the file.
+        path = cycle if len(cycle) <= CYCLE_SHOWN_MAX else (*cycle[: CYCLE_SHOWN_MAX - 2], "…", cycle[-1])
+        message = f"a cycle of services that wait for each other ({' → '.join(path)}), remove one of these dependencies"
         reading.refuse(services[cycle[0]].keys.depends_on[cycle[1]].node, message)
-    return found
+    return dependencies
 
 
 def with_callers(services: Services, names: Collection[str], reading: StackReading) -> Services:
-    """Whoever is named and is not there would be missed without a word. `names`: of all services of the file."""
-    found = dict(services)
-    for own, service in services.items():
+    """Resolve the service names in `allow_from`, rejecting unknown ones that would silently match nothing.
+
+    `names` lists all services in the file.
+    """
+    updated = dict(services)
+    for service_name, service in services.items():
         callers = []
-        if service.spec.allow_from is not None and (other := _without_callers(service.spec.template)):
-            service.keys.ours.refuse("allow_from", f"can't be had together with {other}, remove one of the two")
-        for each in service.spec.allow_from or ():
-            if each.service in names:  # its own name has a dot
-                callers.append(each.model_copy(update={"service": f"{reading.stack}.{each.service}"}))
+        if service.spec.allow_from is not None and (conflict := _without_callers(service.spec.template)):
+            service.keys.ours.refuse("allow_from", f"can't be had together with {conflict}, remove one of the two")
+        for caller in service.spec.allow_from or ():
+            if caller.service in names:  # a service of this stack whose name contains a dot
+                callers.append(caller.model_copy(update={"service": f"{reading.stack}.{caller.service}"}))
                 continue
-            stack, _, name = each.service.partition(".")
+            stack, _, name = caller.service.partition(".")
             if stack == reading.stack and name not in names:
                 remedy = nearest(name, names, "the name of one, or STACK.NAME")
                 message = f"no service of this stack is called {shown(name)}, {remedy}"
                 service.keys.ours.refuse("allow_from", message)
-            elif name == reading.stack != stack and stack in names:  # as in DNS, where the stack comes last
-                message = f"{shown(each.service)} is a service of the stack {stack}; for this stack's write '{stack}'"
+            # probably written in DNS order, with the stack last
+            elif name == reading.stack != stack and stack in names:
+                message = f"{shown(caller.service)} is a service of the stack {stack}; for this stack's write '{stack}'"
                 service.keys.ours.warn("allow_from", message)
-            callers.append(each)
+            callers.append(caller)
         if callers:
             spec = service.spec.model_copy(update={"allow_from": tuple(callers)})
-            found[own] = replace(service, spec=spec)
-    return found
+            updated[service_name] = replace(service, spec=spec)
+    return updated
 
 
 def _check_condition(dependency: Dependency, service: WrittenService, reading: StackReading) -> None:
@@ -279,7 +288,8 @@ def _why_missing(name: str, left_out: WrittenService | None, names: Collection[s
 
 
 def with_shared_networks(services: Services, names: Collection[str], reading: StackReading) -> Services:
-    found = dict(services)
+    """Group services that share a network namespace into pods, and isolate internal-only services."""
+    updated = dict(services)
     for name, service in services.items():
         node = service.keys.node_of("network_mode")
         owner = _owner(service, services)
@@ -289,29 +299,31 @@ def with_shared_networks(services: Services, names: Collection[str], reading: St
             if owner not in names or owner == name:
                 raise refused(node, f"{shown(owner)} is no other service of this stack, write the name of one")
             pod = _pod_of(owner, services, len(services))
-            for member in {name, owner} & found.keys():
-                found[member] = _in_pod(found[member], pod, node)
-    together = _in_the_same_networks(found, reading.stack)
-    return {name: _with_way_out(service, reading) for name, service in together.items()}
+            for member in {name, owner} & updated.keys():
+                updated[member] = _in_pod(updated[member], pod, node)
+    joined = _in_the_same_networks(updated, reading.stack)
+    return {name: _with_way_out(service, reading) for name, service in joined.items()}
 
 
 def _in_the_same_networks(services: Services, stack: str) -> Services:
-    """Of a pod: its containers have one address, by which nobody can tell them apart."""
-    own, together = {own_network(stack): ()}, dict[str, dict[str, tuple[str, ...]]]()
+    """Join all members of a pod to the same networks, because they share one IP address."""
+    default_networks, networks_by_pod = {own_network(stack): ()}, dict[str, dict[str, tuple[str, ...]]]()
     for service in services.values():
-        joins = {} if _owner(service, services) else own
-        together.setdefault(service.spec.template.pod, {}).update(dict.fromkeys(service.spec.networks or joins, ()))
-    found = dict(services)
+        joins = {} if _owner(service, services) else default_networks
+        networks_by_pod.setdefault(service.spec.template.pod, {}).update(
+            dict.fromkeys(service.spec.networks or joins, ())
+        )
+    updated = dict(services)
     for name, service in services.items():
-        networks = together[service.spec.template.pod]
-        if service.spec.template.pod and networks != own:
+        networks = networks_by_pod[service.spec.template.pod]
+        if service.spec.template.pod and networks != default_networks:
             spec = service.spec.model_copy(update={"networks": networks | service.spec.networks})
-            found[name] = replace(service, spec=spec)
-    return found
+            updated[name] = replace(service, spec=spec)
+    return updated
 
 
 def _with_way_out(service: WrittenService, reading: StackReading) -> WrittenService:
-    """None where all of its networks are internal."""
+    """Mark a service as isolated if all its networks are internal."""
     joined = service.spec.networks or {own_network(reading.stack): ()}
     if not reading.internal_networks.issuperset(joined):
         return service
@@ -322,39 +334,43 @@ def _with_way_out(service: WrittenService, reading: StackReading) -> WrittenServ
 
 
 def check_fixed_addresses(services: Services, reading: StackReading) -> None:
+    """Record an error for each `ipv4_address` that is a duplicate or outside its network's subnets."""
     holders: dict[tuple[str, str], str] = {}
     for name, service in services.items():
-        for network, said in service.keys.networks.items():
-            if said is None or not said.ipv4_address:
+        for network, attachment in service.keys.networks.items():
+            if attachment is None or not attachment.ipv4_address:
                 continue
-            if (holder := holders.setdefault((network, said.ipv4_address), name)) != name:
-                said.refuse("ipv4_address", f"services.{holder} has {said.ipv4_address} already, write another address")
-            elif message := why_outside(said.ipv4_address, reading.subnets.get(network, ())):
-                said.refuse("ipv4_address", message)
+            if (holder := holders.setdefault((network, attachment.ipv4_address), name)) != name:
+                attachment.refuse(
+                    "ipv4_address", f"services.{holder} has {attachment.ipv4_address} already, write another address"
+                )
+            elif message := why_outside(attachment.ipv4_address, reading.subnets.get(network, ())):
+                attachment.refuse("ipv4_address", message)
 
 
 def check_pods(services: Services, specs: Iterable[ServiceSpec], reading: StackReading) -> None:
-    for fault in pod_faults(specs):
-        node = services[fault.service].pod_node
+    """Record an error for each service that conflicts with the other members of its pod."""
+    for problem in pod_faults(specs):
+        node = services[problem.service].pod_node
         assert node is not None, "else it would be in no pod"
-        reading.refuse(node, str(fault))
+        reading.refuse(node, str(problem))
 
 
 def _owner(service: WrittenService, services: Services) -> str | None:
-    """The service whose network it shares; None where it has one of its own."""
+    """Return the service whose network namespace this service shares, or None."""
     kind, name = service.keys.network_owner
-    named = (each for each, other in services.items() if other.keys.container_name == name)
+    named = (other_name for other_name, other in services.items() if other.keys.container_name == name)
     return (next(named, name) if kind == "container" else name) or None
 
 
-def _pod_of(owner: str, services: Services, left: int) -> str:
-    """The owner may itself use the network of another one, and so on; who goes round in a circle stops somewhere."""
+def _pod_of(owner: str, services: Services, hops_left: int) -> str:
+    """Return the pod name at the end of a chain of shared network namespaces. `hops_left` bounds cycles."""
     service = services.get(owner)
-    further = _owner(service, services) if service else None
-    if further is not None and further in services and left:
-        return _pod_of(further, services, left - 1)
-    own = service.spec.template.pod if service else ""
-    return own or re.sub(r"[^a-z0-9_-]", "-", owner.lower()).strip("-_") or "pod"
+    next_owner = _owner(service, services) if service else None
+    if next_owner is not None and next_owner in services and hops_left:
+        return _pod_of(next_owner, services, hops_left - 1)
+    declared_pod = service.spec.template.pod if service else ""
+    return declared_pod or re.sub(r"[^a-z0-9_-]", "-", owner.lower()).strip("-_") or "pod"
 
 
 def _in_pod(service: WrittenService, pod: str, node: Node) -> WrittenService:

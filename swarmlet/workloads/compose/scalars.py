@@ -1,7 +1,7 @@
-"""Readers of values: a node in, a Python value out, or a `ComposeError` at the node that says what to write.
+"""Readers that convert a YAML node to a Python value, or raise a `ComposeError` with a suggested fix.
 
-Strings are as strict as in Compose (`user: 1000` is a number and refused); numbers and booleans may also come as
-strings, since a variable's value is one.
+Strings are as strict as in Compose (`user: 1000` is a number and is rejected). Numbers and booleans may also be given
+as strings, because interpolated values are always strings.
 """
 
 import re
@@ -28,26 +28,29 @@ _INTEGER_LENGTH_MAX = 20
 
 
 def mapping(node: Node) -> Mapping:
+    """Return the node as a YAML mapping, or raise `ComposeError`."""
     if not isinstance(node, Mapping):
         raise refused(node, f"must be a mapping, not {_what(node)}, write 'key: value' lines below it")
     return node
 
 
 def sequence(node: Node) -> Sequence:
+    """Return the node as a YAML list, or raise `ComposeError`."""
     if not isinstance(node, Sequence):
         raise refused(node, f"must be a list, not {_what(node)}, write '- …' lines below it")
     return node
 
 
 def string(node: Node) -> str:
-    """A string that is not empty."""
-    found = any_string(node)
-    if not found:
+    """Parse a non-empty string."""
+    value = any_string(node)
+    if not value:
         raise refused(node, "is empty, write a value or remove the key")
-    return found
+    return value
 
 
 def any_string(node: Node) -> str:
+    """Parse a string, which may be empty."""
     if not isinstance(node, Scalar) or node.kind is YamlKind.NULL:
         raise refused(node, f"must be a string, not {_what(node)}, write one value")
     if node.kind is not YamlKind.STRING:
@@ -56,76 +59,83 @@ def any_string(node: Node) -> str:
 
 
 def text(node: Node) -> str:
-    """Any scalar but null, as it is written."""
+    """Return the original text of any non-null scalar, including numbers and booleans."""
     if not isinstance(node, Scalar) or node.kind is YamlKind.NULL:
         raise refused(node, f"must be one value, not {_what(node)}, write a string or a number")
     return _without_nul(node)
 
 
 def strings(node: Node) -> tuple[str, ...]:
+    """Parse a list of strings."""
     return tuple(any_string(item) for item in sequence(node).items)
 
 
 def texts(node: Node) -> tuple[str, ...]:
-    """One value, or a list of them, none empty."""
+    """Parse a non-empty string or a list of non-empty strings."""
     return tuple(string(item) for item in (node.items if isinstance(node, Sequence) else (node,)))
 
 
 def matching(pattern: str, problem: str, read: Callable[[Node], str] = string) -> Callable[[Node], str]:
-    """`problem` is what is said of a value that has another form."""
+    """Return a reader for strings that match a regular expression. `problem` is the error message."""
     return lambda node: checked(node, read(node), pattern, problem)
 
 
-def checked(node: Node, written: str, pattern: str, problem: str) -> str:
-    return matched(node, written, pattern, problem)[0]
+def checked(node: Node, value: str, pattern: str, problem: str) -> str:
+    """Return `value` if it matches a regular expression, otherwise raise `ComposeError` with `problem`."""
+    return matched(node, value, pattern, problem)[0]
 
 
-def matched(node: Node, written: str, pattern: str, problem: str) -> re.Match[str]:
-    found = re.fullmatch(pattern, written, re.DOTALL)
-    if found is None:
-        raise refused(node, f"{shown(written)} {problem}")
-    return found
+def matched(node: Node, value: str, pattern: str, problem: str) -> re.Match[str]:
+    """Match `value` against a regular expression, or raise `ComposeError` with `problem`."""
+    match = re.fullmatch(pattern, value, re.DOTALL)
+    if match is None:
+        raise refused(node, f"{shown(value)} {problem}")
+    return match
 
 
 def adjustable(read: Callable[Concatenate[Node, P], T]) -> Callable[P, Callable[[Node], T]]:
-    """A reader that is told its limits first: `integer(1, 9)` reads a node."""
+    """Turn a reader with extra parameters into a reader factory, so that `integer(1, 9)` returns a reader."""
     return lambda *limits, **others: lambda node: read(node, *limits, **others)
 
 
 @adjustable
 def percentage(node: Node, minimum: int, maximum: int, example: str) -> int:
-    found = re.fullmatch(r"([0-9]{1,4}) ?%", text(node))
-    if found is None or not minimum <= int(found[1]) <= maximum:
+    """Parse a whole percentage such as `70%` within inclusive bounds."""
+    match = re.fullmatch(r"([0-9]{1,4}) ?%", text(node))
+    if match is None or not minimum <= int(match[1]) <= maximum:
         raise refused(node, f"cannot be {shown(text(node))}, write {example}")
-    return int(found[1])
+    return int(match[1])
 
 
-def address(node: Node, written: str, example: str) -> str:
-    """In one spelling, since rules compare the text: `::ffff:10.0.0.1` is `10.0.0.1`."""
-    bare = written.removeprefix("[").removesuffix("]")
+def address(node: Node, value: str, example: str) -> str:
+    """Parse an IP address into canonical form, because rules compare text (`::ffff:10.0.0.1` is `10.0.0.1`)."""
+    bare = value.removeprefix("[").removesuffix("]")
     if not is_ip_address(bare):
-        raise refused(node, f"{shown(written)} is no IP address, write one like {example}")
-    found = ip_address(bare)
-    return str(getattr(found, "ipv4_mapped", None) or found)
+        raise refused(node, f"{shown(value)} is no IP address, write one like {example}")
+    ip = ip_address(bare)
+    return str(getattr(ip, "ipv4_mapped", None) or ip)
 
 
 def one_of(*choices: ChoiceT) -> Callable[[Node], ChoiceT]:
+    """Return a reader that accepts only the given choices."""
+
     def reader(node: Node) -> ChoiceT:
-        found = text(node)
-        if found not in choices:
-            raise refused(node, f"cannot be {shown(found)}, write {' or '.join(choices)}")
-        return choices[choices.index(found)]  # the member, where the choices are an enumeration's
+        value = text(node)
+        if value not in choices:
+            raise refused(node, f"cannot be {shown(value)}, write {' or '.join(choices)}")
+        return choices[choices.index(value)]  # returns the enum member if the choices are an enum's
 
     return reader
 
 
 @adjustable
 def integer(node: Node, minimum: int, maximum: int) -> int:
-    found = text(node)
-    if not INTEGER.fullmatch(found) or len(found) > _INTEGER_LENGTH_MAX:
-        raise refused(node, f"must be a whole number, not {shown(found)}, write {minimum} to {maximum}")
-    # Base 0 knows 0x and 0o but refuses leading zeros, which YAML 1.2 reads as decimal.
-    value = int(found, 0) if found.startswith(("0x", "0o")) else int(found)
+    """Parse an integer within inclusive bounds."""
+    digits = text(node)
+    if not INTEGER.fullmatch(digits) or len(digits) > _INTEGER_LENGTH_MAX:
+        raise refused(node, f"must be a whole number, not {shown(digits)}, write {minimum} to {maximum}")
+    # Base 0 handles 0x and 0o but rejects leading zeros, which YAML 1.2 reads as decimal.
+    value = int(digits, 0) if digits.startswith(("0x", "0o")) else int(digits)
     if not minimum <= value <= maximum:
         raise refused(node, f"cannot be {value}, write {minimum} to {maximum}")
     return value
@@ -136,43 +146,46 @@ port_number = integer(1, PORT_MAX)
 
 @adjustable
 def decimal(node: Node, maximum: float) -> float:
-    """0, which is no limit, or more."""
-    found = text(node)
-    if not _DECIMAL.fullmatch(found) or float(found) > maximum:
-        raise refused(node, f"cannot be {shown(found)}, write a number from 0 to {maximum:g}, like 0.5")
-    return float(found)
+    """Parse a decimal number from 0 (which means no limit) to `maximum`."""
+    digits = text(node)
+    if not _DECIMAL.fullmatch(digits) or float(digits) > maximum:
+        raise refused(node, f"cannot be {shown(digits)}, write a number from 0 to {maximum:g}, like 0.5")
+    return float(digits)
 
 
 def boolean(node: Node, reading: StackReading) -> bool:
-    found = text(node)
-    lower = found.lower()
+    """Parse a boolean. YAML 1.1 spellings such as `yes` and `off` are accepted with a warning."""
+    spelling = text(node)
+    lower = spelling.lower()
     if lower in ("true", "false"):
         return lower == "true"
     if lower not in _LEGACY_BOOLEANS:
-        raise refused(node, f"cannot be {shown(found)}, write true or false")
+        raise refused(node, f"cannot be {shown(spelling)}, write true or false")
     value = _LEGACY_BOOLEANS[lower]
-    reading.warn(node, f"{shown(found)} is no boolean since YAML 1.2, write {str(value).lower()}")
+    reading.warn(node, f"{shown(spelling)} is no boolean since YAML 1.2, write {str(value).lower()}")
     return value
 
 
 def permissions(node: Node) -> int:
-    """Octal digits with a 0 in front, or in quotes: Compose's own reader takes 0440 as octal and 440 as decimal."""
-    found = text(node)
-    if node.kind is YamlKind.INTEGER and found.isdigit() and not found.startswith("0") and int(found[:5]) <= 0o7777:
-        meant = f"{int(found[:5]):04o}"
-        wanted = meant.lstrip("0") if set(found) & set("89") else found
-        raise refused(node, f"{found} is decimal for {meant}, write 0{wanted}")
-    digits = found.removeprefix("0o")
+    """Parse an octal file mode, which needs a leading 0 or quotes because Compose reads a bare 440 as decimal."""
+    raw = text(node)
+    if node.kind is YamlKind.INTEGER and raw.isdigit() and not raw.startswith("0") and int(raw[:5]) <= 0o7777:
+        octal = f"{int(raw[:5]):04o}"
+        suggestion = octal.lstrip("0") if set(raw) & set("89") else raw
+        raise refused(node, f"{raw} is decimal for {octal}, write 0{suggestion}")
+    digits = raw.removeprefix("0o")
     if not re.fullmatch("[0-7]{1,5}", digits) or int(digits, 8) > 0o7777:
-        raise refused(node, f"{shown(found)} are no permissions, write octal digits like 0440")
+        raise refused(node, f"{shown(raw)} are no permissions, write octal digits like 0440")
     return int(digits, 8)
 
 
 def duration(node: Node) -> float:
+    """Parse a duration such as `1m30s` into seconds."""
     return understood(node, duration_s, text(node))
 
 
 def positive_duration(node: Node) -> float:
+    """Parse a duration greater than zero into seconds."""
     seconds = duration(node)
     if seconds <= 0:
         raise refused(node, "must be more than 0, write a duration like 1s")
@@ -181,49 +194,56 @@ def positive_duration(node: Node) -> float:
 
 @adjustable
 def at_most(node: Node, reader: Callable[[Node], float], seconds_max: float) -> float:
-    found = reader(node)
-    if found > seconds_max:
-        raise refused(node, f"{found:g} s is too long, write at most {seconds_max / 60:g}m")
-    return found
+    """Parse a duration with `reader` and reject it if it exceeds `seconds_max`."""
+    seconds = reader(node)
+    if seconds > seconds_max:
+        raise refused(node, f"{seconds:g} s is too long, write at most {seconds_max / 60:g}m")
+    return seconds
 
 
 @adjustable
 def at_least(node: Node, reader: Callable[[Node], float], seconds_min: float) -> float:
-    found = reader(node)
-    if found < seconds_min:
-        raise refused(node, f"{found:g} s is too short, write at least {seconds_min:g}s")
-    return found
+    """Parse a duration with `reader` and reject it if it is below `seconds_min`."""
+    seconds = reader(node)
+    if seconds < seconds_min:
+        raise refused(node, f"{seconds:g} s is too short, write at least {seconds_min:g}s")
+    return seconds
 
 
 def size(node: Node) -> int:
+    """Parse a size such as `256m` into bytes."""
     return understood(node, size_bytes, text(node))
 
 
 class Pair(Struct, frozen=True):
+    """A name and value, such as an environment variable or label, with its YAML node."""
+
     name: str
     value: str | None
-    """None: the name stands alone."""
+    """The value, or None if only the name is given."""
     node: Node
 
 
 def pairs(node: Node) -> tuple[Pair, ...]:
-    """Names with values, as Compose allows for variables and labels: a mapping, or a list of `name=value`."""
+    """Parse variables or labels, written either as a mapping or as a list of `name=value` strings."""
     if isinstance(node, Scalar):
         raise refused(node, f"must be a mapping or a list, not {_what(node)}, write 'NAME: value' lines below it")
     for item in node.items if isinstance(node, Sequence) else ():
         any_string(item)
     entries = mapping(as_pairs(node)).entries
-    found = tuple(Pair(each.key, None if is_null(each.value) else text(each.value), each.value) for each in entries)
-    for pair in found:
+    parsed = tuple(
+        Pair(entry.key, None if is_null(entry.value) else text(entry.value), entry.value) for entry in entries
+    )
+    for pair in parsed:
         if not pair.name or "=" in pair.name or "\0" in pair.name:
             raise refused(pair.node, f"the name {shown(pair.name)} cannot be used, write NAME: value or NAME=value")
-    return found
+    return parsed
 
 
-def understood(node: Node, parse: Callable[..., T], *written: str) -> T:
-    """What a parser of the model makes of these texts, whose errors end in a remedy."""
+def understood(node: Node, parse: Callable[..., T], *arguments: str) -> T:
+    """Call one of the model's parsers and convert its `SwarmletError` into a `ComposeError` at the node."""
     try:
-        return parse(*written)
+        return parse(*arguments)
     except SwarmletError as error:
         raise refused(node, str(error)) from error
 

@@ -1,9 +1,10 @@
-"""The parser: Compose files' texts in, the stack they declare out, or what is wrong with them.
+"""The entry points of the Compose parser, which turn file contents into a stack or a list of errors.
 
-Stages: one tree from all files (`files`), then what it declares (`file`), then its services (`service`), each with what
-the stage before it found. From interpolation on, faults are collected, so that the one reported is the first in the
-file, and `check_stack` can report all.
-Pure: contents of other files and all variables are handed in (`RecordedLookups` tells which a stack needs).
+Stages: merge all files into one tree (`files`), parse the top-level declarations, then parse the services (`service`).
+From interpolation onwards, errors are collected, so that the first one in the file is reported first and `check_stack`
+can report all.
+
+The parser does no I/O. The caller supplies all files and variables, and `RecordedLookups` records which were needed.
 """
 
 import re
@@ -46,52 +47,62 @@ from swarmlet.workloads.compose.tree.interpolation import layered
 
 _NAME_REMEDY = "write up to 63 lower-case letters, digits, - and _ (a letter or digit first and last)"
 STACK_VARIABLE = "COMPOSE_PROJECT_NAME"
-"""As Compose sets it to the project's name, whatever the deployer's variables say."""
+"""The variable that holds the stack's name. As in Compose, it overrides the client's value."""
 ALL_PROFILES = "*"
 _NAMED_MAX = 20
-"""Images in one message."""
+"""Maximum number of images listed in one error message."""
 
 
 @dataclass(frozen=True, slots=True)
 class ParsedStack:
+    """The result of parsing a stack's Compose files: service specs, errors and warnings."""
+
     name: str
     services: Mapping[str, ServiceSpec]
     errors: tuple[ComposeError, ...]
     warnings: tuple[ComposeWarning, ...]
     unbuilt: Mapping[str, str] = field(default_factory=dict)
-    """Images that somebody must build, by service."""
+    """The images that the user must build, by service."""
     written: Services = field(default_factory=dict, repr=False)
     sealable: Mapping[str, str] = field(default_factory=dict, repr=False)
-    """As in `StackReading`."""
+    """Contents that the client may encrypt because peers need not read them, in base64 by secret id."""
 
     @property
     def spec(self) -> StackSpec:
+        """The stack spec to deploy."""
         return StackSpec(name=self.name, services=dict(self.services))
 
     @property
     def certificates(self) -> list[RouteCertificate]:
-        """Those that routes take from secrets, each once."""
+        """The distinct TLS certificates that ingress routes take from secrets."""
         routes = (route for name in self.services for route in self.written[name].keys.ours.ingress)
         return list(dict.fromkeys(route.certificate for route in routes if route.certificate))
 
     def place_of(self, service: str, key: str) -> Place | None:
-        """Where a service says something, such as `ports.8080` or `deploy.replicas`; else where it begins."""
-        found = self.written.get(service)
-        if found is None:
+        """Return the source location of a service's key, such as `ports.8080` or `deploy.replicas`.
+
+        Falls back to the start of the service, and returns None for an unknown service.
+        """
+        parsed = self.written.get(service)
+        if parsed is None:
             return None
         name, _, item = key.partition(".")
-        ports = (each.node for each in found.ports if item == str(each.port.published or each.port.target))
+        ports = (port.node for port in parsed.ports if item == str(port.port.published or port.port.target))
         node = next(ports, None) if name == "ports" else None
         if name == "volumes":
-            mounts = reversed((*found.keys.volumes, *found.keys.tmpfs))
-            node = next((each.node for each in mounts if each.mount.target == item), None)
-        if name == "x-swarmlet" and item in found.keys.ours.keys:
-            node = found.keys.ours.node_of(item)
-        return (node or (found.keys.node_of(name) if name else None) or found.keys.node).place
+            mounts = reversed((*parsed.keys.volumes, *parsed.keys.tmpfs))
+            node = next((mount.node for mount in mounts if mount.mount.target == item), None)
+        if name == "x-swarmlet" and item in parsed.keys.ours.keys:
+            node = parsed.keys.ours.node_of(item)
+        return (node or (parsed.keys.node_of(name) if name else None) or parsed.keys.node).place
 
 
 def parse_stack(name: str, given: Given) -> ParsedStack:
-    """The stack of this name as its files declare it. Raises `ComposeError`, the first in the file, with all others."""
+    """Parse a stack's Compose files for deployment.
+
+    Raises:
+        ComposeError: The first error in file order. Its `others` attribute holds the rest.
+    """
     parsed = _parsed(name, given, deploying=True)
     if parsed.errors:
         parsed.errors[0].others = parsed.errors[1:]
@@ -100,7 +111,10 @@ def parse_stack(name: str, given: Given) -> ParsedStack:
 
 
 def check_stack(name: str, given: Given) -> ParsedStack:
-    """All faults and all warnings. What only a deploy needs (contents, images) is warned of. Never raises."""
+    """Validate a stack's Compose files and return all errors and warnings without raising.
+
+    Missing things that only a deploy needs, such as secret contents, are not errors.
+    """
     return _parsed(name, given, deploying=False)
 
 
@@ -118,7 +132,7 @@ def declared_name(provisional: str, given: Given) -> str | None:
 
 
 def _parsed(name: str, given: Given, deploying: bool) -> ParsedStack:
-    """As far as it can be read: what is wrong is among the findings."""
+    """Parse as much of the stack as possible, collecting errors in the result."""
     findings = Findings(given.sources[0].filename)
     given = replace(given, variables=layered({STACK_VARIABLE: name}, given.variables))
     reading = StackReading(findings, given, name, deploying)
@@ -137,8 +151,8 @@ def _services(reading: StackReading) -> tuple[Services, dict[str, ServiceSpec]]:
     root = assembly.stack()
     file = File(root, reading)
     if file.name and file.name != reading.stack:
-        told = f"deployed as {shown(reading.stack)}, not as {shown(file.name)}"
-        reading.warn(file.node_of("name") or root, f"the stack is {told}: the command's name counts")
+        mismatch = f"deployed as {shown(reading.stack)}, not as {shown(file.name)}"
+        reading.warn(file.node_of("name") or root, f"the stack is {mismatch}: the command's name counts")
     if file.services is None:
         raise file.lack("has no 'services', write 'services:'")
     declared = replace(
@@ -148,33 +162,33 @@ def _services(reading: StackReading) -> tuple[Services, dict[str, ServiceSpec]]:
         contents={"configs": file.configs, "secrets": file.secrets},
     )
     names = [entry.key for entry in mapping(file.services).entries]
-    written = _written(file.services, declared, assembly.broken)
+    parsed = _written(file.services, declared, assembly.broken)
     if not names:
         raise refused(file.services, "declares no service, write at least one")
-    left_out = {name: service for name, service in written.items() if not _is_active(service, reading)}
-    wanted = _with_images({name: service for name, service in written.items() if name not in left_out}, reading)
-    # Others may refer to those that could not be read, too.
-    names = [name for name in names if name in wanted or name not in written]
+    left_out = {name: service for name, service in parsed.items() if not _is_active(service, reading)}
+    active = _with_images({name: service for name, service in parsed.items() if name not in left_out}, reading)
+    # Keep the names of services that failed to parse, because other services may refer to them.
+    names = [name for name in names if name in active or name not in parsed]
     if reading.deploying and not names:
         raise refused(file.services, _why_empty(left_out, reading.stack))
-    wanted = with_shared_networks(wanted, names, reading)
-    published = {name: each.ports for name, each in wanted.items() if each.spec.template.published_ports}
+    active = with_shared_networks(active, names, reading)
+    published = {name: service.ports for name, service in active.items() if service.spec.template.published_ports}
     refuse_clashes(published, reading)
-    check_fixed_addresses(wanted, reading)
-    wanted = with_callers(wanted, [*names, *written], reading)
-    wanted = with_ingress(wanted, written, reading)
-    depends_on = dependencies_of(wanted, names, left_out, reading)
-    conditions = [each for dependencies in depends_on.values() for each in dependencies.items()]
+    check_fixed_addresses(active, reading)
+    active = with_callers(active, [*names, *parsed], reading)
+    active = with_ingress(active, parsed, reading)
+    depends_on = dependencies_of(active, names, left_out, reading)
+    conditions = [dependency for dependencies in depends_on.values() for dependency in dependencies.items()]
     specs = {
         name: service.depending(depends_on[name], (name, DependencyCondition.COMPLETED) in conditions)
-        for name, service in wanted.items()
+        for name, service in active.items()
     }
-    check_pods(wanted, specs.values(), reading)
-    return written, specs
+    check_pods(active, specs.values(), reading)
+    return parsed, specs
 
 
 def _written(node: Node, reading: StackReading, broken: Collection[str]) -> dict[str, WrittenService]:
-    """The services by name, but for those that can't be read."""
+    """Parse the services by name, skipping those that fail to parse."""
 
     def service(entry: MappingEntry) -> WrittenService | None:
         if entry.key in broken:
@@ -186,7 +200,7 @@ def _written(node: Node, reading: StackReading, broken: Collection[str]) -> dict
         check_together(written)
         return written
 
-    return {name: each for name, each in each_named(node, service, reading).items() if each}
+    return {name: parsed for name, parsed in each_named(node, service, reading).items() if parsed}
 
 
 def _is_active(service: WrittenService, reading: StackReading) -> bool:
@@ -195,7 +209,7 @@ def _is_active(service: WrittenService, reading: StackReading) -> bool:
 
 
 def _why_empty(left_out: Services, stack: str) -> str:
-    """An empty stack is nothing that anybody deploys: it would end all that runs of it."""
+    """Explain why no service is left to deploy. An empty stack is rejected because it would stop everything."""
     profiles = sorted({profile for service in left_out.values() for profile in service.keys.profiles})
     if not profiles:
         return f"every service is left out, since none has an image: 'swarmlet stack rm {stack}' ends a stack"
@@ -205,15 +219,15 @@ def _why_empty(left_out: Services, stack: str) -> str:
 
 
 def _with_images(services: Services, reading: StackReading) -> Services:
-    """Without those whose images nobody has, if they are to be skipped; else one finding names them all."""
-    without = {name: service for name, service in services.items() if service.unbuilt}
-    reading.unbuilt.update((name, service.spec.template.image) for name, service in without.items())
-    if not without or not reading.deploying or reading.given.unbuilt is Unbuilt.EXPECT:
+    """Apply the policy for unbuilt images: keep those services, skip them, or record one error for all."""
+    build_only = {name: service for name, service in services.items() if service.unbuilt}
+    reading.unbuilt.update((name, service.spec.template.image) for name, service in build_only.items())
+    if not build_only or not reading.deploying or reading.given.unbuilt is Unbuilt.EXPECT:
         return services
     if reading.given.unbuilt is Unbuilt.SKIP:
-        return {name: service for name, service in services.items() if name not in without}
+        return {name: service for name, service in services.items() if name not in build_only}
     images = ", ".join(f"{name} as {image}" for name, image in list(reading.unbuilt.items())[:_NAMED_MAX])
-    first = next(service.unbuilt for service in without.values())
+    first = next(service.unbuilt for service in build_only.values())
     assert first is not None
     message = (
         f"images are not built here, and these have to be on every node: {images}; build them and deploy with "

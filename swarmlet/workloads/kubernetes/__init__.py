@@ -1,7 +1,6 @@
-"""Stacks in others' formats, so that whoever outgrows this is not locked in: Kubernetes' manifests.
+"""Export a stack as Kubernetes manifests, so that users who outgrow swarmlet are not locked in.
 
-Pure: from the model's stack to documents, and to what these can't say. Nothing is dropped silently: each key that the
-other side has no word for is a note that names it. Decision record 0061.
+The export does no I/O. Nothing is dropped silently: every Compose key without a Kubernetes equivalent produces a note.
 """
 
 from swarmlet.workloads.kubernetes.document import Exported, Note, as_yaml

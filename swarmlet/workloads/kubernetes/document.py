@@ -1,8 +1,7 @@
-"""What an export is made of: documents, notes on what they can't say, and values as Kubernetes takes them.
+"""Building blocks of a Kubernetes export: manifests, notes about lost settings, and value formatting.
 
-In environment variables, programs, arguments and commands of probes Kubernetes replaces `$(NAME)` by a variable, and
-`$$` by `$`. Source: its third_party/forked/golang/expansion; for probes, whose documentation does not tell it,
-`runProbe` of the kubelet.
+In environment variables, commands, arguments and probe commands, Kubernetes expands `$(NAME)` to a variable and `$$` to
+`$`. Source: Kubernetes' third_party/forked/golang/expansion and, for probes (undocumented), the kubelet's `runProbe`.
 """
 
 import math
@@ -13,13 +12,15 @@ import yaml
 from msgspec import Struct, field
 
 Document = dict[str, Any]
-"""A manifest, or a part of one, as it is written."""
+"""A Kubernetes manifest, or a part of one, ready for serialization."""
 
 
 class Note(Struct, frozen=True):
+    """A note that a service's Compose key is lost or behaves differently in Kubernetes."""
+
     service: str
     key: str
-    """As a Compose file calls it."""
+    """The Compose key, such as `deploy.mode`."""
     message: str
 
     def __str__(self) -> str:
@@ -27,35 +28,40 @@ class Note(Struct, frozen=True):
 
 
 class Notes(Struct, frozen=True):
-    """Of one service; each is told once."""
+    """The export notes of one service, without duplicates."""
 
     service: str
     found: dict[Note, None] = field(default_factory=dict)
 
     def add(self, key: str, message: str) -> None:
+        """Add a note about a Compose key, unless the same note exists."""
         self.found.setdefault(Note(self.service, key, message))
 
-    def add_if(self, is_said: object, key: str, message: str) -> None:
-        """Note it where the key is there at all."""
-        if is_said:
+    def add_if(self, condition: object, key: str, message: str) -> None:
+        """Add a note about a Compose key if `condition` is truthy."""
+        if condition:
             self.add(key, message)
 
 
 class Exported(Struct, frozen=True):
+    """The result of a Kubernetes export: the manifests, and notes on what they cannot express."""
+
     documents: tuple[Document, ...]
     notes: tuple[Note, ...]
 
 
 def said(**fields: Any) -> Document:
-    """Without what is not said: None, and empty mappings and lists. A False, a 0 and an empty text stay."""
+    """Return the fields as a dict without None values, empty dicts and empty lists. False, 0 and "" are kept."""
     return {key: value for key, value in fields.items() if value is not None and value != {} and value != []}
 
 
 def thousandths(number: int) -> str:
+    """Format a number of thousandths as a Kubernetes quantity, such as `500m` or `2`."""
     return str(number // 1000) if number % 1000 == 0 else f"{number}m"
 
 
 def size(size_bytes: int) -> str:
+    """Format a byte count as a Kubernetes quantity with the largest exact unit, such as `256Mi`."""
     for unit, name in ((1024**4, "Ti"), (1024**3, "Gi"), (1024**2, "Mi"), (1024, "Ki")):
         if size_bytes and size_bytes % unit == 0:
             return f"{size_bytes // unit}{name}"
@@ -63,15 +69,17 @@ def size(size_bytes: int) -> str:
 
 
 def seconds(value: float, least: int = 0) -> int:
+    """Round a duration up to whole seconds, and to at least `least`."""
     return max(least, math.ceil(value))
 
 
 def literal(text: str) -> str:
+    """Escape `$` so that Kubernetes does not expand variables in the text."""
     return text.replace("$", "$$")
 
 
 def as_yaml(exported: Exported) -> str:
-    """For people and `kubectl apply -f -`: the notes as comments first, then the documents."""
+    """Render an export as YAML for `kubectl apply -f -`, with the notes as leading comments."""
     return "".join(_lines(exported))
 
 
@@ -86,7 +94,8 @@ def _lines(exported: Exported) -> Iterator[str]:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Writes equal parts out each time: anchors would be hard to read and to edit."""
+    """A YAML dumper that repeats equal values, because anchors are hard to read and edit."""
 
     def ignore_aliases(self, data: object) -> bool:
+        """Disable YAML anchors for every value."""
         return True

@@ -1,12 +1,12 @@
-"""What ends: jobs as Jobs and CronJobs, and services that end by themselves, without being jobs.
+"""Export jobs, and services that run to completion, as Kubernetes Jobs and CronJobs.
 
-Rules: each task is on its own, as here, so several of them are indices with retries of their own, of which one that
-fails ends no other. A job's completion that fails, fails the Job. Where something in a pod may run once only, nothing
-in it is tried again.
+Tasks are independent, as in swarmlet, so multiple tasks become an Indexed Job with per-index retries. For a service, a
+failed index does not stop the others. For a job, a failed completion fails the whole Job. If any member of a pod must
+not be retried, no member is.
 
-Schedules are read there by robfig/cron's `ParseStandard`: it has no seconds, Sunday is 0 and never 7, macros are in
-lower case, `L` and `#` are unknown. Where both fields of days restrict the days, one that begins with `*` (`*/2`) has
-to match as well here, as in Debian's cron; there either will do.
+Kubernetes parses schedules with robfig/cron's `ParseStandard`: no seconds, Sunday is 0 and never 7, macros are lower
+case, and `L` and `#` are unsupported. If both day fields are restricted and one starts with `*` (`*/2`), swarmlet
+requires both to match, like Debian's cron, whereas Kubernetes accepts either.
 """
 
 from swarmlet.model.service.job import Concurrency, JobPolicy
@@ -15,9 +15,9 @@ from swarmlet.workloads.kubernetes.document import Document, Notes, said, second
 from swarmlet.workloads.kubernetes.members import Group, PodMember
 
 USUAL_BACKOFF_S = 10.0
-"""Kubernetes' own, doubled with each failure, up to six minutes."""
+"""Kubernetes' fixed retry backoff, which doubles with each failure up to six minutes."""
 UNLIMITED = 2**31 - 1
-"""The largest number that is taken. Left out, the limit would be 6."""
+"""The largest `backoffLimit` that Kubernetes accepts. If omitted, the limit would be 6."""
 SCHEDULE_KEY = "x-swarmlet.job.schedule"
 _KEY = "x-swarmlet.job"
 _CONCURRENCY = {Concurrency.ALLOW: "Allow", Concurrency.FORBID: "Forbid", Concurrency.REPLACE: "Replace"}
@@ -27,6 +27,7 @@ _WEEKDAYS = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 
 
 def job_of(member: PodMember, policy: JobPolicy, pod: Document) -> Document:
+    """Build the Job manifest for a job, or the CronJob manifest if it has a schedule."""
     spec, names, notes = member.spec, member.names, member.notes
     is_global = spec.mode is Mode.GLOBAL
     notes.add_if(is_global, "deploy.mode", "a job on every node can't be said: it runs once, somewhere")
@@ -59,43 +60,47 @@ def job_of(member: PodMember, policy: JobPolicy, pod: Document) -> Document:
 
 
 def restart_policy(group: Group) -> str:
-    """Of its pods."""
+    """Return the Kubernetes `restartPolicy` for a pod."""
     if not group.is_job:
         return "Always"
-    # Indices have retries only with pods that are never restarted.
+    # Per-index retries require pods that are never restarted.
     has_indices = group.first.spec.job is not None or group.first.spec.replicas > 1
     return "Never" if has_indices or _runs_once(group) else "OnFailure"
 
 
 def _runs_once(group: Group) -> bool:
-    return any(each.spec.template.restart.condition is RestartCondition.NEVER for each in group.members)
+    return any(member.spec.template.restart.condition is RestartCondition.NEVER for member in group.members)
 
 
 def ending_job(group: Group, pod: Document) -> Document:
+    """Build a Job manifest for services that run to completion without being declared as jobs."""
     first, retries = group.first, _retries(group)
     replicas = first.spec.replicas
-    several = {"completionMode": "Indexed", "backoffLimitPerIndex": retries}
-    limits = several if replicas > 1 else {"backoffLimit": retries}
+    indexed = {"completionMode": "Indexed", "backoffLimitPerIndex": retries}
+    limits = indexed if replicas > 1 else {"backoffLimit": retries}
     return first.names.manifest("batch/v1 Job", completions=replicas, parallelism=replicas, **limits, template=pod)
 
 
 def _retries(group: Group) -> int:
     group.first.notes.add("restart", "it ends, so it is a Job there: delete it before you apply another version")
     if _runs_once(group):
-        for each in group.members:
-            again = each.spec.template.restart.condition is not RestartCondition.NEVER
-            each.notes.add_if(again, "restart", "is not tried again, since another member of its pod must not be")
+        for member in group.members:
+            is_retried = member.spec.template.restart.condition is not RestartCondition.NEVER
+            member.notes.add_if(
+                is_retried, "restart", "is not tried again, since another member of its pod must not be"
+            )
         return 0
-    attempts = [each.spec.template.restart.attempts_max for each in group.members]
+    attempts = [member.spec.template.restart.attempts_max for member in group.members]
     return max(attempts) if all(attempts) else UNLIMITED
 
 
 def cron_of(schedule: str, notes: Notes) -> str:
-    written = schedule.split()
-    if len(written) == 1:
-        return written[0].lower()
-    notes.add_if(len(written) > _CRON_FIELDS, SCHEDULE_KEY, "seconds can't be said: it runs at the minute")
-    *rest, day, month, weekday = written[-_CRON_FIELDS:]
+    """Convert a cron schedule to Kubernetes' dialect, adding notes where the meaning changes."""
+    fields = schedule.split()
+    if len(fields) == 1:
+        return fields[0].lower()
+    notes.add_if(len(fields) > _CRON_FIELDS, SCHEDULE_KEY, "seconds can't be said: it runs at the minute")
+    *rest, day, month, weekday = fields[-_CRON_FIELDS:]
     if "L" in day.upper() or "L" in weekday.upper() or "#" in weekday:
         notes.add(
             SCHEDULE_KEY,
@@ -110,12 +115,12 @@ def cron_of(schedule: str, notes: Notes) -> str:
 
 
 def _is_any(field: str) -> bool:
-    """As it is understood there."""
+    """Return whether Kubernetes treats a cron field as unrestricted."""
     return any(term in ("*", "*/1") for term in field.split(","))
 
 
 def _weekdays(term: str) -> str:
-    """The term, or its days one by one where it has a 7."""
+    """Return a weekday term unchanged, or as a list of days if it uses 7 for Sunday."""
     span, _, step = term.partition("/")
     if span == "*":
         return term

@@ -1,11 +1,10 @@
-"""A stack as Kubernetes' manifests, for version 1.30 and later.
+"""Convert a stack to manifests for Kubernetes 1.30 and later.
 
-Rules:
-- Names are the stack's own; no namespace is said: `kubectl apply -n NAME` chooses it.
-- What a service needs comes before what runs it, so that the text can be applied in its order.
-- Contents of secrets are written only where they are revealed.
-- A service is reached by its name from within, on every port, published or not, as in Compose: a headless Service. From
-  outside it is reached by its published ports, and by HTTP hosts and paths.
+- Objects keep the services' names and have no namespace. `kubectl apply -n NAME` chooses it.
+- Objects come before the workloads that need them, so the output can be applied in order.
+- Secret contents are included only if `reveal` is set.
+- As in Compose, a service is reachable by name on every port from inside the cluster, through a headless Service. From
+  outside it is reachable through its published ports and HTTP routes.
 """
 
 from collections import Counter
@@ -28,22 +27,22 @@ ANYWHERE = WILDCARDS | {""}
 
 
 def to_kubernetes(stack: StackSpec, *, reveal: bool) -> Exported:
-    """`reveal`: with the contents of its secrets."""
-    together = _together(spec for _, spec in sorted(stack.services.items()))
-    specs = [spec for each in together for spec in each]
+    """Convert a stack to Kubernetes manifests. With `reveal`, include the contents of its secrets."""
+    specs_by_pod = _together(spec for _, spec in sorted(stack.services.items()))
+    specs = [spec for pod_specs in specs_by_pod for spec in pod_specs]
     priorities = sorted({spec.priority for spec in specs} - {0})
     documents = [priority_document(priority) for priority in priorities]
-    names = _names(stack.name, together)
+    names = _names(stack.name, specs_by_pod)
     awaited = {name for spec in specs for name in awaited_by(spec)}
     members = {spec.name: PodMember(spec, names[spec.name], Notes(spec.name), spec.name in awaited) for spec in specs}
-    for each in together:
-        documents += _of_group(group_of([members[spec.name] for spec in each]), reveal)
+    for pod_specs in specs_by_pod:
+        documents += _of_group(group_of([members[spec.name] for spec in pod_specs]), reveal)
     notes = (note for member in members.values() for note in member.notes.found)
     return Exported(_distinct(documents), tuple(notes))
 
 
 def _together(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
-    """Services that share a pod together, the most important first: its priority is the pod's."""
+    """Group services by pod, highest priority first. All members of a pod get that priority."""
     pods: dict[str, list[ServiceSpec]] = {}
     for spec in specs:
         pods.setdefault(f"pod {spec.template.pod}" if spec.template.pod else spec.name, []).append(spec)
@@ -53,22 +52,22 @@ def _together(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
     return list(pods.values())
 
 
-def _names(stack: str, together: list[list[ServiceSpec]]) -> Mapping[str, ServiceNames]:
-    """By the services' own names."""
-    specs = [spec for each in together for spec in each]
+def _names(stack: str, specs_by_pod: list[list[ServiceSpec]]) -> Mapping[str, ServiceNames]:
+    """Assign Kubernetes object names to each service, keyed by its Compose name."""
+    specs = [spec for pod_specs in specs_by_pod for spec in pod_specs]
     services = distinct_names(sorted(spec.name for spec in specs))
     pods = distinct_names(
         sorted({f"{spec.template.pod}-pod" for spec in specs if spec.template.pod}), taken=services.values()
     )
-    called = {spec.name: pods[f"{spec.template.pod}-pod"] if spec.template.pod else "" for spec in specs}
-    mounted = Counter(volume for each in together for volume in set().union(*map(_volumes, each)))
+    pod_names = {spec.name: pods[f"{spec.template.pod}-pod"] if spec.template.pod else "" for spec in specs}
+    mounted = Counter(volume for pod_specs in specs_by_pod for volume in set().union(*map(_volumes, pod_specs)))
     return {
         spec.name: ServiceNames(
             stack=stack,
             name=services[spec.name],
-            pod=called[spec.name],
-            pods={name: pod or services[name] for name, pod in called.items()},
-            taken=frozenset([*services.values(), *called.values()]),
+            pod=pod_names[spec.name],
+            pods={name: pod or services[name] for name, pod in pod_names.items()},
+            taken=frozenset([*services.values(), *pod_names.values()]),
             volumes=distinct_names(sorted(mounted)),
             shared_volumes=frozenset(volume for volume, count in mounted.items() if count > 1),
         )
@@ -83,15 +82,15 @@ def _volumes(spec: ServiceSpec) -> set[str]:
 def _of_group(group: Group, reveal: bool) -> list[Document]:
     storage = Storage(is_shared=len(group.members) > 1)
     mounts: list[list[Document]] = []
-    for each in group.members:
-        _note_what_is_lost(each, group)
-        mounts.append(mounts_of(each, storage, reveal))
-        if each.spec.job is None:
-            storage.documents += [*_services(each), *_ingress(each)]
+    for member in group.members:
+        _note_what_is_lost(member, group)
+        mounts.append(mounts_of(member, storage, reveal))
+        if member.spec.job is None:
+            storage.documents += [*_services(member), *_ingress(member)]
     volumes, restart = list(storage.volumes.values()), restart_policy(group)
     pods = [
-        pod_of(each, own, volumes, restart, is_init=each in group.inits)
-        for each, own in zip(group.members, mounts, strict=True)
+        pod_of(member, member_mounts, volumes, restart, is_init=member in group.inits)
+        for member, member_mounts in zip(group.members, mounts, strict=True)
     ]
     note_what_is_shared(group)
     workload = workload_of(group, merged(pods), has_claims=storage.claims)
@@ -120,7 +119,7 @@ def _published(ports: Iterable[PublishedPort]) -> dict[tuple[int, str], int]:
 
 
 def _service(names: ServiceNames, name: str, ports: Mapping[tuple[int, str], int], **kind: str) -> Document:
-    """`ports`: on which it listens, and where each leads."""
+    """Build a Service manifest. `ports` maps (port, protocol) to the target port."""
     listed = [
         {"name": f"port-{port}", "port": port, "targetPort": target}
         if protocol == "tcp"
@@ -141,7 +140,7 @@ def _ingress(member: PodMember) -> list[Document]:
         service = {"name": backend, "port": {"number": route.port}}
         kind = "Exact" if route.policy and route.policy.is_exact else "Prefix"
         paths[route.host].append({"path": route.path, "pathType": kind, "backend": {"service": service}})
-    rules = [{**({"host": host} if host else {}), "http": {"paths": found}} for host, found in paths.items()]
+    rules = [{**({"host": host} if host else {}), "http": {"paths": host_paths}} for host, host_paths in paths.items()]
     return [
         _service(names, backend, {(route.port, "tcp"): route.port for route in routes}),
         names.manifest("networking.k8s.io/v1 Ingress", rules=rules),
@@ -152,7 +151,7 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
     spec, notes = member.spec, member.notes
     renamed = member.names.name != spec.name
     notes.add_if(renamed, "", f"is called {member.names.name} there, also by other services")
-    others = spec.depends_on.keys() - {each.spec.name for each in group.inits}
+    others = spec.depends_on.keys() - {init.spec.name for init in group.inits}
     notes.add_if(others, "depends_on", "pods start in any order: its program has to wait, or to end and be restarted")
     notes.add_if(spec.restarts_with, "depends_on", "pods are not restarted with those they depend on")
     notes.add_if(spec.networks, "networks", "all pods reach each other there, unless a NetworkPolicy says otherwise")
@@ -162,17 +161,19 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
     notes.add_if(spec.allow_to_nodes, "x-swarmlet.allow_to_nodes", "pods reach all ports of nodes there")
     notes.add_if(spec.fixed_addresses, "networks", "fixed addresses are left out: call the service by its name")
     notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")
-    is_chosen = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
-    notes.add_if(is_chosen, "x-swarmlet.on_crash_loop", "its pods are restarted without end, and nobody is told")
-    told = spec.template.proxy_protocol
+    has_crash_loop_action = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
     notes.add_if(
-        told,
+        has_crash_loop_action, "x-swarmlet.on_crash_loop", "its pods are restarted without end, and nobody is told"
+    )
+    proxy_protocol = spec.template.proxy_protocol
+    notes.add_if(
+        proxy_protocol,
         "x-swarmlet.proxy_protocol",
         "nobody tells its program who calls, its probes included: it may wait for that",
     )
-    is_more = any(policy != HttpPolicy(is_exact=policy.is_exact) for _, policy in spec.answered)
+    has_route_policies = any(policy != HttpPolicy(is_exact=policy.is_exact) for _, policy in spec.answered)
     notes.add_if(
-        is_more,
+        has_route_policies,
         "x-swarmlet.ingress",
         "redirects, and conditions such as basic_auth, are annotations of your controller there: add them",
     )
@@ -184,10 +185,10 @@ def _note_what_is_lost(member: PodMember, group: Group) -> None:
 
 
 def _distinct(documents: Iterable[Document]) -> tuple[Document, ...]:
-    """A volume that several services mount is claimed once, before the first of them; all else is there once anyway."""
-    found: dict[tuple[str, str], Document] = {}
-    for each in documents:
-        key = each["kind"], each["metadata"]["name"]
-        assert key not in found or each["kind"] == CLAIM, f"two objects would be called {key}"
-        found.setdefault(key, each)
-    return tuple(found.values())
+    """Keep only the first claim for a volume that several services mount. No other object may be duplicated."""
+    by_kind_and_name: dict[tuple[str, str], Document] = {}
+    for document in documents:
+        key = document["kind"], document["metadata"]["name"]
+        assert key not in by_kind_and_name or document["kind"] == CLAIM, f"two objects would be called {key}"
+        by_kind_and_name.setdefault(key, document)
+    return tuple(by_kind_and_name.values())

@@ -1,10 +1,10 @@
-"""Names as Kubernetes takes them: DNS labels of 63 characters at most, that begin with a letter.
+"""Generate valid Kubernetes names, which are DNS labels of at most 63 characters that start with a letter.
 
-A service keeps its own name, without the stack's: others in the stack call it by it. `_` becomes `-`; where that, or
-the length, makes two names one, the later gets a digest. So does what is called after a service, like `web-published`,
-where another service has that name.
+A service keeps its name without a stack prefix, because other services connect to it by that name. `_` becomes `-`. If
+that or truncation causes a collision, the later name gets a hash suffix. The same applies to derived names such as
+`web-published`.
 
-Labels are those that Kubernetes recommends; two of them select a service's pods.
+Objects carry Kubernetes' recommended labels, two of which select a service's pods.
 """
 
 import hashlib
@@ -23,50 +23,54 @@ MANAGER_LABEL = "app.kubernetes.io/managed-by"
 REVISION_ANNOTATION = "swarmlet/revision"
 LENGTH_MAX = 63
 SUFFIX_CHARS_MAX = 16
-"""Room for what names of a service's other objects end with, like `-published`."""
+"""Characters reserved for the suffixes of derived names, such as `-published`."""
 _LABEL_KEY = re.compile(r"([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
 _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
 
 class ServiceNames(Struct, frozen=True):
+    """The Kubernetes names, labels and selectors for one exported service."""
+
     stack: str
     name: str
-    """The service's, as Kubernetes takes it."""
+    """The service's name as a valid Kubernetes name."""
     pod: str = ""
-    """The name of the pods that it shares with other services; empty: its pods are its own."""
+    """The name of the pod that it shares with other services, or "" if it shares none."""
     pods: Mapping[str, str] = field(default_factory=dict)
-    """What the pods of each service of the stack are called, by the services' own names."""
+    """The pod name of every service in the stack, by Compose name."""
     taken: frozenset[str] = frozenset()
-    """What all services and pods of the stack are called."""
+    """The names of all services and pods in the stack."""
     volumes: Mapping[str, str] = field(default_factory=dict)
-    """Of claims, by the volumes' full names."""
+    """PersistentVolumeClaim names, by full volume name."""
     shared_volumes: frozenset[str] = frozenset()
-    """Those that pods of several kinds mount."""
+    """The volumes that more than one workload mounts."""
 
     def selector(self) -> dict[str, str]:
-        """Of its pods."""
+        """Return the labels that select the service's pods."""
         return {NAME_LABEL: self.pod or self.name, STACK_LABEL: dns_name(self.stack)}
 
-    def other(self, what: str) -> str:
-        """Of a further object of the service."""
-        name = f"{self.name}-{what}"
+    def other(self, suffix: str) -> str:
+        """Return a unique name for an auxiliary object of the service, such as `web-published`."""
+        name = f"{self.name}-{suffix}"
         return distinct_names([name], LENGTH_MAX, self.taken)[name]
 
     def metadata(self, name: str | None = None) -> Document:
+        """Return an object's `metadata` with the standard labels. The name defaults to the service's."""
         labels = {NAME_LABEL: self.name, STACK_LABEL: dns_name(self.stack), MANAGER_LABEL: "swarmlet"}
         return {"name": name or self.name, "labels": labels}
 
     def manifest(self, kind: str, name: str | None = None, /, **spec: Any) -> Document:
-        """`kind`: with its API's version before it. Of the spec only what is said."""
+        """Build a manifest, omitting empty spec fields. `kind` includes the API version (`v1 Service`)."""
         version, kind = kind.split()
         return {"apiVersion": version, "kind": kind, "metadata": self.metadata(name), "spec": said(**spec)}
 
     def of_pod(self) -> "ServiceNames":
-        """For what is the pods', and not one member's."""
+        """Return the names for objects that belong to the whole pod rather than to one member."""
         return replace(self, name=self.pod) if self.pod else self
 
 
 def dns_name(text: str, length_max: int = LENGTH_MAX) -> str:
+    """Convert text to a DNS label that starts with a letter. Long names are truncated and get a hash suffix."""
     plain = re.sub(r"[^a-z0-9-]+", "-", text.lower()).strip("-")
     if not plain or not plain[0].isalpha():
         plain = f"x-{plain}".rstrip("-")
@@ -76,21 +80,21 @@ def dns_name(text: str, length_max: int = LENGTH_MAX) -> str:
 def distinct_names(
     texts: Iterable[str], length_max: int = LENGTH_MAX - SUFFIX_CHARS_MAX, taken: Collection[str] = ()
 ) -> Mapping[str, str]:
-    """By text; none of them is one of those that are `taken`."""
+    """Map each text to a unique DNS label that is not in `taken`."""
     names: dict[str, str] = {}
     used = set(taken)
     for text in texts:
-        name, told_apart = dns_name(text, length_max), text
+        name, suffix = dns_name(text, length_max), text
         while name in used:
-            told_apart = digest(told_apart)
-            name = f"{name[: length_max - 7].rstrip('-')}-{told_apart}"
+            suffix = digest(suffix)
+            name = f"{name[: length_max - 7].rstrip('-')}-{suffix}"
         names[text] = name
         used.add(name)
     return names
 
 
 def file_keys(paths: Iterable[str]) -> Mapping[str, str]:
-    """Keys of a ConfigMap or Secret for files: their names, told apart where they must be."""
+    """Map file paths to unique ConfigMap or Secret keys based on their file names."""
     keys: dict[str, str] = {}
     for path in paths:
         key = re.sub(r"[^-._a-zA-Z0-9]", "_", path.rpartition("/")[2])[:200] or "file"
@@ -101,13 +105,15 @@ def file_keys(paths: Iterable[str]) -> Mapping[str, str]:
 
 
 def is_label(key: str, value: str) -> bool:
+    """Return whether a key and value form a valid Kubernetes label."""
     return is_label_key(key) and _LABEL_VALUE.fullmatch(value) is not None
 
 
 def is_label_key(key: str) -> bool:
-    """Annotations' keys follow the same rule."""
+    """Return whether a string is a valid key for a Kubernetes label or annotation."""
     return _LABEL_KEY.fullmatch(key) is not None
 
 
 def digest(text: str) -> str:
+    """Return a six-character hash for making names unique."""
     return hashlib.sha256(text.encode()).hexdigest()[:6]

@@ -1,4 +1,4 @@
-"""Where pods may run: node affinity, pod affinity, spread, tolerations, priority."""
+"""Export placement as Kubernetes node affinity, pod affinity, topology spread, tolerations and priority."""
 
 from collections.abc import Iterable
 
@@ -22,22 +22,27 @@ _TOLERATIONS = "x-swarmlet.tolerations"
 
 
 def placement_of(member: PodMember) -> Document:
+    """Return the scheduling fields of a service's pod spec."""
     placement, selector, notes = member.spec.placement, member.names.selector(), member.notes
     packs = placement.strategy is model.Strategy.BINPACK
     notes.add_if(packs, "x-swarmlet.placement.strategy", "is a setting of the whole scheduler")
-    required = [_expression(each, notes) for each in (*placement.constraints, *_platform(placement.platform, notes))]
+    required = [
+        _expression(constraint, notes) for constraint in (*placement.constraints, *_platform(placement.platform, notes))
+    ]
     preferred = []
-    for each in placement.preferences:
-        wanted = each.constraint.model_copy(update={"equal": each.constraint.equal is not each.away})
-        preferred.append({"weight": each.weight, "preference": {"matchExpressions": [_expression(wanted, notes)]}})
+    for preference in placement.preferences:
+        wanted = preference.constraint.model_copy(update={"equal": preference.constraint.equal is not preference.away})
+        preferred.append(
+            {"weight": preference.weight, "preference": {"matchExpressions": [_expression(wanted, notes)]}}
+        )
     nodes = {"nodeSelectorTerms": [{"matchExpressions": required}]} if required else None
     limit = placement.per_node_max
     notes.add_if(limit > 1, "deploy.placement.max_replicas_per_node", "can be said of 1 only: left out")
-    alone = [{"labelSelector": {"matchLabels": selector}, "topologyKey": NODE}] if limit == 1 else []
+    one_per_node = [{"labelSelector": {"matchLabels": selector}, "topologyKey": NODE}] if limit == 1 else []
     affinity = said(
         nodeAffinity=_rules(nodes, preferred),
         podAffinity=_pods(member, [], away=False),
-        podAntiAffinity=_pods(member, alone, away=True),
+        podAntiAffinity=_pods(member, one_per_node, away=True),
     )
     spread = [
         {
@@ -51,22 +56,24 @@ def placement_of(member: PodMember) -> Document:
     return said(
         affinity=affinity,
         topologySpreadConstraints=spread,
-        tolerations=[_toleration(each, notes) for each in placement.tolerations],
+        tolerations=[_toleration(toleration, notes) for toleration in placement.tolerations],
         priorityClassName=priority_class(member.spec.priority),
     )
 
 
 def priority_class(priority: int) -> str | None:
+    """Return the PriorityClass name for a priority, or None for the default priority 0."""
     return f"swarmlet-{'minus-' if priority < 0 else ''}{abs(priority)}" if priority else None
 
 
 def priority_document(priority: int) -> Document:
+    """Build the PriorityClass manifest for a priority."""
     metadata = {"name": priority_class(priority)}
     return {"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": metadata, "value": priority}
 
 
 def label_of(attribute: str) -> str:
-    """A node's label there. `zone` is what Kubernetes has a label of its own for."""
+    """Return the Kubernetes node label for a node attribute, using well-known labels such as the zone's."""
     return _LABELS.get(attribute) or attribute.removeprefix(model.LABEL_PREFIX)
 
 
@@ -76,7 +83,7 @@ def _rules(required: object, preferred: list[Document]) -> Document:
 
 
 def _platform(platform: str, notes: Notes) -> Iterable[model.Constraint]:
-    """`linux/arm64/v8`: nodes there say which system and processor they have, not which variant of it."""
+    """Convert a platform such as `linux/arm64/v8` to constraints. Kubernetes nodes do not report the variant."""
     system, machine, variant = (*platform.split("/", 2), "", "")[:3]
     notes.add_if(variant, "platform", f"the variant {variant} can't be said: any {machine} is taken")
     for attribute, value in ((model.OS, system), (model.ARCHITECTURE, machine)):
@@ -100,24 +107,24 @@ def _expression(constraint: model.Constraint, notes: Notes) -> Document:
 
 def _pods(member: PodMember, required: list[Document], *, away: bool) -> Document:
     names, preferred = member.names, []
-    for each in member.spec.placement.affinities:
-        if each.away is not away:
+    for affinity in member.spec.placement.affinities:
+        if affinity.away is not away:
             continue
-        stack, _, name = each.service.partition(".")
-        called = names.pods.get(name) if stack == names.stack else None
-        labels = {NAME_LABEL: called or dns_name(name), STACK_LABEL: dns_name(stack)}
-        term = {"labelSelector": {"matchLabels": labels}, "topologyKey": label_of(each.per)}
-        if each.required:
+        stack, _, name = affinity.service.partition(".")
+        pod_name = names.pods.get(name) if stack == names.stack else None
+        labels = {NAME_LABEL: pod_name or dns_name(name), STACK_LABEL: dns_name(stack)}
+        term = {"labelSelector": {"matchLabels": labels}, "topologyKey": label_of(affinity.per)}
+        if affinity.required:
             required.append(term)
         else:
-            preferred.append({"weight": each.weight, "podAffinityTerm": term})
-        message = f"{each.service} is found only in the same namespace"
+            preferred.append({"weight": affinity.weight, "podAffinityTerm": term})
+        message = f"{affinity.service} is found only in the same namespace"
         member.notes.add_if(stack != names.stack, "x-swarmlet.placement.affinity", message)
     return _rules(required, preferred)
 
 
 def _toleration(toleration: model.Toleration, notes: Notes) -> Document:
-    """Without a key it has to be one of every value."""
+    """Convert a toleration. In Kubernetes, a toleration without a key must match every value."""
     key, effect = toleration.key, toleration.effect
     value = toleration.value if key else None
     message = f"the value {toleration.value!r} can't be said without a key: taints of every value are tolerated there"

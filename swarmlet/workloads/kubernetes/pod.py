@@ -1,7 +1,7 @@
-"""The pod template of a service: its container, and what belongs to the pod as a whole.
+"""Export a service's task template as a Kubernetes pod template.
 
-Here a check that fails takes a task out of the proxies and, after its retries, restarts it: both of Kubernetes' kinds
-of probes in one. `x-swarmlet.readiness` is the first of them alone.
+In swarmlet, a failing health check removes a task from load balancing and, after its retries, restarts it. It therefore
+becomes both a readiness and a liveness probe. `x-swarmlet.readiness` becomes only a readiness probe.
 """
 
 import math
@@ -34,12 +34,12 @@ _UNCHANGED = ImageHealthCheck(enabled=True)
 def pod_of(
     member: PodMember, mounts: list[Document], volumes: list[Document], restart: str, *, is_init: bool
 ) -> Document:
-    """As if it had its pod for itself, but for the volumes."""
+    """Build a pod template with only this member's container, and the volumes of the whole pod."""
     names, notes, template = member.names, member.notes, member.spec.template
     options = template.options
     container = container_of(names.name, template, mounts, notes, is_init=is_init)
     labels, annotations = _metadata(template, notes)
-    # A changed config or secret makes another revision, and so new pods, as it does here.
+    # A changed config or secret changes the revision, which replaces the pods as it does in swarmlet.
     annotations[REVISION_ANNOTATION] = template.revision()
     hostname = dns_name(options.hostname) if options.hostname else None
     notes.add_if(
@@ -49,7 +49,7 @@ def pod_of(
         **{"initContainers" if is_init else "containers": [container]},
         volumes=volumes,
         restartPolicy=restart,
-        # Variables like DB_PORT=tcp://…, which nobody wrote, would meet those that programs expect.
+        # Injected variables such as DB_PORT=tcp://… would collide with variables that programs expect.
         enableServiceLinks=False,
         terminationGracePeriodSeconds=seconds(template.stop_grace_period_s),
         hostname=hostname,
@@ -63,7 +63,7 @@ def pod_of(
 
 
 def _metadata(template: TaskTemplate, notes: Notes) -> tuple[dict[str, str], dict[str, str]]:
-    """Labels may hold less there than here: those that don't fit become annotations, which may hold anything."""
+    """Return (labels, annotations). Labels that are invalid in Kubernetes become annotations where possible."""
     labels = {key: value for key, value in template.labels.items() if is_label(key, value)}
     rest = {**template.options.annotations, **{k: v for k, v in template.labels.items() if k not in labels}}
     annotations = {key: value for key, value in rest.items() if is_label_key(key)}
@@ -78,7 +78,7 @@ def _aliases(options: ContainerOptions, notes: Notes) -> list[Document]:
     names: dict[str, list[str]] = {}
     for line in options.extra_hosts:
         name, _, address = line.partition(":")
-        if any(mark.isalpha() for mark in address) and ":" not in address:
+        if any(char.isalpha() for char in address) and ":" not in address:
             notes.add("extra_hosts", f"{address} of {name} is no address: left out")
             continue
         names.setdefault(address.strip("[]"), []).append(name)
@@ -87,18 +87,19 @@ def _aliases(options: ContainerOptions, notes: Notes) -> list[Document]:
 
 def _dns(options: ContainerOptions, notes: Notes) -> Document:
     notes.add_if(options.dns, "dns", "these name servers are asked beside the cluster's own, not instead of it")
-    written = (option.partition(":") for option in options.dns_options)
-    found = [said(name=name, value=value or None) for name, _, value in written]
-    return said(nameservers=list(options.dns), searches=list(options.dns_search), options=found)
+    split_options = (option.partition(":") for option in options.dns_options)
+    resolver_options = [said(name=name, value=value or None) for name, _, value in split_options]
+    return said(nameservers=list(options.dns), searches=list(options.dns_search), options=resolver_options)
 
 
 def container_of(name: str, template: TaskTemplate, mounts: list[Document], notes: Notes, *, is_init: bool) -> Document:
+    """Convert a task template to a Kubernetes container spec."""
     options = template.options
     _note_what_is_left_out(template, notes)
-    # Other names are refused by 1.30, though not by all later versions.
-    odd = [name for name in template.environment if not _VARIABLE.fullmatch(name)]
-    notes.add_if(odd, "environment", f"no names of variables there, left out: {', '.join(odd)}")
-    variables = {name: value for name, value in template.environment.items() if name not in odd}
+    # Kubernetes 1.30 rejects other names, although some later versions accept them.
+    invalid_names = [name for name in template.environment if not _VARIABLE.fullmatch(name)]
+    notes.add_if(invalid_names, "environment", f"no names of variables there, left out: {', '.join(invalid_names)}")
+    variables = {name: value for name, value in template.environment.items() if name not in invalid_names}
     if is_init:
         notes.add_if(template.health_check or template.readiness, "healthcheck", "init containers have none")
     declared = {(port.target, port.protocol) for port in template.ports}
@@ -124,7 +125,7 @@ def container_of(name: str, template: TaskTemplate, mounts: list[Document], note
 
 
 def _program(template: TaskTemplate, notes: Notes) -> Document:
-    """`entrypoint` is `command` there, and `command` is `args`; each replaces the image's own."""
+    """Map `entrypoint` to Kubernetes' `command` and `command` to `args`. Each replaces the image's default."""
     entrypoint, command = template.entrypoint, template.command
     unclear = "can't be cleared without {}: the image's own counts"
     if entrypoint == ():
@@ -143,8 +144,8 @@ def _resources(template: TaskTemplate, notes: Notes) -> Document:
         has_ids = kind in template.reservations.device_ids
         notes.add_if(has_ids, _DEVICES, f"device_ids are left out: the device plugin chooses which {kind} it is")
         notes.add(_DEVICES, f"{kind} is {resource}, which needs its device plugin")
-    what = "is a setting of the kubelet, for all pods alike"
-    notes.add_if(template.limits.pids, "deploy.resources.limits.pids", what)
+    message = "is a setting of the kubelet, for all pods alike"
+    notes.add_if(template.limits.pids, "deploy.resources.limits.pids", message)
     return said(limits=limits, requests=requests)
 
 
@@ -166,8 +167,8 @@ def _note_what_is_left_out(template: TaskTemplate, notes: Notes) -> None:
 
 
 def _probes(template: TaskTemplate, notes: Notes) -> Document:
-    health, readiness, of_image = template.health_check, template.readiness, template.image_health_check
-    changes_image = health is None and of_image.enabled and of_image != _UNCHANGED
+    health, readiness, image_check = template.health_check, template.readiness, template.image_health_check
+    changes_image = health is None and image_check.enabled and image_check != _UNCHANGED
     notes.add_if(changes_image, "healthcheck", "the image's own is not used there: write its 'test'")
     for key, check in (("healthcheck", health), ("x-swarmlet.readiness", readiness)):
         in_fractions = check and (check.interval_s % 1 or check.timeout_s % 1)
@@ -181,7 +182,7 @@ def _probes(template: TaskTemplate, notes: Notes) -> Document:
 
 
 def _startup(check: HealthCheck) -> Document:
-    """Until the first success the other probes wait; it may take the start period, and the retries after that."""
+    """Build a startup probe that holds off the other probes for the start period plus the retries."""
     allowed_s = check.start_period_s + check.retries * check.interval_s
     tries = math.ceil(allowed_s / seconds(check.start_interval_s, 1))
     return _probe(check, check.start_interval_s, max(1, tries))

@@ -1,4 +1,4 @@
-"""Rights: users, capabilities, profiles, namespaces of the node."""
+"""Export users, capabilities, security profiles and host namespaces as Kubernetes security settings."""
 
 from swarmlet.model.service.container import ContainerOptions, Namespace, NetworkMode, Security
 from swarmlet.model.spec import TaskTemplate
@@ -9,6 +9,7 @@ _SELINUX = ("user", "role", "type", "level")
 
 
 def container_security(template: TaskTemplate, notes: Notes) -> Document:
+    """Build a container's `securityContext`."""
     options, security = template.options, template.options.security
     lacks_effect = security.no_new_privileges and options.privileged
     notes.add_if(template.signed_by, "image", "keeps its digest, but Kubernetes itself verifies no signature")
@@ -28,13 +29,13 @@ def container_security(template: TaskTemplate, notes: Notes) -> Document:
 
 def _user(user: str, notes: Notes) -> Document:
     name, _, group = user.partition(":")
-    found: Document = {}
+    fields: Document = {}
     for key, value in (("runAsUser", name), ("runAsGroup", group)):
         if value.isdecimal():
-            found[key] = int(value)
+            fields[key] = int(value)
         elif value:
             notes.add("user", f"only numbers can be said, so {value!r} is left out: the image's own counts")
-    return found
+    return fields
 
 
 def _profile(name: str) -> Document | None:
@@ -52,14 +53,14 @@ def _seccomp(security: Security, notes: Notes) -> Document | None:
 
 
 def _selinux(security: Security, notes: Notes) -> Document:
-    found = {}
+    fields = {}
     for option in security.selinux:
         key, _, value = option.partition(":")
         if key in _SELINUX and value:
-            found[key] = value
+            fields[key] = value
         else:
             notes.add("security_opt", f"label={option} can't be said; 'type: spc_t' is the nearest to no confinement")
-    return found
+    return fields
 
 
 def _proc(security: Security, notes: Notes) -> str | None:
@@ -71,6 +72,7 @@ def _proc(security: Security, notes: Notes) -> str | None:
 
 
 def pod_security(options: ContainerOptions, notes: Notes) -> Document:
+    """Build a pod's `securityContext`, with its supplemental groups and sysctls."""
     numbers = [int(group) for group in options.group_add if group.isdecimal()]
     named = [group for group in options.group_add if not group.isdecimal()]
     notes.add_if(named, "group_add", f"only numbers can be said, left out: {', '.join(named)}")
@@ -81,6 +83,7 @@ def pod_security(options: ContainerOptions, notes: Notes) -> Document:
 
 
 def host_namespaces(options: ContainerOptions, notes: Notes) -> Document:
+    """Return the pod spec fields for sharing host namespaces, such as `hostNetwork` and `hostPID`."""
     shared = options.host_namespaces
     notes.add_if(Namespace.UTS in shared, "uts", "can't be said; with `hostNetwork: true` the host name is the node's")
     notes.add_if(Namespace.USER in shared, "userns_mode", "is Kubernetes' default: users are the node's")

@@ -1,4 +1,4 @@
-"""What a task mounts: volumes, and the configs and secrets that are files in it; and the objects behind them."""
+"""Export mounts, configs and secrets as Kubernetes volumes, claims, ConfigMaps and Secrets."""
 
 import base64
 
@@ -13,7 +13,7 @@ from swarmlet.workloads.kubernetes.names import file_keys
 
 CLAIM = "PersistentVolumeClaim"
 CLAIM_SIZE = "1Gi"
-"""Here a volume has no size; there a claim must have one."""
+"""The placeholder size of a claim. Kubernetes requires a size, but swarmlet's volumes have none."""
 OBJECT_BYTES_MAX = 1024 * 1024
 SHARED_MEMORY = "/dev/shm"  # nosec B108 # a path in a manifest
 FILE_MODE_MAX = 0o777
@@ -26,19 +26,22 @@ PROPAGATION = {
 
 
 class Storage(Struct):
-    """Of one pod."""
+    """Collects one pod's volumes and the manifests that back them."""
 
     is_shared: bool
-    """By several members: their volumes are told apart by their names."""
+    """Whether the pod has several members, in which case volume names get the member's name as a prefix."""
     volumes: dict[str, Document] = field(default_factory=dict)
-    """By name or claim: a claim is one volume, whoever mounts it, since a kubelet waits for ever for a second one of it
-    (kubernetes/kubernetes#132921)."""
+    """Volumes by name or claim.
+
+    Each claim gets a single volume, because the kubelet hangs on a second volume for the same claim
+    (kubernetes/kubernetes#132921).
+    """
     documents: list[Document] = field(default_factory=list)
     claims: bool = False
-    """Some volume is a claim: two tasks on two nodes may not both have it."""
+    """Whether any volume is a claim, which pods on different nodes may be unable to share."""
 
     def mount(self, member: PodMember, name: str, source: Document, path: str, **more: object) -> Document:
-        """As the container says it."""
+        """Add a volume to the pod and return the container's `volumeMounts` entry for it."""
         name = f"{member.names.name}-{name}"[-63:].lstrip("-") if self.is_shared else name
         claim = source.get("persistentVolumeClaim")
         volume = self.volumes.setdefault(f"claim {claim['claimName']}" if claim else name, {"name": name, **source})
@@ -46,18 +49,18 @@ class Storage(Struct):
 
 
 def mounts_of(member: PodMember, storage: Storage, reveal: bool) -> list[Document]:
-    """What its container mounts; what is behind that is put into the storage."""
+    """Return a container's `volumeMounts`, adding the backing volumes and manifests to `storage`."""
     template, notes = member.spec.template, member.notes
-    mounts = [_mount(member, storage, mount, f"volume-{at}") for at, mount in enumerate(template.mounts)]
+    mounts = [_mount(member, storage, mount, f"volume-{index}") for index, mount in enumerate(template.mounts)]
     for is_secret, kind in ((False, "configs"), (True, "secrets")):
         if files := [file for file in template.files if file.secret is is_secret]:
-            are_here = not any(file.value or file.is_external for file in files)
-            mounts += _files(member, storage, files, kind, reveal and are_here)
-    for at, device in enumerate(template.options.devices):
+            has_contents = not any(file.value or file.is_external for file in files)
+            mounts += _files(member, storage, files, kind, reveal and has_contents)
+    for index, device in enumerate(template.options.devices):
         if device.is_cdi:
             notes.add("devices", f"{device.source} is left out: a device plugin gives it, by a reservation")
             continue
-        mounts.append(storage.mount(member, f"device-{at}", {"hostPath": {"path": device.source}}, device.target))
+        mounts.append(storage.mount(member, f"device-{index}", {"hostPath": {"path": device.source}}, device.target))
         notes.add("devices", f"{device.source} is mounted, which opens it only with `privileged` or a device plugin")
     if memory_bytes := template.options.shm_size_bytes:
         if SHARED_MEMORY in {mount.target for mount in template.mounts}:
@@ -104,13 +107,13 @@ def _claim(member: PodMember, storage: Storage, volume: str) -> Document:
     storage.claims = True
     storage.documents.append(names.manifest(f"v1 {CLAIM}", name, accessModes=modes, resources=resources))
     notes.add("volumes", f"{volume} has no size here: the claim {name} asks for {CLAIM_SIZE}, change it")
-    why = "where here each node has a volume of its own: it needs a storage class for ReadWriteMany"
-    notes.add_if(shared, "volumes", f"all pods share the claim {name}, {why}")
+    reason = "where here each node has a volume of its own: it needs a storage class for ReadWriteMany"
+    notes.add_if(shared, "volumes", f"all pods share the claim {name}, {reason}")
     return {"persistentVolumeClaim": {"claimName": name}}
 
 
 def _has_several_pods(spec: ServiceSpec) -> bool:
-    """At a time."""
+    """Return whether several pods of the service can run at the same time."""
     job = spec.job
     if job is None:
         return spec.replicas > 1 or spec.autoscale is not None
@@ -130,22 +133,22 @@ def _files(member: PodMember, storage: Storage, files: list[FileMount], kind: st
     notes.add_if(total > OBJECT_BYTES_MAX, kind, f"{total} bytes are more than one object may hold, 1 MiB")
     if not reveal:
         shown = " ".join(f"--from-file={key}=FILE" for key in keys.values())
-        what = "secret generic" if kind == "secrets" else "configmap"
-        notes.add(kind, f"contents are shown to nobody: kubectl create {what} {name} {shown}")
+        kubectl_kind = "secret generic" if kind == "secrets" else "configmap"
+        notes.add(kind, f"contents are shown to nobody: kubectl create {kubectl_kind} {name} {shown}")
     if kind == "secrets":
         source: Document = {"secret": {"secretName": name, "items": items}}
         data = {keys[file.target]: file.content_base64 for file in files if reveal}
-        holder = said(apiVersion="v1", kind="Secret", metadata=names.metadata(name), type="Opaque", data=data)
+        manifest = said(apiVersion="v1", kind="Secret", metadata=names.metadata(name), type="Opaque", data=data)
     else:
         source = {"configMap": {"name": name, "items": items}}
         contents = _contents({keys[file.target]: file.content for file in files if reveal})
-        holder = said(apiVersion="v1", kind="ConfigMap", metadata=names.metadata(name), **contents)
-    storage.documents.append(holder)
+        manifest = said(apiVersion="v1", kind="ConfigMap", metadata=names.metadata(name), **contents)
+    storage.documents.append(manifest)
     return [storage.mount(member, kind, source, path, subPath=key, readOnly=True) for path, key in keys.items()]
 
 
 def _contents(files: dict[str, bytes]) -> Document:
-    """Of a ConfigMap, by key."""
+    """Split file contents by key into a ConfigMap's `data` and `binaryData`."""
     texts: dict[str, str] = {}
     binary: dict[str, str] = {}
     for key, content in files.items():

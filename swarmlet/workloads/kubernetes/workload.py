@@ -1,6 +1,8 @@
-"""What runs the pods of a service, or of several that share them: a Deployment; a DaemonSet for a global service, a
-StatefulSet for an exclusive one, of which no two pods of one name ever run at once; a Job for what ends (`jobs`).
-And how many pods: the autoscaler, and the disruption budget."""
+"""Export a pod's workload controller, HorizontalPodAutoscaler and PodDisruptionBudget.
+
+The controller is normally a Deployment. A global service becomes a DaemonSet. An exclusive service becomes a
+StatefulSet, which never runs two pods with the same name. Services that run to completion become a Job (see `jobs`).
+"""
 
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalingRules, Select
 from swarmlet.model.service.rollout import FailureAction, Order, UpdatePolicy
@@ -16,7 +18,10 @@ USUAL_TOLERANCE = 0.1
 
 
 def workload_of(group: Group, pod: Document, *, has_claims: bool) -> Document:
-    """`pod` is the template of what it runs; with `has_claims` no two of them can be on two nodes."""
+    """Build the Deployment, DaemonSet, StatefulSet or Job manifest that runs a pod template.
+
+    `has_claims` means that the pod mounts a claim, which pods on different nodes may be unable to share.
+    """
     first = group.first
     spec, names, update = first.spec, first.names, first.spec.rollout.update
     if spec.job is not None:
@@ -24,20 +29,20 @@ def workload_of(group: Group, pod: Document, *, has_claims: bool) -> Document:
     if group.ends:
         return ending_job(group, pod)
     _note_restarts(group)
-    own: Document
+    kind_fields: Document
     if spec.mode is Mode.GLOBAL:
         at_once = "34%" if update.parallelism is None else update.parallelism or "100%"
-        kind, own = "DaemonSet", {"updateStrategy": _rolling(update, at_once)}
+        kind, kind_fields = "DaemonSet", {"updateStrategy": _rolling(update, at_once)}
     elif spec.template.exclusive:
         message = "a pod on a lost node is replaced only when somebody deletes it: kubectl delete --force"
         first.notes.add("x-swarmlet.exclusive", message)
-        kind, own = "StatefulSet", {"replicas": spec.replicas, "serviceName": names.name}
+        kind, kind_fields = "StatefulSet", {"replicas": spec.replicas, "serviceName": names.name}
     else:
-        kind, own = "Deployment", _deployment(first, has_claims)
+        kind, kind_fields = "Deployment", _deployment(first, has_claims)
     _note_rollout(first, f"{kind.lower()}/{names.name}")
     return names.manifest(
         f"apps/v1 {kind}",
-        **own,
+        **kind_fields,
         selector={"matchLabels": names.selector()},
         minReadySeconds=seconds(update.monitor_s) or None,
         revisionHistoryLimit=HISTORY_KEPT,
@@ -52,7 +57,7 @@ def _deployment(first: PodMember, has_claims: bool) -> Document:
     first.notes.add_if(one_claim, "deploy.update_config.order", message)
     at_once = rollout.update.at_once(max(spec.replicas, 1))
     return {
-        # An autoscaler's number must not be reset by the next `kubectl apply`.
+        # Omit `replicas` when autoscaling, so that `kubectl apply` does not reset the autoscaler's count.
         "replicas": None if spec.autoscale else spec.replicas,
         "strategy": {"type": "Recreate"} if one_claim else _rolling(rollout.update, at_once),
         "progressDeadlineSeconds": max(seconds(rollout.deadline_s, 1), seconds(rollout.update.monitor_s) + 1),
@@ -65,31 +70,32 @@ def _rolling(update: UpdatePolicy, at_once: int | str) -> Document:
 
 
 def _note_restarts(group: Group) -> None:
-    for each in group.inits:
-        before = (
+    for member in group.inits:
+        explanation = (
             "it ends and others wait for it, so it is an init container: it runs in each new pod before the others do"
         )
-        each.notes.add("restart", f"{before}, and again until it succeeds")
-    for each in group.rest:
-        restart = each.spec.template.restart
+        member.notes.add("restart", f"{explanation}, and again until it succeeds")
+    for member in group.rest:
+        restart = member.spec.template.restart
         ends = restart.condition is not RestartCondition.ALWAYS
-        each.notes.add_if(ends, "restart", "pods of it are restarted whenever they end")
-        each.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts go on without end")
+        member.notes.add_if(ends, "restart", "pods of it are restarted whenever they end")
+        member.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts go on without end")
 
 
-def _note_rollout(first: PodMember, what: str) -> None:
+def _note_rollout(first: PodMember, resource: str) -> None:
     policy, update, notes = first.spec.rollout, first.spec.rollout.update, first.notes
-    key, returns = "deploy.update_config", update.failure_action is FailureAction.ROLLBACK
+    key, rolls_back = "deploy.update_config", update.failure_action is FailureAction.ROLLBACK
     notes.add_if(update.delay_s, f"{key}.delay", "can't be said: `monitor` is the nearest (minReadySeconds)")
     notes.add_if(update.failure_ratio_max, f"{key}.max_failure_ratio", "can't be said: a rollout waits for every pod")
-    by_hand = f"nothing is rolled back by itself: kubectl rollout undo {what}"
-    notes.add_if(returns, f"{key}.failure_action", by_hand)
+    by_hand = f"nothing is rolled back by itself: kubectl rollout undo {resource}"
+    notes.add_if(rolls_back, f"{key}.failure_action", by_hand)
     notes.add_if(policy.rollback, "deploy.rollback_config", "a rollback goes as any rollout")
     notes.add_if(policy.canary, "x-swarmlet.rollout.canary", "can't be said without another controller")
     notes.add_if(policy.blue_green, "x-swarmlet.rollout", "blue-green can't be said without another controller")
 
 
 def autoscaler_of(group: Group) -> list[Document]:
+    """Return a list with the HorizontalPodAutoscaler manifest, or an empty list if the pod is not autoscaled."""
     spec, names, notes = group.first.spec, group.first.names, group.first.notes
     scaling = spec.autoscale
     if scaling is None or spec.mode is Mode.GLOBAL:
@@ -113,12 +119,12 @@ def autoscaler_of(group: Group) -> list[Document]:
 
 
 def _metrics(scaling: Autoscale) -> list[Document]:
-    found: list[Document] = []
+    metrics: list[Document] = []
     for name, percent in (("cpu", scaling.cpu_percent), ("memory", scaling.memory_percent)):
         if percent:
             target = {"type": "Utilization", "averageUtilization": percent}
-            found.append({"type": "Resource", "resource": {"name": name, "target": target}})
-    return found + [_pods_metric(each) for each in scaling.metrics]
+            metrics.append({"type": "Resource", "resource": {"name": name, "target": target}})
+    return metrics + [_pods_metric(metric) for metric in scaling.metrics]
 
 
 def _pods_metric(metric: PrometheusMetric) -> Document:
@@ -139,8 +145,11 @@ def _rules(rules: ScalingRules) -> Document:
 
 
 def budget_of(group: Group) -> list[Document]:
-    """Only where there is more than one task: the budget of a single one would only ever be in the way. A Job's are
-    replaced anyway, and nobody waits for them to serve."""
+    """Return a list with the PodDisruptionBudget manifest, or an empty list if none is useful.
+
+    A budget would only block drains for a single replica, and the pods of a Job serve no traffic and are replaced
+    anyway.
+    """
     spec, names = group.first.spec, group.first.names
     if group.is_job or spec.mode is Mode.GLOBAL or (spec.replicas < 2 and spec.autoscale is None):
         return []

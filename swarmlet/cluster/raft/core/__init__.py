@@ -1,10 +1,10 @@
-"""Consensus: elections, replication, membership changes, snapshots and linearizable reads, as one pure core.
+"""Raft as a pure state machine: elections, replication, membership changes, snapshots and linearizable reads.
 
     raft = Raft(node_id, RaftSettings(), restored, rng, now)
     for effect in raft.step(Tick(), now):
         ...  # send, persist, apply: see `events`
 
-`core` is the door. `server`, `follower`, `elections`, `leader` are the roles and what they share; `log`, `membership`,
-`replication` and `rounds` hold one idea each. The shell's duties: tick several times in an election timeout, carry out
-the effects in their order, and feed `PersistDone` once a write is synced.
+`raft` is the entry point. `follower`, `elections` and `leader` implement the roles, and `server` holds their shared
+state. The I/O shell must tick several times per election timeout, execute the effects in order, and deliver
+`PersistDone` once a write is synced.
 """

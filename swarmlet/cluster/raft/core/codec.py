@@ -1,6 +1,6 @@
-"""Messages as bytes: one msgpack array of the version, the message's number, and its fields in their order.
+"""The wire format of Raft messages: a msgpack array of the version, the message type number and the fields.
 
-A number, once given, is never given to another message. Bytes from elsewhere are checked field by field.
+Type numbers are never reused. Every field of a received message is validated.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,7 +19,7 @@ from swarmlet.model.releases.versions import RAFT_MESSAGE_VERSION
 
 VERSION = RAFT_MESSAGE_VERSION
 INDEX_MAX = (1 << 63) - 1
-"""What the log on disk can number; a higher one is refused here, before it could stop the storage."""
+"""The highest index that the on-disk log can store. Higher ones are rejected here, before they reach storage."""
 
 NUMBERS: dict[type[messages.Message], int] = {
     messages.PreVoteRequest: 1,
@@ -40,23 +40,24 @@ NUMBERS: dict[type[messages.Message], int] = {
 
 
 class MessageInvalid(SwarmletError):
-    """Bytes that are no message of this version."""
+    """The received bytes are not a valid Raft message of this version."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"not a Raft message of version {VERSION}: {reason}")
 
 
 def encode_message(message: messages.Message) -> bytes:
+    """Serialize a Raft message in the current wire format."""
     values = astuple(message)
     if isinstance(message, messages.AppendEntries):
-        # Their indices follow each other, so the first one says them all.
+        # Entry indices are consecutive, so only the first is sent.
         rows = [(entry.term, entry.kind, entry.data) for entry in message.entries]
         values = (*values[:-1], (message.entries[0].index if rows else 0, rows))
     return encode((VERSION, NUMBERS[type(message)], *values))
 
 
 def decode_message(data: bytes) -> messages.Message:
-    """Raises `MessageInvalid`."""
+    """Deserialize and validate a Raft message. Raises `MessageInvalid`."""
     try:
         kind, decoder = _DECODERS[data[2]]
         _, _, *values = decoder.decode(data)
@@ -72,70 +73,72 @@ def decode_message(data: bytes) -> messages.Message:
 
 _Index = Annotated[int, Meta(ge=0, le=INDEX_MAX)]
 _ON_WIRE: dict[Any, Any] = {int: _Index, tuple[Entry, ...]: tuple[_Index, list[tuple[_Index, EntryKind, bytes]]]}
-"""Other types of fields travel as they are."""
+"""The wire types of fields that differ from their in-memory types."""
 
 
 def _decoder(kind: type[messages.Message], number: int) -> Decoder[Any]:
-    a_list_of: Any = tuple
-    exactly: Any = Literal
+    tuple_type: Any = tuple
+    literal_type: Any = Literal
     types = (_ON_WIRE.get(field.type, field.type) for field in fields(kind))
-    return Decoder(a_list_of[(exactly[VERSION], exactly[number], *types)])
+    return Decoder(tuple_type[(literal_type[VERSION], literal_type[number], *types)])
 
 
 _DECODERS = {number: (kind, _decoder(kind, number)) for kind, number in NUMBERS.items()}
-"""By the third byte: the first says how long the list is, the second is the version."""
+"""Decoders by message type number, which is the third byte after the array header and the version."""
 
 
 HEADER_BYTES = 2
 NOTICE = 0
-"""No version: only the header counts."""
+"""The version number of a header-only frame, which only announces the sender's newest version."""
 
 
 class Dialect(NamedTuple):
-    """One version: how messages are written and read in it. Reading raises `MessageInvalid`."""
+    """The encoder and decoder of one wire format version. Decoding raises `MessageInvalid`."""
 
     encode: Callable[[Message], bytes]
     decode: Callable[[bytes], Message]
 
 
 DIALECTS: Mapping[int, Dialect] = {VERSION: Dialect(encode_message, decode_message)}
-"""By their versions, without a gap. A release adds one at the end, and drops the first when nobody may speak it."""
+"""The supported wire formats by version, without gaps. The oldest is dropped once no peer can still use it."""
 
 
 class VersionUnknown(MessageInvalid):
-    """A message of a version that this server does not understand."""
+    """A peer sent a Raft message in a version that this server does not support."""
 
     def __init__(self, sender: NodeId, version: int, oldest: int, newest: int) -> None:
         super().__init__(f"{sender} sent version {version}; this server understands {oldest} to {newest}")
 
 
 class Wire:
-    """Which version of the messages two servers speak, so that a cluster can be upgraded one server at a time.
+    """Encodes Raft messages and negotiates their version per peer, which allows rolling upgrades.
 
-    - A server understands a range of versions, and never sends one that its peer has not said it understands.
-    - Two bytes open every message: the version it is written in, and the newest that its sender understands. They stay
-      as they are in every version, so a server learns from a message that it can't read what it should say instead.
-    - Until a peer is heard, it is spoken to in the oldest version. One that went back to an older agent is heard in it.
-    - A message of an unknown version is dropped, as if it were lost, and answered by a notice: a header without a
-      message (version 0). A learner never speaks first, so its leader would not learn otherwise that it went back to an
-      older agent. Raft repeats what matters, by then in a version that is understood. Versions too far apart to share
-      one (a release was left out) never do.
-    A version is only how messages look. What servers do with them changes through the log, or not at all.
+    - A server supports a range of versions and never sends one that the peer has not announced.
+    - Every message starts with two bytes: its version and the sender's newest version. This header never changes, so
+      even an unreadable message tells the receiver which version to use.
+    - A peer gets the oldest version until a message from it arrives. A downgraded peer's messages reveal its downgrade.
+    - A message in an unknown version is dropped as if lost, and answered with a header-only notice (version 0). A
+      learner never sends first, so its leader would otherwise not notice a downgrade. Raft's retries then use a
+      supported version. Servers without a common version (a release was skipped) cannot communicate.
+
+    Versions affect only the encoding. Changes in behaviour must be coordinated through the log.
     """
 
     def __init__(self, dialects: Mapping[int, Dialect] = DIALECTS, envelope: bytes = b"") -> None:
-        """`envelope`: what the shell sends before each message, and takes off before it is read."""
+        """Create the codec. `envelope` is a prefix for outgoing messages, which the shell strips before decoding."""
         self._dialects, self._envelope = dialects, envelope
         self.oldest, self.newest = min(dialects), max(dialects)
         self._peers: dict[NodeId, int] = {}
-        """The newest version that each one heard understands; as many as there are members."""
+        """The newest version that each peer has announced. Bounded by the number of members."""
         self._last: tuple[Message | None, int, bytes] = (None, 0, b"")
-        """The same message often goes to several peers, one after the other."""
+        """The last encoded message, cached because the same message often goes to several peers in a row."""
 
     def version_for(self, peer: NodeId) -> int:
+        """Return the newest version that both sides support, or the oldest for an unknown peer."""
         return max(self.oldest, min(self.newest, self._peers.get(peer, self.oldest)))
 
     def encode(self, to: NodeId, message: Message) -> bytes:
+        """Serialize a message for a peer in the negotiated version, including the version header."""
         version = self.version_for(to)
         if self._last[0] is not message or self._last[1] != version:
             encoded = self._envelope + bytes((version, self.newest)) + self._dialects[version].encode(message)
@@ -143,13 +146,15 @@ class Wire:
         return self._last[2]
 
     def notice(self) -> bytes:
-        """Answers a message of an unknown version."""
+        """Return the header-only frame to send in response to a message in an unknown version."""
         return self._envelope + bytes((NOTICE, self.newest))
 
     def decode(self, sender: NodeId, data: bytes) -> Message | None:
-        """None for a notice. What the sender understands is learned in any case.
+        """Record the sender's newest version and return its message, or None for a version notice.
 
-        Raises `MessageInvalid`, and `VersionUnknown`, which has to be answered by a notice.
+        Raises:
+            VersionUnknown: If the version is unsupported. The caller must respond with a version notice.
+            MessageInvalid: If the message is malformed.
         """
         if len(data) < HEADER_BYTES:
             raise MessageInvalid("it is too short")

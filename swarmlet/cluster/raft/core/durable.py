@@ -1,9 +1,11 @@
-"""What a server keeps on its disk, and nothing else: entries, term and vote, snapshots.
+"""The persistent state of a Raft server: log entries, term and vote, and snapshots.
 
-Rules:
-- Indices start at 1 and have no holes; index 0 with term 0 is the position before the first entry.
+Invariants:
+
+- Indices start at 1 and have no gaps. Index 0 with term 0 is the position before the first entry.
 - Terms never decrease along a log.
-- A membership entry carries the whole membership that it makes, so that undoing it is forgetting it.
+- A membership entry holds the complete new membership, so truncating the entry undoes the change.
+
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm" (Raft), figure 2.
 """
 
@@ -18,15 +20,19 @@ from swarmlet.model.pieces import SnapshotData
 
 
 class EntryKind(IntEnum):
+    """The type of a Raft log entry."""
+
     NORMAL = 0
-    """Carries a command of the state machine."""
+    """A command for the state machine."""
     NOOP = 1
-    """Opens a leader's term: committing it commits everything before it (§8)."""
+    """The first entry of a leader's term. Committing it commits all earlier entries (§8)."""
     MEMBERSHIP = 2
-    """Carries the membership that holds from this entry on."""
+    """The cluster membership that applies from this entry on."""
 
 
 class Entry(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """A Raft log entry."""
+
     index: int
     term: int
     kind: EntryKind
@@ -34,34 +40,41 @@ class Entry(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc
 
 
 class HardState(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The current term and vote, which a Raft server must persist before responding."""
+
     term: int
     voted_for: NodeId | None
 
 
 class Membership(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Who takes part. A node that is in none of the sets does not belong to the cluster."""
+    """The voters and learners of a Raft cluster. A node in none of the sets is not a member."""
 
     voters: frozenset[NodeId] = frozenset()
     learners: frozenset[NodeId] = frozenset()
-    """Get the log, but have no say."""
+    """Members that replicate the log but do not vote."""
     outgoing: frozenset[NodeId] = frozenset()
-    """The voters before a change of several at once, while it is under way: both sets have to agree. Else empty.
-    Who is among the learners too stays as one when that is over."""
+    """The old voters during joint consensus, when both voter sets need a majority. Otherwise empty.
+
+    Outgoing voters that are also in `learners` remain as learners afterwards.
+    """
 
     @property
     def members(self) -> frozenset[NodeId]:
+        """All voters, outgoing voters and learners."""
         return self.voters | self.learners | self.outgoing
 
     @property
     def is_joint(self) -> bool:
+        """Whether a joint consensus change of voters is in progress."""
         return bool(self.outgoing)
 
     def is_voter(self, node: NodeId) -> bool:
+        """Return whether a node is a voter in the new or the outgoing configuration."""
         return node in self.voters or node in self.outgoing
 
 
 class Snapshot(Struct, frozen=True):
-    """The state machine after `last_index` was applied, in place of the log up to there."""
+    """The state machine's state after applying `last_index`, which replaces the log up to that index."""
 
     last_index: int
     last_term: int
@@ -70,17 +83,20 @@ class Snapshot(Struct, frozen=True):
 
 
 class LostTail(Struct, frozen=True):
-    """What a server acknowledged and its disk then lost. An election that counts on such a server may lose what is
-    committed, so it neither votes nor campaigns until it has caught up (`Server.lost_tail`)."""
+    """A record that the disk lost log entries which this server had acknowledged.
+
+    An election that relies on such a server could lose committed entries, so the server neither votes nor campaigns
+    until it has caught up (see `Server.lost_tail`).
+    """
 
     last_index: int
-    """Where its log ended at most."""
+    """An upper bound on the last index of the log before the loss."""
     term: int
-    """The latest term in which it can have acknowledged any of it."""
+    """The latest term in which the server could have acknowledged a lost entry."""
 
 
 class RestoredState(Struct, frozen=True):
-    """What a server finds on its disk when it starts. The entries may begin before the snapshot's end."""
+    """The Raft state loaded from disk at startup. The entries may overlap with the snapshot."""
 
     hard_state: HardState
     snapshot: Snapshot | None
@@ -89,13 +105,13 @@ class RestoredState(Struct, frozen=True):
 
 
 def bootstrap_state(node_id: NodeId) -> RestoredState:
-    """The first state of a brand-new cluster whose only voter is this node."""
+    """Return the initial Raft state of a new cluster whose only voter is this node."""
     first = Entry(1, 1, EntryKind.MEMBERSHIP, encode_membership(Membership(voters=frozenset({node_id}))))
     return RestoredState(HardState(1, None), None, (first,))
 
 
 encode = Encoder(order="deterministic").encode
-"""Sets as sorted lists."""
+"""Serialize a value to msgpack deterministically, with sets as sorted lists."""
 encode_membership: Callable[[Membership], bytes] = encode
 decode_membership = Decoder(Membership).decode
-"""Raises `MsgspecError` on foreign bytes."""
+"""Deserialize a membership. Raises `MsgspecError` if the bytes are invalid."""

@@ -1,18 +1,20 @@
-"""A server that wants to lead, and how others answer it.
+"""Raft leader election: the candidate role, and the handling of vote requests.
 
-Rules of candidates (§5.2; thesis §9.6):
-- It first asks whether it would be elected, then stands.
-- A pre-candidate has forgotten its leader. If it went on to count itself as hearing one, two servers that have both
-  lost it would refuse each other for ever.
-- Of two whose pre-votes cross, the one with the higher id gives way if it would vote for the other. Both would be
-  granted, and their split vote would cost an election timeout (decision 149).
-Rules of voters, the same in every role:
-- A vote goes to a log that is at least as up to date as the voter's own (§5.4.1), once a term, on disk first.
-- A server that hears a leader helps nobody to depose it, whatever term they are in (thesis §4.2.3); a leader hears
-  itself for as long as a quorum answers it. An election that the leader itself asked for is the exception.
-- A server whose disk lost what it had acknowledged votes for nobody until it has caught up (`Server.lost_tail`).
-- Who has just started may have heard a leader a moment before it stopped, and sticks to it.
-- Who asks need not be in the voter's membership, nor the voter in its own: either may be behind (thesis §4.1).
+Candidates (§5.2; thesis §9.6):
+
+- A candidate runs a pre-vote before the real election.
+- A pre-candidate forgets its leader. Otherwise two servers that both lost the leader would reject each other forever.
+- If two pre-votes cross, the server with the higher id yields, provided it would vote for the other. Otherwise both
+  would win the pre-vote, and the split vote would cost an election timeout.
+
+Voters, in every role:
+
+- A server votes once per term, only for a log at least as up to date as its own (§5.4.1), and persists the vote first.
+- Leader stickiness: a server with recent leader contact rejects votes for any term (thesis §4.2.3), except in a
+  leadership transfer. A leader counts as having contact while a quorum responds to it.
+- A server whose disk lost acknowledged entries does not vote until it has caught up (`Server.lost_tail`).
+- A server that has just started assumes recent leader contact, since it may have had it just before stopping.
+- Neither the candidate nor the voter need be in the voter's membership, which may be out of date (thesis §4.1).
 """
 
 from swarmlet.cluster.raft.core.events import Role
@@ -23,6 +25,8 @@ from swarmlet.model.ids import NodeId
 
 
 class Candidate:
+    """The Raft role of a server that is running a pre-vote or an election."""
+
     def __init__(self, server: Server, election: StartElection) -> None:
         assert server.may_be_needed, "only voters campaign, and who was one until lately"
         self._server = server
@@ -37,37 +41,41 @@ class Candidate:
 
     @property
     def role(self) -> Role:
+        """The pre-candidate role during the pre-vote, otherwise the candidate role."""
         return Role.PRE_CANDIDATE if self._pre_vote else Role.CANDIDATE
 
     @property
     def due_at(self) -> float:
+        """The election deadline, by which the next tick is due."""
         return self._server.election_deadline
 
     def tick(self) -> Transition | None:
+        """Start a new pre-vote after the election timeout, or step down if this server may not campaign."""
         server = self._server
         if server.now < server.election_deadline:
             return None
         return StartElection(pre_vote=True) if server.may_campaign else StepDown(server.term, None)
 
     def receive(self, sender: NodeId, message: Message) -> Transition | None:
-        """Messages of the server's own term, and granted pre-votes for the next one."""
+        """Count a vote response from the current term, or a granted pre-vote for the next term."""
         match message:
             case PreVoteResponse(term, granted) if self._pre_vote:
-                # A refusal says the refuser's term; a grant that is not for the next term is from an earlier try.
+                # A rejection carries the responder's term. A grant for any term but the next is from an earlier
+                # attempt.
                 if not granted or term == self._server.term + 1:
                     return self._count(sender, granted)
             case VoteResponse(granted=granted) if not self._pre_vote:
                 return self._count(sender, granted)
         return None
 
-    def meet(self, rival: NodeId, asked: PreVoteRequest) -> Transition | None:
-        """This server has granted that pre-vote."""
+    def meet(self, rival: NodeId, request: PreVoteRequest) -> Transition | None:
+        """Step down after granting a concurrent pre-vote to a rival with a lower id, to avoid a split vote."""
         server = self._server
-        gives_way = self._pre_vote and asked.term == server.term + 1 and rival < server.node_id
-        return StepDown(server.term, None) if gives_way else None
+        yields = self._pre_vote and request.term == server.term + 1 and rival < server.node_id
+        return StepDown(server.term, None) if yields else None
 
     def finish(self) -> Transition | None:
-        """A lone voter has won its pre-vote without asking anybody."""
+        """Check the pre-vote result at the end of a step, since a sole voter wins it without any messages."""
         return self._verdict() if self._pre_vote else None
 
     def _ask_whether(self) -> None:
@@ -78,7 +86,7 @@ class Candidate:
             server.outbox.send(voter, request)
 
     def _stand(self, by_transfer: bool) -> None:
-        """Its own vote, too, counts only once it is on disk: it goes the same way as the others."""
+        """Start the real election. The candidate's own vote also counts only once it is persisted."""
         server = self._server
         server.enter_term(server.term + 1, server.node_id)
         request = VoteRequest(server.term, server.log.last_index, server.log.last_term, by_transfer)
@@ -104,25 +112,28 @@ class Candidate:
                 return None
 
 
-def answer_pre_vote(server: Server, sticks_to_leader: bool, sender: NodeId, asked: PreVoteRequest) -> bool:
-    """Changes nothing here: only says how a vote would go. Returns whether it is granted."""
+def answer_pre_vote(server: Server, sticks_to_leader: bool, sender: NodeId, request: PreVoteRequest) -> bool:
+    """Respond to a pre-vote request without changing any state, and return whether it was granted."""
     granted = (
-        asked.term > server.term
+        request.term > server.term
         and server.lost_tail is None
         and not sticks_to_leader
-        and server.log.is_behind(asked.last_index, asked.last_term)
+        and server.log.is_behind(request.last_index, request.last_term)
     )
-    term = asked.term if granted else server.term
+    term = request.term if granted else server.term
     server.outbox.send(sender, PreVoteResponse(term, granted))
     return granted
 
 
-def answer_vote(server: Server, sender: NodeId, asked: VoteRequest) -> None:
-    """For a request in the server's own term."""
-    free = server.voted_for == sender or (server.voted_for is None and server.leader_id is None)
-    sticks = server.hears_leader and not asked.by_transfer
+def answer_vote(server: Server, sender: NodeId, request: VoteRequest) -> None:
+    """Grant or reject a vote request for the server's current term."""
+    can_vote = server.voted_for == sender or (server.voted_for is None and server.leader_id is None)
+    has_active_leader = server.hears_leader and not request.by_transfer
     granted = (
-        free and not sticks and server.lost_tail is None and server.log.is_behind(asked.last_index, asked.last_term)
+        can_vote
+        and not has_active_leader
+        and server.lost_tail is None
+        and server.log.is_behind(request.last_index, request.last_term)
     )
     if granted:
         server.vote_for(sender)

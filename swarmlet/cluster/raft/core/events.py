@@ -1,6 +1,7 @@
-"""What can happen to a server (the inputs of `Raft.step`), and what it then wants done: effects, in their order.
+"""The inputs (events) and outputs (effects) of `Raft.step`.
 
-`ApplyEntries` is the last effect of its step, so the shell may step again (with `Compact`) while it applies.
+Effects must be executed in order. `ApplyEntries` is always the last effect of a step, so the shell may step again (with
+`Compact`) while applying it.
 """
 
 from enum import StrEnum
@@ -15,56 +16,60 @@ from swarmlet.model.voting import MembershipChange
 
 
 class Tick(Struct, frozen=True):
-    """Time has passed. Comes several times in the shortest election timeout; its spacing does not matter."""
+    """An event that signals the passage of time. It must occur several times per minimum election timeout."""
 
 
 class MessageReceived(Struct, frozen=True):
+    """An event for a Raft message that arrived from a peer."""
+
     sender: NodeId
     message: Message
 
 
 class Propose(Struct, frozen=True):
-    """Append a command to the log. `request` is the shell's name for it until its index is known."""
+    """A request to append a command to the Raft log. `request` is the caller's id for matching the response."""
 
     request: int
     data: bytes
 
 
 class ProposeMembership(Struct, frozen=True):
+    """A request to change the Raft cluster's voters or learners."""
+
     request: int
     change: MembershipChange
 
 
 class ReadRequest(Struct, frozen=True):
-    """Ask for an index that a linearizable read has to wait for."""
+    """A request for the log index that a linearizable read must wait for (ReadIndex)."""
 
     request: int
 
 
 class TransferLeadership(Struct, frozen=True):
-    """Hand leadership over, to the voter with the longest log where no target is named. Only a leader does."""
+    """A request that the leader hand over to `target`, or else to the voter with the longest log."""
 
     target: NodeId | None
 
 
 class LeaderUnreachable(Struct, frozen=True):
-    """There is evidence that this server's process is gone: its connection was lost and its port refuses another."""
+    """An event reporting that the leader's process seems dead: it disconnected and refuses connections."""
 
     leader_id: NodeId
 
 
 class PersistDone(Struct, frozen=True):
-    """The write with this sequence, and all before it, are synced to disk."""
+    """An event reporting that all writes up to and including `sequence` are synced to disk."""
 
     sequence: int
 
 
 class DiskFailed(Struct, frozen=True):
-    """The disk takes no more writes. A leader hands over at once; the shell lets this server rest afterwards."""
+    """An event reporting that disk writes fail. A leader hands over at once, then the shell pauses the server."""
 
 
 class Compact(Struct, frozen=True):
-    """The state machine's snapshot after it applied `index`: the log before it may go."""
+    """A request to compact the Raft log, with the state machine's snapshot after applying `index`."""
 
     index: int
     data: SnapshotData
@@ -85,6 +90,8 @@ Event = (
 
 
 class Role(StrEnum):
+    """The role of a Raft server."""
+
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
     CANDIDATE = "candidate"
@@ -92,6 +99,8 @@ class Role(StrEnum):
 
 
 class Refusal(StrEnum):
+    """The reason why Raft rejected a proposal, membership change or read."""
+
     NOT_LEADER = "not the leader"
     TRANSFERRING = "leadership is being handed over"
     OVERLOADED = "too much is waiting already"
@@ -105,37 +114,45 @@ class Refusal(StrEnum):
 
 
 class Send(Struct, frozen=True):
+    """An effect that tells the shell to send a Raft message to a peer."""
+
     to: NodeId
     message: Message
 
 
 class Persist(Struct, frozen=True):
-    """Write all of it in the order of the fields, as one, and sync it; then feed `PersistDone(sequence)`."""
+    """An effect that tells the shell to write Raft state to disk.
+
+    The shell applies the fields in order as one write, syncs it, and then delivers `PersistDone(sequence)`.
+    """
 
     sequence: int
     hard_state: HardState | None = None
     truncate_from: int | None = None
-    """Delete this entry and all after it; 0 where a received snapshot takes the log's place."""
+    """Delete this entry and all later ones. 0 when a received snapshot replaces the whole log."""
     entries: tuple[Entry, ...] = ()
     snapshot: Snapshot | None = None
     compact_to: int | None = None
-    """Delete this entry and all before it."""
+    """Delete this entry and all earlier ones."""
 
 
 class ApplyEntries(Struct, frozen=True):
-    """Committed, on this server's disk, in order, each once."""
+    """An effect that delivers committed, locally persisted entries to the state machine, in order and once."""
 
     entries: tuple[Entry, ...]
 
 
 class ApplySnapshot(Struct, frozen=True):
-    """Replace the state machine. Entries after `snapshot.last_index` follow."""
+    """An effect that replaces the state machine with a snapshot. Entries after `snapshot.last_index` follow."""
 
     snapshot: Snapshot
 
 
 class ProposalAccepted(Struct, frozen=True):
-    """It is in this leader's log. It is committed if the entry applied at `index` has this `term`, else lost."""
+    """An effect reporting that the leader appended a proposal to its log.
+
+    The proposal is committed if the entry later applied at `index` has this `term`. Otherwise it was lost.
+    """
 
     request: int
     index: int
@@ -143,14 +160,14 @@ class ProposalAccepted(Struct, frozen=True):
 
 
 class ReadReady(Struct, frozen=True):
-    """A read that sees everything applied up to `index` is linearizable."""
+    """An effect reporting that a read is linearizable once the log is applied up to `index`."""
 
     request: int
     index: int
 
 
 class RequestRefused(Struct, frozen=True):
-    """A proposal or a read was not taken."""
+    """An effect reporting that a proposal or read was rejected."""
 
     request: int
     reason: Refusal
@@ -158,12 +175,14 @@ class RequestRefused(Struct, frozen=True):
 
 
 class FollowerSilent(Struct, frozen=True):
-    """It alone has just stopped answering heartbeats. That decides nothing here: it is a hint for failure detectors."""
+    """A hint for failure detectors that exactly one follower has just stopped responding to heartbeats."""
 
     node_id: NodeId
 
 
 class RoleChanged(Struct, frozen=True):
+    """An effect reporting a change in this server's role, term or known leader."""
+
     role: Role
     term: int
     leader_id: NodeId | None

@@ -1,12 +1,13 @@
-"""A server that follows: takes the leader's entries, and watches whether there is a leader at all.
+"""The Raft follower role, which accepts the leader's entries and detects the loss of the leader.
 
 Rules (§5.3):
-- Entries are taken only where the log agrees with the leader's at the position before them; a conflicting tail is
-  cut off first, and nothing committed ever is.
-- An acknowledgement leaves when the entries are on disk. A rejection leaves at once and says how far back the logs
-  can still agree at most, so that the leader finds the place in as few steps as there are conflicting terms.
-- A server that may not campaign (a learner, one without a membership, one whose disk has stalled) follows whoever
-  leads and never disturbs anybody.
+
+- Entries are accepted only if the log matches the leader's at the preceding index. A conflicting tail is truncated
+  first. Committed entries are never truncated.
+- An acknowledgement is sent once the entries are on disk. A rejection is sent at once, with the highest index at which
+  the logs could match, so that the leader needs only one round trip per conflicting term.
+- A server that may not campaign (a learner, a non-member, or a server with a stalled disk) follows any leader and never
+  starts an election.
 """
 
 from swarmlet.cluster.raft.core import messages
@@ -18,9 +19,9 @@ from swarmlet.model.pieces import joined
 
 
 class SnapshotAssembly:
-    """Puts a snapshot together from its chunks, wherever they were interrupted (§7).
+    """Reassembles a Raft snapshot from its chunks, resuming after interruptions (§7).
 
-    One snapshot of one server, by which it is known: two servers' snapshots of one index may differ in bytes.
+    An instance is tied to one sender, because two servers' snapshots of the same index may differ in their bytes.
     """
 
     def __init__(self, leader: NodeId, chunk: messages.InstallSnapshot, bytes_max: int) -> None:
@@ -30,10 +31,14 @@ class SnapshotAssembly:
         self.next_offset = 0
 
     def belongs(self, leader: NodeId, chunk: messages.InstallSnapshot) -> bool:
+        """Return whether a chunk is part of the snapshot being assembled."""
         return self._key == (leader, chunk.last_index, chunk.last_term)
 
     def take(self, chunk: messages.InstallSnapshot) -> Snapshot | None:
-        """The snapshot when this was its last chunk. A chunk out of turn is left: the sender is told what is next."""
+        """Add a chunk, and return the snapshot if it is now complete.
+
+        An out-of-order chunk is ignored. The caller then tells the sender which offset is next.
+        """
         if chunk.offset != self.next_offset or self.next_offset + len(chunk.data) > self._bytes_max:
             return None
         self._chunks.append(chunk.data)
@@ -44,6 +49,8 @@ class SnapshotAssembly:
 
 
 class Follower:
+    """The Raft role of a server that replicates the leader's log, as a voter or a learner."""
+
     role = Role.FOLLOWER
 
     def __init__(self, server: Server, leader_id: NodeId | None) -> None:
@@ -56,9 +63,11 @@ class Follower:
 
     @property
     def due_at(self) -> float:
+        """The election deadline, by which the next tick is due."""
         return self._server.election_deadline
 
     def tick(self) -> Transition | None:
+        """Start a pre-vote if the election timeout has expired and this server may campaign."""
         server = self._server
         if server.now < server.election_deadline:
             return None
@@ -70,7 +79,7 @@ class Follower:
         return None
 
     def receive(self, sender: NodeId, message: messages.Message) -> Transition | None:
-        """Messages of the server's own term."""
+        """Handle a message from the leader of the current term."""
         server = self._server
         match message:
             case messages.AppendEntries():
@@ -91,15 +100,16 @@ class Follower:
         return None
 
     def finish(self) -> Transition | None:
+        """Do nothing, because a follower has no work at the end of a step."""
         return None
 
     def _append(self, leader: NodeId, append: messages.AppendEntries) -> None:
         server, log = self._server, self._server.log
-        # Up to the commit index both logs are known to agree, and this one may be compacted.
-        known = max(0, server.commit_index - append.prev_index)
-        entries = append.entries[known:]
-        prev_index = append.prev_index + min(known, len(append.entries))
-        if known == 0 and log.term_at(prev_index) != append.prev_term:
+        # The logs are known to match up to the commit index, and that part may be compacted here.
+        committed_count = max(0, server.commit_index - append.prev_index)
+        entries = append.entries[committed_count:]
+        prev_index = append.prev_index + min(committed_count, len(append.entries))
+        if committed_count == 0 and log.term_at(prev_index) != append.prev_term:
             self._reject(leader, append)
             return
         for position, entry in enumerate(entries):
@@ -108,15 +118,15 @@ class Follower:
                     server.truncate(entry.index)
                 server.append(entries[position:])
                 break
-        agreed = max(prev_index + len(entries), server.commit_index)
-        self._commit(min(append.commit_index, agreed))
-        server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, agreed))
+        match_index = max(prev_index + len(entries), server.commit_index)
+        self._commit(min(append.commit_index, match_index))
+        server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, match_index))
 
     def _reject(self, leader: NodeId, append: messages.AppendEntries) -> None:
         server, log = self._server, self._server.log
         hint_index = log.last_with_term_at_most(append.prev_index, append.prev_term)
         if hint_index is None:
-            hint_index = server.commit_index  # which every leader's log has
+            hint_index = server.commit_index  # every leader's log contains the commit index
         hint_term = log.term_at(hint_index)
         assert hint_term is not None, "the hint is a position of this log"
         self._server.outbox.send(
@@ -133,7 +143,7 @@ class Follower:
             server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, server.commit_index))
             return
         if server.log.term_at(chunk.last_index) == chunk.last_term:
-            # The log has it all, so what the snapshot would bring is there already (§7).
+            # The log already contains everything that the snapshot covers (§7).
             self._assembly = None
             server.commit_to(chunk.last_index)
             server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, chunk.last_index))

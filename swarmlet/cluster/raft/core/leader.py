@@ -1,14 +1,15 @@
-"""A server that leads.
+"""The Raft leader role.
 
 Rules:
-- Its term opens with an entry that says nothing: committing that commits everything before it, and until then it
-  changes no membership and answers no read (§8; Ongaro 2015, the correction to single-server changes).
-- An entry of its own term is committed when a quorum has it on disk, its own disk counting like any other; entries
-  of earlier terms only through one of its own (§5.4.2).
-- A joint membership that is committed, by whomever it was begun, is left at once (§6).
-- Voters get every heartbeat. Many learners take turns, and none is asked for a read: no quorum counts them.
-- It steps down when no quorum has answered for the shortest election timeout, when its disk has stalled, and when
-  the membership without it as a voter is committed.
+
+- A term starts with a no-op entry, whose commit also commits all earlier entries. Until then the leader serves no reads
+  and changes no membership (§8; Ongaro 2015, the fix for single-server changes).
+- An entry of the current term is committed once a quorum has it on disk, where the leader's disk counts like any other.
+  Entries of earlier terms are committed only indirectly (§5.4.2).
+- The leader leaves a committed joint configuration immediately, regardless of who started the change (§6).
+- Voters get every heartbeat. If there are many learners, they get heartbeats in rotation. Reads never involve learners.
+- The leader steps down if no quorum responds for the minimum election timeout, if its disk stalls, or once a membership
+  in which it does not vote is committed.
 """
 
 from collections.abc import Mapping
@@ -29,10 +30,10 @@ from swarmlet.model.voting import MembershipChange
 
 
 class Handover(Struct):
-    """Handing leadership over on purpose (thesis §3.10).
+    """A Raft leadership transfer in progress (thesis §3.10).
 
-    The leader takes no proposals meanwhile, waits until the successor has the whole log, and tells it to campaign at
-    once. If that has not deposed it within the longest election timeout, it goes on as before.
+    The leader rejects proposals, waits until the successor has the whole log, and then sends it `TimeoutNow`. If it is
+    still the leader after the maximum election timeout, it resumes normal operation.
     """
 
     successor: NodeId
@@ -40,6 +41,7 @@ class Handover(Struct):
     told: bool = False
 
     def advance(self, server: Server, replication: Replication) -> None:
+        """Send `TimeoutNow` to the successor, once, as soon as it has the whole log."""
         progress = replication.get(self.successor)
         if not self.told and progress is not None and progress.match_index == server.log.last_index:
             self.told = True
@@ -47,6 +49,8 @@ class Handover(Struct):
 
 
 class Leader:
+    """The Raft role of a server that accepts proposals and replicates its log to the other members."""
+
     role = Role.LEADER
 
     def __init__(self, server: Server) -> None:
@@ -66,9 +70,11 @@ class Leader:
 
     @property
     def due_at(self) -> float:
+        """The time of the next heartbeat, by which the next tick is due."""
         return self._heartbeat_at
 
     def tick(self) -> Transition | None:
+        """Send heartbeats when due, and step down if the quorum is lost or the disk has stalled."""
         server = self._server
         if self._rounds.unanswered_s() >= server.settings.election_timeout_min_s * server.scale:
             return StepDown(server.term, None)
@@ -81,7 +87,7 @@ class Leader:
         return None
 
     def receive(self, sender: NodeId, message: messages.Message) -> Transition | None:
-        """Answers of the server's own term. Those of former members say nothing any more."""
+        """Handle a follower's response from the current term. Responses from former members are ignored."""
         progress = self._replication.get(sender)
         if progress is None:
             return None
@@ -101,24 +107,28 @@ class Leader:
         return None
 
     def propose(self, request: int, data: bytes) -> None:
+        """Append a command to the log, or reject it during a transfer, under overload or if it is too large."""
         if reason := self._refusal(data):
             self._refuse(request, reason)
         else:
             self._accept(request, self._append(EntryKind.NORMAL, data))
 
     def propose_membership(self, request: int, change: MembershipChange) -> None:
+        """Append a membership change to the log, or reject it if it is not safe now."""
         if reason := self._change_refusal(change):
             self._refuse(request, reason)
         else:
             self._accept(request, self._append_membership(changed(self._server.membership, change)))
 
     def read(self, request: int) -> None:
+        """Queue a linearizable read, or reject it if too many are waiting."""
         if len(self._reads) >= self._server.settings.reads_waiting_max:
             self._refuse(request, Refusal.OVERLOADED)
         else:
             self._reads.add(request)
 
     def hand_over(self, target: NodeId | None) -> None:
+        """Start a leadership transfer to `target`, or to the active voter with the longest log."""
         server = self._server
         successor = target or self._best_successor()
         if successor is None or successor == server.node_id or successor not in server.membership.voters:
@@ -127,7 +137,7 @@ class Leader:
         self._handover = Handover(successor, server.now + server.settings.election_timeout_max_s)
 
     def finish(self) -> Transition | None:
-        """The end of a step: what is committed by now, which reads may go, and what the others have to be sent."""
+        """End a step: advance the commit index, release reads, and send pending entries to followers."""
         server = self._server
         self._commit()
         self._leave_joint()
@@ -141,11 +151,12 @@ class Leader:
         return None
 
     def resign(self) -> None:
-        """It leads no more: who waits for a read has to ask the next leader."""
+        """Reject all pending reads after losing leadership, so that clients retry with the next leader."""
         for request in self._reads.take_all():
             self._refuse(request, Refusal.NOT_LEADER)
 
     def progress(self) -> Mapping[NodeId, PeerProgress]:
+        """Return the replication progress of every other current member."""
         active_since = self._server.now - self._server.settings.election_timeout_max_s
         return {
             node: PeerProgress(progress.match_index, progress.active_at >= active_since)
@@ -169,7 +180,7 @@ class Leader:
         return index
 
     def _commit(self) -> None:
-        """§5.3, §5.4.2. Entries from `_term_start_index` on, and only they, are of this leader's term."""
+        """Advance the commit index (§5.3, §5.4.2). This term's entries start at `_term_start_index`."""
         server = self._server
         if server.commit_index == server.log.last_index:
             return
@@ -222,7 +233,7 @@ class Leader:
         return None
 
     def _leave_joint(self) -> None:
-        """A handover waits for the whole log, so this waits for the handover's end, or for the next leader."""
+        """Leave a committed joint configuration, except during a transfer, which needs the log to stop growing."""
         server = self._server
         committed = server.commit_index >= max(self._term_start_index, server.memberships.latest_index)
         if server.membership.is_joint and committed and self._handover is None:
@@ -234,7 +245,7 @@ class Leader:
             return False
         return 0 < progress.match_index >= self._server.log.last_index - self._server.settings.promotion_lag_max
 
-    # Leading
+    # Reads and heartbeats
 
     def _answer_reads(self) -> None:
         server = self._server
@@ -251,28 +262,28 @@ class Leader:
             self._begin_round(self._voters())
 
     def _beat(self) -> None:
-        """A round for the voters, and for those learners whose turn it is."""
+        """Send a heartbeat round to all voters and to the next group of learners."""
         server = self._server
         self._heartbeat_at = server.now + server.settings.heartbeat_interval_s
         self._replication.forget_former()
-        # Former members count among them.
-        learners = [(node, each) for node, each in self._replication if not server.membership.is_voter(node)]
-        turns = min(server.settings.learner_turns, ceil(len(learners) / server.settings.learners_a_turn))
+        # This includes former members.
+        learners = [(node, progress) for node, progress in self._replication if not server.membership.is_voter(node)]
+        group_count = min(server.settings.learner_turns, ceil(len(learners) / server.settings.learners_a_turn))
         self._beats += 1
-        receivers = self._voters() | dict(learners[self._beats % turns :: turns] if learners else ())
+        receivers = self._voters() | dict(learners[self._beats % group_count :: group_count] if learners else ())
         self._tell_silence(receivers)
         self._begin_round(receivers)
 
     def _voters(self) -> dict[NodeId, Progress]:
-        return {node: each for node, each in self._replication if self._server.membership.is_voter(node)}
+        return {node: progress for node, progress in self._replication if self._server.membership.is_voter(node)}
 
-    def _tell_silence(self, asked: Mapping[NodeId, Progress]) -> None:
-        """Of who has said nothing since its last heartbeat. Where several fall silent, the fault may be ours."""
-        silent = {node for node, progress in asked.items() if progress.active_at < progress.beaten_at}
+    def _tell_silence(self, receivers: Mapping[NodeId, Progress]) -> None:
+        """Report a follower that missed its last heartbeat. If several did, the fault may be local."""
+        silent = {node for node, progress in receivers.items() if progress.active_at < progress.beaten_at}
         if len(newly := silent - self._silent) == 1:
             self._server.outbox.answer(FollowerSilent(*newly))
-        self._silent = self._silent - asked.keys() | silent
-        for progress in asked.values():
+        self._silent = self._silent - receivers.keys() | silent
+        for progress in receivers.values():
             progress.beaten_at = self._server.now
 
     def _begin_round(self, receivers: Mapping[NodeId, Progress]) -> None:
@@ -285,14 +296,16 @@ class Leader:
             server.outbox.send(node, messages.Heartbeat(server.term, round_number, commit_index))
 
     def abdicate(self) -> Transition:
-        """Step down, with a word to the best successor so that nobody waits for an election timeout."""
+        """Step down, sending `TimeoutNow` to the best successor to avoid waiting for an election timeout."""
         successor = self._best_successor()
         if successor is not None:
             self._server.outbox.send(successor, messages.TimeoutNow(self._server.term))
         return StepDown(self._server.term, None)
 
     def _best_successor(self) -> NodeId | None:
-        """The active voter with the longest log. Not one that is about to lose its vote: it would hand over too."""
+        """Return the active voter with the longest log, excluding outgoing voters, which would step down too."""
         voters = self._server.membership.voters
-        active = [(each.match_index, node) for node, each in self.progress().items() if each.recently_active]
+        active = [
+            (progress.match_index, node) for node, progress in self.progress().items() if progress.recently_active
+        ]
         return max([(match_index, node) for match_index, node in active if node in voters], default=(0, None))[1]

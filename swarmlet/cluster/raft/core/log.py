@@ -1,8 +1,7 @@
-"""The log in memory: what follows its start, which compaction moves forward.
+"""The in-memory Raft log, from the compaction point onwards.
 
-`base` is the position just before the first entry that is kept; its term is known, so the first entry can be
-checked against it. Everything here costs what it returns or the logarithm of the log's length, never its length
-(compaction aside).
+The base is the position just before the first retained entry. Its term is kept for the consistency check on that entry.
+Apart from compaction, every operation costs the size of its result or O(log n), never O(n).
 """
 
 from bisect import bisect_right
@@ -12,39 +11,44 @@ from operator import attrgetter
 from swarmlet.cluster.raft.core.durable import Entry, RestoredState, Snapshot
 
 ENTRY_OVERHEAD_BYTES = 32
-"""Roughly what an entry costs beside its data, in memory and on the wire."""
+"""The approximate size of an entry in addition to its data, in memory and on the wire."""
 
 
 def size_bytes(entry: Entry) -> int:
+    """Return the approximate size of a log entry, including its overhead."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
 class RaftLog:
+    """The log entries that a Raft server keeps in memory, and its latest snapshot."""
+
     def __init__(self, restored: RestoredState) -> None:
         self.snapshot: Snapshot | None = restored.snapshot
         self.base_index = self.snapshot.last_index if self.snapshot else 0
         self.base_term = self.snapshot.last_term if self.snapshot else 0
         self._entries = list(restored.entries)
         if self._entries and self._entries[-1].index < self.base_index:
-            # The log's end was lost; what is left of it ends before the snapshot does and can't be continued.
+            # The log's tail was lost. The remainder ends before the snapshot and cannot be continued.
             self._entries.clear()
         elif self._entries and self._entries[0].index <= self.base_index:
             first = self._entries.pop(0)
             self.base_index, self.base_term = first.index, first.term
         assert not self._entries or self._entries[0].index == self.base_index + 1, "the log has a hole"
         self.persisted_index = self.last_index
-        """What is on disk; set by whoever learns of it."""
+        """The highest index known to be on disk. The server updates it when writes complete."""
 
     @property
     def last_index(self) -> int:
+        """The index of the last entry, or the base index if no entries are retained."""
         return self.base_index + len(self._entries)
 
     @property
     def last_term(self) -> int:
+        """The term of the last entry, or the base term if no entries are retained."""
         return self._entries[-1].term if self._entries else self.base_term
 
     def term_at(self, index: int) -> int | None:
-        """None where the log does not reach, on either side."""
+        """Return the term of the entry at `index`, or None if it is compacted or beyond the end."""
         if index == self.base_index:
             return self.base_term
         position = index - self.base_index - 1
@@ -53,13 +57,13 @@ class RaftLog:
         return None
 
     def slice(self, first_index: int, last_index: int) -> tuple[Entry, ...]:
-        """The entries from first to last, both included; fewer at the log's end."""
+        """Return the entries in an inclusive index range, stopping at the end of the log."""
         assert first_index > self.base_index, f"entry {first_index} is compacted"
         start = first_index - self.base_index - 1
         return tuple(self._entries[start : max(start, last_index - self.base_index)])
 
     def batch(self, first_index: int, bytes_max: int, entries_max: int) -> tuple[tuple[Entry, ...], int]:
-        """Entries from `first_index` within the limits, at least one if there is one; and their size."""
+        """Return entries from `first_index` within the limits, and their size. The first entry always fits."""
         start = end = first_index - self.base_index - 1
         stop = min(len(self._entries), start + entries_max)
         total = 0
@@ -72,33 +76,35 @@ class RaftLog:
         return tuple(self._entries[start:end]), total
 
     def last_with_term_at_most(self, index: int, term: int) -> int | None:
-        """The last position up to `index` whose term is not above `term`; None when that is before the log."""
+        """Return the last index up to `index` whose term is at most `term`, or None if compacted."""
         position = min(index, self.last_index) - self.base_index
         if position < 0:
             return None
-        found = bisect_right(self._entries, term, 0, position, key=attrgetter("term"))
-        if found == 0 and self.base_term > term:
+        count = bisect_right(self._entries, term, 0, position, key=attrgetter("term"))
+        if count == 0 and self.base_term > term:
             return None
-        return self.base_index + found
+        return self.base_index + count
 
     def is_behind(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends so is at least as up to date as this one (§5.4.1)."""
+        """Return whether a log with this last index and term is at least as up to date as this log (§5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def append(self, entries: Sequence[Entry]) -> None:
+        """Append entries that directly follow the last index."""
         assert entries[0].index == self.last_index + 1, "the log has no holes"
         assert entries[0].term >= self.last_term, "terms never decrease along a log"
         self._entries.extend(entries)
 
     def truncate(self, from_index: int) -> None:
+        """Delete the entry at `from_index` and all later entries."""
         assert from_index > self.base_index, "what is compacted was committed"
         del self._entries[from_index - self.base_index - 1 :]
         self.persisted_index = min(self.persisted_index, from_index - 1)
 
     def compact(self, snapshot: Snapshot, tail_entries: int, tail_bytes_max: int) -> int | None:
-        """Take over a snapshot of an applied index and drop what lies before its tail.
+        """Store a snapshot of an applied index and drop the entries it covers, except for a bounded tail.
 
-        Returns the last index that went, or None when nothing did.
+        Returns the last dropped index, or None if nothing was dropped.
         """
         self.snapshot = snapshot
         new_base = snapshot.last_index
@@ -110,14 +116,14 @@ class RaftLog:
             new_base -= 1
         if new_base == self.base_index:
             return None
-        gone = new_base - self.base_index
-        self.base_term = self._entries[gone - 1].term
+        dropped = new_base - self.base_index
+        self.base_term = self._entries[dropped - 1].term
         self.base_index = new_base
-        del self._entries[:gone]
+        del self._entries[:dropped]
         return new_base
 
     def reset(self, snapshot: Snapshot) -> None:
-        """Start over after a snapshot that was received."""
+        """Replace the whole log with a snapshot received from the leader."""
         self.snapshot = snapshot
         self.base_index, self.base_term = snapshot.last_index, snapshot.last_term
         self._entries.clear()

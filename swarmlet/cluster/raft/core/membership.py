@@ -1,12 +1,13 @@
-"""Who takes part: changes, the memberships along a log, and what their majorities have decided.
+"""Raft membership changes, the membership history of a log, and quorum calculations.
 
 Rules:
-- A membership holds from the moment its entry is appended, committed or not; cutting the entry off undoes it.
-- A removal takes away at most one voter, so the majorities before and after share a server (thesis §4.1).
-- A change of several voters goes through a joint membership, in which the majorities of the old and of the new
-  voters both have to agree (§6, thesis §4.3). Once its entry is committed, whoever leads then appends the one that
-  leaves it; no other change begins before.
-- A node becomes a learner first and a voter when it has the log, so that adding it never stalls commits (§4.2.1).
+
+- A membership takes effect when its entry is appended, even if uncommitted. Truncating the entry undoes it.
+- A removal takes away at most one voter, so the old and new majorities overlap (thesis §4.1).
+- Changing several voters uses joint consensus, which needs majorities of both the old and the new voters (§6, thesis
+  §4.3). Once the joint entry is committed, the leader appends the entry that ends it. No other change starts before
+  that.
+- A node joins as a learner and is promoted once it has the log, so adding it never stalls commits (§4.2.1).
 - A membership without voters commits everything and wins every vote.
 """
 
@@ -21,7 +22,7 @@ from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, R
 
 
 def changed(membership: Membership, change: MembershipChange) -> Membership:
-    """The membership after a change of one that is not joint; the same one when there is nothing to change."""
+    """Return the membership that results from applying a change to a non-joint membership."""
     assert not membership.is_joint, "one change at a time"
     voters, learners, outgoing = membership.voters, membership.learners, membership.outgoing
     match change:
@@ -30,7 +31,7 @@ def changed(membership: Membership, change: MembershipChange) -> Membership:
         case Remove(node):
             voters, learners = voters - {node}, learners - {node}
         case ChangeVoters(wanted, removed):
-            # C_old,new. Who is to stay without a vote is a learner already, and still votes among the outgoing.
+            # C_old,new. A demoted voter is already listed as a learner, but still votes in the outgoing set.
             learners = (learners | voters) - wanted - removed
             if wanted != voters:
                 voters, outgoing = wanted, voters
@@ -38,48 +39,52 @@ def changed(membership: Membership, change: MembershipChange) -> Membership:
 
 
 class MembershipLog:
-    """The memberships along one log, from the start of what is kept of it."""
+    """The history of memberships in the retained part of a Raft log."""
 
     def __init__(self, snapshot: Snapshot | None) -> None:
         self.reset(snapshot)
 
     def reset(self, snapshot: Snapshot | None) -> None:
+        """Discard the history and restart it from a snapshot's membership, or from an empty one."""
         start = (snapshot.last_index, snapshot.membership) if snapshot else (0, Membership())
         self._made: list[tuple[int, Membership]] = [start]
-        """Each after the index of the entry that made it."""
+        """Pairs of (index of the membership entry, membership), in log order."""
 
     @property
     def latest(self) -> Membership:
+        """The newest membership in the log, whether or not it is committed."""
         return self._made[-1][1]
 
     @property
     def latest_index(self) -> int:
-        """Index of the entry that made the latest membership."""
+        """The index of the entry that holds the newest membership."""
         return self._made[-1][0]
 
     def at(self, index: int) -> Membership:
-        """The membership that held after the entry at `index`, which must not be before the log's snapshot."""
+        """Return the membership in effect after the entry at `index`, which must not precede the snapshot."""
         return self._made[self._position(index)][1]
 
     def may_have_voter(self, node: NodeId, commit_index: int) -> bool:
-        """Whether the node votes in a membership that may be in force when this much is known to be committed.
+        """Return whether a node is a voter in the committed membership or any later one.
 
-        A server that its latest membership leaves out may still be the only one with the log to be elected, and so
-        to commit that membership (thesis §4.2.2).
+        A server that its latest membership excludes may still be the only one whose log can win an election and commit
+        that membership (thesis §4.2.2).
         """
         return any(membership.is_voter(node) for _, membership in self._made[self._position(commit_index) :])
 
     def take(self, entries: Iterable[Entry]) -> None:
+        """Record the memberships contained in newly appended log entries."""
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP:
                 self._made.append((entry.index, decode_membership(entry.data)))
 
     def truncate(self, from_index: int) -> None:
+        """Discard the memberships from entries at or after `from_index`."""
         while self.latest_index >= from_index:
             self._made.pop()
 
     def forget_before(self, index: int) -> None:
-        """Keep what is needed to know the membership from `index` on."""
+        """Discard the memberships that were no longer in effect at `index`."""
         del self._made[: self._position(index)]
 
     def _position(self, index: int) -> int:
@@ -89,18 +94,20 @@ class MembershipLog:
 
 
 EVERYTHING = 2**64 - 1
-"""Index up to which a membership without voters has committed: beyond every index of a log."""
+"""The commit index of a membership without voters, which exceeds every log index."""
 
 
 class VoteResult(StrEnum):
+    """The state of an election or pre-vote."""
+
     PENDING = "pending"
-    """Can still be won or lost."""
+    """Not enough votes have arrived to decide."""
     WON = "won"
     LOST = "lost"
 
 
 def committed_index(membership: Membership, acked: Mapping[NodeId, int]) -> int:
-    """The highest index that the majorities have acknowledged; who is missing from `acked` has acknowledged 0."""
+    """Return the highest index that a quorum has acknowledged. Voters missing from `acked` count as 0."""
     index = EVERYTHING
     for voters in (membership.voters, membership.outgoing):
         if voters:
@@ -109,14 +116,14 @@ def committed_index(membership: Membership, acked: Mapping[NodeId, int]) -> int:
 
 
 def vote_result(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """Votes of others than the voters don't count; a voter who is missing from `votes` has not voted yet."""
+    """Tally an election. Votes from non-voters are ignored, and voters missing from `votes` are undecided."""
     if _agree(membership, votes, missing=False):
         return VoteResult.WON
     return VoteResult.PENDING if _agree(membership, votes, missing=True) else VoteResult.LOST
 
 
 def _agree(membership: Membership, votes: Mapping[NodeId, bool], missing: bool) -> bool:
-    """`missing`: how those vote who have not."""
+    """Return whether a quorum votes yes, counting each absent vote as `missing`."""
     return all(
         sum(votes.get(voter, missing) for voter in voters) >= majority(len(voters))
         for voters in (membership.voters, membership.outgoing)

@@ -1,10 +1,11 @@
-"""What servers say to each other. Every message carries its sender's term, or the term that it is about.
+"""The messages that Raft servers exchange. Each carries the sender's term, or the term that it refers to.
 
-Where this differs from the paper's two RPCs:
-- There are no calls: every message stands alone, may be lost, repeated or late, and its answer is another one.
-- Heartbeats are apart from appends. Their answers wait for no disk, carry the number of the heartbeat's round, and
-  prove that the leader led when the round began; answers to appends prove what is on the follower's disk.
-- Elections are asked for twice: a pre-vote first, which changes nobody's term (thesis §9.6).
+Differences from the two RPCs in the paper:
+
+- Messages are one-way and may be lost, duplicated or delayed. A response is a separate message.
+- Heartbeats are separate from appends. A heartbeat response does not wait for the disk, carries the round number, and
+  proves leadership at the start of that round. An append response proves what is on the follower's disk.
+- Every election starts with a pre-vote, which changes no server's term (thesis §9.6).
 """
 
 from msgspec import Struct
@@ -13,7 +14,7 @@ from swarmlet.cluster.raft.core.durable import Entry, Membership
 
 
 class PreVoteRequest(Struct, frozen=True):
-    """Would you vote for me in `term`? (The sender's own term is one less.)"""
+    """A query whether the receiver would vote for the sender in `term`, which is the sender's term plus one."""
 
     term: int
     last_index: int
@@ -21,27 +22,31 @@ class PreVoteRequest(Struct, frozen=True):
 
 
 class PreVoteResponse(Struct, frozen=True):
-    """`term` is the one asked about where granted, the answering server's own where not."""
+    """The response to a pre-vote. `term` is the requested term if granted, otherwise the responder's."""
 
     term: int
     granted: bool
 
 
 class VoteRequest(Struct, frozen=True):
+    """A candidate's request for a vote (Raft's RequestVote)."""
+
     term: int
     last_index: int
     last_term: int
     by_transfer: bool
-    """The leader itself asked for this election: sticking to it would be against its will."""
+    """Whether the leader requested this election, in which case leader stickiness does not apply."""
 
 
 class VoteResponse(Struct, frozen=True):
+    """A voter's decision on a vote request."""
+
     term: int
     granted: bool
 
 
 class AppendEntries(Struct, frozen=True):
-    """Entries that follow `prev_index`; without entries it asks whether the logs agree up to there."""
+    """Log entries that follow `prev_index`. Without entries, it probes whether the logs match up to there."""
 
     term: int
     prev_index: int
@@ -51,14 +56,14 @@ class AppendEntries(Struct, frozen=True):
 
 
 class AppendAccepted(Struct, frozen=True):
-    """The follower's log agrees with the leader's up to `match_index`, on its disk."""
+    """A follower's confirmation that its persisted log matches the leader's up to `match_index`."""
 
     term: int
     match_index: int
 
 
 class AppendRejected(Struct, frozen=True):
-    """There is no entry of the asked term at `prev_index`. The logs can only agree up to `hint_index`."""
+    """A follower's report of a log mismatch at `prev_index`. The logs can match at most up to `hint_index`."""
 
     term: int
     prev_index: int
@@ -67,7 +72,7 @@ class AppendRejected(Struct, frozen=True):
 
 
 class Heartbeat(Struct, frozen=True):
-    """`commit_index` is never beyond what this follower has acknowledged."""
+    """A leader's heartbeat. `commit_index` never exceeds the index that this follower has acknowledged."""
 
     term: int
     round: int
@@ -75,19 +80,21 @@ class Heartbeat(Struct, frozen=True):
 
 
 class HeartbeatAnswer(Struct, frozen=True):
+    """A follower's acknowledgement of a heartbeat round."""
+
     term: int
     round: int
 
 
 class CommitAdvanced(Struct, frozen=True):
-    """Tells an idle follower what is committed, so that it need not wait for the next heartbeat. No answer."""
+    """A one-way message that gives an idle follower the new commit index before the next heartbeat."""
 
     term: int
     commit_index: int
 
 
 class InstallSnapshot(Struct, frozen=True):
-    """One chunk of a snapshot. The end of the last one is answered by `AppendAccepted` when it is on disk."""
+    """One chunk of a snapshot. The last chunk is acknowledged by `AppendAccepted` once it is persisted."""
 
     term: int
     last_index: int
@@ -99,20 +106,22 @@ class InstallSnapshot(Struct, frozen=True):
 
 
 class ChunkAccepted(Struct, frozen=True):
+    """A follower's acknowledgement of a snapshot chunk."""
+
     term: int
     last_index: int
     next_offset: int
-    """Where the follower wants the next chunk to begin."""
+    """The byte offset at which the follower expects the next chunk."""
 
 
 class TimeoutNow(Struct, frozen=True):
-    """Campaign at once: I hand leadership over to you (thesis §3.10)."""
+    """A leader's instruction to its successor to start an election immediately (thesis §3.10)."""
 
     term: int
 
 
 class StaleTerm(Struct, frozen=True):
-    """Answers a leader of an earlier term."""
+    """The response that tells the leader of an earlier term about the current term."""
 
     term: int
 

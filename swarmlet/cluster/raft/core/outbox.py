@@ -1,11 +1,12 @@
-"""Collects one step's effects, and holds back what must not be said before it is on disk.
+"""Collect the effects of a Raft step, and hold back messages until the state they depend on is persisted.
 
 Rules:
-- All that a step changes on disk is one `Persist`; sequences grow by one, and what is done is done in order.
-- `send_when_persisted` waits for everything staged so far, this step's part included. Votes, requests for votes and
-  acknowledgements of entries go this way: after a crash this server must still know what it told others (§5.1).
-- `send` does not wait: a leader's entries may reach others before its own disk (thesis §10.2.1).
-- A message to this server itself comes back from `take_own` when its time has come.
+
+- All disk changes of a step form one `Persist`. Sequence numbers are consecutive and writes complete in order.
+- `send_when_persisted` waits for everything staged so far, including this step. Votes, vote requests and append
+  acknowledgements use it, because a server must remember them after a crash (§5.1).
+- `send` does not wait, so a leader's entries may reach followers before its own disk (thesis §10.2.1).
+- Messages that a server sends to itself are returned by `take_own` once they are released.
 """
 
 from collections import deque
@@ -26,21 +27,23 @@ NOTHING = events.Persist(0)
 
 
 class Write(Struct):
-    """A `Persist` that is under way, and what its end makes true."""
+    """A `Persist` in progress, and the state that its completion makes durable."""
 
     sequence: int
     persisted_index: int
-    """The log is on disk up to here; lowered when the entries are cut off meanwhile."""
+    """The last log index that this write makes durable. Lowered if the log is truncated meanwhile."""
     installed: Snapshot | None
     staged_at: float
 
 
 class Outbox:
+    """Buffers a Raft server's disk writes, messages and results until the end of a step."""
+
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
         self._sequence = 0
         self._staged = NOTHING
-        """This step's part of what goes to disk, but for its entries."""
+        """The disk changes of the current step, except for its entries."""
         self._entries: list[Entry] = []
         self._unsynced: deque[Write] = deque()
         self._held: deque[tuple[int, NodeId, Message]] = deque()
@@ -49,15 +52,18 @@ class Outbox:
         self._answers: list[Answer] = []
         self._applied: list[events.ApplySnapshot | events.ApplyEntries] = []
 
-    # To disk
+    # Disk writes
 
     def write_hard_state(self, state: HardState) -> None:
+        """Stage the term and vote for writing to disk."""
         self._staged = replace(self._staged, hard_state=state)
 
     def write_entries(self, entries: Sequence[Entry]) -> None:
+        """Stage log entries for appending on disk."""
         self._entries.extend(entries)
 
     def write_truncation(self, from_index: int) -> None:
+        """Stage the deletion of all log entries from `from_index` on, including unsynced ones."""
         before = self._staged.truncate_from
         self._staged = replace(self._staged, truncate_from=from_index if before is None else min(before, from_index))
         self._entries = [entry for entry in self._entries if entry.index < from_index]
@@ -65,17 +71,17 @@ class Outbox:
             write.persisted_index = min(write.persisted_index, from_index - 1)
 
     def write_installed(self, snapshot: Snapshot) -> None:
-        """A snapshot in place of the whole log."""
+        """Stage a received snapshot that replaces the whole log."""
         self.write_truncation(0)
         self._staged = replace(self._staged, snapshot=snapshot)
 
     def write_compacted(self, snapshot: Snapshot | None, compact_to: int | None) -> None:
-        """A snapshot in place of the log's beginning."""
+        """Stage a local snapshot and the deletion of log entries up to `compact_to`."""
         staged = self._staged
         self._staged = replace(staged, snapshot=snapshot or staged.snapshot, compact_to=compact_to or staged.compact_to)
 
     def persisted(self, sequence: int) -> list[Write]:
-        """Takes note of `PersistDone` and releases what waited for it."""
+        """Mark writes up to `sequence` as synced, release the messages held for them, and return those writes."""
         done: list[Write] = []
         while self._unsynced and self._unsynced[0].sequence <= sequence:
             done.append(self._unsynced.popleft())
@@ -85,18 +91,20 @@ class Outbox:
         return done
 
     def stalled_s(self, now: float) -> float:
-        """How long the oldest write has been under way."""
+        """Return how long the oldest unsynced write has been pending, or 0 if there is none."""
         return now - self._unsynced[0].staged_at if self._unsynced else 0.0
 
-    # To others
+    # Messages
 
     def send(self, to: NodeId, message: Message) -> None:
+        """Queue a message without waiting for pending disk writes."""
         if to == self._node_id:
             self._own.append(message)
         else:
             self._sends.append(events.Send(to, message))
 
     def send_when_persisted(self, to: NodeId, message: Message) -> None:
+        """Queue a message to be sent once all writes staged so far are synced."""
         if self._writes:
             self._held.append((self._sequence + 1, to, message))
         elif self._unsynced:
@@ -105,19 +113,22 @@ class Outbox:
             self.send(to, message)
 
     def take_own(self) -> list[Message]:
-        own, self._own = self._own, []
-        return own
+        """Remove and return the released messages that this server sent to itself."""
+        messages, self._own = self._own, []
+        return messages
 
-    # To the shell
+    # Effects for the shell
 
     def answer(self, answer: Answer) -> None:
+        """Queue a request's result, or a failure detection hint, for the shell."""
         self._answers.append(answer)
 
-    def apply(self, what: events.ApplySnapshot | events.ApplyEntries) -> None:
-        self._applied.append(what)
+    def apply(self, effect: events.ApplySnapshot | events.ApplyEntries) -> None:
+        """Queue committed entries or a snapshot for the state machine."""
+        self._applied.append(effect)
 
     def flush(self, role_changed: events.RoleChanged | None, now: float) -> list[events.Effect]:
-        """This step's effects, in the order in which the shell carries them out."""
+        """Remove and return this step's effects, in the order in which the shell must execute them."""
         effects: list[events.Effect] = [role_changed] if role_changed else []
         if self._writes:
             effects.append(self._write(now))
@@ -129,7 +140,7 @@ class Outbox:
 
     @property
     def _writes(self) -> bool:
-        """Whether this step changes anything on disk."""
+        """Whether this step has staged any disk changes."""
         return self._staged is not NOTHING or bool(self._entries)
 
     def _write(self, now: float) -> events.Persist:

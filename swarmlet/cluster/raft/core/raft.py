@@ -1,8 +1,9 @@
-"""The core's one door: events in, effects out.
+"""The entry point of the Raft core, which takes events and returns effects.
 
-`Raft` keeps the role that the server is in, and the two rules that hold in every role (§5.1): who hears of a later
-term enters it as a follower, and what comes from an earlier term is answered with the current one or not at all.
-What a role does is in `follower`, `elections` and `leader`; what a server is, in `server`.
+`Raft` tracks the current role and enforces the two rules common to all roles (§5.1). A server that sees a later term
+enters it as a follower. A message from an earlier term is ignored or answered with the current term. The roles are in
+`follower`, `elections` and `leader`, and their shared state is in `server`.
+
 Source: Ongaro and Ousterhout, Raft (extended version), cited as §; Ongaro's dissertation, cited as thesis §.
 """
 
@@ -22,9 +23,10 @@ from swarmlet.model.ids import NodeId
 
 
 class Raft(Server):
-    """One server and its role. Shells call `step` and read; what changes a server is for its roles.
+    """A Raft server as a deterministic state machine without I/O.
 
-    Deterministic: the same events at the same times, with an equal generator, do the same.
+    The shell calls `step` and reads properties. The inherited mutating methods are only for the roles. The same events
+    at the same times, with an equally seeded random generator, produce the same effects.
     """
 
     def __init__(
@@ -34,47 +36,50 @@ class Raft(Server):
         self._role: Follower | Candidate | Leader = Follower(self, None)
         self._told = RoleChanged(self.role, self.term, self.leader_id)
 
-    # What others ask
+    # Queries
 
     @property
     def role(self) -> Role:
+        """The server's current Raft role."""
         return self._role.role
 
     @property
     def last_index(self) -> int:
+        """The index of the last log entry."""
         return self.log.last_index
 
     @property
     def tick_within_s(self) -> float:
-        """When `Tick` is due at the latest, if nothing happens before. Any event may change it."""
+        """The longest time until the next `Tick` is due. Any event may change it."""
         if self.applied_index < self.applicable_index:
             return 0.0
         return min(max(self._role.due_at - self.now, 0.0), self.awake_max_s / 2)
 
     def applied_entries(self, after: int) -> tuple[Entry, ...] | None:
-        """What was handed to the state machine after an index; None where that is compacted in part."""
+        """Return the applied entries after an index, or None if some of them are compacted."""
         return self.log.slice(after + 1, self.applied_index) if after >= self.log.base_index else None
 
     def progress(self) -> Mapping[NodeId, PeerProgress]:
-        """How far the other members are, as their leader knows it; empty on any other server."""
+        """Return the other members' replication progress. Empty unless this server is the leader."""
         return self._role.progress() if isinstance(self._role, Leader) else {}
 
     # Events
 
     def step(self, event: Event, now: float) -> list[Effect]:
+        """Process one event and return the effects to execute, in order."""
         return self.step_all((event,), now)
 
-    def step_all(self, happened: Iterable[Event], now: float) -> list[Effect]:
-        """Several events as one step: what they write goes to disk together, what they send goes out together."""
+    def step_all(self, batch: Iterable[Event], now: float) -> list[Effect]:
+        """Process several events as one step, which batches their disk writes and messages."""
         self.advance_clock(now)
-        for event in happened:
+        for event in batch:
             self._handle(event)
         self._follow_up()
         self.apply_committed()
         return self.outbox.flush(self._role_change(), self.now)
 
     def _handle(self, event: Event) -> None:
-        match event, self._role:  # what is frequent comes first
+        match event, self._role:  # most frequent events first
             case events.Propose(request, data), Leader() as leader:
                 leader.propose(request, data)
             case events.MessageReceived(sender, message), _:
@@ -99,7 +104,7 @@ class Raft(Server):
                 self.outbox.answer(RequestRefused(asked.request, Refusal.NOT_LEADER, self.leader_id))
 
     def _follow_up(self) -> None:
-        """Until nothing changes any more: an election may be won, and a term begun, within one step."""
+        """Process self-addressed messages and role changes until stable. One step may win an election."""
         while True:
             for message in self.outbox.take_own():
                 self._receive(self.node_id, message)
@@ -118,7 +123,7 @@ class Raft(Server):
                     self._become(self._role.meet(sender, message))
                 return
             case messages.PreVoteResponse(granted=True):
-                # Its term is the one asked for, which nobody is in yet.
+                # It carries the requested term, which no server has entered yet.
                 self._become(self._role.receive(sender, message))
                 return
             case messages.VoteRequest(by_transfer=False) if message.term > self.term and self._sticks_to_leader:
@@ -136,7 +141,7 @@ class Raft(Server):
 
     @property
     def _sticks_to_leader(self) -> bool:
-        """A leader hears itself for as long as a quorum answers it."""
+        """Whether leader stickiness applies. It always does for a leader, which steps down without a quorum."""
         return self.role is Role.LEADER or self.hears_leader
 
     def _answer_stale(self, sender: NodeId, message: messages.Message) -> None:

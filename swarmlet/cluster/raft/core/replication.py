@@ -1,10 +1,11 @@
-"""How a leader brings its log to the others, each at its own pace.
+"""Replicate the leader's log to each follower at that follower's own pace.
 
 Rules:
-- Nobody waits for anybody: every follower has its own position, window and state (`progress`).
-- Appends are sent at the end of a step, so all that one step brings goes out together.
-- A heartbeat's answer from a follower that is behind starts it again: whatever was lost is found and sent again.
-- A follower that turns out to have less than it acknowledged (its disk lost the end of its log) is believed.
+
+- Followers are independent. Each has its own position, window and state (`Progress`).
+- Appends are sent at the end of a step, so that a step's entries are batched.
+- A heartbeat response from a lagging follower restarts replication, which detects and resends lost messages.
+- If a follower reports less than it acknowledged (its disk lost the log's tail), the leader accepts that.
 """
 
 from collections import deque
@@ -23,21 +24,25 @@ from swarmlet.model.ids import NodeId
 
 
 class PeerProgress(Struct, frozen=True):
-    """For those who look after the cluster."""
+    """A summary of one follower's replication state, for cluster management and status."""
 
     match_index: int
-    """This peer has the log up to here on its disk."""
+    """The highest log index that the peer has persisted."""
     recently_active: bool
-    """It has answered within the longest election timeout."""
+    """Whether the peer responded within the maximum election timeout."""
 
 
 class Sending(Enum):
+    """How the leader currently replicates to a follower: probing, pipelining or sending a snapshot."""
+
     PROBE = auto()
     REPLICATE = auto()
     SNAPSHOT = auto()
 
 
 class SnapshotTransfer(Struct):
+    """The state of a chunked snapshot transfer to one follower."""
+
     snapshot: Snapshot
     offset: int
     sent_at: float
@@ -49,34 +54,35 @@ class _InFlight(NamedTuple):
 
 
 class Progress(Struct):
-    """What a leader knows of one follower's log, and how it sends to it.
+    """The leader's view of one follower's log, and its flow control state.
 
-    - PROBE: where the logs agree is not known. One append at a time; a rejection moves `next_index` back.
-    - REPLICATE: they agree. Appends follow each other without waiting, up to the limits on what is under way.
-    - SNAPSHOT: what the follower needs next is compacted. A snapshot goes in chunks, one at a time.
-    Source: thesis §10.2.1 (pipelining); the states are those of etcd-io/raft's `tracker` package.
+    - PROBE: the match point is unknown. One append is sent at a time, and a rejection moves `next_index` back.
+    - REPLICATE: the logs match. Appends are pipelined up to the in-flight limits.
+    - SNAPSHOT: the entries that the follower needs are compacted. A snapshot is sent one chunk at a time.
+
+    Source: thesis §10.2.1 (pipelining). The states are those of etcd-io/raft's `tracker` package.
     """
 
     next_index: int
-    """Of the entry that is sent next."""
+    """The index of the next entry to send."""
     active_at: float
-    """When it last answered, or when this leader first sent to it."""
+    """When the follower last responded, or when this leader first sent to it."""
     beaten_at: float = -inf
-    """When its last regular heartbeat was sent."""
+    """When the last periodic heartbeat was sent to the follower."""
     match_index: int = 0
     sending: Sending = Sending.PROBE
     waiting: bool = False
-    """PROBE only: an append is under way, and the next one waits for its answer or for a heartbeat's."""
+    """In PROBE state, whether an append is in flight. An append or heartbeat response clears it."""
     commit_sent: int = 0
-    """The commit index that it has been told."""
+    """The highest commit index sent to the follower."""
     transfer: SnapshotTransfer | None = None
     leaving_at: float | None = None
-    """When a removed member is forgotten; None for members."""
+    """When to stop replicating to a removed member. None for current members."""
     _in_flight: deque[_InFlight] = field(default_factory=deque)
     _in_flight_bytes: int = 0
 
     def has_room(self, settings: RaftSettings) -> bool:
-        """Whether another append may go out now."""
+        """Return whether flow control allows sending another append now."""
         match self.sending:
             case Sending.PROBE:
                 return not self.waiting
@@ -89,7 +95,7 @@ class Progress(Struct):
                 return False
 
     def sent(self, last_index: int, size_bytes: int) -> None:
-        """An append that ends at `last_index` went out."""
+        """Record that an append ending at `last_index` was sent."""
         if self.sending is Sending.PROBE:
             self.waiting = True
             return
@@ -98,7 +104,7 @@ class Progress(Struct):
         self._in_flight_bytes += size_bytes
 
     def accepted(self, match_index: int) -> bool:
-        """Returns whether the follower has got further."""
+        """Record an append acknowledgement, and return whether the match index advanced."""
         advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
         while self._in_flight and self._in_flight[0].last_index <= self.match_index:
@@ -109,10 +115,12 @@ class Progress(Struct):
         return advanced
 
     def probe_from(self, next_index: int) -> None:
+        """Switch to probing for the match point, starting at `next_index`."""
         self._enter(Sending.PROBE)
         self.next_index = next_index
 
     def begin_snapshot(self, snapshot: Snapshot, now: float) -> None:
+        """Switch to sending a snapshot, starting at its first byte."""
         self._enter(Sending.SNAPSHOT)
         self.transfer = SnapshotTransfer(snapshot, 0, now)
 
@@ -120,34 +128,37 @@ class Progress(Struct):
     def _needs_snapshot(self) -> bool:
         return self.transfer is not None and self.match_index < self.transfer.snapshot.last_index
 
-    def _enter(self, sending: Sending) -> None:
-        self.sending = sending
+    def _enter(self, mode: Sending) -> None:
+        self.sending = mode
         self.waiting = False
         self.transfer = None
         self._in_flight.clear()
         self._in_flight_bytes = 0
-        if sending is Sending.REPLICATE:
+        if mode is Sending.REPLICATE:
             self.next_index = self.match_index + 1
 
 
 class Replication:
+    """Tracks every follower's progress for the leader and sends it entries or snapshots."""
+
     def __init__(self, server: Server) -> None:
         self._server = server
         self._followers: dict[NodeId, Progress] = {}
         self._due: set[NodeId] = set()
-        """Followers that something may have to be sent to at the end of this step."""
+        """Followers that may need a message at the end of this step."""
         self.acked: dict[NodeId, int] = {}
-        """What each member has on its disk, for the quorum's arithmetic. Without those who have nothing."""
+        """Each member's highest persisted index, for quorum calculation. Members with none are omitted."""
         self.follow_membership()
 
     def __iter__(self) -> Iterator[tuple[NodeId, Progress]]:
         return iter(self._followers.items())
 
     def get(self, node: NodeId) -> Progress | None:
+        """Return a follower's progress, or None if the node is not tracked."""
         return self._followers.get(node)
 
     def follow_membership(self) -> None:
-        """Begin with new members; former ones go on for a while, so that they learn what has become of them."""
+        """Start tracking new members, and keep removed ones briefly so they learn of their removal."""
         server = self._server
         members = server.membership.members - {server.node_id}
         for new in sorted(members - self._followers.keys()):
@@ -160,7 +171,7 @@ class Replication:
                 progress.leaving_at = server.now + server.settings.farewell_s
 
     def forget_former(self) -> None:
-        """Stop with former members whose time is over, or who have been told that their removal is committed."""
+        """Stop tracking removed members that have timed out or were sent the commit of their removal."""
         removed_at, now = self._server.memberships.latest_index, self._server.now
         for node, progress in list(self._followers.items()):
             if progress.leaving_at is not None and (now >= progress.leaving_at or progress.commit_sent >= removed_at):
@@ -169,29 +180,33 @@ class Replication:
                 self._due.discard(node)
 
     def all_due(self) -> None:
+        """Mark all followers as needing an update at the end of this step."""
         self._due.update(self._followers)
 
-    # Answers
+    # Responses
 
-    def take_accepted(self, node: NodeId, answer: messages.AppendAccepted) -> None:
+    def take_accepted(self, node: NodeId, response: messages.AppendAccepted) -> None:
+        """Advance a follower's match index after it accepted an append."""
         progress = self._followers[node]
-        if progress.accepted(min(answer.match_index, self._server.log.last_index)):
+        if progress.accepted(min(response.match_index, self._server.log.last_index)):
             self.acked[node] = progress.match_index
         self._due.add(node)
 
-    def take_rejected(self, node: NodeId, answer: messages.AppendRejected) -> None:
+    def take_rejected(self, node: NodeId, response: messages.AppendRejected) -> None:
+        """Move a follower's next index back after it rejected an append. Stale rejections are ignored."""
         progress, log = self._followers[node], self._server.log
         self._due.add(node)
-        if progress.sending is Sending.REPLICATE and answer.prev_index > progress.match_index:
+        if progress.sending is Sending.REPLICATE and response.prev_index > progress.match_index:
             progress.probe_from(progress.match_index + 1)
-        elif progress.sending is Sending.PROBE and answer.prev_index == progress.next_index - 1:
-            hint = log.last_with_term_at_most(answer.hint_index, answer.hint_term)
-            agreed_at_most = min(answer.prev_index - 1, log.base_index - 1 if hint is None else hint)
-            if answer.prev_index == progress.match_index:
-                progress.match_index = self.acked[node] = max(agreed_at_most, 0)
-            progress.probe_from(max(progress.match_index, agreed_at_most) + 1)
+        elif progress.sending is Sending.PROBE and response.prev_index == progress.next_index - 1:
+            hint = log.last_with_term_at_most(response.hint_index, response.hint_term)
+            match_bound = min(response.prev_index - 1, log.base_index - 1 if hint is None else hint)
+            if response.prev_index == progress.match_index:
+                progress.match_index = self.acked[node] = max(match_bound, 0)
+            progress.probe_from(max(progress.match_index, match_bound) + 1)
 
     def take_heartbeat_answer(self, node: NodeId) -> None:
+        """Resume replication to a follower that acknowledged a heartbeat, retrying lost messages."""
         progress, server = self._followers[node], self._server
         if progress.transfer is not None:
             if server.now - progress.transfer.sent_at >= server.settings.snapshot_retry_s:
@@ -203,17 +218,19 @@ class Replication:
         if progress.match_index < server.log.last_index and nothing_fits:
             self._ask_whether_all_arrived(node, progress)
 
-    def take_chunk_accepted(self, node: NodeId, answer: messages.ChunkAccepted) -> None:
+    def take_chunk_accepted(self, node: NodeId, response: messages.ChunkAccepted) -> None:
+        """Send the snapshot chunk that a follower expects next."""
         transfer = self._followers[node].transfer
-        if transfer is None or transfer.snapshot.last_index != answer.last_index:
+        if transfer is None or transfer.snapshot.last_index != response.last_index:
             return
-        if answer.next_offset != transfer.offset and answer.next_offset <= len(transfer.snapshot.data):
-            transfer.offset = answer.next_offset
+        if response.next_offset != transfer.offset and response.next_offset <= len(transfer.snapshot.data):
+            transfer.offset = response.next_offset
             self._send_chunk(node, transfer)
 
     # Sending
 
     def send_due(self) -> None:
+        """Send new entries, snapshots and commit indices to the followers marked for an update."""
         for node in sorted(self._due):
             self._send_what_is_new(node, self._followers[node])
         self._due.clear()
@@ -224,12 +241,12 @@ class Replication:
             if not self._send_append(node, progress):
                 self._begin_snapshot(node, progress)
         if progress.sending is Sending.PROBE and not progress.waiting and progress.match_index == 0:
-            # Nothing to send yet, but where the logs agree has to be found out all the same.
+            # There is nothing to send yet, but the match point must still be found.
             self._ask_whether_all_arrived(node, progress)
         self._tell_commit(node, progress)
 
     def _send_append(self, node: NodeId, progress: Progress) -> bool:
-        """False where the log does not reach back far enough."""
+        """Send the next batch of entries. Returns False if they are compacted."""
         server, log = self._server, self._server.log
         prev_index = progress.next_index - 1
         prev_term = log.term_at(prev_index)
@@ -247,7 +264,7 @@ class Replication:
         return True
 
     def _ask_whether_all_arrived(self, node: NodeId, progress: Progress) -> None:
-        """An append without entries at the end of what was sent: rejected if any of it was lost."""
+        """Send an empty append, which the follower rejects if any earlier append was lost."""
         server = self._server
         prev_index = progress.next_index - 1
         prev_term = server.log.term_at(prev_index)

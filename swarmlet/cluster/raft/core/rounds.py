@@ -1,18 +1,18 @@
-"""Numbers a leader's heartbeats, and knows from their answers when it last led for certain.
+"""Number the leader's heartbeat rounds to establish when its leadership was last confirmed.
 
-A server that answers the heartbeat of a round knew no later term than the leader's when it did, which was after
-the round began. So once a quorum has answered a round, nobody else led when it began. Check-quorum (a leader whose last
-such round is too old steps down, thesis §6.2), reads (§6.4) and leases (§6.4.1) follow from that one fact.
+A server that acknowledges a round knew of no later term at some time after the round began. So once a quorum has
+acknowledged a round, there was no other leader when it began. Check-quorum (thesis §6.2), ReadIndex reads (§6.4) and
+leases (§6.4.1) all build on this.
 
-A lease is for how long a leader surely leads alone, and answers reads without asking anybody. Who has answered a round
-sticks to the leader for the shortest election timeout from then on, and that is after the round began. So until that
-time has passed since the beginning of the last round that a quorum answered, less a margin for clocks that run at
-different rates, nobody else can be elected. Rules of it:
-- The leader's own time is the shell's, which goes on while the process is stopped. Its followers' may stand still
-  with them: they stick the longer.
-- Stickiness ends by time alone: not by a later term, not by a restart (`Server.hears_leader`).
-- An election that the leader asked for doesn't wait for stickiness, and the request for it may come late. So a
-  handover ends the leases of the whole term, whatever becomes of it.
+While its lease holds, a leader serves reads without contacting anyone. A server that acknowledges a round rejects votes
+for the minimum election timeout afterwards. The lease therefore lasts that long from the start of the last confirmed
+round, less a margin for clock drift. Lease rules:
+
+- The leader measures the lease on the shell's clock, which keeps running while the process is paused. A follower's
+  clock may pause with it, which only extends its stickiness.
+- Only time ends leader stickiness. A later term or a restart does not (`Server.hears_leader`).
+- A leadership transfer bypasses stickiness, and its `TimeoutNow` may arrive late. Starting a transfer therefore
+  disables leases for the rest of the term, whatever its outcome.
 """
 
 from collections import deque
@@ -33,45 +33,48 @@ class _Round(NamedTuple):
 
 
 class HeartbeatRounds:
-    """Of one leader, for one term."""
+    """Tracks which heartbeat rounds a quorum has acknowledged during one leader's term."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
         self.current = 0
         self._answered: dict[NodeId, int] = {}
         self._began: deque[_Round] = deque([_Round(0, server.now, -inf)])
-        """From the last confirmed round on; a leader steps down before it grows long."""
+        """The last confirmed round and all later ones. The leader steps down before this grows long."""
         self._may_lease = server.settings.lease_reads
 
     def begin(self) -> int:
+        """Start a new heartbeat round and return its number."""
         self.current += 1
         self._answered[self._server.node_id] = self.current
         self._began.append(_Round(self.current, self._server.now, self._server.monotonic_now))
         return self.current
 
     def answered(self, node: NodeId, round_number: int) -> None:
+        """Record a node's acknowledgement of a heartbeat round."""
         if self._answered.get(node, 0) < round_number <= self.current:
             self._answered[node] = round_number
 
     def confirmed(self) -> int:
-        """The last round that a quorum has answered."""
+        """Return the number of the last round that a quorum has acknowledged."""
         confirmed = min(committed_index(self._server.membership, self._answered), self.current)
         while self._began[0].number < confirmed:
             self._began.popleft()
         return self._began[0].number
 
     def unanswered_s(self) -> float:
-        """How long ago the last confirmed round began; 0 when none has begun since."""
+        """Return the time since the last confirmed round began, or 0 if it is the latest round."""
         return 0.0 if self.confirmed() == self.current else self._server.now - self._began[0].began_at
 
     def lease_holds(self) -> bool:
+        """Return whether the leader's lease allows serving reads without a heartbeat round."""
         if not self._may_lease:
             return False
         self.confirmed()
         return self._server.monotonic_now - self._began[0].began_monotonic_at < self._server.settings.lease_s
 
     def give_up_lease(self) -> None:
-        """For the rest of the term."""
+        """Disable lease reads for the rest of the term."""
         self._may_lease = False
 
 
@@ -82,11 +85,11 @@ class _Read(NamedTuple):
 
 
 class PendingReads:
-    """Linearizable reads without a log entry (thesis §6.4).
+    """The queue of linearizable reads that wait for the ReadIndex protocol (thesis §6.4).
 
-    A read waits for a heartbeat round that began after it arrived, so that this server surely led then, and for the
-    commit of the leader's first own entry, so that it knows everything that was ever committed. All reads that arrive
-    while a round is under way share the next one.
+    A read waits for a heartbeat round that began after it arrived, which confirms leadership. It also waits until the
+    leader's first entry is committed, so that the leader knows all committed entries. Reads that arrive during a round
+    share the next one.
     """
 
     def __init__(self) -> None:
@@ -97,19 +100,21 @@ class PendingReads:
         return len(self._arrived) + len(self._under_way)
 
     def add(self, request: int) -> None:
+        """Queue a read for the next heartbeat round."""
         self._arrived.append(request)
 
     @property
     def wants_round(self) -> bool:
-        """Whether reads wait and no round is under way for others."""
+        """Whether new reads are waiting and no earlier reads are in flight."""
         return bool(self._arrived) and not self._under_way
 
     def join(self, round_number: int, index: int) -> None:
-        """Those that have arrived wait for this round, which begins now, and see everything up to `index`."""
+        """Assign the newly queued reads to the round that starts now, with `index` as their read index."""
         self._under_way.extend(_Read(request, round_number, index) for request in self._arrived)
         self._arrived.clear()
 
     def take_ready(self, confirmed_round: int, commit_index: int) -> Iterator[ReadReady]:
+        """Remove and yield the reads whose round is confirmed and whose read index is committed."""
         while self._under_way:
             read = self._under_way[0]
             if read.round_number > confirmed_round or read.read_index > commit_index:
@@ -118,7 +123,7 @@ class PendingReads:
             yield ReadReady(read.request, read.read_index)
 
     def take_all(self) -> list[int]:
-        """The requests that still wait: to be refused, or answered since nobody has to be asked."""
+        """Remove and return all pending read requests, to be rejected or served under a lease."""
         waiting = [read.request for read in self._under_way] + list(self._arrived)
         self._under_way.clear()
         self._arrived.clear()

@@ -1,9 +1,10 @@
-"""What a server is whatever its role: its term and vote, its log, what is committed, and its clock.
+"""The state that all Raft roles share: term, vote, log, commit index and clock.
 
-The clock (`now`) runs only while the server does: a gap between two steps that is longer than half of the shortest
-election timeout is cut to that. So a server that was stopped or stalled listens first, instead of blaming its peers
-for its own silence. A lease must not outlive such a stop: it is measured on the shell's own clock (`monotonic_now`).
-Roles read and change a server through its methods; the invariants are held here.
+The clock (`now`) advances only while the server runs. A gap between two steps is capped at half the minimum election
+timeout, so a server that was paused waits for messages instead of blaming its peers. A lease must expire during such a
+pause, so it is measured on the shell's clock (`monotonic_now`).
+
+Roles change this state only through its methods, which enforce the invariants.
 """
 
 from collections.abc import Sequence
@@ -24,26 +25,30 @@ from swarmlet.model.voting import scale_of
 
 
 class StepDown(Struct, frozen=True):
-    """Become a follower, in the server's own term or a later one."""
+    """A transition to the follower role, in the current term or a later one."""
 
     term: int
     leader_id: NodeId | None
 
 
 class StartElection(Struct, frozen=True):
+    """A transition to the pre-candidate or candidate role."""
+
     pre_vote: bool
     by_transfer: bool = False
 
 
 class Lead(Struct, frozen=True):
-    """The election is won."""
+    """A transition to the leader role after winning an election."""
 
 
 Transition = StepDown | StartElection | Lead
-"""What a role asks to become. Roles never replace themselves: the node does, once they have returned."""
+"""A role change that a role requests. `Raft` performs it after the role's method has returned."""
 
 
 class Server:
+    """The role-independent state of a Raft server, and the operations that keep it consistent."""
+
     def __init__(
         self, node_id: NodeId, settings: RaftSettings, restored: RestoredState, rng: Random, now: float
     ) -> None:
@@ -62,75 +67,83 @@ class Server:
         self.applied_index = self.commit_index
         self.memberships.take(entry for entry in restored.entries if entry.index > self.commit_index)
         self.lost_tail = restored.lost_tail
-        """What this server's disk lost of what it had acknowledged; while there is any, it has no say in elections.
+        """Set if the disk lost acknowledged entries. The server then takes no part in elections.
 
-        It is over when this server holds, committed and on its disk, the log up to where it once ended, or an entry of
-        a later term than any in which it can have acknowledged what is lost. Either way it then holds every
-        committed entry that it ever acknowledged: a leader's log has all that was committed before its term (leader
-        completeness, §5.4.3), and since this server did not vote meanwhile, each of those leaders was elected by
-        others, of which at least one had acknowledged the same. Decision 0015.
+        It is cleared once the server has committed and persisted either the log up to its former end, or an entry from
+        a term later than any in which it could have acknowledged a lost entry. In both cases it again holds every
+        committed entry that it ever acknowledged: a leader's log contains everything committed before its term (leader
+        completeness, §5.4.3), and since this server did not vote, each of those leaders was elected by others, at least
+        one of which had acknowledged the same entries.
         """
-        self._leader_contact_at = 0.0  # perhaps just before it stopped: what it promised the leader then still holds
+        self._leader_contact_at = 0.0  # assume leader contact just before the restart, so that its lease stays valid
         self.election_deadline = 0.0
         if restored.entries and restored.entries[-1].index < self.commit_index:
-            # What a lost end left behind is useless, and must not stay on disk before the entries that follow.
+            # Entries left over from a lost tail are useless and must not precede new entries on disk.
             self.outbox.write_compacted(None, self.commit_index)
         if self.membership.voters != {node_id}:
-            # A lone voter has nobody to wait for and campaigns at once.
+            # A sole voter skips the timer and campaigns at once.
             self.restart_election_timer()
 
     def advance_clock(self, shell_now: float) -> None:
+        """Advance the Raft clock to the shell's time, capping the gap to discount process pauses."""
         self.now += min(max(shell_now - self.monotonic_now, 0.0), self.awake_max_s)
         self.monotonic_now = shell_now
 
     @property
     def awake_max_s(self) -> float:
-        """The longest time between two steps of a server that runs. A learner blames nobody, so it may sleep long."""
+        """The longest gap between steps that is not a pause. Learners start no elections, so theirs is longer."""
         return self.settings.election_timeout_min_s / 2 if self.may_be_needed else self.settings.learner_patience_s
 
     # Membership
 
     @property
     def membership(self) -> Membership:
+        """The newest membership in the log, whether or not it is committed."""
         return self.memberships.latest
 
     @property
     def may_campaign(self) -> bool:
+        """Whether this server may start an election: a possible voter with a working disk and intact log."""
         return self.may_be_needed and not self.disk_is_stalled and self.lost_tail is None
 
     @property
     def may_be_needed(self) -> bool:
+        """Whether this server is a voter in the committed membership or any later one."""
         return self.memberships.may_have_voter(self.node_id, self.commit_index)
 
     @property
     def disk_is_stalled(self) -> bool:
+        """Whether a disk write has been pending for longer than the stall timeout."""
         return self.outbox.stalled_s(self.now) > self.settings.disk_stall_s
 
     # Terms and leaders
 
     def enter_term(self, term: int, voted_for: NodeId | None = None) -> None:
+        """Move to a later term, forget the leader, and persist the term and vote."""
         assert term > self.term, "terms only grow"
         self.term, self.voted_for = term, voted_for
         self.leader_id = None
         self.outbox.write_hard_state(HardState(term, voted_for))
 
     def vote_for(self, candidate: NodeId) -> None:
+        """Record and persist this term's vote for a candidate."""
         assert self.voted_for in (None, candidate), "one vote a term (§5.2)"
         if self.voted_for is None:
             self.voted_for = candidate
             self.outbox.write_hard_state(HardState(self.term, candidate))
 
     def hear_leader(self, leader_id: NodeId) -> None:
+        """Record a message from the leader and restart the election timer."""
         self.leader_id = leader_id
         self._leader_contact_at = self.now
         self.restart_election_timer()
 
     def suspect_leader(self, leader_id: NodeId) -> None:
-        """Stop sticking to a leader whose process seems to be gone, and campaign soon unless it is heard again.
+        """End leader stickiness and schedule an early election, because the leader's process seems dead.
 
-        A wrong guess is harmless: this server's pre-vote is refused by all who hear the leader (thesis §9.6). The
-        delay is random, so that the first of those who saw the same is elected before the next one asks.
-        Where leases are used a wrong guess would not be harmless to them: then the loyalty ends first, as ever.
+        A wrong guess is harmless, since servers in contact with the leader reject the pre-vote (thesis §9.6). The delay
+        is random, so that one follower is elected before the next one campaigns. With lease reads a wrong guess would
+        be unsafe, so stickiness must expire first.
         """
         if leader_id != self.leader_id or leader_id == self.node_id:
             return
@@ -142,24 +155,25 @@ class Server:
 
     @property
     def hears_leader(self) -> bool:
-        """Whether a leader was heard so lately that its followers don't help to depose it (thesis §4.2.3).
+        """Whether leader contact is recent enough that this server rejects votes (thesis §4.2.3).
 
-        A leader's lease counts on it, so where leases are used nothing but time ends it: neither a later term that was
-        heard of meanwhile nor a restart, before which the leader may have been heard.
+        The leader's lease relies on this. With lease reads only time ends it, not a later term or a restart.
         """
         return self.leader_silent_s < self.settings.election_timeout_min_s * self.scale
 
     @property
     def scale(self) -> float:
-        """What election timeouts, but not leases, are multiplied by: a leader of many works in longer turns."""
+        """The factor by which election timeouts, but not leases, grow in large clusters, whose leader is slower."""
         members = len(self.membership.voters) + len(self.membership.learners)
         return min(scale_of(members), self.settings.election_scale_max)
 
     @property
     def leader_silent_s(self) -> float:
+        """The time since the last message from a leader."""
         return self.now - self._leader_contact_at
 
     def restart_election_timer(self) -> None:
+        """Set a new randomized election deadline."""
         settings = self.settings
         timeout_s = self.rng.uniform(settings.election_timeout_min_s, settings.election_timeout_max_s)
         self.election_deadline = self.now + timeout_s * self.scale
@@ -167,18 +181,20 @@ class Server:
     # The log
 
     def append(self, entries: Sequence[Entry]) -> None:
+        """Append entries to the log, adopt any membership changes in them, and stage them for disk."""
         self.log.append(entries)
         self.memberships.take(entries)
         self.outbox.write_entries(entries)
 
     def truncate(self, from_index: int) -> None:
+        """Delete the uncommitted entries from `from_index` on, in memory and on disk."""
         assert from_index > self.commit_index, "what is committed stays (§5.4.3)"
         self.log.truncate(from_index)
         self.memberships.truncate(from_index)
         self.outbox.write_truncation(from_index)
 
     def install(self, snapshot: Snapshot) -> None:
-        """Put a received snapshot in place of the whole log."""
+        """Replace the whole log with a snapshot received from the leader."""
         assert snapshot.last_index > self.commit_index, "a snapshot only moves a server forward"
         self.log.reset(snapshot)
         self.memberships.reset(snapshot)
@@ -186,7 +202,7 @@ class Server:
         self.commit_index = snapshot.last_index
 
     def compact(self, index: int, data: SnapshotData) -> None:
-        """Take the state machine's snapshot; one that says nothing new is ignored."""
+        """Compact the log using a snapshot of the state machine. A snapshot that is not newer is ignored."""
         assert index <= self.applied_index, "a snapshot holds applied entries only"
         if self.log.snapshot is not None and index <= self.log.snapshot.last_index:
             return
@@ -200,7 +216,7 @@ class Server:
         self.outbox.write_compacted(snapshot, compact_to)
 
     def commit_to(self, index: int) -> bool:
-        """Returns whether that is news."""
+        """Raise the commit index to `index`, and return whether it advanced."""
         if index <= self.commit_index:
             return False
         assert index <= self.log.last_index, "only what is in the log is committed"
@@ -208,6 +224,7 @@ class Server:
         return True
 
     def take_persisted(self, sequence: int) -> None:
+        """Handle completed disk writes: advance the persisted index and apply any installed snapshot."""
         for write in self.outbox.persisted(sequence):
             self.log.persisted_index = max(self.log.persisted_index, write.persisted_index)
             if write.installed is not None:
@@ -216,10 +233,11 @@ class Server:
 
     @property
     def applicable_index(self) -> int:
+        """The highest index that is both committed and persisted locally, and so can be applied."""
         return min(self.commit_index, self.log.persisted_index)
 
     def apply_committed(self) -> None:
-        """Hand over what is committed and on this server's own disk, in pieces."""
+        """Pass the next batch of committed, locally persisted entries to the state machine."""
         last = min(self.applicable_index, self.applied_index + self.settings.apply_entries_max)
         if last > self.applied_index:
             self.outbox.apply(ApplyEntries(self.log.slice(self.applied_index + 1, last)))
@@ -228,11 +246,12 @@ class Server:
             self._look_for_lost_tail(self.lost_tail)
 
     def _look_for_lost_tail(self, lost: LostTail) -> None:
-        """What is applied is committed, and on this server's disk."""
+        """Clear `lost_tail` once the applied (so committed and persisted) log has caught up."""
         term = self.log.term_at(self.applied_index)
         if self.applied_index < lost.last_index and (term is None or term <= lost.term):
             return
         self.lost_tail = None
         if self.voted_for is None and self.leader_id is not None:
-            # It may have voted in this term and forgotten it. For this term's leader is harmless, and the only one.
+            # It may have forgotten a vote in this term. Voting for the term's leader is safe and prevents a second
+            # vote.
             self.vote_for(self.leader_id)

@@ -1,4 +1,4 @@
-"""The core's parameters and limits, with their defaults for one local network. People can change some: `RaftTiming`."""
+"""Raft's timeouts and limits, with defaults for a local network. Users can change some through `RaftTiming`."""
 
 from msgspec import Struct
 
@@ -7,75 +7,89 @@ MIB = 1024 * KIB
 
 
 class RaftSettings(Struct, frozen=True):
+    """The timeouts, batch sizes and limits of the Raft core."""
+
     heartbeat_interval_s: float = 0.12
     election_timeout_min_s: float = 0.5
-    """Also how long followers stick to a silent leader, and how long a leader stays without a quorum's answers:
-    the two end together. The shell ticks several times in it; time between two steps beyond half of it counts as
-    this node's own sleep, not as its peers' silence."""
+    """The minimum election timeout, also used for leader stickiness and check-quorum.
+
+    The shell must tick several times within it. A gap between steps of more than half of it counts as a local pause,
+    not as silence from peers.
+    """
     election_timeout_max_s: float = 1.0
     election_scale_max: float = 2.7
-    """The most that a large cluster's election timeouts are multiplied by: as with 100 nodes. Leases of exclusive tasks
-    outlast an election that long."""
+    """The largest election timeout multiplier, reached at 100 nodes.
+
+    The leases of exclusive tasks outlast an election of that length.
+    """
     suspected_leader_delay_max_s: float = 0.1
-    """A follower with evidence that its leader's process is gone campaigns after a random part of this. Long enough for
-    an election between the first two who do."""
+    """The longest random delay before campaigning when the leader's process seems dead.
+
+    It is long enough for one follower to be elected before the next one campaigns.
+    """
 
     learners_a_turn: int = 8
-    """Where there are more learners, they take turns at the heartbeats."""
+    """The target number of learners per heartbeat. More learners get heartbeats in rotation."""
 
     lease_reads: bool = False
-    """A leader whose lease holds answers reads without a round of heartbeats (see `rounds`). Safe only as far as
-    clocks run at rates that `lease_margin` allows for; without it reads are safe whatever clocks do. To be the same
-    on all servers: with it, a follower with evidence that its leader is gone still sticks to it for its time."""
+    """Whether a leader with a valid lease serves reads without a heartbeat round (see `rounds`).
+
+    This is safe only while clock drift stays within `lease_margin`. Without it, reads do not depend on clocks. It must
+    be the same on all servers, because it also keeps followers sticky to a leader that seems dead.
+    """
     lease_margin: float = 0.25
-    """The part of the shortest election timeout that a lease leaves out: with 0.25 no clock may run more than a third
-    faster than another. Of the transport's and the scheduler's delays none counts against it."""
+    """The fraction of the minimum election timeout that a lease reserves for clock drift.
+
+    With 0.25, no clock may run more than a third faster than another. Network and scheduling delays do not consume it.
+    """
 
     append_bytes_max: int = 1 * MIB
-    """One append holds at least one entry and no more bytes than this otherwise."""
+    """The size limit of one append. A single entry may exceed it."""
     append_entries_max: int = 1_024
     inflight_appends_max: int = 32
-    """Appends sent to one follower and not acknowledged. Beyond it new entries gather into larger appends."""
+    """The limit on unacknowledged appends per follower. Beyond it, entries are batched."""
     inflight_bytes_max: int = 8 * MIB
     entry_bytes_max: int = 6 * MIB
-    """Larger proposals are refused: an append has to fit into one frame of the transport."""
+    """The size limit of a proposal, because an append must fit into one transport frame."""
     uncommitted_bytes_max: int = 64 * MIB
-    """Proposals beyond it are refused until the followers have caught up."""
+    """The size of uncommitted entries above which proposals are rejected."""
 
     snapshot_chunk_bytes: int = 512 * KIB
     snapshot_retry_s: float = 1.0
-    """A chunk that is not acknowledged for so long is sent again, to a follower that answers heartbeats."""
+    """The time after which an unacknowledged chunk is resent to a responsive follower."""
     snapshot_bytes_max: int = 2_048 * MIB
-    """A follower does not collect more than this."""
+    """The size of the largest snapshot that a follower accepts."""
 
     compaction_tail_entries: int = 1_000
-    """Entries kept before a snapshot's end, so that a follower that is a little behind needs no snapshot."""
+    """Entries kept after compaction, so that a slightly lagging follower needs no snapshot."""
     compaction_tail_bytes_max: int = 16 * MIB
 
     apply_entries_max: int = 256
-    """Entries handed to the state machine in one step; the next step, at once, goes on. A server that was frozen finds
-    thousands that have arrived meanwhile, and an object of the cluster's takes over 0.1 ms to apply."""
+    """The number of entries applied per step. The next step follows immediately.
+
+    A server that was paused may have thousands to apply, and each object takes over 0.1 ms.
+    """
     reads_waiting_max: int = 10_000
     farewell_s: float = 3.0
-    """How long a removed member is still sent the log, so that it learns of its removal."""
+    """How long a removed member still receives the log, so that it learns of its removal."""
     promotion_lag_max: int = 1_000
-    """A learner that is further behind than this many entries is not promoted."""
+    """The most entries by which a learner may lag and still be promoted."""
     disk_stall_s: float = 2.0
-    """A server whose disk has not finished a write for so long neither leads nor campaigns."""
+    """How long a write may be pending before the server stops leading and campaigning."""
 
     @property
     def learner_turns(self) -> int:
-        """The most turns that learners take: each hears its leader a heartbeat before it would miss it."""
+        """The most groups in the learner heartbeat rotation, leaving one interval before a timeout."""
         return max(1, int(self.election_timeout_min_s / self.heartbeat_interval_s) - 1)
 
     @property
     def learner_patience_s(self) -> float:
-        """For how long a learner goes by a silent leader: it may wait for its turn, and has no other to ask."""
+        """How long a learner keeps a silent leader, allowing for the heartbeat rotation."""
         return 2 * self.election_timeout_max_s
 
     @property
     def lease_s(self) -> float:
-        """How long after the beginning of a round that a quorum answered its leader surely leads alone."""
+        """The duration of the leader's lease, from the start of a round that a quorum acknowledged."""
         return self.election_timeout_min_s * (1 - self.lease_margin)
 
     def __post_init__(self) -> None:

@@ -1,1 +1,1 @@
-"""One tree from many files: those given, those they include, and those their services extend."""
+"""Combine Compose files into one YAML tree, resolving `-f` overrides, `include` and `extends`."""

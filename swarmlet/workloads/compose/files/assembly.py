@@ -1,8 +1,8 @@
-"""One stack from many files: those given (`-f a -f b`), those they include, and those their services extend.
+"""Assemble one stack from the given files (`-f a -f b`), the files they include and the files their services extend.
 
-Order, as in Compose: each file is read, its variables are filled in and its services extended, what it includes is put
-beside it, and then the files given are merged in order. An included file is a stack of its own with its own folder and
-its own `.env`; who includes it may declare the same again only word by word, and change it in a later file.
+The order is the same as in Compose. For each file: parse it, interpolate variables, resolve `extends`, add its
+includes. Then merge the given files in order. An included file is a separate project with its own directory and `.env`.
+The including file may repeat an included declaration only verbatim; changes belong in a later file.
 """
 
 import functools
@@ -26,24 +26,26 @@ from swarmlet.workloads.compose.tree.interpolation import interpolate, layered
 from swarmlet.workloads.compose.tree.source import Expansion, read_tree
 
 FILES_MAX = 1_000
-"""Of one stack, each inclusion counted. There are projects that include a hundred."""
+"""Maximum number of files per stack, counting each inclusion. Some projects include a hundred."""
 DEPTH_MAX = 16
-"""Of files that include one another."""
+"""Maximum nesting depth of `include`."""
 TEXT_LENGTH_MAX = 4 * 1024 * 1024
-"""Of all values with variables of one stack together, in characters."""
+"""Maximum total length of a stack's interpolated values, in characters."""
 _REMOTE = ("://", "git@")
 
 
 class _Project(Struct, frozen=True):
-    """A set of files with one folder and one set of variables."""
+    """A set of Compose files that share a base directory and variables."""
 
     variables: MappingOf[str, str]
     base: str
     chain: tuple[str, ...]
-    """Paths of the files that led here."""
+    """Paths of the files whose includes led to this project."""
 
 
 class Assembly:
+    """Loads all Compose files of a stack and merges them into one YAML tree."""
+
     def __init__(self, reading: StackReading) -> None:
         self.broken: set[str] = set()
         self._reading = reading
@@ -56,7 +58,11 @@ class Assembly:
         )
 
     def stack(self) -> Node:
-        """The whole stack as one tree. Raises `ComposeError` at what keeps it from being read at all."""
+        """Return the whole stack as one merged YAML tree.
+
+        Raises:
+            ComposeError: If an error prevents any further parsing.
+        """
         given = self._reading.given
         chain = tuple(map(_path_of, given.sources))
         return settled(self._project(given.sources, _Project(given.variables, "", chain)))
@@ -85,7 +91,7 @@ class Assembly:
         return ComposeFile(path, mapping(rebase(filled, project.base)))
 
     def _open(self, project: _Project, opened: dict[str, ComposeFile], path: str, node: Node) -> ComposeFile:
-        """A file that a service extends: same variables, but a folder of its own."""
+        """Load a file named by `extends`. It shares the project's variables but has its own base directory."""
         if path not in opened:
             opened[path] = self._read(self._source(path, node), replace(project, base=dirname(path)))
         return opened[path]
@@ -106,20 +112,20 @@ class Assembly:
             raise refused(item, "includes no file, write 'path: other.yaml'")
         for path in paths:
             if path in project.chain:
-                way = " → ".join(map(basename, (*project.chain[project.chain.index(path) :], path)))
-                raise refused(item, f"a cycle of files that include each other ({way}), remove one 'include'")
+                cycle = " → ".join(map(basename, (*project.chain[project.chain.index(path) :], path)))
+                raise refused(item, f"a cycle of files that include each other ({cycle}), remove one 'include'")
         if len(project.chain) > DEPTH_MAX:
             raise refused(item, f"files are included deeper than {DEPTH_MAX} levels, include them further up")
         base = base or dirname(paths[0])
         variables = self._variables(env_files, base, item, project)
         sources = tuple(self._source(path, item) for path in paths)
-        # The chain names files by path; an included one's own name is its path.
+        # The chain holds paths. An included source's filename is its path.
         return mapping(self._project(sources, _Project(variables, base, (*project.chain, *paths))))
 
     def _variables(
         self, env_files: tuple[str, ...] | None, base: str, node: Node, project: _Project
     ) -> MappingOf[str, str]:
-        """The included stack's: its env files give defaults only, what is set already is stronger."""
+        """Return the variables of an included project. Its env files only supply defaults."""
         values: dict[str, str] = {}
         for path in (resolved(base, ".env"),) if env_files is None else env_files:
             text = self._reading.given.files.get(path)
@@ -129,33 +135,35 @@ class Assembly:
                 raise refused(node, f"the file {path} is missing, create it or remove it from 'env_file'")
         return layered(project.variables, values)
 
-    def _beside(self, root: Mapping, other: Mapping) -> Mapping:
-        """What another file declares, put into this one; the same thing declared twice is refused."""
+    def _beside(self, root: Mapping, included: Mapping) -> Mapping:
+        """Add an included file's declarations to `root`, rejecting conflicting duplicates."""
         sections = {entry.key: entry for entry in root.entries}
-        for section in other.entries:
-            mine = sections.get(section.key)
-            if mine is None or is_null(mine.value):
+        for section in included.entries:
+            existing = sections.get(section.key)
+            if existing is None or is_null(existing.value):
                 sections[section.key] = section
             elif section.key in ("name", "version") or section.key.startswith("x-") or is_null(section.value):
-                continue  # the including file's own counts
-            elif isinstance(mine.value, Mapping) and isinstance(section.value, Mapping):
-                sections[section.key] = replace(mine, value=self._united(mine.value, section.value))
+                continue  # the including file's value wins
+            elif isinstance(existing.value, Mapping) and isinstance(section.value, Mapping):
+                sections[section.key] = replace(existing, value=self._united(existing.value, section.value))
             else:
-                message = f"{shown(section.key)} is {mine.value.kind} in one file and {section.value.kind} in another"
+                message = (
+                    f"{shown(section.key)} is {existing.value.kind} in one file and {section.value.kind} in another"
+                )
                 self._reading.refuse(section.value, f"{message}, write a mapping in both")
         return replace(root, entries=tuple(sections.values()))
 
-    def _united(self, mine: Mapping, other: Mapping) -> Mapping:
-        declared = {entry.key: entry for entry in mine.entries}
-        for entry in other.entries:
+    def _united(self, existing: Mapping, included: Mapping) -> Mapping:
+        declared = {entry.key: entry for entry in existing.entries}
+        for entry in included.entries:
             before = declared.setdefault(entry.key, entry)
             if not alike(before.value, entry.value):
                 remedy = "write changes into a second file ('-f'), or rename one of the two"
                 message = f"{shown(entry.key)} is declared in an included file too ({entry.place}), {remedy}"
                 self._reading.refuse(before, message)
-        return replace(mine, entries=tuple(declared.values()))
+        return replace(existing, entries=tuple(declared.values()))
 
 
 def _path_of(source: ComposeSource) -> str:
-    """Of a file that was given: messages may name it by a longer path than the one others find it by."""
+    """Return the path by which other files refer to a given file. Its name in messages may be longer."""
     return source.filename if source.filename.startswith("..") else basename(source.filename)

@@ -1,7 +1,7 @@
-"""`extends`: a service takes over another's keys, of the same file or another, and its own are merged into them.
+"""Resolve `extends`: merge a service's keys into those of a base service from the same or another file.
 
-Source: https://docs.docker.com/reference/compose-file/services/#extends. Chains are followed to their end; one that
-comes back to where it began is refused, and every copy is paid from the budget of values.
+Source: https://docs.docker.com/reference/compose-file/services/#extends. Chains are followed to the end, cycles are
+rejected, and every copied node counts against the stack's node budget.
 """
 
 from collections.abc import Callable
@@ -19,35 +19,38 @@ from swarmlet.workloads.compose.service.lifecycle import Extends
 from swarmlet.workloads.compose.tree.source import Expansion
 
 CHAIN_MAX = 16
-"""Services that extend one another in a row."""
+"""Maximum length of an `extends` chain."""
 _KEY = "extends"
 
 
 class ComposeFile(Struct, frozen=True):
-    """One file, its variables filled in and its paths relative to the stack's folder."""
+    """One Compose file after interpolation, with its paths relative to the stack's directory."""
 
     path: str
     root: Mapping
 
     def services(self) -> dict[str, MappingEntry]:
+        """Return the entries of the `services` section by service name."""
         services = value_in(self.root, "services")
         return {entry.key: entry for entry in services.entries} if isinstance(services, Mapping) else {}
 
 
 class ExtendedServices(Struct, frozen=True):
+    """Resolves the `extends` keys of a Compose file's services."""
+
     open: Callable[[str, Node], ComposeFile]
-    """The file at a path. Raises `ComposeError` at the node when it is not there."""
+    """Loads the file at a path. Raises `ComposeError` at the given node if the file is missing."""
     expansion: Expansion
     reading: StackReading
     broken: set[str]
-    """Services that could not be had, by name: what is wrong with them is a finding already."""
+    """Names of services that could not be resolved. Their errors are already recorded."""
     _done: dict[tuple[str, str], tuple[Node, int]] = field(default_factory=dict)
-    """Each service as it is in the end, and how many it took over from in a row."""
+    """Each resolved service and the length of its `extends` chain, by (file path, name)."""
     _in_cycles: set[tuple[str, str]] = field(default_factory=set)
-    """Told of once, not at each service of the cycle."""
+    """Services in a cycle, tracked so that the cycle is reported only once."""
 
     def file(self, file: ComposeFile) -> Mapping:
-        """The file's root, each service with all that it extends."""
+        """Return the file's root with every service merged with the services it extends."""
         services = file.services()
         if not any(value_in(entry.value, _KEY) for entry in services.values()):
             return file.root
@@ -66,12 +69,14 @@ class ExtendedServices(Struct, frozen=True):
         )
 
     def _service(self, file: ComposeFile, name: str, chain: tuple[tuple[str, str], ...]) -> tuple[Node, int]:
-        here = (file.path, name)
-        if here not in self._done:
+        service_key = (file.path, name)
+        if service_key not in self._done:
             node = file.services()[name].value
             extension = value_in(node, _KEY)
-            self._done[here] = self._extended(file, node, extension, (*chain, here)) if extension else (node, 0)
-        return self._done[here]
+            self._done[service_key] = (
+                self._extended(file, node, extension, (*chain, service_key)) if extension else (node, 0)
+            )
+        return self._done[service_key]
 
     def _extended(
         self, file: ComposeFile, own: Node, extension: Node, chain: tuple[tuple[str, str], ...]
@@ -86,8 +91,8 @@ class ExtendedServices(Struct, frozen=True):
             raise refused(extension, f"no service in {source.path} is called {shown(name)}, {remedy}")
         if (source.path, name) in chain:
             self._in_cycles.update(chain)
-            way = " → ".join([*(service for _, service in chain), name])
-            raise refused(extension, f"a cycle of services that extend each other ({way}), remove one 'extends'")
+            cycle = " → ".join([*(service for _, service in chain), name])
+            raise refused(extension, f"a cycle of services that extend each other ({cycle}), remove one 'extends'")
         base, depth = self._service(source, name, chain) if len(chain) <= CHAIN_MAX else (own, CHAIN_MAX)
         if depth >= CHAIN_MAX:
             raise refused(extension, f"more than {CHAIN_MAX} services extend one another in a row, write fewer")

@@ -1,11 +1,10 @@
-"""Two trees made one by Compose's rules: of several files, of a service and the one it extends.
+"""Merge two YAML trees by Compose's rules, for override files and for `extends`.
 
-Source: https://github.com/compose-spec/compose-spec/blob/main/13-merge.md. Mappings are merged key by key, lists are
-appended, a value replaces the one before it. What is special about a key stands at its declaration (`key.Options`):
-keys that have a short and a long form are brought into one `form` first; lists whose items are `unique` in something
-(a volume's target, a variable's name) keep the later item of each, at the earlier one's place. A list below
-`x-swarmlet` is one value (steps, rules in their order): the later one counts. `!reset` takes a key out, `!override`
-puts a value in place of all that was there before.
+Source: https://github.com/compose-spec/compose-spec/blob/main/13-merge.md. Mappings merge key by key, lists are
+concatenated and scalars are replaced. Exceptions are declared with each key (`Options`). Keys with a short and a long
+syntax are first normalized by `form`. Lists with a `unique` identity (a volume's target, a variable's name) keep the
+later item at the earlier item's position. A list under `x-swarmlet` is ordered (steps, rules), so the later list
+replaces the earlier. `!reset` removes a key and `!override` replaces the earlier value.
 """
 
 from collections.abc import Callable
@@ -28,19 +27,19 @@ from swarmlet.workloads.compose.reading import refused
 _OURS = ".x-swarmlet."
 
 
-def merge(base: Node, over: Node, pattern: str) -> Node:
-    """`over`, from the later file, merged into `base`; `pattern` says which key's values they are."""
+def merge(base: Node, override: Node, pattern: str) -> Node:
+    """Merge `override`, from the later file, into `base`. `pattern` is the path pattern of their key."""
     rules = rules_of(pattern)
-    if over.tag is Tag.OVERRIDE or ("replaces" in rules and rules["replaces"](base, over)):
-        return over
+    if override.tag is Tag.OVERRIDE or ("replaces" in rules and rules["replaces"](base, override)):
+        return override
     if "form" in rules:
-        base, over = rules["form"](base), rules["form"](over)
-    merged = _plain(base, over, pattern)
+        base, override = rules["form"](base), rules["form"](override)
+    merged = _plain(base, override, pattern)
     return _unique(merged, rules["unique"]) if "unique" in rules and isinstance(merged, Sequence) else merged
 
 
 def settled(node: Node) -> Node:
-    """Without the keys that were to be reset, and without tags: nothing is merged into it any more."""
+    """Remove `!reset` keys and all merge tags from a tree that is fully merged."""
     node = node if node.tag is Tag.MERGE else replace(node, tag=Tag.MERGE)
     if isinstance(node, Mapping):
         node = replace(node, entries=tuple(entry for entry in node.entries if entry.value.tag is not Tag.RESET))
@@ -48,7 +47,7 @@ def settled(node: Node) -> Node:
 
 
 def rebase(node: Node, folder: str, pattern: str = "") -> Node:
-    """Relative paths of a file that lies elsewhere (`include`, `extends`), made relative to the stack's own folder."""
+    """Rewrite the relative paths of an included or extended file to start at the stack's directory."""
     if not folder:
         return node
     moved = rules_of(pattern.removesuffix("[]").removesuffix(".*")).get("moved")
@@ -57,24 +56,26 @@ def rebase(node: Node, folder: str, pattern: str = "") -> Node:
     return with_values(node, lambda value, key: rebase(value, folder, below_pattern(pattern, key)))
 
 
-def _plain(base: Node, over: Node, pattern: str) -> Node:
+def _plain(base: Node, override: Node, pattern: str) -> Node:
     if is_null(base) or isinstance(base, Scalar):
-        return over
-    if is_null(over):
+        return override
+    if is_null(override):
         return base
-    if isinstance(base, Mapping) and isinstance(over, Mapping):
-        return _mappings(base, over, pattern)
-    if isinstance(base, Sequence) and isinstance(over, Sequence):
-        return over if _OURS in pattern else replace(base, items=(*base.items, *over.items))
+    if isinstance(base, Mapping) and isinstance(override, Mapping):
+        return _mappings(base, override, pattern)
+    if isinstance(base, Sequence) and isinstance(override, Sequence):
+        return override if _OURS in pattern else replace(base, items=(*base.items, *override.items))
     if not has_effect(pattern):
-        return over
-    message = f"{over.kind} cannot be merged into {base.kind} ({base.place}), write {base.kind}, or !override before it"
-    raise refused(over, message)
+        return override
+    message = (
+        f"{override.kind} cannot be merged into {base.kind} ({base.place}), write {base.kind}, or !override before it"
+    )
+    raise refused(override, message)
 
 
-def _mappings(base: Mapping, over: Mapping, pattern: str) -> Mapping:
+def _mappings(base: Mapping, override: Mapping, pattern: str) -> Mapping:
     merged = {entry.key: entry for entry in base.entries}
-    for entry in over.entries:
+    for entry in override.entries:
         before = merged.get(entry.key)
         if entry.value.tag is Tag.RESET:
             merged.pop(entry.key, None)
@@ -87,8 +88,8 @@ def _mappings(base: Mapping, over: Mapping, pattern: str) -> Mapping:
 
 
 def _unique(node: Sequence, key: Callable[[Node], str]) -> Node:
-    """The list with the last item of each key, where its first one stood."""
+    """Deduplicate a list by `key`, keeping the last item at the position of the first."""
     kept: dict[str, Node] = {}
-    for at, item in enumerate(node.items):
-        kept[key(item) or f"\0{at}"] = item
+    for index, item in enumerate(node.items):
+        kept[key(item) or f"\0{index}"] = item
     return node if len(kept) == len(node.items) else replace(node, items=tuple(kept.values()))

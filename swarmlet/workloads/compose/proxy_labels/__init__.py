@@ -1,1 +1,1 @@
-"""Labels by which people tell Traefik or Caddy where a service answers HTTP, as routes that nodes know."""
+"""Translate Traefik and Caddy container labels into ingress routes."""

@@ -1,9 +1,9 @@
-"""The labels of lucaslorentz/caddy-docker-proxy: `caddy: HOST` and what else a Caddyfile would say of that site.
+"""Translate caddy-docker-proxy labels (`caddy: HOST` and its directives) into ingress routes.
 
 Source: https://github.com/lucaslorentz/caddy-docker-proxy#labels-to-caddyfile-conversion. `caddy_0`, `caddy_1` … are
-sites of their own; numbers before and behind a directive (`0_reverse_proxy`, `handle_1`) only order them.
+separate sites. Numeric prefixes and suffixes of a directive (`0_reverse_proxy`, `handle_1`) only set its order.
 
-As with Traefik, a directive that is not known here may keep strangers out: then nobody answers by these labels.
+As with Traefik, an unknown directive might restrict access, so the service then gets no routes from its labels.
 """
 
 import re
@@ -38,84 +38,85 @@ _PATH = re.compile(r"(/[A-Za-z0-9._~!$&'()+,;=:@%/-]*)?\*?")
 _REDIRECT = re.compile(r"(?P<to>https?://[A-Za-z0-9.:-]+)\{uri\}(?:\s+(?:permanent|temporary|30[12378]))?")
 _WAYS = frozenset({"handle", "handle_path", "redir", "reverse_proxy"})
 _SILENT = frozenset({"log", "tls"})
-"""They say nothing of requests and answers. Certificates look after themselves."""
+"""Directives ignored without a warning. They do not affect requests, and certificates are automatic."""
 _HARMLESS = frozenset({"encode", "handle_errors"})
 
 Site = Mapping[str, Label]
-"""Its directives, with what is below them, by what follows the site's name: `tls`, `handle_1.reverse_proxy`."""
+"""A Caddy site's labels, keyed by the part after the site name, such as `tls` or `handle_1.reverse_proxy`."""
 
 
 class _Way(NamedTuple):
-    """Who answers."""
+    """A Caddy handler, which proxies or redirects the requests for a path."""
 
     path: str
-    """As Caddy matches it."""
+    """The path matcher in Caddy's syntax."""
     changes: Changes
     port: int | None = None
 
 
 def routes_of(labels: Sequence[Label], warn: Warn) -> Iterator[LabelledRoute]:
+    """Yield the ingress routes that a service's Caddy labels define, or none if any site is unsupported."""
     sites: dict[str, dict[str, Label]] = defaultdict(dict)
     for label in labels:
         site, _, directive = label.name.partition(".")
         if _SITE.fullmatch(site):
             sites[site][directive] = label
-    found: list[LabelledRoute] = []
+    routes: list[LabelledRoute] = []
     for name, directives in sites.items():
         if "" not in directives:
-            continue  # options for all sites
+            continue  # global options
         try:
-            found += _routes(directives, warn)
-        except Untold as untold:
-            why = f"since Caddy's site {shown(name)} can't be had: {untold}"
-            warn(directives[""].node, f"nobody answers by these labels, {why}; {INSTEAD}")
+            routes += _routes(directives, warn)
+        except Untold as error:
+            reason = f"since Caddy's site {shown(name)} can't be had: {error}"
+            warn(directives[""].node, f"nobody answers by these labels, {reason}; {INSTEAD}")
             return
-    yield from found
+    yield from routes
 
 
 def _routes(site: Site, warn: Warn) -> Iterator[LabelledRoute]:
-    """Raises `Untold`."""
-    ways, conditions = list[_Way](), EVERYBODY
+    """Yield the routes of one Caddy site. Raises `Untold`."""
+    handlers, conditions = list[_Way](), EVERYBODY
     for path, label in site.items():
-        first, _, below = path.partition(".")
+        first, _, subdirective = path.partition(".")
         directive = _NUMBERS.sub("", first)
         try:
             if directive in _WAYS:
-                ways += _way(directive, _NUMBERS.sub("", below), label, site.get(first))
+                handlers += _way(directive, _NUMBERS.sub("", subdirective), label, site.get(first))
             else:
-                conditions = merged(conditions, _condition(directive, below, label))
-        except NoEffect as without:
-            warn(label.node, f"{label.name} has no effect: {without}")
-    if not ways:
+                conditions = merged(conditions, _condition(directive, subdirective, label))
+        except NoEffect as error:
+            warn(label.node, f"{label.name} has no effect: {error}")
+    if not handlers:
         raise Untold("it names no service to ask")
     if conditions.get("users") == {}:
         raise Untold("it asks for a password, and nobody has one")
     for host, plain in _addresses(site[""].value):
-        for way in ways:
-            place, said = _place(host, way.path), {"plain": plain, **conditions, **way.changes}
-            policy = HttpPolicy(is_exact=place.is_exact, **said)
-            yield LabelledRoute(place, policy, site[""].node, way.port)
+        for handler in handlers:
+            place, settings = _place(host, handler.path), {"plain": plain, **conditions, **handler.changes}
+            policy = HttpPolicy(is_exact=place.is_exact, **settings)
+            yield LabelledRoute(place, policy, site[""].node, handler.port)
 
 
-def _way(directive: str, below: str, label: Label, above: Label | None) -> list[_Way]:
-    """`above`: what stands at the directive itself. Raises `Untold`."""
-    if directive == "redir" and not below:
+def _way(directive: str, subdirective: str, label: Label, parent: Label | None) -> list[_Way]:
+    """Translate a handler directive. `parent` is the label of the directive itself. Raises `Untold`."""
+    if directive == "redir" and not subdirective:
         return [_Way("", {"redirect": _redirected(label)})]
-    if directive == "reverse_proxy" and not below:
+    if directive == "reverse_proxy" and not subdirective:
         return [_proxied(label)]
     if directive == "reverse_proxy":
         raise NoEffect("nodes choose among tasks, and connect to them, in their own way")
-    if below == "reverse_proxy":
-        way = _proxied(label)
-        changes = {**way.changes, "strips_path": directive == "handle_path"}
-        return [way._replace(path=above.value if above else "", changes=changes)]
-    if below:
+    if subdirective == "reverse_proxy":
+        handler = _proxied(label)
+        changes = {**handler.changes, "strips_path": directive == "handle_path"}
+        return [handler._replace(path=parent.value if parent else "", changes=changes)]
+    if subdirective:
         raise Untold(f"nodes don't know {shown(label.name)}")
     return []
 
 
 def _condition(directive: str, below: str, label: Label) -> Changes:
-    """Raises `Untold`."""
+    """Translate a directive that is not a handler into policy changes. Raises `Untold`."""
     if directive in _HARMLESS:
         raise NoEffect("nodes pass answers on as they are")
     if directive in _SILENT and not below.startswith("client_auth"):
@@ -129,42 +130,43 @@ def _condition(directive: str, below: str, label: Label) -> Changes:
     return {}
 
 
-def _addresses(written: str) -> Iterator[tuple[str, PlainHttp]]:
-    """Hosts, and what becomes of plain HTTP there. Raises `Untold`."""
-    for each in re.split(r"[\s,]+", written.strip(" ,")):
-        found = _ADDRESS.fullmatch(each)
-        if found is None or (found["port"] or "443") not in ("80", "443") or (found["path"] or "/").strip("/*"):
-            raise Untold(f"{shown(each)} can't be said, write a host")
-        is_plain = found["scheme"] == "http" or found["port"] == "80"
-        is_any = found["host"] == "" and found["port"] is not None
-        yield "" if is_any else host_of(found["host"]), PlainHttp.SERVE if is_plain else PlainHttp.REDIRECT
+def _addresses(addresses: str) -> Iterator[tuple[str, PlainHttp]]:
+    """Yield each host of a site address list and how it treats plain HTTP. Raises `Untold`."""
+    for address in re.split(r"[\s,]+", addresses.strip(" ,")):
+        match = _ADDRESS.fullmatch(address)
+        if match is None or (match["port"] or "443") not in ("80", "443") or (match["path"] or "/").strip("/*"):
+            raise Untold(f"{shown(address)} can't be said, write a host")
+        is_plain = match["scheme"] == "http" or match["port"] == "80"
+        is_any = match["host"] == "" and match["port"] is not None
+        yield "" if is_any else host_of(match["host"]), PlainHttp.SERVE if is_plain else PlainHttp.REDIRECT
 
 
-def _place(host: str, written: str) -> HostAndPath:
-    """`written`: a path as Caddy matches it: alone, or with `*` all that begins so."""
-    if not _PATH.fullmatch(written):
-        raise Untold(f"{shown(written)} is no path alone, write one like /api/*")
-    path = written.removesuffix("*")
-    return HostAndPath(host, path.rstrip("/") or "/", is_exact=written not in ("", "*") and not written.endswith("*"))
+def _place(host: str, matcher: str) -> HostAndPath:
+    """Convert a Caddy path matcher, which is an exact path or a prefix that ends in `*`."""
+    if not _PATH.fullmatch(matcher):
+        raise Untold(f"{shown(matcher)} is no path alone, write one like /api/*")
+    path = matcher.removesuffix("*")
+    return HostAndPath(host, path.rstrip("/") or "/", is_exact=matcher not in ("", "*") and not matcher.endswith("*"))
 
 
 def _proxied(label: Label) -> _Way:
-    """Raises `Untold`."""
-    found = _UPSTREAMS.fullmatch(label.value.strip())
-    if found is None or found["scheme"] not in (None, "http", "h2c"):
+    """Translate a `reverse_proxy` directive. Raises `Untold`."""
+    match = _UPSTREAMS.fullmatch(label.value.strip())
+    if match is None or match["scheme"] not in (None, "http", "h2c"):
         raise Untold(f"{shown(label.value)} is more than its own tasks by HTTP, write '{{{{upstreams 80}}}}'")
-    port = int(found["port"]) if found["port"] else None
+    port = int(match["port"]) if match["port"] else None
     if port is not None and not 0 < port < 1 << 16:
         raise Untold(f"{port} is no port, write one like 8080")
-    return _Way(found["path"] or "", {"is_http2": found["scheme"] == "h2c"}, port)
+    return _Way(match["path"] or "", {"is_http2": match["scheme"] == "h2c"}, port)
 
 
 def _redirected(label: Label) -> str:
-    found = _REDIRECT.fullmatch(label.value.strip())
-    if found is None:
-        kind = NoEffect if label.value.startswith("/") else Untold  # all other paths are answered as before
+    match = _REDIRECT.fullmatch(label.value.strip())
+    if match is None:
+        # a redirect to a local path leaves other paths unaffected
+        kind = NoEffect if label.value.startswith("/") else Untold
         raise kind(f"{shown(label.value)} can't be said, write 'redirect: https://…' for a host and a path")
-    return found["to"]
+    return match["to"]
 
 
 def _user(name: str, label: Label) -> dict[str, str]:
@@ -178,8 +180,8 @@ def _user(name: str, label: Label) -> dict[str, str]:
 
 
 def _header(name: str, label: Label) -> dict[str, str]:
-    """`-NAME` takes one out."""
+    """Translate a `header` directive. `-NAME` removes the header."""
     bare, value = name.removeprefix("-"), label.value.strip("\"'` ")
-    if fault := header_fault(bare, value):
-        raise NoEffect(fault)
+    if problem := header_fault(bare, value):
+        raise NoEffect(problem)
     return {bare: "" if name.startswith("-") else value}

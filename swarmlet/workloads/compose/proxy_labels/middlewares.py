@@ -1,9 +1,8 @@
-"""What Traefik's middlewares mean for a route here.
+"""Translate Traefik middlewares into route policy settings.
 
-Source: https://doc.traefik.io/traefik/reference/routing-configuration/http/middlewares/overview/.
-
-A middleware that is not known here, or means more than a route can say, may be what keeps strangers out. So a route
-that has one is not answered (`Untold`). Those that only make answers quicker or nicer are left out, with a warning.
+Source: https://doc.traefik.io/traefik/reference/routing-configuration/http/middlewares/overview/. A middleware that is
+unknown or cannot be fully translated might restrict access, so its route is not served (`Untold`). Middlewares that
+only affect performance or presentation are ignored with a warning.
 """
 
 import re
@@ -29,7 +28,7 @@ HARMLESS = frozenset({"circuitbreaker", "compress", "contenttype", "errors", "in
 DIGITS_MAX = 16
 TO_HTTPS = {"plain": PlainHttp.REDIRECT}
 
-# A host that gives way to another, with all that follows: '^https?://www\.(.*)' and 'https://$1'.
+# A redirect to another host that keeps the rest of the URL: '^https?://www\.(.*)' and 'https://$1'.
 _FROM = re.compile(
     r"\^?http(?:s\??|\[s\]\?|\(s\)\?)?:(?:\\?/){2}(?P<www>\(\?:www\\*\.\)\?)?(?P<host>[\w.\\-]*?)(?P<slash>\\?/)?"
     r"\(\.[*+]\)\$?"
@@ -38,7 +37,7 @@ _TO = re.compile(r"(?P<scheme>https?://)(?P<host>[\w.-]*?)(?P<slash>/)?\$(?:1|\{
 
 
 def changes_of(kind: str, options: Labels, place: HostAndPath) -> Changes:
-    """Of a middleware that is no chain. Raises `Untold`."""
+    """Translate one Traefik middleware, other than a chain, into policy changes. Raises `Untold` if unsupported."""
     if kind in HARMLESS:
         raise NoEffect(f"nodes have no '{kind}' (yet), its service has to do without")
     if kind not in _MEANINGS:
@@ -53,32 +52,32 @@ def _redirect_scheme(options: Labels, _: HostAndPath) -> Changes:
 
 
 def _redirect_regex(options: Labels, place: HostAndPath) -> Changes:
-    """The usual forms: from a host to the same one with `www.` before it, or without."""
+    """Translate the common `redirectregex` forms, which add or remove `www.` in the host."""
     regex, replacement = _text(options, "regex"), _text(options, "replacement")
     source, target = _FROM.fullmatch(regex), _TO.fullmatch(replacement)
     if source is None or target is None or bool(source["slash"]) != bool(target["slash"]) or not place.host:
         raise NoEffect(f"{shown(regex)} can't be said, write 'redirect: https://…' for a host and a path")
     before, after = source["host"].replace("\\", ""), target["host"]
     if source["slash"]:
-        goes_to = after if place.host == before else ""
+        target_host = after if place.host == before else ""
     elif source["www"]:
-        goes_to = "" if place.host.startswith("www.") else after + place.host
+        target_host = "" if place.host.startswith("www.") else after + place.host
     else:
-        goes_to = after + place.host.removeprefix(before) if place.host.startswith(before) else ""
-    if goes_to == place.host:
+        target_host = after + place.host.removeprefix(before) if place.host.startswith(before) else ""
+    if target_host == place.host:
         return TO_HTTPS if target["scheme"] == "https://" else {}
-    return {"redirect": target["scheme"] + host_of(goes_to)} if goes_to else {}
+    return {"redirect": target["scheme"] + host_of(target_host)} if target_host else {}
 
 
 def _strip_prefix(options: Labels, place: HostAndPath) -> Changes:
-    prefixes = [each.rstrip("/") for each in _listed(options, "prefixes")]
+    prefixes = [prefix.rstrip("/") for prefix in _listed(options, "prefixes")]
     if place.is_exact or place.path.rstrip("/") not in prefixes:
         raise Untold("a path is taken off only where the rule is for that path: write PathPrefix with the same one")
     return {"strips_path": True}
 
 
 def _basic_auth(options: Labels, _: HostAndPath) -> Changes:
-    users = dict(each.partition(":")[::2] for each in _listed(options, "users"))
+    users = dict(credentials.partition(":")[::2] for credentials in _listed(options, "users"))
     if not users or "" in users or not all(map(BCRYPT.fullmatch, users.values())):
         raise Untold(
             "passwords can be hashed by bcrypt alone: write what 'htpasswd -nB NAME' prints, with each $ twice"
@@ -92,7 +91,7 @@ def _allow_from(options: Labels, _: HostAndPath) -> Changes:
             "whose word counts for a client's address, nodes know from 'ingress.trusted_proxies': remove ipstrategy"
         )
     try:
-        ranges = tuple(str(ip_network(each, strict=False)) for each in _listed(options, "sourcerange"))
+        ranges = tuple(str(ip_network(cidr, strict=False)) for cidr in _listed(options, "sourcerange"))
     except ValueError as error:
         raise Untold(f"{error}, write a range like 192.0.2.0/24") from error
     if not ranges:
@@ -129,27 +128,27 @@ _STRICT = "Strict-Transport-Security"
 
 
 def _headers(options: Labels, _: HostAndPath) -> Changes:
-    asked, answered, changes = dict[str, str](), dict[str, str](), dict[str, Any]()
+    request_headers, response_headers, changes = dict[str, str](), dict[str, str](), dict[str, Any]()
     for name, label in options.items():
         header = label.name.rpartition(".")[2]
         if name.startswith("customrequestheaders."):
-            asked[header] = label.value
+            request_headers[header] = label.value
         elif name.startswith("customresponseheaders."):
-            answered[header] = label.value
+            response_headers[header] = label.value
         elif name in _SWITCHES and is_true(label.value):
-            answered |= dict([_SWITCHES[name]])
+            response_headers |= dict([_SWITCHES[name]])
         elif name in _VALUES:
-            answered[_VALUES[name]] = label.value
+            response_headers[_VALUES[name]] = label.value
         elif name == "stsseconds" and label.value != "0":
             flags = {"stsincludesubdomains": "; includeSubDomains", "stspreload": "; preload"}
-            said = "".join(word for flag, word in flags.items() if is_true(_text(options, flag)))
-            answered[_STRICT] = f"max-age={label.value}{said}"
+            directives = "".join(directive for flag, directive in flags.items() if is_true(_text(options, flag)))
+            response_headers[_STRICT] = f"max-age={label.value}{directives}"
         elif name == "sslredirect" and is_true(label.value):
             changes |= TO_HTTPS
-    for each, value in (*asked.items(), *answered.items()):
-        if fault := header_fault(each, value):
-            raise Untold(fault)
-    changes |= {"request_headers": asked, "response_headers": answered}
+    for header_name, value in (*request_headers.items(), *response_headers.items()):
+        if problem := header_fault(header_name, value):
+            raise Untold(problem)
+    changes |= {"request_headers": request_headers, "response_headers": response_headers}
     if any(name.startswith("accesscontrol") for name in options):
         raise NoEffect(
             "nodes don't answer for a service which other sites may ask it (CORS), it has to itself", changes
@@ -161,15 +160,15 @@ def _text(options: Labels, name: str) -> str:
     return options[name].value.strip() if name in options else ""
 
 
-def _number(options: Labels, name: str, unsaid: int) -> int:
-    written = _text(options, name) or str(unsaid)
-    if not (written.isascii() and written.isdecimal() and len(written) < DIGITS_MAX):
-        raise Untold(f"{shown(written)} is no number, write one like 100")
-    return int(written)
+def _number(options: Labels, name: str, default: int) -> int:
+    digits = _text(options, name) or str(default)
+    if not (digits.isascii() and digits.isdecimal() and len(digits) < DIGITS_MAX):
+        raise Untold(f"{shown(digits)} is no number, write one like 100")
+    return int(digits)
 
 
 def _listed(options: Labels, name: str) -> list[str]:
-    return [each for part in _text(options, name).split(",") if (each := part.strip())]
+    return [item for part in _text(options, name).split(",") if (item := part.strip())]
 
 
 _MEANINGS: Mapping[str, Callable[[Labels, HostAndPath], Changes]] = {

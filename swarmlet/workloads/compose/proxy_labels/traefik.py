@@ -1,11 +1,11 @@
-"""Traefik's labels: routers with their rules, the service that each asks, and the middlewares before it.
+"""Translate Traefik labels (routers, services and middlewares) into ingress routes.
 
 Source: https://doc.traefik.io/traefik/reference/routing-configuration/other-providers/docker/.
 
-- Two routers of one place are one route: mostly the second one sends HTTP to HTTPS.
-- Entry points have names that people choose. Which of them are for everybody, and which for HTTPS, the usual ones say.
-- Where a router can't be had, none of the service's is: another one, for more paths or without TLS, might let in whom
-  that one keeps out.
+- Two routers for the same host and path become one route. The second usually redirects HTTP to HTTPS.
+- Users choose entry point names, so common names are used to guess which are public and which are HTTPS.
+- If one router is unsupported, the service gets no routes: a broader or non-TLS router might admit clients that the
+  unsupported one blocks.
 """
 
 import re
@@ -36,14 +36,14 @@ from swarmlet.workloads.compose.proxy_labels.words import (
 PREFIX = "traefik."
 ENABLE = f"{PREFIX}enable"
 CHAIN_MAX = 50
-"""Middlewares of one router, those of chains included."""
+"""Maximum number of middlewares per router, including the members of chains."""
 _FOR_ALL, _FOR_SOME = re.compile(r"web|http|secure|80|443"), re.compile(r"intern|lan|local|private|vpn|admin")
 _SECURE = re.compile(r"secure|https|tls|ssl|443")
 _SENDS_ELSEWHERE, _KEEPS_OUT = (
     re.compile(r"redirect|^(force-?|to-?)?https(-?only)?(@|$)"),
     re.compile(r"auth|login|sso"),
 )
-"""Middlewares that are called so, and are in no file that is known here."""
+"""Name patterns for guessing the purpose of middlewares that are defined outside the Compose file."""
 _INTERNAL = "@internal"
 
 
@@ -56,23 +56,25 @@ class _Router(Struct):
         return (self.labels.get("rule") or next(iter(self.labels.values()))).node
 
     def listed(self, name: str) -> list[str]:
-        """Names, without the provider that Traefik has them from."""
-        written = self.labels[name].value.lower() if name in self.labels else ""
-        return [each.strip() for each in written.split(",") if each.strip()]
+        """Return the items of a comma-separated router option, in lower case."""
+        value = self.labels[name].value.lower() if name in self.labels else ""
+        return [item.strip() for item in value.split(",") if item.strip()]
 
     @property
     def entries(self) -> list[str]:
-        """Its entry points that are for everybody. Raises `NoEffect` where it has others alone."""
-        written = self.listed("entrypoints")
-        found = [each for each in written if _FOR_ALL.search(each) and not _FOR_SOME.search(each)]
-        if written and not found:
-            raise NoEffect(f"its entry point {shown(written[0])} may not be for everybody")
-        return found
+        """The router's public entry points. Raises `NoEffect` if it has only private ones."""
+        names = self.listed("entrypoints")
+        public = [name for name in names if _FOR_ALL.search(name) and not _FOR_SOME.search(name)]
+        if names and not public:
+            raise NoEffect(f"its entry point {shown(names[0])} may not be for everybody")
+        return public
 
     @property
     def plain(self) -> PlainHttp:
-        """What becomes of plain HTTP, by the router itself. That it is answered is never certain: many send all of it
-        to HTTPS where Traefik is started."""
+        """How the router itself treats plain HTTP.
+
+        The labels never prove that plain HTTP is served, because Traefik's static configuration often redirects it.
+        """
         is_secure = self.has_tls or (self.entries and all(map(_SECURE.search, self.entries)))
         return PlainHttp.REDIRECT if is_secure else PlainHttp.AUTO
 
@@ -83,51 +85,54 @@ class _Router(Struct):
 
     @property
     def has_tls(self) -> bool:
-        found = (label for name, label in self.labels.items() if name == "tls" or name.startswith("tls."))
-        return any(label.value != "false" for label in found)
+        tls_labels = (label for name, label in self.labels.items() if name == "tls" or name.startswith("tls."))
+        return any(label.value != "false" for label in tls_labels)
 
 
 Groups = Mapping[str, Labels]
-"""What the labels say of each router, service or middleware, by its name."""
+"""The options of each Traefik router, service or middleware, by its name."""
 
 
 def grouped(labels: Iterable[Label], kind: str) -> Groups:
-    """`kind`: `routers`, `services` or `middlewares`."""
-    found: dict[str, dict[str, Label]] = defaultdict(dict)
+    """Group Traefik's HTTP labels by object name. `kind` is `routers`, `services` or `middlewares`."""
+    groups: dict[str, dict[str, Label]] = defaultdict(dict)
     start = f"{PREFIX}http.{kind}."
     for label in labels:
         if label.name.lower().startswith(start):
             name, _, option = label.name[len(start) :].partition(".")
-            found[name.lower()][option.lower()] = label._replace(name=option)
-    return found
+            groups[name.lower()][option.lower()] = label._replace(name=option)
+    return groups
 
 
 def routes_of(labels: Sequence[Label], middlewares: Groups, warn: Warn) -> Iterator[LabelledRoute]:
-    """`labels`: of one service. `middlewares`: of the whole file, since most are declared once."""
+    """Yield the ingress routes that a service's Traefik labels define.
+
+    `middlewares` come from the whole file, because most are declared once and shared.
+    """
     routers = [_Router(name, options) for name, options in grouped(labels, "routers").items()]
     services = grouped(labels, "services")
-    found: dict[HostAndPath, LabelledRoute] = {}
-    # Where two routers have one place, the one for HTTPS says most.
-    for router in sorted(routers, key=lambda each: each.is_plain_alone):
+    routes: dict[HostAndPath, LabelledRoute] = {}
+    # If two routers match the same host and path, the HTTPS router takes precedence.
+    for router in sorted(routers, key=lambda router: router.is_plain_alone):
         try:
             for route in _routes(router, services, middlewares, warn):
-                known = found.get(route.place)
-                if known is None and router.is_plain_alone and route.policy.plain is PlainHttp.REDIRECT:
+                existing = routes.get(route.place)
+                if existing is None and router.is_plain_alone and route.policy.plain is PlainHttp.REDIRECT:
                     raise NoEffect("it sends clients to HTTPS, where no other router of the service answers")
-                found[route.place] = known.with_plain(route.policy.plain) if known else route
-        except NoEffect as without:
-            warn(router.node, f"Traefik's router {shown(router.name)} has no effect: {without}")
-        except Untold as untold:
-            why = f"since Traefik's router {shown(router.name)} can't be had: {untold}"
-            warn(router.node, f"nobody answers by these labels, {why}; {INSTEAD}")
+                routes[route.place] = existing.with_plain(route.policy.plain) if existing else route
+        except NoEffect as error:
+            warn(router.node, f"Traefik's router {shown(router.name)} has no effect: {error}")
+        except Untold as error:
+            reason = f"since Traefik's router {shown(router.name)} can't be had: {error}"
+            warn(router.node, f"nobody answers by these labels, {reason}; {INSTEAD}")
             return
-    yield from found.values()
+    yield from routes.values()
     if not routers:
         _warn_of_none(labels, warn)
 
 
 def _warn_of_none(labels: Sequence[Label], warn: Warn) -> None:
-    """The labels name no place, and Traefik would answer all the same."""
+    """Warn about labels that Traefik would act on although they define no HTTP router."""
     for label in labels:
         name = label.name.lower()
         if name.startswith((f"{PREFIX}tcp.", f"{PREFIX}udp.")):
@@ -137,35 +142,35 @@ def _warn_of_none(labels: Sequence[Label], warn: Warn) -> None:
 
 
 def _routes(router: _Router, services: Groups, middlewares: Groups, warn: Warn) -> list[LabelledRoute]:
-    """Raises `Untold`."""
+    """Return the routes of one router. Raises `Untold`."""
     if "rule" not in router.labels:
         raise NoEffect(f"it has no rule; {INSTEAD}")
     if "priority" in router.labels:
         warn(router.node, "priorities of Traefik's routers have no effect, the most exact rule wins")
     if "tls.options" in router.labels:
         raise Untold("it has options for TLS, which may ask clients for certificates")
-    asked = _service(router, services)
-    used, found = list(_chained(router.listed("middlewares"), middlewares)), list[LabelledRoute]()
+    service_options = _service(router, services)
+    middleware_names, routes = list(_chained(router.listed("middlewares"), middlewares)), list[LabelledRoute]()
     for place in places_of(router.labels["rule"].value):
-        changes: Changes = {"is_exact": place.is_exact, "plain": router.plain, **_of_service(asked)}
-        for name in used:
+        changes: Changes = {"is_exact": place.is_exact, "plain": router.plain, **_of_service(service_options)}
+        for name in middleware_names:
             try:
-                meaning = _meaning(name, middlewares, place, router)
-            except NoEffect as without:
-                warn(router.node, f"Traefik's middleware {shown(name)} has no effect: {without}")
-                meaning = without.changes
-            if changes.keys() & meaning.keys() & {"users", "allow_from"}:
+                middleware_changes = _meaning(name, middlewares, place, router)
+            except NoEffect as error:
+                warn(router.node, f"Traefik's middleware {shown(name)} has no effect: {error}")
+                middleware_changes = error.changes
+            if changes.keys() & middleware_changes.keys() & {"users", "allow_from"}:
                 raise Untold("two of its middlewares keep people out, write one that says what both do")
-            changes = merged(changes, meaning)
+            changes = merged(changes, middleware_changes)
         if _INTERNAL in "".join(router.listed("service")) and not changes.get("redirect"):
             raise NoEffect("it is for Traefik's own pages")
-        port = asked.get("loadbalancer.server.port")
-        found.append(LabelledRoute(place, HttpPolicy(**changes), router.node, port_number(port) if port else None))
-    return found
+        port = service_options.get("loadbalancer.server.port")
+        routes.append(LabelledRoute(place, HttpPolicy(**changes), router.node, port_number(port) if port else None))
+    return routes
 
 
 def _service(router: _Router, services: Groups) -> Labels:
-    """The one that the router names, or the only one."""
+    """Return the options of the Traefik service that the router names, or of the only service."""
     names = router.listed("service")
     if not names:
         if len(services) > 1 and router.name not in services:
@@ -178,7 +183,7 @@ def _service(router: _Router, services: Groups) -> Labels:
 
 
 def _of_service(labels: Labels) -> Changes:
-    """Raises `Untold`."""
+    """Translate a Traefik service's options into policy changes. Raises `Untold`."""
     scheme = labels["loadbalancer.server.scheme"].value.lower() if "loadbalancer.server.scheme" in labels else "http"
     if scheme not in ("http", "h2c"):
         raise Untold(f"nodes ask services by http or h2c, and not by {shown(scheme)}")
@@ -187,22 +192,22 @@ def _of_service(labels: Labels) -> Changes:
 
 
 def _chained(names: Iterable[str], middlewares: Groups) -> Iterator[str]:
-    """In their order, with the members of chains in these ones' place. Raises `Untold`."""
-    left, count = list(names)[::-1], 0
-    while left:
+    """Yield middleware names in order, expanding chains into their members. Raises `Untold`."""
+    pending, count = list(names)[::-1], 0
+    while pending:
         count += 1
         if count > CHAIN_MAX:
             raise Untold(f"it has more than {CHAIN_MAX} middlewares")
-        name = left.pop().removesuffix("@docker").removesuffix("@swarm")
+        name = pending.pop().removesuffix("@docker").removesuffix("@swarm")
         chain = middlewares.get(name, {}).get("chain.middlewares")
         if chain is None:
             yield name
         else:
-            left += [each.strip().lower() for each in chain.value.split(",")][::-1]
+            pending += [member.strip().lower() for member in chain.value.split(",")][::-1]
 
 
 def _meaning(name: str, middlewares: Groups, place: HostAndPath, router: _Router) -> Changes:
-    """Raises `Untold`."""
+    """Look up a middleware by name and translate it into policy changes. Raises `Untold`."""
     labels = middlewares.get(name)
     if labels is None:
         if not _SENDS_ELSEWHERE.search(name) or _KEEPS_OUT.search(name):

@@ -1,7 +1,7 @@
-"""The language of Traefik's rules: Host(`a.example`) && (PathPrefix(`/x`) || Path(`/y`)).
+"""Parse Traefik router rules, such as Host(`a.example`) && (PathPrefix(`/x`) || Path(`/y`)).
 
-Source: https://doc.traefik.io/traefik/reference/routing-configuration/http/routing/rules-and-priority/.
-A rule becomes all places for which it holds, where it speaks of hosts and paths alone.
+Source: https://doc.traefik.io/traefik/reference/routing-configuration/http/routing/rules-and-priority/. A rule expands
+to all the host and path pairs that it matches. Only host and path matchers are supported.
 """
 
 import re
@@ -14,67 +14,67 @@ from swarmlet.workloads.compose.service.ingress import ROUTES_MAX, is_below
 ANYWHERE = HostAndPath()
 _WORD = re.compile(r"\s*(&&|\|\||[()!,]|[A-Za-z]+|`[^`]*`|\"[^\"]*\")")
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&'()+,;=:@%/-]*")
-# The usual patterns: all names, or those below one: '{any:.+}', '^[a-z0-9-]+\.example\.org$'.
+# The common patterns for any host or any subdomain: '{any:.+}', '^[a-z0-9-]+\.example\.org$'.
 _PATTERN = re.compile(r"\^?(?:\{\w+:)?(?:\.|\[[^\]]+\])[+*]\}?(?:\\*\.(?P<parent>[A-Za-z0-9.\\-]+))?\$?")
 _DEPTH_MAX = 20
 
 
 def places_of(rule: str) -> tuple[HostAndPath, ...]:
-    """Raises `Untold`."""
-    words = list(_words(rule))
-    places = _Reader(words).all_of_it()
+    """Return the host and path pairs that a Traefik rule matches. Raises `Untold` if the rule is unsupported."""
+    tokens = list(_words(rule))
+    places = _Reader(tokens).all_of_it()
     if not places:
         raise Untold(f"no request fits {shown(rule)}, write one host and path")
     return tuple(dict.fromkeys(places))
 
 
 def _words(rule: str) -> Iterator[str]:
-    at = 0
-    while rule[at:].strip():
-        found = _WORD.match(rule, at)
-        if found is None:
+    offset = 0
+    while rule[offset:].strip():
+        match = _WORD.match(rule, offset)
+        if match is None:
             raise Untold(f"{shown(rule)} is no rule, write one like Host(`shop.example.org`)")
-        yield found[1]
-        at = found.end()
+        yield match[1]
+        offset = match.end()
 
 
 class _Reader:
-    """Of one rule; `&&` binds before `||`."""
+    """A recursive-descent parser for one rule. `&&` binds tighter than `||`."""
 
-    def __init__(self, words: list[str]) -> None:
-        self._words = words[::-1]
+    def __init__(self, tokens: list[str]) -> None:
+        self._words = tokens[::-1]
         self._depth = 0
 
     def all_of_it(self) -> list[HostAndPath]:
-        found = self._either()
+        matchers = self._either()
         if self._words:
             raise self._unexpected()
-        return found
+        return matchers
 
     def _either(self) -> list[HostAndPath]:
         self._depth += 1
         if self._depth > _DEPTH_MAX:
             raise Untold("a rule has too many brackets in each other, write a simpler one")
-        found = self._both()
+        matchers = self._both()
         while self._takes("||"):
-            found += self._both()
+            matchers += self._both()
         self._depth -= 1
-        return found
+        return matchers
 
     def _both(self) -> list[HostAndPath]:
-        found = self._one()
+        matchers = self._one()
         while self._takes("&&"):
             others = self._one()
-            if len(found) * len(others) > ROUTES_MAX:
+            if len(matchers) * len(others) > ROUTES_MAX:
                 raise Untold(f"a rule has more than {ROUTES_MAX} hosts and paths, write several")
-            found = [both for one in found for other in others if (both := _together(one, other)) is not None]
-        return found
+            matchers = [both for left in matchers for right in others if (both := _together(left, right)) is not None]
+        return matchers
 
     def _one(self) -> list[HostAndPath]:
         if self._takes("("):
-            found = self._either()
+            matchers = self._either()
             self._must_have(")")
-            return found
+            return matchers
         matcher = self._next()
         if matcher == "!":
             raise Untold("what a rule excludes can't be said (yet), write the paths that are meant")
@@ -90,19 +90,19 @@ class _Reader:
             raise Untold("a rule breaks off, write one like Host(`shop.example.org`)")
         return self._words.pop()
 
-    def _takes(self, word: str) -> bool:
-        if not self._words or self._words[-1] != word:
+    def _takes(self, token: str) -> bool:
+        if not self._words or self._words[-1] != token:
             return False
         self._words.pop()
         return True
 
-    def _must_have(self, word: str) -> None:
-        if not self._takes(word):
+    def _must_have(self, token: str) -> None:
+        if not self._takes(token):
             raise self._unexpected()
 
     def _unexpected(self) -> Untold:
-        there = shown(self._words[-1]) if self._words else "its end"
-        return Untold(f"a rule can't be read at {there}, write one like Host(`shop.example.org`)")
+        position = shown(self._words[-1]) if self._words else "its end"
+        return Untold(f"a rule can't be read at {position}, write one like Host(`shop.example.org`)")
 
 
 def _place(matcher: str, value: str) -> HostAndPath:
@@ -123,11 +123,11 @@ def _place(matcher: str, value: str) -> HostAndPath:
     raise Untold(f"{shown(matcher)} in a rule can't be said (yet), write hosts and paths alone")
 
 
-def _together(one: HostAndPath, other: HostAndPath) -> HostAndPath | None:
-    """Where both hold; None: nowhere."""
-    if one.host and other.host and one.host != other.host:
+def _together(left: HostAndPath, right: HostAndPath) -> HostAndPath | None:
+    """Return the intersection of two host and path matchers, or None if it is empty."""
+    if left.host and right.host and left.host != right.host:
         return None
-    for narrow, wide in ((one, other), (other, one)):
+    for narrow, wide in ((left, right), (right, left)):
         if not wide.is_exact and is_below(narrow.path, wide.path, is_exact=False):
-            return narrow._replace(host=one.host or other.host)
-    return one._replace(host=one.host or other.host) if one[1:] == other[1:] else None
+            return narrow._replace(host=left.host or right.host)
+    return left._replace(host=left.host or right.host) if left[1:] == right[1:] else None

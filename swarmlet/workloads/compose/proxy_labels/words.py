@@ -1,4 +1,4 @@
-"""What the labels of all proxies have in common."""
+"""Types and helpers shared by the Traefik and Caddy label translators."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -12,26 +12,30 @@ from swarmlet.workloads.compose.service.ingress import HOST
 
 INSTEAD = "write 'x-swarmlet: ingress' for what is to be answered"
 Changes = Mapping[str, Any]
-"""Of `HttpPolicy`."""
+"""Values for fields of `HttpPolicy`, by field name."""
 EVERYBODY: Changes = {}
-"""What a policy says by itself."""
+"""No changes, which leaves the default policy."""
 Warn = Callable[[Node, str], None]
 
 
 class Label(NamedTuple):
+    """A container label and the YAML node that defines it."""
+
     name: str
-    """As it is written. Traefik does not tell capitals from small letters."""
+    """The name as written. Traefik treats it as case-insensitive."""
     value: str
     node: Node
 
 
 Labels = Mapping[str, Label]
-"""By what is left of their names, in small letters."""
+"""Labels keyed by the rest of their name after the group prefix, in lower case."""
 
 
 class HostAndPath(NamedTuple):
+    """The host and the path (exact or prefix) that an HTTP route matches."""
+
     host: str = ""
-    """Empty: any."""
+    """The host name, or "" for any host."""
     path: str = "/"
     is_exact: bool = False
 
@@ -40,52 +44,55 @@ class HostAndPath(NamedTuple):
 
 
 class Untold(SwarmletError):
-    """A label means something that no node does. Says what, and what to write instead."""
+    """A proxy label needs a feature that swarmlet lacks. The message names it and an alternative."""
 
 
 class NoEffect(Untold):
-    """Without it a service answers the same people, if not in the same way."""
+    """An unsupported proxy label that is safe to ignore, because it does not restrict access."""
 
     def __init__(self, problem: str, changes: Changes = EVERYBODY) -> None:
-        """`changes`: what it means all the same."""
+        """Create the error. `changes` holds the part of the label that can still be applied."""
         super().__init__(problem)
         self.changes = changes
 
 
 class LabelledRoute(Struct, frozen=True):
+    """An ingress route derived from Traefik or Caddy labels."""
+
     place: HostAndPath
     policy: HttpPolicy
     node: Node
-    """The label that asks for it."""
+    """The YAML node of the label that defines the route."""
     port: int | None = None
-    """None: no label says."""
+    """The container port, or None if no label specifies one."""
 
     def route(self, port: int) -> HttpRoute:
-        """`port`: where none is said."""
+        """Convert to an `HttpRoute`, using `port` if the labels specify none."""
         return HttpRoute(host=self.place.host, path=self.place.path, port=self.port or port, policy=self.policy)
 
     def with_plain(self, plain: PlainHttp) -> "LabelledRoute":
+        """Return a copy with a different treatment of plain HTTP."""
         policy = self.policy.model_copy(update={"plain": plain})
         return LabelledRoute(self.place, policy, self.node, self.port)
 
 
 def merged(before: Changes, changes: Changes) -> Changes:
-    """What two conditions say of the same headers or users is added up."""
+    """Merge two sets of policy changes. Header and user mappings are combined; other values are replaced."""
     both = {name: {**before.get(name, {}), **value} for name, value in changes.items() if isinstance(value, dict)}
     return {**before, **changes, **both}
 
 
-def host_of(written: str) -> str:
-    """Raises `Untold`."""
-    host = written.strip().lower().removesuffix(".")
+def host_of(text: str) -> str:
+    """Normalize a host name from a label. Raises `Untold` if it is invalid."""
+    host = text.strip().lower().removesuffix(".")
     if not HOST.fullmatch(host):
-        problem = f"{shown(written)} is no host name" if host else "a host is empty (a variable that is not set?)"
+        problem = f"{shown(text)} is no host name" if host else "a host is empty (a variable that is not set?)"
         raise Untold(f"{problem}, write one like shop.example.org")
     return host
 
 
 def port_number(label: Label) -> int:
-    """Raises `Untold`."""
+    """Parse a label's value as a port number. Raises `Untold` if it is invalid."""
     number = int(label.value) if label.value.isascii() and label.value.isdecimal() and len(label.value) < 6 else 0
     if not 0 < number < 1 << 16:
         raise Untold(f"{shown(label.value)} is no port, write one like 8080")
@@ -93,4 +100,5 @@ def port_number(label: Label) -> int:
 
 
 def is_true(value: str) -> bool:
+    """Return whether a label value means boolean true."""
     return value.strip().lower() in ("true", "1", "t")

@@ -1,1 +1,1 @@
-"""A service's keys, a file a concept: what Compose allows, what is read of it, and what that means together."""
+"""The keys of a Compose service and their conversion to a service spec, with one module per topic."""

@@ -1,12 +1,11 @@
-"""`x-swarmlet`, what Compose has no words for: rollouts, jobs, autoscaling and more; and what `deploy` says of updates.
+"""Parse a service's `x-swarmlet` extension (rollouts, jobs, autoscaling and more) and `deploy.update_config`.
 
-Compose's own defaults of an update (stop-first, one at a time, a pause on failure) hold in an `update_config` that is
-there; without one a service is updated start-first, a third at a time, and rolled back on failure. Decision record
-0047.
+If `update_config` is present, Compose's defaults apply: stop-first, one task at a time, pause on failure. Without it, a
+service is updated start-first, a third at a time, and rolled back on failure.
 
-`job:` or `deploy.mode: replicated-job` or `global-job` make a service work which ends. `deploy.replicas` says how many
-completions, as in Docker Swarm, unless the section does. A task of a job is never started again by its node;
-`restart_policy` says how often a completion is tried again, unless the section does.
+A service is a job if it has `job:` or its `deploy.mode` is `replicated-job` or `global-job`. As in Docker Swarm,
+`deploy.replicas` sets the number of completions and `restart_policy` the number of retries, unless `job:` sets them. A
+node never restarts a job's task itself.
 """
 
 import re
@@ -56,6 +55,8 @@ _number = read.integer(0, HISTORY_MAX)
 
 
 class UpdateConfig(Section[UpdatePolicy]):
+    """The keys of `deploy.update_config`, which controls rolling updates."""
+
     model = UpdatePolicy
     order = key(read.one_of(Order.START_FIRST, Order.STOP_FIRST), Order.STOP_FIRST)
     parallelism = key(read.integer(0, REPLICAS_MAX), 1)
@@ -66,17 +67,17 @@ class UpdateConfig(Section[UpdatePolicy]):
 
 
 class RollbackConfig(UpdateConfig):
-    """A rollback that fails is not rolled back."""
+    """The keys of `deploy.rollback_config`. A failed rollback cannot itself be rolled back."""
 
     failure_action = key(read.one_of(FailureAction.CONTINUE, FailureAction.PAUSE), FailureAction.PAUSE)
 
 
 def _steps(node: Node) -> tuple[int, ...]:
-    written = read.sequence(node).items
-    if not 1 <= len(written) <= CANARY_STEPS_MAX:
-        raise refused(node, f"has {len(written)} steps, write 1 to {CANARY_STEPS_MAX}, like [10%, 50%]")
-    steps = tuple(map(_STEP, written))
-    if any(one >= other for one, other in pairwise(steps)):
+    step_nodes = read.sequence(node).items
+    if not 1 <= len(step_nodes) <= CANARY_STEPS_MAX:
+        raise refused(node, f"has {len(step_nodes)} steps, write 1 to {CANARY_STEPS_MAX}, like [10%, 50%]")
+    steps = tuple(map(_STEP, step_nodes))
+    if any(step >= next_step for step, next_step in pairwise(steps)):
         raise refused(node, "must rise from step to step, write them like [10%, 50%]")
     return steps
 
@@ -92,6 +93,8 @@ def _percentile(node: Node) -> float:
 
 
 class AnalysisFields(Section[CanaryAnalysis]):
+    """The error rate and latency thresholds under `x-swarmlet.rollout.canary.analysis`."""
+
     model = CanaryAnalysis
     error_percent_max = key(_error_rate, _ANALYSIS.error_percent_max, name="max_error_rate")
     latency_s_max = key(read.positive_duration, _ANALYSIS.latency_s_max, name="max_latency")
@@ -99,11 +102,14 @@ class AnalysisFields(Section[CanaryAnalysis]):
     requests_min = key(read.integer(1, REQUESTS_MAX), _ANALYSIS.requests_min, name="min_requests")
 
     def check(self) -> None:
+        """Reject a latency percentile without a latency limit."""
         if not self.has("max_latency"):
             self.refuse("percentile", "only means something beside a limit, write 'max_latency: 500ms' or remove this")
 
 
 class CanaryFields(Section[Canary]):
+    """The keys of `x-swarmlet.rollout.canary`."""
+
     model = Canary
     steps = needed(_steps, "[10%, 50%]")
     hold_s = key(lambda node: None if read.text(node) == "manual" else read.duration(node), None, name="hold")
@@ -111,27 +117,33 @@ class CanaryFields(Section[Canary]):
 
 
 class RolloutFields(Fields):
+    """The keys of `x-swarmlet.rollout`."""
+
     blue_green = key(lambda node: read.one_of("rolling", "blue-green")(node) == "blue-green", False, name="strategy")
     canary = key(CanaryFields.read, None)
     patience_s = key(read.duration, _ROLLOUT.patience_s, name="patience")
     deadline_s = key(read.positive_duration, _ROLLOUT.deadline_s, name="deadline")
 
     def check(self) -> None:
+        """Reject canary steps in a blue-green rollout."""
         if self.canary is not None and self.blue_green:
             message = "is blue-green, which switches all at once, and has canary steps: remove one of the two"
             raise refused(self.node, message)
 
     def policy(self, update: UpdatePolicy | None, rollback: UpdatePolicy | None) -> RolloutPolicy:
+        """Build the rollout policy from these keys and the update and rollback settings of `deploy`."""
         return self.built(RolloutPolicy, update=update or _ROLLOUT.update, rollback=rollback)
 
 
 class HistoryFields(Fields):
+    """The numbers of succeeded and failed job runs to keep (`x-swarmlet.job.history`)."""
+
     succeeded = key(_number, _JOB.history_succeeded)
     failed = key(_number, _JOB.history_failed)
 
 
 def _history(node: Node, reading: StackReading) -> tuple[int, int]:
-    """One number for both kinds of runs, or one for each."""
+    """Parse the numbers of succeeded and failed runs to keep. A single number applies to both."""
     if not isinstance(node, Mapping):
         return _number(node), _number(node)
     history = HistoryFields(node, reading)
@@ -152,6 +164,8 @@ def _time_zone(node: Node) -> str:
 
 
 class JobFields(Fields):
+    """The keys of `x-swarmlet.job`."""
+
     completions = key(read.integer(1, COMPLETIONS_MAX), None)
     parallelism = key(read.integer(1, COMPLETIONS_MAX), 0)
     retries = key(read.integer(0, RETRIES_MAX), None)
@@ -163,13 +177,14 @@ class JobFields(Fields):
     history = key(_history, (_JOB.history_succeeded, _JOB.history_failed), below=HistoryFields)
 
     def check(self) -> None:
+        """Reject keys that only apply to scheduled jobs if there is no schedule."""
         if not self.has("schedule"):
             for name in ("time_zone", "concurrency"):
                 message = "only means something beside a schedule, write 'schedule: \"30 2 * * *\"' or remove this"
                 self.refuse(name, message)
 
     def policy(self, mode: Mode, replicas: int | None, restart: RestartPolicy | None) -> JobPolicy:
-        """With what the service's other keys say; None where they say nothing."""
+        """Build the job policy, taking defaults from the service's `replicas` and `restart` (None if unset)."""
         if self.completions is not None and mode is Mode.GLOBAL:
             message = "a global job is done once on every node, remove this or write 'mode: replicated-job'"
             self.refuse("completions", message)
@@ -194,22 +209,24 @@ def _retries(restart: RestartPolicy | None) -> int:
 
 
 def _target_average(node: Node) -> float:
-    found = read.decimal(TARGET_MAX)(node)
-    if not found:
+    target = read.decimal(TARGET_MAX)(node)
+    if not target:
         raise refused(node, "cannot be 0, write what one task may have, like 10")
-    return found
+    return target
 
 
 def _labels(node: Node) -> dict[str, str]:
-    found: dict[str, str] = {}
+    labels: dict[str, str] = {}
     for pair in read.pairs(node):
         if not _LABEL_NAME.fullmatch(pair.name) or pair.value is None:
             raise refused(pair.node, f"{shown(pair.name)} is no label, write NAME: value")
-        found[pair.name] = pair.value
-    return found
+        labels[pair.name] = pair.value
+    return labels
 
 
 class Prometheus(Section[PrometheusMetric]):
+    """The keys of a Prometheus metric that the autoscaler scrapes from each task."""
+
     model = PrometheusMetric
     port = needed(read.port_number, "9100")
     path = key(http_path, "/metrics")
@@ -219,6 +236,8 @@ class Prometheus(Section[PrometheusMetric]):
 
 
 class Metric(Section[PrometheusMetric]):
+    """An item of `x-swarmlet.autoscale.metrics`."""
+
     prometheus = needed(Prometheus.read, "{port: 9100, name: …, target_average: 10}")
 
 
@@ -232,11 +251,14 @@ def _metrics(node: Node, reading: StackReading) -> tuple[PrometheusMetric, ...]:
 
 
 class Policy(Section[ScalePolicy]):
+    """The keys of a scaling policy, which limits the change in replicas per period."""
+
     percent = key(read.integer(1, 10_000), 0)
     tasks = key(read.integer(1, REPLICAS_MAX), 0)
     period_s = key(read.at_most(read.positive_duration, autoscale.PERIOD_S_MAX), 15.0, name="period")
 
     def meaning(self) -> ScalePolicy:
+        """Build the scaling policy, which must set either `percent` or `tasks`."""
         if self.has("percent") == self.has("tasks"):
             raise self.lack("must say one of the two, write 'percent: 100' or 'tasks: 4'")
         return self.built(ScalePolicy)
@@ -250,16 +272,21 @@ def _policies(node: Node, reading: StackReading) -> tuple[ScalePolicy, ...]:
 
 
 class Pace(Fields):
+    """The keys of `scale_up` or `scale_down`, which control how fast the autoscaler acts."""
+
     stabilization_s = key(read.at_most(read.duration, autoscale.STABILIZATION_S_MAX), None, name="stabilization")
     policies = key(_policies, None, below=Policy, suffix="[]")
     select = key(read.one_of(*Select), Select.MAX)
 
-    def rules(self, unsaid: ScalingRules) -> ScalingRules:
-        said = {"stabilization_s": self.stabilization_s, "policies": self.policies, "select": self.select}
-        return unsaid.model_copy(update={name: value for name, value in said.items() if value is not None})
+    def rules(self, defaults: ScalingRules) -> ScalingRules:
+        """Build the scaling rules, taking unset values from `defaults`."""
+        overrides = {"stabilization_s": self.stabilization_s, "policies": self.policies, "select": self.select}
+        return defaults.model_copy(update={name: value for name, value in overrides.items() if value is not None})
 
 
 class AutoscaleFields(Section[Autoscale]):
+    """The keys of `x-swarmlet.autoscale`."""
+
     replicas_min = key(read.integer(1, REPLICAS_MAX), 1, name="min")
     replicas_max = needed(read.integer(1, REPLICAS_MAX), "10", name="max")
     cpu_percent = key(_SHARE, 0, name="cpu")
@@ -270,6 +297,7 @@ class AutoscaleFields(Section[Autoscale]):
     scale_down = part(Pace)
 
     def meaning(self) -> Autoscale:
+        """Build the autoscaling settings, which need valid bounds and at least one metric."""
         least, most = self.replicas_min, self.replicas_max
         if most < least:
             raise refused(self.node, f"max is {most} and min is {least}, write a max that is at least min")
@@ -287,10 +315,14 @@ def _max_unavailable(node: Node) -> MaxUnavailable:
 
 
 class ScaleToZero(Fields):
+    """The keys of `x-swarmlet.scale_to_zero`."""
+
     idle_s = key(read.at_least(read.duration, IDLE_S_MIN), 600.0, name="idle")
 
 
 class Balance(Section[Balancing]):
+    """The load balancing keys under `x-swarmlet.balance`."""
+
     model = Balancing
     prefer = key(read.one_of(*Nearness), None)
     sticky = key(read.boolean, False)
@@ -299,11 +331,14 @@ class Balance(Section[Balancing]):
     weight_label = key(read.string, "")
 
     def check(self) -> None:
+        """Reject a balancing method if sessions are sticky by client address."""
         if self.sticky:
             self.refuse("method", "has no say where the client's address decides, remove this or 'sticky'")
 
 
 class ConnectionFields(Fields):
+    """The connection limits and timeouts under `x-swarmlet.connections`."""
+
     count_max = key(read.integer(1, CONNECTIONS_MAX), 0, name="max")
     idle_s = key(read.at_least(read.duration, 1.0), 0.0, name="idle")
     udp_idle_s = key(read.at_least(read.duration, 1.0), 0.0, name="udp_idle")
@@ -311,7 +346,7 @@ class ConnectionFields(Fields):
 
 
 class Extension(Fields):
-    """`x-swarmlet`: what Compose has no words for."""
+    """The keys of a service's `x-swarmlet` section, for features that Compose lacks."""
 
     pod = key(_POD, "")
     health = key(HealthProbe.read, None)

@@ -1,6 +1,6 @@
-"""`x-swarmlet: ingress`: at which hosts and paths nodes answer HTTP for a service, and on what conditions.
+"""Parse `x-swarmlet: ingress`, which lists the HTTP routes of a service and their policies.
 
-A host alone is enough. The port is the one that the service names otherwise (`port_of`).
+A host name alone is a complete route. The port defaults to the one that the service declares elsewhere (`port_of`).
 """
 
 import base64
@@ -19,13 +19,13 @@ from swarmlet.workloads.compose.service.callers import addresses
 
 HTTP_PORT = 80
 ROUTES_MAX = 500
-"""Of one service: every node has them all in memory, and a certificate for each host."""
+"""Maximum number of routes per service. Every node keeps all routes in memory, with a certificate per host."""
 HEADERS_MAX, USERS_MAX = 100, 1_000
 REQUESTS_MAX = 1_000_000
 TIMEOUT_S_MAX = 24 * 3600.0
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 HOST = re.compile(rf"(?=.{{1,253}}$)(\*\.)?{_LABEL}(\.{_LABEL})*")
-"""Lower case, as certificates have it."""
+"""The pattern of a host name, in lower case as in certificates."""
 _PATH = r"/[A-Za-z0-9._~!$&'()+,;=:@%/-]*"
 _URL = re.compile(rf"https?://(?P<host>{_LABEL}(\.{_LABEL})*)(:[0-9]{{1,5}})?(?P<path>{_PATH})?")
 _HEADER = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}")
@@ -33,9 +33,9 @@ _HEADER_VALUE = re.compile(r"[\t -~]{0,4000}")
 _OF_CONNECTIONS = frozenset(
     {"connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"}
 )
-"""Headers that each connection has its own of (RFC 9110, 7.6.1)."""
+"""Hop-by-hop headers (RFC 9110, 7.6.1)."""
 BCRYPT = re.compile(r"\$2[abxy]?\$(0[4-9]|1[0-4])\$[./A-Za-z0-9]{53}")
-"""At a higher cost each password would take seconds of a processor."""
+"""The pattern of a bcrypt hash with a cost of at most 14. Higher costs take seconds of CPU per password."""
 _PROXY_LABEL = re.compile(r"(?i:traefik\.)|caddy(_[0-9]+)?(\.|$)")
 
 
@@ -44,57 +44,60 @@ def is_proxy_label(name: str) -> bool:
     return _PROXY_LABEL.match(name) is not None
 
 
-def host_name(node: Node, written: str) -> str:
-    """Empty for any."""
-    found = written.lower().removesuffix(".")
-    if found == "*":
+def host_name(node: Node, value: str) -> str:
+    """Validate and normalize a route's host name. `*` (any host) becomes ""."""
+    host = value.lower().removesuffix(".")
+    if host == "*":
         return ""
-    if HOST.fullmatch(found):
-        return found
-    bare = re.sub(r"^[a-z]+://|[:/].*$", "", found)
-    if bare != found and HOST.fullmatch(bare):
-        raise refused(node, f"{shown(written)} is more than a host, write {bare} here, and a path at 'path'")
-    raise refused(node, f"{shown(written)} is no host name, write one like shop.example.com or *.example.com")
+    if HOST.fullmatch(host):
+        return host
+    bare = re.sub(r"^[a-z]+://|[:/].*$", "", host)
+    if bare != host and HOST.fullmatch(bare):
+        raise refused(node, f"{shown(value)} is more than a host, write {bare} here, and a path at 'path'")
+    raise refused(node, f"{shown(value)} is no host name, write one like shop.example.com or *.example.com")
 
 
 def _hosts(node: Node) -> tuple[str, ...]:
-    written = node.items if isinstance(node, Sequence) else (node,)
-    if not 1 <= len(written) <= ROUTES_MAX:
-        raise refused(node, f"has {len(written)} hosts, write 1 to {ROUTES_MAX}, or remove it for any host")
-    return tuple(dict.fromkeys(host_name(each, read.string(each)) for each in written))
+    host_nodes = node.items if isinstance(node, Sequence) else (node,)
+    if not 1 <= len(host_nodes) <= ROUTES_MAX:
+        raise refused(node, f"has {len(host_nodes)} hosts, write 1 to {ROUTES_MAX}, or remove it for any host")
+    return tuple(dict.fromkeys(host_name(item, read.string(item)) for item in host_nodes))
 
 
-def url_path(node: Node, written: str) -> str:
-    if "*" in written:
-        raise refused(node, f"{shown(written)} has a *, write the path alone: all below it is meant, too")
-    return read.checked(node, written, _PATH, "is no path of a URL, write one like /api")
+def url_path(node: Node, path: str) -> str:
+    """Validate a route's URL path, which must not contain wildcards."""
+    if "*" in path:
+        raise refused(node, f"{shown(path)} has a *, write the path alone: all below it is meant, too")
+    return read.checked(node, path, _PATH, "is no path of a URL, write one like /api")
 
 
 class ExactPath(Fields):
+    """The `path: {exact: PATH}` syntax, which matches a path exactly instead of as a prefix."""
+
     exact = needed(lambda node: url_path(node, read.string(node)), "/api")
 
 
 def _path(node: Node, reading: StackReading) -> tuple[str, bool]:
-    """And whether it is meant alone."""
+    """Parse a route's path and return it with whether it must match exactly."""
     if isinstance(node, Mapping):
         return ExactPath(node, reading).exact, True
     return url_path(node, read.string(node)).rstrip("/") or "/", False
 
 
-def is_below(asked: str, path: str, *, is_exact: bool) -> bool:
-    """Whether a route for `path` takes what is asked for."""
-    return asked == path if is_exact else f"{asked}/".startswith(f"{path.rstrip('/')}/")
+def is_below(request_path: str, path: str, *, is_exact: bool) -> bool:
+    """Return whether a route for `path` matches `request_path`, exactly or as a prefix of whole segments."""
+    return request_path == path if is_exact else f"{request_path}/".startswith(f"{path.rstrip('/')}/")
 
 
 def _redirect(node: Node) -> str:
-    written = read.string(node)
-    if not _URL.fullmatch(written):
-        raise refused(node, f"{shown(written)} is nowhere to send clients, write one like https://shop.example.com")
-    return written
+    url = read.string(node)
+    if not _URL.fullmatch(url):
+        raise refused(node, f"{shown(url)} is nowhere to send clients, write one like https://shop.example.com")
+    return url
 
 
 def header_fault(name: str, value: str) -> str:
-    """Why it can't be sent; empty where it can."""
+    """Return why an HTTP header cannot be set, or "" if it is valid."""
     if name.lower() in _OF_CONNECTIONS:
         return f"{shown(name)} is each connection's own, remove it"
     if not _HEADER.fullmatch(name) or not _HEADER_VALUE.fullmatch(value):
@@ -103,44 +106,51 @@ def header_fault(name: str, value: str) -> str:
 
 
 def _headers(node: Node) -> dict[str, str]:
-    found = {pair.name: pair.value or "" for pair in read.pairs(node)}
-    for name, value in found.items():
-        if fault := header_fault(name, value):
-            raise refused(node, fault)
-    if len(found) > HEADERS_MAX:
-        raise refused(node, f"has {len(found)} headers, write at most {HEADERS_MAX}")
-    return found
+    headers = {pair.name: pair.value or "" for pair in read.pairs(node)}
+    for name, value in headers.items():
+        if problem := header_fault(name, value):
+            raise refused(node, problem)
+    if len(headers) > HEADERS_MAX:
+        raise refused(node, f"has {len(headers)} headers, write at most {HEADERS_MAX}")
+    return headers
 
 
 class Headers(Fields):
+    """The request and response headers that a route sets."""
+
     request = key(_headers, EMPTY)
     response = key(_headers, EMPTY)
 
 
 def _users(node: Node) -> dict[str, str]:
-    found = {pair.name: pair.value or "" for pair in read.pairs(node)}
-    for name, hashed in found.items():
+    users = {pair.name: pair.value or "" for pair in read.pairs(node)}
+    for name, hashed in users.items():
         if ":" in name or not BCRYPT.fullmatch(hashed):
             raise refused(
                 node,
                 f"{shown(name)} has no hash of a password there: write what 'htpasswd -nB NAME' prints behind the ':', "
                 "with each $ twice ($$2y$$…)",
             )
-    if not 1 <= len(found) <= USERS_MAX:
-        raise refused(node, f"has {len(found)} users, write 1 to {USERS_MAX}, or remove it")
-    return found
+    if not 1 <= len(users) <= USERS_MAX:
+        raise refused(node, f"has {len(users)} users, write 1 to {USERS_MAX}, or remove it")
+    return users
 
 
 class RateSection(Section[RequestRate]):
+    """The keys of a route's `rate_limit`."""
+
     requests = needed(read.integer(1, REQUESTS_MAX), "100")
     per_s = key(read.positive_duration, 1.0, name="per")
     burst = key(read.integer(1, REQUESTS_MAX), None)
 
     def meaning(self) -> RequestRate:
+        """Build the rate limit. The burst defaults to the number of requests per period."""
         return RequestRate(requests_per_s=self.requests / self.per_s, burst=self.burst or self.requests)
 
 
 class CanarySection(Section[IngressCanary]):
+    """The keys of a route's `canary`, which sends a percentage of requests to another service."""
+
     model = IngressCanary
     service = needed(read.string, "web-next")
     percent = needed(read.integer(1, 100), "10")
@@ -148,37 +158,45 @@ class CanarySection(Section[IngressCanary]):
 
 @dataclass(frozen=True, slots=True)
 class RouteCertificate:
-    """A deploy imports it. It is no part of the service's specification, which is stored unsealed."""
+    """A route's TLS certificate and private key, which are imported during the deploy.
+
+    They are kept out of the service spec, because that is stored unencrypted.
+    """
 
     hosts: tuple[str, ...]
-    """Empty where the route is for any host."""
+    """The route's hosts, or empty if it matches any host."""
     chain_pem: bytes = field(repr=False)
     key_pem: bytes = field(repr=False)
     node: Node = field(compare=False)
 
 
 def _secret(node: Node, reading: StackReading) -> bytes:
-    """Its content; empty where that is not here, which is reported at the secret."""
+    """Return a referenced secret's content, or b"" if it is unavailable (which is reported at the secret)."""
     name, declared = read.string(node), reading.contents.get("secrets", {})
     if name not in declared:
-        # Not quoted: somebody may have written the private key itself here.
+        # Do not quote the value, because the user may have pasted the private key here.
         remedy = nearest(name, declared, "the name of one below 'secrets:' at the top level")
         raise refused(node, f"is no declared secret, {remedy}")
-    found = declared[name]
-    if found is None:
+    secret = declared[name]
+    if secret is None:
         return b""
-    if owner_of(found.source) is None:
+    if owner_of(secret.source) is None:
         raise refused(node, "is external, write a secret with 'file' or use `swarmlet network cert import`")
-    reading.sealable.pop(secret_id(SecretKind.SECRET, found.source), None)  # a peer has to check the certificate
-    return base64.b64decode(found.content_base64)
+    # the peer must read the certificate to validate it
+    reading.sealable.pop(secret_id(SecretKind.SECRET, secret.source), None)
+    return base64.b64decode(secret.content_base64)
 
 
 class CertificateSecrets(Fields):
+    """The secrets that hold a route's certificate chain and private key."""
+
     chain_pem = needed(_secret, "shop-cert", name="cert")
     key_pem = needed(_secret, "shop-key", name="key")
 
 
 class RouteFields(Fields):
+    """The keys of one item of `x-swarmlet.ingress`."""
+
     hosts = key(_hosts, ("",), name="host")
     path = key(_path, ("/", False), below=ExactPath)
     port = key(read.port_number, None)
@@ -198,24 +216,26 @@ class RouteFields(Fields):
 
     @property
     def certificate(self) -> RouteCertificate | None:
+        """The route's user-supplied TLS certificate, if any."""
         if self.secrets is None:
             return None
         hosts = tuple(filter(None, self.hosts))
         return RouteCertificate(hosts, self.secrets.chain_pem, self.secrets.key_pem, self.secrets.node)
 
     def check(self) -> None:
+        """Reject a redirect that loops or is combined with proxy settings."""
         if not self.has("redirect"):
             return
         for name in ("port", "protocol", "strip_path", "timeout", "sticky", "canary"):
             self.refuse(name, "is for a service that is asked, and 'redirect' asks none: remove one of the two")
         path, is_exact = self.path
-        goes_to = _URL.fullmatch(self.redirect)
-        if goes_to and goes_to["host"] in self.hosts and is_below(goes_to["path"] or "/", path, is_exact=is_exact):
+        target = _URL.fullmatch(self.redirect)
+        if target and target["host"] in self.hosts and is_below(target["path"] or "/", path, is_exact=is_exact):
             message = "sends clients to where they are, write another host, or 'http: redirect' for HTTPS"
             self.refuse("redirect", message)
 
     def routes(self, port: int) -> Iterator[HttpRoute]:
-        """`port`: where none is written."""
+        """Yield one HTTP route per host, using `port` if the item specifies none."""
         path, is_exact = self.path
         policy = self.built(
             HttpPolicy,
@@ -229,8 +249,8 @@ class RouteFields(Fields):
             yield HttpRoute(host=host, path=path, port=self.port or port, policy=policy)
 
 
-def port_of(named: Collection[int]) -> int | None:
-    """Where a service answers HTTP that names these ports of its own. None where that could be several."""
-    if len(named) == 1:
-        return next(iter(named))
-    return HTTP_PORT if not named or HTTP_PORT in named else None
+def port_of(declared_ports: Collection[int]) -> int | None:
+    """Choose the HTTP port among a service's declared ports, or return None if the choice is ambiguous."""
+    if len(declared_ports) == 1:
+        return next(iter(declared_ports))
+    return HTTP_PORT if not declared_ports or HTTP_PORT in declared_ports else None

@@ -1,4 +1,4 @@
-"""A service's life: which services start before it, when its tasks end and are started again."""
+"""Parse a service's lifecycle keys: dependencies, profiles, restart policy and stop behaviour."""
 
 import re
 
@@ -33,18 +33,20 @@ _CONDITIONS = {
     "none": RestartCondition.NEVER,
 }
 _OF_RESTART = {"always": "any", "unless-stopped": "any", "no": "none"}
-"""Words of `restart`, which people write in `restart_policy` too; `on-failure` is one of both."""
+"""Maps values of `restart`, which users also put in `restart_policy`, to that key's conditions."""
 _HOOK = "[].command [].user [].privileged [].working_dir [].environment"
 
 
 class Dependency(Fields):
+    """The keys of one `depends_on` entry."""
+
     condition = needed(read.one_of(*DependencyCondition), "service_started")
     required = key(read.boolean, True)
     restart = key(read.boolean, False)
 
 
 def _dependencies(node: Node, reading: StackReading) -> dict[str, Dependency]:
-    """By the service's name."""
+    """Parse `depends_on` into dependencies by service name."""
     if isinstance(node, Mapping):
         return each_named(node, lambda entry: Dependency(entry.value, reading), reading)
     return dict(each(lambda item: (read.string(item), Dependency(_started(item), reading)))(node, reading))
@@ -56,20 +58,22 @@ def _started(item: Node) -> Node:
 
 
 class Extends(Fields):
+    """The keys of a service's `extends`."""
+
     service = needed(read.string, "base")
     file = key(read.string, "", moved=resolved)
 
 
 def _condition(node: Node, reading: StackReading) -> RestartCondition:
-    written = read.text(node)
-    meant = _OF_RESTART.get(written)
-    if meant is not None:
-        reading.warn(node, f"{shown(written)} is a word of 'restart', taken as {meant}")
-    return _CONDITIONS[meant or read.one_of(*_CONDITIONS)(node)]
+    value = read.text(node)
+    equivalent = _OF_RESTART.get(value)
+    if equivalent is not None:
+        reading.warn(node, f"{shown(value)} is a word of 'restart', taken as {equivalent}")
+    return _CONDITIONS[equivalent or read.one_of(*_CONDITIONS)(node)]
 
 
 class RestartPolicyFields(Section[RestartPolicy]):
-    """Defaults are Compose's."""
+    """The keys of `deploy.restart_policy`, with Compose's defaults."""
 
     model = RestartPolicy
     condition = key(_condition, RestartCondition.ALWAYS)
@@ -81,11 +85,11 @@ class RestartPolicyFields(Section[RestartPolicy]):
 
 
 def _restart(node: Node) -> RestartPolicy:
-    written = read.text(node)
-    condition, colon, attempts = written.partition(":")
+    value = read.text(node)
+    condition, colon, attempts = value.partition(":")
     if condition not in (*_OF_RESTART, "on-failure") or (colon and condition != "on-failure"):
         choices = "always, unless-stopped, on-failure, on-failure:5 or no"
-        raise refused(node, f"cannot be {shown(written)}, write {choices}")
+        raise refused(node, f"cannot be {shown(value)}, write {choices}")
     if colon and not (re.fullmatch("[0-9]{1,7}", attempts) and 1 <= int(attempts) <= ATTEMPTS_MAX):
         raise refused(node, f"{shown(attempts)} is no number of restarts, write on-failure:1 to {ATTEMPTS_MAX}")
     return RestartPolicy(condition=_CONDITIONS[_OF_RESTART.get(condition, condition)], attempts_max=int(attempts or 0))
@@ -98,6 +102,8 @@ def _signal(node: Node) -> int:
 
 
 class Lifecycle(Fields):
+    """The service keys that control when tasks start, stop and restart."""
+
     extends = elsewhere(replaces=unless_both_mappings, below=Extends)
     profiles = key(
         each(read.matching(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*", "is no name for a profile, write letters, digits and _ . -")),

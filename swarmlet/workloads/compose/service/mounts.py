@@ -1,8 +1,7 @@
-"""What a service mounts: `volumes` in short and long form, `tmpfs`, and `configs` and `secrets`, which are files.
+"""Parse a service's mounts: `volumes` in short and long syntax, `tmpfs`, `configs` and `secrets`.
 
-A relative path means something only beside the Compose file, and tasks may run on other hosts: it is taken as the path
-that it has where the stack is deployed from, with a warning, or refused where nobody said from where. A volume that the
-file does not declare is refused, since it would be a misspelt one's empty twin.
+Tasks may run on other hosts, so a relative path is resolved against the client's directory with a warning, or rejected
+if that directory is unknown. An undeclared volume is rejected, because a typo would silently create an empty volume.
 """
 
 import re
@@ -22,7 +21,7 @@ from swarmlet.workloads.compose.scalars import boolean, checked, integer, one_of
 
 HOME_VARIABLE = "HOME"
 PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
-"""mount_namespaces(7)."""
+"""The mount propagation types of mount_namespaces(7)."""
 _WITHOUT_EFFECT = {
     **dict.fromkeys(("z", "Z"), "the path keeps its label"),
     **dict.fromkeys(("cached", "delegated", "consistent"), "it is for other systems than Linux"),
@@ -34,12 +33,12 @@ _TMPFS_WITHOUT_EFFECT = (
     *("nomand", "atime", "noatime", "diratime", "nodiratime", "relatime", "norelatime", "strictatime"),
     "nostrictatime",
 )
-"""mount(8) and tmpfs(5) know them, Docker takes them, Podman does not."""
+"""Options of mount(8) and tmpfs(5) that Docker accepts but Podman does not."""
 SERVICE_BYTES_MAX = 256 * 1024
-"""Of all configs and secrets of one service: an object in the store has at most 1 MiB, and holds them in base64."""
+"""Maximum total size of a service's configs and secrets. A 1 MiB store object holds them in base64."""
 FOLDERS = {"configs": "/", "secrets": "/run/secrets"}
 TARGET_DEPTH_MAX = 64
-"""Of a config or secret. Its node makes these folders, and removes them by recursion."""
+"""Maximum directory depth of a config's or secret's target. Nodes remove the directories recursively."""
 _ID_MAX = 2**31 - 1
 _ENGINE_SOCKETS = ("docker.sock", "podman.sock")
 _ENGINE = (
@@ -49,10 +48,12 @@ _ENGINE = (
 
 
 class WrittenMount(Struct, frozen=True):
+    """A parsed mount and the YAML node that declares it."""
+
     mount: Mount
     node: Node
     is_from_here: bool = False
-    """Its source is where the stack is deployed."""
+    """Whether the source was written relative to a directory on the client's machine."""
 
 
 def _written(node: Node, kind: MountKind, source: DeclaredVolume, **others: Any) -> WrittenMount:
@@ -81,10 +82,10 @@ def _short(node: Node, reading: StackReading) -> WrittenMount:
     return _written(node, kind, volume, target=target, read_only=read_only, propagation=propagation)
 
 
-def _options(node: Node, written: str, reading: StackReading) -> tuple[bool, str]:
-    """Whether it is read-only, and how mounts propagate."""
+def _options(node: Node, options_text: str, reading: StackReading) -> tuple[bool, str]:
+    """Parse the options of the short syntax into (read-only, propagation)."""
     read_only, propagation = False, ""
-    for option in written.split(",") if written else ():
+    for option in options_text.split(",") if options_text else ():
         if option in ("ro", "rw"):
             read_only = option == "ro"
         elif option in PROPAGATIONS:
@@ -101,7 +102,7 @@ def _path(node: Node, source: str, reading: StackReading) -> DeclaredVolume:
 
 
 def path_on_nodes(node: Node, source: str, reading: StackReading) -> str:
-    """An absolute path."""
+    """Resolve a bind mount's source to an absolute host path, warning if it was relative."""
     if source.startswith("/"):
         return source
     at_home = source == "~" or source.startswith("~/")
@@ -130,7 +131,7 @@ def _volume(node: Node, name: str, reading: StackReading) -> DeclaredVolume:
 
 
 def moved(folder: str, text: str) -> str:
-    """A source is a path only where it begins with a dot, and keeps one, which tells it from a volume's name."""
+    """Rebase a mount source that starts with a dot. The result keeps a leading dot to differ from a volume name."""
     if not text.startswith("."):
         return text
     source, colon, rest = text.partition(":")
@@ -139,6 +140,8 @@ def moved(folder: str, text: str) -> str:
 
 
 class BindOptions(Fields):
+    """The `bind` options of a mount in the long syntax."""
+
     propagation = key(one_of(*PROPAGATIONS), "")
     create_source = key(boolean, True, name="create_host_path")
     recursive = warned("has no effect, mounts below the path are there too")
@@ -146,17 +149,23 @@ class BindOptions(Fields):
 
 
 class VolumeOptions(Fields):
+    """The `volume` options of a mount in the long syntax."""
+
     labels = warned("have no effect, a volume is made without labels", reader=pairs)
     nocopy = warned("has no effect, a new volume gets what the image has at its target", reader=boolean)
     subpath = unsupported("remove it and mount the whole volume")
 
 
 class TmpfsOptions(Fields):
+    """The `tmpfs` options of a mount in the long syntax."""
+
     size_bytes = key(size, 0, name="size")
     mode = key(permissions, 0)
 
 
 class LongMount(Section[WrittenMount]):
+    """The long syntax of an item in a service's `volumes`."""
+
     kind = needed(one_of(*MountKind), "volume", name="type")
     source = key(string, "", moved=moved)
     target = needed(lambda node: _target(node, string(node)), "/path/in/the/container")
@@ -168,6 +177,7 @@ class LongMount(Section[WrittenMount]):
     image = unsupported("remove it, build the files into the service's own image", ".subpath")
 
     def meaning(self) -> WrittenMount:
+        """Build the mount, rejecting options that do not apply to its type."""
         kind, node = self.kind, self.node_of("source")
         source = DeclaredVolume("")
         if kind is MountKind.BIND:
@@ -180,16 +190,16 @@ class LongMount(Section[WrittenMount]):
         for other in ("source" if kind is MountKind.TMPFS else "", *MountKind):
             if other and other != kind:
                 self.refuse(other, f"has no meaning for a {kind}, remove it or write another type")
-        of_bind = {"propagation": self.bind.propagation, "create_source": self.bind.create_source}
-        of_kind = {**of_bind, "size_bytes": self.tmpfs.size_bytes, "mode": self.tmpfs.mode}
-        return _written(self.node, kind, source, target=self.target, read_only=self.read_only, **of_kind)
+        bind_options = {"propagation": self.bind.propagation, "create_source": self.bind.create_source}
+        options = {**bind_options, "size_bytes": self.tmpfs.size_bytes, "mode": self.tmpfs.mode}
+        return _written(self.node, kind, source, target=self.target, read_only=self.read_only, **options)
 
 
 def _tmpfs(node: Node, reading: StackReading) -> WrittenMount:
-    target, _, written = string(node).partition(":")
+    target, _, options_text = string(node).partition(":")
     fields: dict[str, int] = {}
     options: list[str] = []
-    for option in written.split(",") if written else ():
+    for option in options_text.split(",") if options_text else ():
         name, _, text = option.partition("=")
         value = Scalar(node.place, node.path, text, plain=False)
         if name == "size":
@@ -211,12 +221,14 @@ def _tmpfs(node: Node, reading: StackReading) -> WrittenMount:
 
 
 def _told_apart(node: Node) -> str:
-    """The target of `SOURCE:TARGET[:OPTIONS]`, or of the long form."""
+    """Return a mount's target, which identifies it when lists are merged."""
     parts = text_of(node).split(":")
     return (parts[0] if len(parts) == 1 else parts[1]).rstrip("/") or value_at(node, "target").rstrip("/")
 
 
 class MountedFile(Fields):
+    """The keys of an item in a service's `configs` or `secrets`."""
+
     source = needed(string, "its-name")
     target = key(string, "")
     uid = key(integer(0, _ID_MAX), 0)
@@ -224,7 +236,10 @@ class MountedFile(Fields):
     mode = key(permissions, 0o444)
 
     def mounted(self, kind: str) -> FileMount | None:
-        """None where its content is not known. Raises `ComposeError`."""
+        """Build the file mount, or return None if the content is unavailable.
+
+        `kind` is `configs` or `secrets`. Raises `ComposeError` if the source is undeclared or the target is too deep.
+        """
         declared = self.reading.contents.get(kind, {})
         if self.source not in declared:
             remedy = nearest(self.source, declared, f"'{self.source}:' below '{kind}:' at the top level")
@@ -248,6 +263,8 @@ def _name_in_folder(node: Node) -> str:
 
 
 class Mounts(Fields):
+    """The service keys that mount volumes, tmpfs, configs and secrets."""
+
     configs = items(MountedFile, short="source", unique=lambda node: join(FOLDERS["configs"], _name_in_folder(node)))
     secrets = items(MountedFile, short="source", unique=lambda node: join(FOLDERS["secrets"], _name_in_folder(node)))
     volumes = items(LongMount.read, short=_short, unique=_told_apart, moved=moved)
@@ -256,7 +273,7 @@ class Mounts(Fields):
     storage_opt = warned("has no effect, the node's storage decides")
 
     def mounts(self) -> dict[str, WrittenMount]:
-        """Each at a path of its own: as in Compose the last one counts."""
+        """Return the volume and tmpfs mounts by target. As in Compose, the last mount for a target wins."""
         kept: dict[str, WrittenMount] = {}
         for item in (*self.volumes, *self.tmpfs):
             if item.mount.kind is MountKind.BIND and basename(item.mount.source) in _ENGINE_SOCKETS:
@@ -269,25 +286,31 @@ class Mounts(Fields):
         return kept
 
     def files(self, lines: dict[str, int]) -> tuple[FileMount, ...]:
-        """Each at a path of its own; `lines` are those of what volumes mount, by target."""
-        found: list[FileMount] = []
+        """Return the config and secret mounts, recording an error for each duplicate target.
+
+        `lines` maps the targets of the other mounts to their line numbers.
+        """
+        file_mounts: list[FileMount] = []
         size = 0
-        written = [*(("configs", each) for each in self.configs), *(("secrets", each) for each in self.secrets)]
-        for kind, each in written:
+        references = [
+            *(("configs", reference) for reference in self.configs),
+            *(("secrets", reference) for reference in self.secrets),
+        ]
+        for kind, reference in references:
             file = None
             with self.reading.collecting():
-                file = each.mounted(kind)
+                file = reference.mounted(kind)
             if file is None:
                 continue
-            found.append(file)
+            file_mounts.append(file)
             if file.target in lines:
                 line = lines[file.target]
                 message = f"line {line} mounts something at {shown(file.target)} too, write another 'target'"
-                self.reading.refuse(each.node, message)
-            lines.setdefault(file.target, each.node.place.line)
+                self.reading.refuse(reference.node, message)
+            lines.setdefault(file.target, reference.node.place.line)
             size += len(file.content)
             if size > SERVICE_BYTES_MAX:
                 message = f"more than {SERVICE_BYTES_MAX:,} bytes of configs and secrets in one service, write a volume"
-                self.reading.refuse(each.node, message)
+                self.reading.refuse(reference.node, message)
                 break
-        return tuple(found)
+        return tuple(file_mounts)

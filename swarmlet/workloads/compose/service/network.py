@@ -1,10 +1,10 @@
-"""A service's network: its published ports, whose network it is, what a container is called there and calls others.
+"""Parse a service's networking keys: ports, networks, network mode, host names and DNS.
 
-Ports are `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, ranges, or the long form. Without PUBLISHED, or with a range of
-them for one TARGET, the cluster picks a free port. On the node's own network nothing is published: the ports only say
-which ones the program takes there.
+Ports are `[[ADDRESS:]PUBLISHED:]TARGET[/PROTOCOL]`, ranges, or the long syntax. Without PUBLISHED, or with a PUBLISHED
+range for one TARGET, the cluster picks a free port. With host networking nothing is published, and `ports` only
+declares which ports the program binds.
 
-Source: https://docs.docker.com/reference/compose-file/services/#ports; what it leaves open is as in Docker's reader
+Source: https://docs.docker.com/reference/compose-file/services/#ports. Unspecified cases follow Docker's parser
 (`nat.ParsePortSpec`).
 """
 
@@ -37,21 +37,21 @@ from swarmlet.workloads.compose.scalars import (
 )
 
 _HOST_NAME = r"(?=.{1,253}$)(?!-)[A-Za-z0-9_-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9_-]{1,63}(?<!-))*\.?"
-"""RFC 1123 and RFC 1035, with `_` allowed as engines do."""
+"""Host names per RFC 1123 and RFC 1035, plus `_`, which container engines allow."""
 _EXAMPLE = "10.0.0.53"
 EXPOSED_MAX = 64
-"""Ports of one service that are kept: a rootless container gets a port of its node for each."""
+"""Maximum number of `expose` ports kept per service. A rootless container needs a host port for each."""
 KERNEL_NAME_MAX = 64
-"""What sethostname(2) and setdomainname(2) take."""
+"""Maximum name length for sethostname(2) and setdomainname(2)."""
 _RESOLVER_OPTION = matching(r"[a-z0-9-]+(:[0-9]+)?", "is no option of resolv.conf(5), write one like ndots:2")
 
 
 class WrittenPorts(Struct, frozen=True):
-    """One item of the list: a port, or a range of them."""
+    """One item of `ports`, which is a single port or a range."""
 
     targets: range
     published: range
-    """Empty for any free ones."""
+    """The published ports, or an empty range to let the cluster pick free ones."""
     host: str
     protocol: str
     node: Node
@@ -59,7 +59,7 @@ class WrittenPorts(Struct, frozen=True):
 
 
 class WrittenPort(Struct, frozen=True):
-    """A port with the node that declared it, for faults that only show beside other ports."""
+    """A published port and the YAML node that declares it, for reporting conflicts with other ports."""
 
     port: PublishedPort
     node: Node
@@ -72,37 +72,37 @@ def _short(node: Node) -> WrittenPorts:
     return WrittenPorts(targets, numbers, _address(node, host), _protocol(node, protocol), node)
 
 
-def _parts(written: str) -> tuple[str, str, str, str]:
-    """Address, published and target port, protocol."""
-    body, slash, protocol = written.partition("/")
+def _parts(spec: str) -> tuple[str, str, str, str]:
+    """Split the short syntax into (address, published port, target port, protocol)."""
+    body, slash, protocol = spec.partition("/")
     rest, _, target = body.rpartition(":")
     host, _, published = rest.rpartition(":")
     return host, published, target, protocol if slash else "tcp"
 
 
-def _range(node: Node, written: str) -> range:
-    first_text, dash, last_text = written.partition("-")
+def _range(node: Node, spec: str) -> range:
+    first_text, dash, last_text = spec.partition("-")
     first = _number(node, first_text)
     last = _number(node, last_text) if dash else first
     if last < first:
-        raise refused(node, f"the range {shown(written)} ends before it begins, write {last}-{first}")
+        raise refused(node, f"the range {shown(spec)} ends before it begins, write {last}-{first}")
     return range(first, last + 1)
 
 
-def _number(node: Node, written: str) -> int:
-    number = int(written) if written.isascii() and written.isdigit() and len(written) <= 5 else 0
+def _number(node: Node, digits: str) -> int:
+    number = int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= 5 else 0
     if not 1 <= number <= PORT_MAX:
-        message = f'{shown(written)} is no port number, write 1 to {PORT_MAX}, like "80" or "8080:80"'
+        message = f'{shown(digits)} is no port number, write 1 to {PORT_MAX}, like "80" or "8080:80"'
         raise refused(node, message)
     return number
 
 
-def _address(node: Node, written: str) -> str:
-    return address(node, written, "127.0.0.1 or [::1]") if written else ""
+def _address(node: Node, value: str) -> str:
+    return address(node, value, "127.0.0.1 or [::1]") if value else ""
 
 
-def _protocol(node: Node, written: str) -> str:
-    return checked(node, written, "(?i)tcp|udp|sctp", "is no protocol, write tcp or udp").lower()
+def _protocol(node: Node, value: str) -> str:
+    return checked(node, value, "(?i)tcp|udp|sctp", "is no protocol, write tcp or udp").lower()
 
 
 def _check_mode(node: Node, reading: StackReading) -> None:
@@ -111,6 +111,8 @@ def _check_mode(node: Node, reading: StackReading) -> None:
 
 
 class LongPort(Section[WrittenPorts]):
+    """The long syntax of an item in a service's `ports`."""
+
     target = needed(port_number, "80")
     published = key(text, "0")
     host_ip = key(lambda node: _address(node, text(node)), "")
@@ -120,66 +122,67 @@ class LongPort(Section[WrittenPorts]):
     app_protocol = warned("has no effect here, connections are passed on as they are")
 
     def meaning(self) -> WrittenPorts:
+        """Build the port mapping. A published port of 0 means any free port."""
         published = range(0) if self.published == "0" else _range(self.node, self.published)
         targets = range(self.target, self.target + 1)
         return WrittenPorts(targets, published, self.host_ip, self.protocol, self.node, self.name)
 
 
 def _told_apart(node: Node) -> str:
-    """Address, published and target port and protocol, whichever form they are written in."""
+    """Return a port's identity for merging (address, published, target, protocol) in either syntax."""
     if isinstance(node, Scalar):
         return "\0".join(_parts(node.text))
     parts = [value_at(node, name) for name in ("host_ip", "published", "target", "protocol")]
     return "\0".join((*parts[:-1], parts[-1] or "tcp"))
 
 
-def _published(written: WrittenPorts, reading: StackReading) -> list[PublishedPort]:
-    if written.protocol == "sctp":
-        reading.warn(written.node, "sctp is not carried by swarmlet's proxies (yet): this port is left out")
+def _published(port_range: WrittenPorts, reading: StackReading) -> list[PublishedPort]:
+    if port_range.protocol == "sctp":
+        reading.warn(port_range.node, "sctp is not carried by swarmlet's proxies (yet): this port is left out")
         return []
-    targets = written.targets
-    port = partial(PublishedPort, host_address=written.host, protocol=written.protocol)
-    numbers = written.published or [None] * len(targets)
+    targets = port_range.targets
+    port = partial(PublishedPort, host_address=port_range.host, protocol=port_range.protocol)
+    numbers = port_range.published or [None] * len(targets)
     if len(numbers) > 1 and len(targets) == 1:
-        choice = (written.published[0], written.published[-1])
+        choice = (port_range.published[0], port_range.published[-1])
         return [port(target=targets[0], published=None, choice=choice)]
     if len(numbers) != len(targets):
         message = f"{len(numbers)} ports are published for {len(targets)}, write ranges of equal length"
-        raise refused(written.node, message)
+        raise refused(port_range.node, message)
     pairs = zip(numbers, targets, strict=True)
     return [port(target=target, published=number) for number, target in pairs]
 
 
 def refuse_clashes(services: MappingOf[str, tuple[WrittenPort, ...]], reading: StackReading) -> None:
-    """Two services that would listen at the same place."""
+    """Record an error for each published port that conflicts with an earlier one in the stack."""
     taken: dict[int | None, list[tuple[str, PublishedPort]]] = {}
     for service, ports in services.items():
-        for written in ports:
-            others = taken.setdefault(written.port.published, [])
-            owner = next((owner for owner, port in others if written.port.clashes_with(port)), None)
+        for parsed in ports:
+            others = taken.setdefault(parsed.port.published, [])
+            owner = next((owner for owner, port in others if parsed.port.clashes_with(port)), None)
             if owner is not None:
-                number = written.port.published
+                number = parsed.port.published
                 message = f"port {number} is already published by services.{owner}, write another number"
-                reading.refuse(written.node, message)
+                reading.refuse(parsed.node, message)
                 break
-            others.append((service, written.port))
+            others.append((service, parsed.port))
 
 
 def _network_mode(node: Node, reading: StackReading) -> NetworkMode:
-    """Who shares the network of another service is in a pod with it: see `pods`."""
-    written = string(node)
-    if written in list(NetworkMode):
-        return NetworkMode(written)
-    near = get_close_matches(written, NetworkMode, n=1)
+    """Parse `network_mode`. Sharing another service's network is resolved later, into a pod."""
+    mode = string(node)
+    if mode in list(NetworkMode):
+        return NetworkMode(mode)
+    near = get_close_matches(mode, NetworkMode, n=1)
     if near:
-        raise refused(node, f"cannot be {shown(written)}, write {near[0]}")
-    if not written.startswith(("service:", "container:")) and written != "default":
+        raise refused(node, f"cannot be {shown(mode)}, write {near[0]}")
+    if not mode.startswith(("service:", "container:")) and mode != "default":
         reading.warn(node, "names a network that is not here, the service is in its node's own")
     return NetworkMode.BRIDGE
 
 
 class JoinedNetwork(Fields):
-    """What a service says of a network that it is in."""
+    """A service's settings for one network that it joins."""
 
     aliases = key(each(lambda item: _host_name(item, string(item))), ())
     ipv4_address = key(fixed_address, "")
@@ -193,21 +196,21 @@ class JoinedNetwork(Fields):
 
 
 def _networks(node: Node, reading: StackReading) -> dict[str, JoinedNetwork | None]:
-    """By their full names, and what the service says of each."""
+    """Parse a service's `networks` into its per-network settings, by full network name."""
     if isinstance(node, Mapping):
         named = [(entry.key, entry.value) for entry in node.entries]
     else:
         named = [(string(item), null(item)) for item in sequence(node).items]
-    found: dict[str, JoinedNetwork | None] = {}
-    for name, said in named:
+    attachments: dict[str, JoinedNetwork | None] = {}
+    for name, settings in named:
         with reading.collecting():
-            full_name = full_network_name(said, name, reading)
-            found[full_name] = None if is_null(said) else JoinedNetwork(said, reading)
-    return found
+            full_name = full_network_name(settings, name, reading)
+            attachments[full_name] = None if is_null(settings) else JoinedNetwork(settings, reading)
+    return attachments
 
 
 def full_network_name(node: Node, name: str, reading: StackReading) -> str:
-    """`name`: as the file has it."""
+    """Return the cluster-wide name for a network's key in the file. Raises `ComposeError` if undeclared."""
     declared = reading.networks
     if declared is not None and name not in declared:
         remedy = nearest(name, declared, f"'{name}:' below 'networks:' at the top level")
@@ -216,13 +219,13 @@ def full_network_name(node: Node, name: str, reading: StackReading) -> str:
 
 
 def _links(node: Node) -> dict[str, str]:
-    """`SERVICE[:ALIAS]`: by the alias. Without one it says nothing new, since every service has its name."""
-    found: dict[str, str] = {}
+    """Parse `SERVICE[:ALIAS]` items into services by alias. Items without an alias add nothing and are dropped."""
+    links: dict[str, str] = {}
     for item in sequence(node).items:
         service, _, alias = string(item).partition(":")
         if alias:
-            found[_host_name(item, alias)] = service
-    return found
+            links[_host_name(item, alias)] = service
+    return links
 
 
 def _host_name(node: Node, name: str) -> str:
@@ -241,29 +244,29 @@ def _items(node: Node) -> tuple[Node, ...]:
 
 
 def _name_servers(node: Node) -> tuple[str, ...]:
-    return tuple(address(item, written, _EXAMPLE) for item in _items(node) if (written := text(item)))
+    return tuple(address(item, value, _EXAMPLE) for item in _items(node) if (value := text(item)))
 
 
 def _search_domains(node: Node) -> tuple[str, ...]:
-    # A single dot means 'none at all' to resolvers.
+    # To resolvers, a single dot means no search domains.
     return tuple(name if (name := string(item)) == "." else _host_name(item, name) for item in _items(node))
 
 
 def _extra_hosts(node: Node) -> tuple[str, ...]:
-    """`NAME:ADDRESS` for each, in order."""
-    found: dict[str, None] = {}
+    """Parse `extra_hosts` into `NAME:ADDRESS` strings, in order."""
+    hosts: dict[str, None] = {}
     for item in sequence(_as_hosts(node)).items:
-        written = string(item)
-        name, mark, rest = written.partition("=") if "=" in written else written.partition(":")
-        if not mark:
-            raise refused(item, f"{shown(written)} has no address, write NAME=ADDRESS")
+        value = string(item)
+        name, separator, rest = value.partition("=") if "=" in value else value.partition(":")
+        if not separator:
+            raise refused(item, f"{shown(value)} has no address, write NAME=ADDRESS")
         host, rest = _host_name(item, name.strip()), rest.strip()
-        found[f"{host}:{rest if rest == HOST_GATEWAY else address(item, rest, _EXAMPLE)}"] = None
-    return tuple(found)
+        hosts[f"{host}:{rest if rest == HOST_GATEWAY else address(item, rest, _EXAMPLE)}"] = None
+    return tuple(hosts)
 
 
 def _as_hosts(node: Node) -> Node:
-    """A list of NAME=ADDRESS, whichever form it is written in."""
+    """Normalize `extra_hosts` to a list of `NAME=ADDRESS` strings."""
     if not isinstance(node, Mapping):
         return node
     hosts = (
@@ -277,6 +280,8 @@ def _as_hosts(node: Node) -> Node:
 
 
 class Networking(Fields):
+    """The service keys for ports, networks, host names and DNS."""
+
     ports = items(LongPort.read, short=_short, unique=_told_apart)
     expose = key(each(text), ())
     network = key(_network_mode, NetworkMode.BRIDGE, name="network_mode")
@@ -293,50 +298,55 @@ class Networking(Fields):
 
     @property
     def aliases(self) -> dict[str, tuple[str, ...]]:
-        """By network: what the service is called there beside its own name."""
-        return {name: said.aliases if said else () for name, said in self.networks.items()}
+        """The service's DNS aliases, by network."""
+        return {name: attachment.aliases if attachment else () for name, attachment in self.networks.items()}
 
     @property
     def fixed_addresses(self) -> dict[str, str]:
-        return {name: said.ipv4_address for name, said in self.networks.items() if said and said.ipv4_address}
+        """The service's static IPv4 addresses, by network."""
+        return {
+            name: attachment.ipv4_address
+            for name, attachment in self.networks.items()
+            if attachment and attachment.ipv4_address
+        }
 
     @property
     def network_owner(self) -> tuple[str, str]:
-        """Whose network it shares: a `service` or `container`, and its name; that is empty where it shares none."""
+        """The kind (`service` or `container`) and name in `network_mode`. The name is "" if unshared."""
         kind, _, name = text_of(self.node_of("network_mode")).partition(":")
         return kind, name
 
     def exposed(self) -> tuple[ExposedPort, ...]:
-        """Containers do without `expose`, so an item that names no TCP or UDP port is no fault."""
-        found: dict[ExposedPort, None] = {}
-        for written in self.expose[:EXPOSED_MAX]:
-            if parts := re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp))?", written.lower()):
+        """Return the TCP and UDP ports in `expose`. Other items are skipped, as containers do not need them."""
+        ports: dict[ExposedPort, None] = {}
+        for item in self.expose[:EXPOSED_MAX]:
+            if parts := re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp))?", item.lower()):
                 targets = range(max(int(parts[1]), 1), min(int(parts[2] or parts[1]), PORT_MAX) + 1)
-                for target in targets[: EXPOSED_MAX - len(found)]:
-                    found[ExposedPort(target=target, protocol="udp" if parts[3] == "udp" else "tcp")] = None
-        return tuple(found)
+                for target in targets[: EXPOSED_MAX - len(ports)]:
+                    ports[ExposedPort(target=target, protocol="udp" if parts[3] == "udp" else "tcp")] = None
+        return tuple(ports)
 
     def port_names(self) -> dict[str, int]:
-        """By the labels of their SRV records. Compose takes any words for a name; only a DNS label gets records."""
-        named = (each for each in self.ports if re.fullmatch(r"[A-Za-z0-9_-]{1,62}", each.name))
-        return {f"_{each.name.lower()}._{each.protocol}": each.targets[0] for each in named}
+        """Return target ports by SRV record label. Port names that are not DNS labels get no record."""
+        named = (port for port in self.ports if re.fullmatch(r"[A-Za-z0-9_-]{1,62}", port.name))
+        return {f"_{port.name.lower()}._{port.protocol}": port.targets[0] for port in named}
 
     def published(self, on_host: bool) -> tuple[WrittenPort, ...]:
-        """`on_host`: the service's tasks are on their node's own network."""
+        """Return the service's published ports. `on_host` is true for `network_mode: host`."""
         node = self.node_of("ports")
         if on_host and node is not None and self.ports:
             message = "nothing is published with 'network_mode: host': the program takes its ports of its node itself"
             self.reading.warn(node, message)
-        found: list[WrittenPort] = []
-        for written in self.ports:
+        parsed_ports: list[WrittenPort] = []
+        for item in self.ports:
             with self.reading.collecting():
-                # Before ports are made of it: a range may have all there are.
-                self.reading.ports.pay(len(written.targets), written.node.place, written.node.path)
+                # Charge the budget before expanding, because a range may cover all ports.
+                self.reading.ports.pay(len(item.targets), item.node.place, item.node.path)
                 if not on_host:
-                    ports = _published(written, self.reading)
+                    ports = _published(item, self.reading)
                 else:
-                    targets = written.targets if written.protocol == "tcp" else ()
+                    targets = item.targets if item.protocol == "tcp" else ()
                     ports = [PublishedPort(target=target, published=target) for target in targets]
-                found.extend(WrittenPort(port, written.node) for port in ports)
-        # As in Compose, the very same port is one, however often it is written.
-        return tuple({written.port: written for written in reversed(found)}.values())[::-1]
+                parsed_ports.extend(WrittenPort(port, item.node) for port in ports)
+        # As in Compose, identical ports are deduplicated.
+        return tuple({item.port: item for item in reversed(parsed_ports)}.values())[::-1]

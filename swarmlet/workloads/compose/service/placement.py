@@ -1,4 +1,4 @@
-"""Where tasks may run: `deploy.placement`, `platform`, and `placement` and `tolerations` of `x-swarmlet`."""
+"""Parse a service's scheduling keys: `deploy.placement`, `platform`, and affinities and tolerations in `x-swarmlet`."""
 
 import re
 
@@ -24,38 +24,45 @@ def _constraint(node: Node) -> model.Constraint:
     if label := re.fullmatch(_LABEL, attribute):
         attribute = model.LABEL_PREFIX + label[2]
     elif attribute not in _ATTRIBUTES:
-        known = f"write {model.LABEL_PREFIX}NAME or one of {', '.join(_ATTRIBUTES)}"
-        raise refused(node, f"{shown(attribute)} is nothing that nodes are told apart by, {known}")
+        hint = f"write {model.LABEL_PREFIX}NAME or one of {', '.join(_ATTRIBUTES)}"
+        raise refused(node, f"{shown(attribute)} is nothing that nodes are told apart by, {hint}")
     if attribute == model.ROLE and value not in _ROLES:
         raise refused(node, f"{shown(value)} is no role, write manager (a node that votes) or worker")
     return model.Constraint(attribute=attribute, value=value, equal=operator == "==")
 
 
 def _label(node: Node) -> str:
-    found = matched(node, string(node), _LABEL, "is no label of nodes, write one like node.labels.zone")
-    return model.LABEL_PREFIX + found[2]
+    match = matched(node, string(node), _LABEL, "is no label of nodes, write one like node.labels.zone")
+    return model.LABEL_PREFIX + match[2]
 
 
 class Spread(Section[str]):
+    """An item of `deploy.placement.preferences`, which spreads tasks over the values of a node label."""
+
     spread = needed(_label, "node.labels.zone")
 
 
 class DeployPlacement(Fields):
+    """The keys of `deploy.placement`."""
+
     constraints = key(each(_constraint), ())
     spread = items(Spread.read, name="preferences")
     per_node_max = key(integer(0, REPLICAS_MAX), 0, name="max_replicas_per_node")
 
 
 def service_name(node: Node) -> str:
-    written = string(node)
-    stack, dot, name = written.partition(".")
-    is_service = re.fullmatch(SERVICE_NAME_PATTERN, name if dot else written)
+    """Parse a reference to a service, written as `NAME` or `STACK.NAME`."""
+    reference = string(node)
+    stack, dot, name = reference.partition(".")
+    is_service = re.fullmatch(SERVICE_NAME_PATTERN, name if dot else reference)
     if not is_service or (dot and not re.fullmatch(NAME_PATTERN, stack)):
-        raise refused(node, f"{shown(written)} is no service, write NAME (of this stack) or STACK.NAME")
-    return written
+        raise refused(node, f"{shown(reference)} is no service, write NAME (of this stack) or STACK.NAME")
+    return reference
 
 
 class Wish(Section[model.ServiceAffinity | model.NodePreference]):
+    """The keys of an affinity to a service or to matching nodes."""
+
     away = False
     service = key(service_name, "")
     liked = key(_constraint, None, name="node")
@@ -64,6 +71,7 @@ class Wish(Section[model.ServiceAffinity | model.NodePreference]):
     weight = key(integer(1, model.WEIGHT_MAX), 1)
 
     def meaning(self) -> model.ServiceAffinity | model.NodePreference:
+        """Build a service affinity (required by default) or a node preference (never required)."""
         if self.has("service") == self.has("node"):
             message = "must name one thing, write 'service: NAME' or 'node: node.labels.disk==ssd'"
             both = self.node_of("node")
@@ -79,21 +87,28 @@ class Wish(Section[model.ServiceAffinity | model.NodePreference]):
 
 
 class WishAway(Wish):
+    """The keys of an anti-affinity to a service or to matching nodes."""
+
     away = True
 
 
 class OurPlacement(Fields):
+    """The keys of `x-swarmlet.placement`."""
+
     strategy = key(one_of(*model.Strategy), model.Strategy.SPREAD)
     affinity = items(Wish.read)
     anti_affinity = items(WishAway.read)
 
 
 class TolerationFields(Section[model.Toleration]):
+    """The keys of a toleration, which lets tasks run on tainted nodes."""
+
     taint = key(string, "", name="key")
     value = key(text, None)
     effect = key(one_of(*model.TaintEffect), None)
 
     def meaning(self) -> model.Toleration:
+        """Build the toleration, rejecting an empty mapping."""
         if isinstance(self.node, Mapping) and not self.node.entries:
             message = "says nothing, write 'key: NAME' (or 'effect: no-schedule' for every taint of it)"
             raise refused(self.node, message)
@@ -101,14 +116,15 @@ class TolerationFields(Section[model.Toleration]):
 
 
 def placement_of(
-    deploy: DeployPlacement, platform: str, ours: OurPlacement, tolerations: tuple[model.Toleration, ...]
+    deploy: DeployPlacement, platform: str, extension: OurPlacement, tolerations: tuple[model.Toleration, ...]
 ) -> model.Placement:
-    wishes = (*ours.affinity, *ours.anti_affinity)
+    """Combine all of a service's scheduling keys into its placement."""
+    affinities = (*extension.affinity, *extension.anti_affinity)
     return deploy.built(
         model.Placement,
         platform=platform,
         tolerations=tolerations,
-        affinities=tuple(wish for wish in wishes if isinstance(wish, model.ServiceAffinity)),
-        preferences=tuple(wish for wish in wishes if isinstance(wish, model.NodePreference)),
-        strategy=ours.strategy,
+        affinities=tuple(affinity for affinity in affinities if isinstance(affinity, model.ServiceAffinity)),
+        preferences=tuple(affinity for affinity in affinities if isinstance(affinity, model.NodePreference)),
+        strategy=extension.strategy,
     )

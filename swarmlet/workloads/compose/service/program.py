@@ -1,11 +1,11 @@
-"""What runs in a service's containers: its image, its command, user and folder, its variables and labels.
+"""Parse what a service's containers run: image, command, user, working directory, environment and labels.
 
-A reference that engines don't take would otherwise only show on the nodes, one task after the other. Source:
-https://pkg.go.dev/github.com/distribution/reference. `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`; the first part is a host
-where it has a dot, a port or a capital, or is `localhost`.
+Image references are validated here, because otherwise every task would fail on its node. Source:
+https://pkg.go.dev/github.com/distribution/reference. In `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`, the first component is a
+host if it contains a dot, a port or a capital letter, or is `localhost`.
 
-A service's environment is made of its `env_file`s in order, then `environment` over them. A file may use what the
-deployer, `environment` and the files before it set, in this order.
+The environment consists of the `env_file`s in order, overridden by `environment`. An env file can interpolate the
+client's variables, `environment` and earlier env files, in that order of precedence.
 """
 
 import re
@@ -24,7 +24,7 @@ from swarmlet.workloads.compose.tree.interpolation import layered
 
 RESERVED_LABELS = "io.swarmlet."
 LENGTH_MAX = 255
-"""Of the name, without tag and digest."""
+"""Maximum length of an image name, without tag and digest."""
 _HOST = re.compile(r"([A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?|\[[0-9a-fA-F:]+\])(:[0-9]{1,5})?")
 _PART = re.compile(r"[a-z0-9]+((\.|__?|-+)[a-z0-9]+)*")
 _TAG = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
@@ -34,21 +34,21 @@ _REFRESHING = re.compile(r"refresh|daily|weekly|every_([0-9]+[wdhms])+")
 
 
 def _image(node: Node) -> str:
-    written = string(node)
-    if "://" in written:
-        raise refused(node, f"{shown(written)} is no image, write {shown(written.partition('://')[2])}")
-    tagged, at, digest = written.partition("@")
+    reference = string(node)
+    if "://" in reference:
+        raise refused(node, f"{shown(reference)} is no image, write {shown(reference.partition('://')[2])}")
+    tagged, at, digest = reference.partition("@")
     if at and not _DIGEST.fullmatch(digest):
         raise refused(node, f"{shown(digest)} is no digest, write sha256: and its 64 digits")
     folder, slash, last = tagged.rpartition("/")
     last, colon, tag = last.partition(":")
     if colon and not tag:
         problem = "has an empty tag (a variable that is not set?), write a tag after the ':'"
-        raise refused(node, f"{shown(written)} {problem}")
+        raise refused(node, f"{shown(reference)} {problem}")
     if colon and not _TAG.fullmatch(tag):
         raise refused(node, f"{shown(tag)} is no tag, {_EXAMPLE}")
     _check_name(node, folder + slash + last)
-    return written
+    return reference
 
 
 def _check_name(node: Node, name: str) -> None:
@@ -64,27 +64,29 @@ def _check_name(node: Node, name: str) -> None:
 
 
 def _pull_policy(node: Node, reading: StackReading) -> PullPolicy:
-    written = string(node)
-    if written == "build":
+    policy = string(node)
+    if policy == "build":
         reading.warn(node, "images are not built here, taken as 'missing'")
-    if written in ("missing", "if_not_present", "build"):
+    if policy in ("missing", "if_not_present", "build"):
         return PullPolicy.MISSING
-    if written in ("always", "never"):
-        return PullPolicy(written)
-    if _REFRESHING.fullmatch(written):
-        reading.warn(node, f"{shown(written)} is taken as 'always': at each new container")
+    if policy in ("always", "never"):
+        return PullPolicy(policy)
+    if _REFRESHING.fullmatch(policy):
+        reading.warn(node, f"{shown(policy)} is taken as 'always': at each new container")
         return PullPolicy.ALWAYS
-    raise refused(node, f"cannot be {shown(written)}, write always, missing or never")
+    raise refused(node, f"cannot be {shown(policy)}, write always, missing or never")
 
 
 class EnvFile(Fields):
+    """The long syntax of an item in `env_file`."""
+
     extensible = False
     path = needed(string, "web.env", moved=resolved)
     required = key(boolean, True)
     format = key(one_of("raw"), "")
 
 
-def _variables_of(files: tuple[EnvFile, ...], known: MappingOf[str, str], reading: StackReading) -> dict[str, str]:
+def _variables_of(files: tuple[EnvFile, ...], variables: MappingOf[str, str], reading: StackReading) -> dict[str, str]:
     values: dict[str, str] = {}
     for file in files:
         content, place, path = reading.given.files.get(file.path), file.node.place, file.node.path
@@ -94,15 +96,15 @@ def _variables_of(files: tuple[EnvFile, ...], known: MappingOf[str, str], readin
                     remedy = "create it beside the Compose file or write 'required: false'"
                     raise refused(file.node, f"the file {file.path} is missing, {remedy}")
                 continue
-            # Before it is read: many services may name one large file.
+            # Charge the budget before parsing, because many services may name the same large file.
             reading.env_texts.pay(len(content), place, path)
             if file.format == "raw":
-                found = parse_raw_env_file(content, file.path, known)
+                file_values = parse_raw_env_file(content, file.path, variables)
             else:
-                found = parse_env_file(content, file.path, known, reading.findings.unset, values)
-            length = sum(len(name) + len(value) for name, value in found.items())
+                file_values = parse_env_file(content, file.path, variables, reading.findings.unset, values)
+            length = sum(len(name) + len(value) for name, value in file_values.items())
             reading.env_texts.pay(max(0, length - len(content)), place, path)
-            values |= found
+            values |= file_values
     return values
 
 
@@ -139,11 +141,11 @@ _QUOTED = re.compile(r"'[^']*'|\"(?:[^\"\\]|\\.)*\"|\\.", re.DOTALL)
 
 
 def _plain_dollars(quoted: re.Match[str]) -> str:
-    """Within double quotes a shell also takes the backslash from these, and `shlex` does not."""
+    """Unescape dollar signs and backticks inside double quotes, which a shell does but `shlex` does not."""
     if not quoted[0].startswith('"'):
         return quoted[0]
-    # Both of a pair at once, so that the second of two backslashes takes nothing away.
-    return re.sub(r"\\\\|\\([$`])", lambda found: found[1] or found[0], quoted[0])
+    # Match double backslashes as a pair, so that the second one does not escape the next character.
+    return re.sub(r"\\\\|\\([$`])", lambda match: match[1] or match[0], quoted[0])
 
 
 def _command(node: Node) -> tuple[str, ...] | None:
@@ -151,14 +153,18 @@ def _command(node: Node) -> tuple[str, ...] | None:
         return strings(node)
     if isinstance(node, Mapping):
         raise refused(node, f"must be a string or a list, not {node.kind}, write [program, argument, …]")
-    written = any_string(node)
+    command_line = any_string(node)
     try:
-        return tuple(shlex.split(_QUOTED.sub(_plain_dollars, written)))
+        return tuple(shlex.split(_QUOTED.sub(_plain_dollars, command_line)))
     except ValueError as error:
-        raise refused(node, f"{shown(written)} has an open quote or a last backslash, write it as a list") from error
+        raise refused(
+            node, f"{shown(command_line)} has an open quote or a last backslash, write it as a list"
+        ) from error
 
 
 class Program(Fields):
+    """The service keys for the image, command, environment, labels and user."""
+
     image = key(_image, "")
     build = warned(
         "has no effect, images are not built here: each node takes or pulls the one named by `image`, or STACK-SERVICE",
@@ -183,8 +189,11 @@ class Program(Fields):
     stdin_open = key(boolean, False)
 
     def all_variables(self) -> dict[str, str]:
-        """A name alone in `environment` takes the deployer's variable; where there is none, nothing sets it."""
-        own = self.environment
-        said = {name: value for name, value in own.items() if value is not None}
-        of_files = _variables_of(self.env_file, layered(self.reading.given.variables, said), self.reading)
-        return {name: value for name, value in {**of_files, **own}.items() if value is not None}
+        """Return the container's environment from `env_file` and `environment`.
+
+        A name without a value in `environment` takes the client's variable, and is left unset if there is none.
+        """
+        inline = self.environment
+        inline_values = {name: value for name, value in inline.items() if value is not None}
+        from_files = _variables_of(self.env_file, layered(self.reading.given.variables, inline_values), self.reading)
+        return {name: value for name, value in {**from_files, **inline}.items() if value is not None}

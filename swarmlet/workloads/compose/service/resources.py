@@ -1,11 +1,11 @@
-"""What a task may use and what is kept for it: `deploy.resources`, and the service's own keys that say the same.
+"""Parse a service's resource limits and reservations, ulimits and log size.
 
-Both may be written if they agree. Beside them: bounds of a container by the kernel's own names, and of its output.
+Limits may appear both in `deploy.resources` and in the equivalent service-level keys, if they agree.
 
-Devices are reserved by `reservations.devices`, `generic_resources` and `gpus`, and counted by kind. A kind is a word of
-the node's configuration (`resources.devices`). Of Compose's `capabilities` the first is the kind, so `[gpu]` asks for
-what nodes call `gpu`. As Compose has it, who says no number wants all that there are; who says `device_ids` wants just
-those.
+Devices are reserved through `reservations.devices`, `generic_resources` and `gpus`, and are counted by kind. Kinds are
+defined in the node configuration (`resources.devices`). The first of Compose's `capabilities` is the kind, so `[gpu]`
+requests devices of the kind `gpu`. As in Compose, omitting the count requests all devices, and `device_ids` requests
+exactly those devices.
 """
 
 from collections.abc import Callable
@@ -51,16 +51,16 @@ CPUS_MAX = 10_000
 PIDS_MAX = 4_194_304
 """The kernel's own limit (PID_MAX_LIMIT)."""
 CPU_SHARES_MAX = 262_144
-"""The kernel's own limit."""
+"""The kernel's maximum for CPU shares."""
 MEMORY_LIMIT_BYTES_MIN = 6 * 1024 * 1024
-"""As in Docker: less than this is a forgotten unit, and no container starts in it."""
+"""The smallest memory limit, as in Docker. Less means a forgotten unit and cannot start a container."""
 LOG_BYTES_MAX = 10 * 1024 * 1024
-"""Of one container, on its node: `logging` may ask for less, not for more."""
+"""Maximum log size per container on its node. `logging` can only lower it."""
 ULIMITS = frozenset({
     "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue", "nice", "nofile", "nproc", "rss", "rtprio",
     "rttime", "sigpending", "stack",
 })  # fmt: skip
-"""setrlimit(2), without `as`, which no engine takes."""
+"""The limits of setrlimit(2), except `as`, which no container engine accepts."""
 _FILE_DRIVERS = ("json-file", "local", "k8s-file")
 _CPUSET = matching(
     r"[0-9]{1,5}(-[0-9]{1,5})?(,[0-9]{1,5}(-[0-9]{1,5})?)*",
@@ -88,14 +88,17 @@ def _ids(node: Node) -> tuple[str, ...]:
 
 
 class Gpu(Section[Resources]):
+    """The keys of a device request in `gpus`."""
+
     capabilities = key(lambda node: tuple(map(_kind, sequence(node).items)), ())
-    # `docker compose config` writes -1 for all.
+    # `docker compose config` writes -1 for "all".
     count = key(lambda node: ALL_DEVICES if text(node) in (ALL, "-1") else _count(node), ALL_DEVICES)
     device_ids = key(_ids, ())
     driver = warned("has no effect, the kind of a device is its first capability", reader=string)
     options = warned("have no effect, a device is given as it is")
 
     def meaning(self) -> Resources:
+        """Build the device reservation from either a count or a list of device ids."""
         kind = self.capabilities[0] if self.capabilities else GPU
         if not self.device_ids:
             return Resources(devices={kind: self.count})
@@ -105,23 +108,29 @@ class Gpu(Section[Resources]):
 
 
 class ReservedDevice(Gpu):
-    """Which says its kind."""
+    """A device request in `deploy.resources.reservations.devices`."""
 
     def meaning(self) -> Resources:
+        """Build the device reservation, requiring `capabilities` to name the kind."""
         if not self.has("capabilities"):
             raise self.lack("has no 'capabilities', write 'capabilities: [gpu]'")
         return super().meaning()
 
 
 class DiscreteResource(Section[Resources]):
+    """The keys of `discrete_resource_spec`, which reserves a number of devices of one kind."""
+
     kind = needed(_kind, "gpu")
     value = needed(_count, "1")
 
     def meaning(self) -> Resources:
+        """Build the reservation of `value` devices of this kind."""
         return Resources(devices={self.kind: self.value})
 
 
 class GenericResource(Section[Resources]):
+    """An item of `deploy.resources.reservations.generic_resources`."""
+
     discrete_resource_spec = needed(DiscreteResource.read, "{kind: gpu, value: 1}")
 
 
@@ -138,18 +147,18 @@ def _gpus(node: Node, reading: StackReading) -> Resources:
 
 
 def _kind_of(node: Node) -> str:
-    """Of a generic resource, before it is read."""
+    """Return the kind of an unparsed generic resource, which identifies it when lists are merged."""
     return value_at(value_in(node, "discrete_resource_spec"), "kind")
 
 
 def _pids(node: Node) -> int:
-    """0 is the node's default, -1 as many as the kernel allows."""
+    """Parse a PID limit. 0 means the node's default and -1 the kernel's maximum."""
     limit = integer(UNLIMITED, PIDS_MAX)(node)
     return PIDS_MAX if limit == UNLIMITED else limit
 
 
 def _memory_limit(node: Node) -> int:
-    """0 is the node's default."""
+    """Parse a memory limit in bytes. 0 means the node's default."""
     limit = size(node)
     if 0 < limit < MEMORY_LIMIT_BYTES_MIN:
         message = f"{limit} bytes are too few for any container, write at least 6m (a size without unit is in bytes)"
@@ -158,13 +167,15 @@ def _memory_limit(node: Node) -> int:
 
 
 class Limits(Fields):
+    """The keys of `deploy.resources.limits`."""
+
     cpus = key(decimal(CPUS_MAX), 0.0)
     memory = key(_memory_limit, 0)
     pids = key(_pids, 0)
 
 
 class ReservationFields(Fields):
-    """Kept for a task."""
+    """The keys of `deploy.resources.reservations`."""
 
     cpus = key(decimal(CPUS_MAX), 0.0)
     memory = key(size, 0)
@@ -175,11 +186,15 @@ class ReservationFields(Fields):
 
 
 class DeployResources(Fields):
+    """The keys of `deploy.resources`."""
+
     limits = part(Limits)
     reservations = part(ReservationFields)
 
 
 class UlimitFields(Fields):
+    """The soft and hard values of one ulimit."""
+
     soft = needed(_ULIMIT, "1024")
     hard = needed(_ULIMIT, "2048")
 
@@ -227,10 +242,13 @@ def _log_size(node: Node, reading: StackReading) -> int:
 
 
 class LoggingFields(Section[Logging]):
+    """The keys of a service's `logging`."""
+
     driver = key(string, "json-file")
     options = key(_log_size, 0)
 
     def meaning(self) -> Logging:
+        """Build the logging settings, warning about log drivers that are not used."""
         if self.driver == "none":
             return Logging(driver="none")
         node = self.node_of("driver")
@@ -240,13 +258,15 @@ class LoggingFields(Section[Logging]):
         return Logging(size_bytes_max=self.options)
 
 
-def _other_driver(base: Node, over: Node) -> bool:
-    """Options of one have no meaning for another."""
-    one, other = value_at(base, "driver"), value_at(over, "driver")
-    return bool(one and other and one != other)
+def _other_driver(base: Node, override: Node) -> bool:
+    """Return whether an override changes the log driver, which makes the earlier options meaningless."""
+    base_driver, override_driver = value_at(base, "driver"), value_at(override, "driver")
+    return bool(base_driver and override_driver and base_driver != override_driver)
 
 
 class Bounds(Fields):
+    """The service-level keys for resource limits, GPUs, ulimits and logging."""
+
     gpus = key(_gpus, Resources(), below=Gpu, suffix="[]")
     cpus = key(decimal(CPUS_MAX), None)
     mem_limit = key(_memory_limit, None)
@@ -278,7 +298,7 @@ class Bounds(Fields):
     )
 
     def resources(self, deploy: DeployResources) -> tuple[Resources, Resources]:
-        """Limits and reservations."""
+        """Return (limits, reservations), combining the service-level keys with `deploy.resources`."""
         limits, reservations = deploy.limits, deploy.reservations
         devices = self._reserved(reservations)
         limited = Resources(
@@ -290,26 +310,26 @@ class Bounds(Fields):
         reserved = Resources(
             cpus=reservations.cpus, memory_bytes=memory, devices=devices.devices, device_ids=devices.device_ids
         )
-        for what, is_over in (
+        for resource, is_over in (
             ("cpus", 0 < limited.cpus < reserved.cpus),
             ("memory", 0 < limited.memory_bytes < reserved.memory_bytes),
         ):
             if is_over:
-                where = "deploy" if self.has("deploy") else "mem_reservation"
-                self.refuse(where, f"reserves more {what} than its limit allows, write at most the limit")
+                key_name = "deploy" if self.has("deploy") else "mem_reservation"
+                self.refuse(key_name, f"reserves more {resource} than its limit allows, write at most the limit")
         return limited, reserved
 
     def _reserved(self, deploy: ReservationFields) -> Resources:
-        """`gpus` says what `deploy` may say, too: written twice it would count twice."""
+        """Return the reserved devices. A kind in both `gpus` and `deploy` is an error, as it would count twice."""
         reserved = total((deploy.devices, deploy.generic_resources))
         if reserved.devices.keys() & self.gpus.devices.keys():
             self.refuse("gpus", "deploy.resources.reservations has devices of this kind too, remove one of them")
             return self.gpus
         return total((self.gpus, reserved))
 
-    def agreed(self, key: Key[T | None], newer: T | None, newer_path: str) -> T | None:
-        """What a key of the service and one of its `deploy` say that mean the same."""
-        own = self.value_of(key)
-        if own is not None and newer is not None and own != newer:
-            self.refuse(key.name, f"says something else than deploy.{newer_path}, remove one of the two")
-        return newer if own is None else own
+    def agreed(self, key: Key[T | None], deploy_value: T | None, deploy_path: str) -> T | None:
+        """Return the value of a service-level key or its `deploy` equivalent, recording an error if they differ."""
+        service_value = self.value_of(key)
+        if service_value is not None and deploy_value is not None and service_value != deploy_value:
+            self.refuse(key.name, f"says something else than deploy.{deploy_path}, remove one of the two")
+        return deploy_value if service_value is None else service_value

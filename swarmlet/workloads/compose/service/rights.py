@@ -1,4 +1,4 @@
-"""What a container may do beyond its own walls: capabilities, devices, shared namespaces, security options."""
+"""Parse a service's privileges: Linux capabilities, devices, host namespaces, sysctls and security options."""
 
 import re
 from collections.abc import Callable
@@ -25,7 +25,7 @@ CAPABILITIES = frozenset({
 # fmt: on
 _SYSCTL = re.compile(r"[a-z0-9_]+([./][A-Za-z0-9_-]+)+")
 _NAMESPACED = ("net.", "fs.mqueue.", "kernel.shm", "kernel.msg", "kernel.sem", "kernel.domainname")
-"""What a container has of its own; any other parameter would be its node's, and engines refuse it."""
+"""Prefixes of namespaced sysctls. All others would affect the host, and container engines reject them."""
 _GROUP = matching(r"[A-Za-z0-9_][A-Za-z0-9_.-]*\$?", "is no group, write its name or number", text)
 _SECURITY = ("no-new-privileges", "seccomp", "apparmor", "label", "mask", "unmask", "systempaths")
 
@@ -35,12 +35,12 @@ def _distinct(reader: Callable[[Node], str]) -> Callable[[Node, StackReading], t
 
 
 def _capability(node: Node) -> str:
-    """As in capabilities(7), in upper case and without `CAP_`."""
-    written = string(node)
-    name = written.upper().removeprefix("CAP_")
+    """Parse a name from capabilities(7) into upper case without `CAP_`."""
+    value = string(node)
+    name = value.upper().removeprefix("CAP_")
     if name != ALL and name not in CAPABILITIES:
         remedy = nearest(name, CAPABILITIES, "one of capabilities(7), like NET_ADMIN, or ALL")
-        raise refused(node, f"{shown(written)} is no Linux capability, {remedy}")
+        raise refused(node, f"{shown(value)} is no Linux capability, {remedy}")
     return name
 
 
@@ -52,11 +52,13 @@ def _absolute(node: Node, path: str) -> str:
     return normpath(checked(node, path, "/.*", "is no path of a device, write an absolute one like /dev/ttyUSB0"))
 
 
-def _permissions(node: Node, written: str) -> str:
-    return checked(node, written, "[rwm]+", "are no permissions of a device, write some of rwm")
+def _permissions(node: Node, value: str) -> str:
+    return checked(node, value, "[rwm]+", "are no permissions of a device, write some of rwm")
 
 
 class LongDevice(Section[Device]):
+    """The long syntax of an item in a service's `devices`."""
+
     source = needed(
         lambda node: string(node) if _is_cdi(string(node)) else _absolute(node, string(node)), "/dev/ttyUSB0"
     )
@@ -64,14 +66,15 @@ class LongDevice(Section[Device]):
     permissions = key(lambda node: _permissions(node, string(node)), "rwm")
 
     def meaning(self) -> Device:
+        """Build the device mapping. The target defaults to the source."""
         return Device(source=self.source, target=self.target or self.source, permissions=self.permissions)
 
 
 def _device(node: Node) -> Device:
-    written = string(node)
-    if _is_cdi(written):
-        return Device(source=written, target=written)
-    parts = written.split(":")
+    spec = string(node)
+    if _is_cdi(spec):
+        return Device(source=spec, target=spec)
+    parts = spec.split(":")
     if len(parts) > 3:
         raise refused(node, "too many colons, write SOURCE:TARGET:rwm")
     if len(parts) == 2 and not parts[1].startswith("/"):
@@ -82,7 +85,7 @@ def _device(node: Node) -> Device:
 
 
 def _in_container(node: Node) -> str:
-    """Where a device is there. Of `SOURCE:rwm` that is SOURCE."""
+    """Return a device's path in the container. For `SOURCE:rwm`, that is SOURCE."""
     if isinstance(node, Mapping):
         return value_at(node, "target") or value_at(node, "source")
     source, _, rest = text_of(node).partition(":")
@@ -91,18 +94,18 @@ def _in_container(node: Node) -> str:
 
 @adjustable
 def _shared(node: Node, namespace: Namespace, what: str, *own: str) -> Namespace | None:
-    """Reads `host` (shared with the node) or one of the words for a namespace of the container's own."""
-    written = string(node)
-    if written == "host" or written in own:
-        return namespace if written == "host" else None
+    """Parse a namespace mode, returning `namespace` for `host` and None for one of the private modes."""
+    mode = string(node)
+    if mode == "host" or mode in own:
+        return namespace if mode == "host" else None
     choices = " or ".join(("host", *own))
-    if written.startswith(("service:", "container:")):
+    if mode.startswith(("service:", "container:")):
         raise refused(node, f"tasks share no {what} with each other (yet), write {choices} or remove it")
-    raise refused(node, f"cannot be {shown(written)}, write {choices}, or remove it")
+    raise refused(node, f"cannot be {shown(mode)}, write {choices}, or remove it")
 
 
 def _sysctls(node: Node) -> dict[str, str]:
-    found: dict[str, str] = {}
+    sysctls: dict[str, str] = {}
     for pair in pairs(node):
         name = pair.name.replace("/", ".")
         if pair.value is None or not _SYSCTL.fullmatch(pair.name):
@@ -110,49 +113,51 @@ def _sysctls(node: Node) -> dict[str, str]:
         if not name.startswith(_NAMESPACED):
             message = f"{name} belongs to the node, not to a container: set it on the nodes and remove it here"
             raise refused(pair.node, message)
-        found[name] = pair.value
-    return found
+        sysctls[name] = pair.value
+    return sysctls
 
 
 def _security(node: Node, reading: StackReading) -> Security:
-    known = Security()
+    security = Security()
     for item in sequence(node).items:
         with reading.collecting():
-            known = known.model_copy(update=_security_option(item, known))
-    return known
+            security = security.model_copy(update=_security_option(item, security))
+    return security
 
 
-def _security_option(node: Node, known: Security) -> dict[str, object]:
-    written = string(node)
-    # Docker took `:` before it took `=`; the first of the two counts.
-    at = min((found for mark in "=:" if (found := written.find(mark)) >= 0), default=len(written))
-    name, value = written[:at], written[at + 1 :]
+def _security_option(node: Node, security: Security) -> dict[str, object]:
+    option = string(node)
+    # Docker accepts `=` and the older `:` as separator. The first one in the string counts.
+    split_at = min((index for separator in "=:" if (index := option.find(separator)) >= 0), default=len(option))
+    name, value = option[:split_at], option[split_at + 1 :]
     if name not in _SECURITY:
         remedy = nearest(name, _SECURITY, f"one of {', '.join(_SECURITY)}")
-        raise refused(node, f"{shown(written)} is no security option, {remedy}")
+        raise refused(node, f"{shown(option)} is no security option, {remedy}")
     if name == "no-new-privileges":
         if value not in ("", "true", "false"):
             raise refused(node, f"cannot be {shown(value)}, write no-new-privileges or no-new-privileges:false")
         return {"no_new_privileges": value != "false", "may_gain_privileges": value == "false"}
     if not value:
-        raise refused(node, f"{shown(written)} has no value, write {name}=…")
+        raise refused(node, f"{shown(option)} has no value, write {name}=…")
     if name == "seccomp" and value != "unconfined" and not value.startswith("/"):
         raise refused(node, f"{shown(value)} is no profile, write unconfined or a path that is on every node")
     if name == "systempaths" and value != "unconfined":
         raise refused(node, f"cannot be {shown(value)}, write systempaths=unconfined")
     match name:
         case "label":
-            return {"selinux": (*known.selinux, value)}
+            return {"selinux": (*security.selinux, value)}
         case "mask":
-            return {"mask": (*known.mask, *value.split(":"))}
+            return {"mask": (*security.mask, *value.split(":"))}
         case "unmask":
-            return {"unmask": (*known.unmask, *value.split(":"))}
+            return {"unmask": (*security.unmask, *value.split(":"))}
         case "systempaths":
-            return {"unmask": (*known.unmask, "ALL")}
+            return {"unmask": (*security.unmask, "ALL")}
     return {name: value}
 
 
 class Rights(Fields):
+    """The service keys for capabilities, devices, namespaces and security options."""
+
     read_only = key(boolean, False)
     cap_add = key(_distinct(_capability), (), unique=name_of)
     cap_drop = key(_distinct(_capability), (), unique=name_of)
@@ -171,9 +176,11 @@ class Rights(Fields):
     use_api_socket = unsupported("remove it, a task gets no access to its node's engine")
 
     def whole_security(self) -> Security:
+        """Return the security options, including the effect of `userns_mode: auto`."""
         users = self.node_of("userns_mode")
         return self.security.model_copy(update={"own_users": users is not None and text_of(users) == "auto"})
 
     def host_namespaces(self) -> tuple[Namespace, ...]:
+        """Return the Linux namespaces that the container shares with the host."""
         shared = (self.pid, self.ipc, self.uts, self.userns_mode, self.cgroup)
         return tuple(namespace for namespace in shared if namespace is not None)

@@ -1,4 +1,4 @@
-"""One service of a Compose file: all of its keys, and the template and number of tasks that they make together."""
+"""Combine all keys of a Compose service into its service spec and task template."""
 
 from collections.abc import Mapping
 
@@ -40,16 +40,18 @@ _ONCE = RestartPolicy(condition=RestartCondition.NEVER)
 
 
 def _labels_for_proxies(node: Node, reading: StackReading) -> tuple[Pair, ...]:
-    found = pairs(node)
-    if not all(is_proxy_label(pair.name) for pair in found):
+    labels = pairs(node)
+    if not all(is_proxy_label(pair.name) for pair in labels):
         message = (
             "have no effect here but for those of Traefik and Caddy, write `labels` of the service for its containers"
         )
         reading.warn(node, message)
-    return found
+    return labels
 
 
 class Deploy(Fields):
+    """The keys of a service's `deploy` section."""
+
     replicas = key(integer(0, REPLICAS_MAX), None)
     written_mode = key(one_of(*Mode, *(f"{mode}{_JOB}" for mode in Mode)), Mode.REPLICATED, name="mode")
     resources = part(DeployResources)
@@ -62,14 +64,18 @@ class Deploy(Fields):
 
     @property
     def mode(self) -> Mode:
+        """The scheduling mode (replicated or global), without any `-job` suffix."""
         return Mode(self.written_mode.removesuffix(_JOB))
 
     @property
     def is_job(self) -> bool:
+        """Whether the mode is `replicated-job` or `global-job`."""
         return self.written_mode.endswith(_JOB)
 
 
 class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
+    """All keys of a Compose service."""
+
     deploy = part(Deploy, nullable=True)
     scale = key(integer(0, REPLICAS_MAX), None)
     platform = key(platform, "")
@@ -89,63 +95,68 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
     models = unsupported("run the model as a service of its own", ".*.endpoint_var .*.model_var")
 
     def written(self, name: str) -> "WrittenService":
-        """Raises `ComposeError` where it has no image."""
-        deploy, ours = self.deploy, self.ours
+        """Build the parsed service. Raises `ComposeError` if it has neither `image` nor `build`."""
+        deploy, extension = self.deploy, self.ours
         if not self.has("image") and not self.has("build"):
             raise self.lack("has no 'image', write 'image: registry.example/name:tag'")
         replicas = self.agreed(ServiceFields.scale, deploy.replicas, "replicas")
         restart = deploy.restart_policy or self.restart
         job = None
-        if deploy.is_job or ours.has("job"):
-            ours.refuse("on_crash_loop", "a job has retries instead of crash loops, remove this")
-            # Who decides over another try is the leader.
-            job, restart = ours.job.policy(deploy.mode, replicas, restart), _ONCE
+        if deploy.is_job or extension.has("job"):
+            extension.refuse("on_crash_loop", "a job has retries instead of crash loops, remove this")
+            # The leader, not the node, decides whether to retry a job's task.
+            job, restart = extension.job.policy(deploy.mode, replicas, restart), _ONCE
         ports = self.published(on_host=self.network is NetworkMode.HOST)
-        rollout, mounts = ours.rollout.policy(deploy.update_config, deploy.rollback_config), self.mounts()
-        unsaid = ours.autoscale.replicas_min if ours.autoscale else 1
-        spec = ours.built(
+        rollout, mounts = extension.rollout.policy(deploy.update_config, deploy.rollback_config), self.mounts()
+        default_replicas = extension.autoscale.replicas_min if extension.autoscale else 1
+        spec = extension.built(
             ServiceSpec,
             name=name,
             template=self._template(name, ports, restart or RestartPolicy(), mounts),
             mode=deploy.mode,
-            replicas=unsaid if replicas is None else replicas,
+            replicas=default_replicas if replicas is None else replicas,
             networks=self._joined(),
             fixed_addresses=self.fixed_addresses,
             links=self.links,
             has_dns_round_robin=deploy.endpoint_mode == "dnsrr",
-            allow_from=ours.allow_from if ours.has("allow_from") else None,
-            ingress=(),  # it follows from other services, too (`compose.ingress`)
-            idle_s=ours.scale_to_zero.idle_s if ours.scale_to_zero else 0.0,
-            balancing=ours.balance,
-            connections=ours.connections.built(ConnectionLimits),
+            allow_from=extension.allow_from if extension.has("allow_from") else None,
+            ingress=(),  # filled in later, because it also depends on other services (`compose.ingress`)
+            idle_s=extension.scale_to_zero.idle_s if extension.scale_to_zero else 0.0,
+            balancing=extension.balance,
+            connections=extension.connections.built(ConnectionLimits),
             port_names=self.port_names(),
             rollout=rollout,
             placement=self._placement(mounts, is_single=deploy.mode is Mode.REPLICATED and replicas in (None, 1)),
             job=job,
         )
-        # Where none may stop, somebody wants that more than he fears for his files.
+        # If no task may be unavailable, the user values availability over protection from concurrent writes.
         may_stop = spec.max_unavailable.of(spec.replicas) > 0
-        if ours.exclusive or (deploy.update_config is None and spec.keeps_writes and may_stop):
+        if extension.exclusive or (deploy.update_config is None and spec.keeps_writes and may_stop):
             spec = spec.model_copy(update={"rollout": rollout.stop_first()})
-        return WrittenService(self, spec, replicas, ports, ours.node_of("pod"))
+        return WrittenService(self, spec, replicas, ports, extension.node_of("pod"))
 
     def _placement(self, mounts: Mapping[str, WrittenMount], *, is_single: bool) -> Placement:
-        """What a single task mounts from the deployer's folder is best looked for there. More tasks are spread."""
-        found = placement_of(self.deploy.placement, self.platform, self.ours.placement, self.ours.tolerations)
-        here = self.reading.given.node
-        if not here or not is_single or self.ours.autoscale or not any(each.is_from_here for each in mounts.values()):
-            return found
-        wish = NodePreference(constraint=Constraint(attribute=HOSTNAME, value=here))
-        return found.model_copy(update={"preferences": (*found.preferences, wish)})
+        """Build the placement. A single task with a client-relative mount prefers the client's node."""
+        placement = placement_of(self.deploy.placement, self.platform, self.ours.placement, self.ours.tolerations)
+        client_node = self.reading.given.node
+        if (
+            not client_node
+            or not is_single
+            or self.ours.autoscale
+            or not any(mount.is_from_here for mount in mounts.values())
+        ):
+            return placement
+        preference = NodePreference(constraint=Constraint(attribute=HOSTNAME, value=client_node))
+        return placement.model_copy(update={"preferences": (*placement.preferences, preference)})
 
     def _joined(self) -> dict[str, tuple[str, ...]]:
-        """Its networks, in all of which it also has the name that its container would have in Compose."""
+        """Return the service's aliases by network, including its `container_name` in each."""
         if self.network_owner[1]:
-            return self.aliases  # it has those of the other one
-        own = own_network(self.reading.stack)
-        default = (self.reading.networks or {}).get(DEFAULT_NETWORK, own)
-        is_said = bool(self.networks) or default != own or bool(self.container_name)
-        joined: dict[str, tuple[str, ...]] = (self.aliases or {default: ()}) if is_said else {}
+            return self.aliases  # it uses the networks of the service whose namespace it shares
+        stack_network = own_network(self.reading.stack)
+        default = (self.reading.networks or {}).get(DEFAULT_NETWORK, stack_network)
+        is_explicit = bool(self.networks) or default != stack_network or bool(self.container_name)
+        joined: dict[str, tuple[str, ...]] = (self.aliases or {default: ()}) if is_explicit else {}
         if not self.container_name:
             return joined
         return {network: (*aliases, self.container_name) for network, aliases in joined.items()}
@@ -153,70 +164,79 @@ class ServiceFields(Program, Lifecycle, Networking, Mounts, Rights, Bounds):
     def _template(
         self, name: str, ports: tuple[WrittenPort, ...], restart: RestartPolicy, mounts: Mapping[str, WrittenMount]
     ) -> TaskTemplate:
-        ours = self.ours
-        check, of_image = None, ImageHealthCheck()
+        extension = self.ours
+        check, image_check = None, ImageHealthCheck()
         with self.reading.collecting():
-            check, of_image = self.healthcheck.checks(ours.health, ours.node_of("health"))
+            check, image_check = self.healthcheck.checks(extension.health, extension.node_of("health"))
         limits, reservations = self.resources(self.deploy.resources)
         return self.built(
             TaskTemplate,
-            # One that is built has the name that Compose would give it.
+            # A built image has the name that Compose would give it.
             image=self.image or f"{self.reading.stack}-{name}".lower(),
             environment=self.all_variables(),
-            ports=tuple(written.port for written in ports),
+            ports=tuple(port.port for port in ports),
             exposed_ports=self.exposed(),
-            mounts=tuple(written.mount for written in mounts.values()),
+            mounts=tuple(mount.mount for mount in mounts.values()),
             health_check=check,
-            image_health_check=of_image,
-            readiness=ours.readiness,
-            drain_s=ours.connections.drain_s,
-            pod=ours.pod,
-            exclusive=ours.exclusive,
+            image_health_check=image_check,
+            readiness=extension.readiness,
+            drain_s=extension.connections.drain_s,
+            pod=extension.pod,
+            exclusive=extension.exclusive,
             labels={**self.label_file, **self.labels},
-            restart=restart.model_copy(update={"on_crash_loop": ours.on_crash_loop}),
+            restart=restart.model_copy(update={"on_crash_loop": extension.on_crash_loop}),
             limits=limits,
             reservations=reservations,
             options=self.built(
                 ContainerOptions, host_namespaces=self.host_namespaces(), security=self.whole_security()
             ),
-            files=self.files({target: written.node.place.line for target, written in mounts.items()}),
-            proxy_protocol=tuple(sorted(set(ours.proxy_protocol))),
-            scraped_ports=tuple(sorted({metric.port for metric in ours.autoscale.metrics})) if ours.autoscale else (),
+            files=self.files({target: mount.node.place.line for target, mount in mounts.items()}),
+            proxy_protocol=tuple(sorted(set(extension.proxy_protocol))),
+            scraped_ports=tuple(sorted({metric.port for metric in extension.autoscale.metrics}))
+            if extension.autoscale
+            else (),
         )
 
 
 class WrittenService(Struct, frozen=True):
-    """A service as declared, with its keys and nodes for what has to fit together, or beside other services."""
+    """A parsed service: its spec, plus the keys and YAML nodes that later validation needs."""
 
     keys: ServiceFields
     spec: ServiceSpec
-    """Without its dependencies."""
+    """The service spec, without dependencies."""
     replicas: int | None
-    """None: nothing says how many."""
+    """The declared number of replicas, or None if the file does not set it."""
     ports: tuple[WrittenPort, ...]
     pod_node: Node | None
 
     @property
     def unbuilt(self) -> Node | None:
-        """Its `build`, where no image is named: somebody has to have built it."""
+        """The YAML node of `build` if the service has no `image`, meaning that the user must build it."""
         return None if self.keys.has("image") else self.keys.node_of("build")
 
     @property
     def restart_node(self) -> Node | None:
-        """Where it is written when its tasks are restarted."""
+        """The YAML node that sets the restart policy, if any."""
         return self.keys.node_of("deploy" if self.keys.deploy.restart_policy else "restart")
 
     def with_template(self, **changes: object) -> "WrittenService":
+        """Return a copy with the given task template fields changed."""
         template = self.spec.template.model_copy(update=changes)
         return replace(self, spec=self.spec.model_copy(update={"template": template}))
 
     def depending(self, depends_on: dict[str, DependencyCondition], is_awaited: bool) -> ServiceSpec:
-        """`is_awaited`: others wait for its end, which comes at the first one unless it is written otherwise."""
-        itself = self.with_template(restart=_ONCE) if is_awaited and self.restart_node is None else self
-        kept = {name: each for name, each in self.keys.depends_on.items() if name in depends_on}
+        """Return the service spec with its dependencies added.
+
+        `is_awaited` means that other services wait for this one to complete. It is then not restarted, unless it sets a
+        restart policy.
+        """
+        service = self.with_template(restart=_ONCE) if is_awaited and self.restart_node is None else self
+        kept = {name: dependency for name, dependency in self.keys.depends_on.items() if name in depends_on}
         dependencies = {
             "depends_on": depends_on,
-            "optional_dependencies": tuple(sorted(name for name, each in kept.items() if not each.required)),
-            "restarts_with": tuple(sorted(name for name, each in kept.items() if each.restart)),
+            "optional_dependencies": tuple(
+                sorted(name for name, dependency in kept.items() if not dependency.required)
+            ),
+            "restarts_with": tuple(sorted(name for name, dependency in kept.items() if dependency.restart)),
         }
-        return itself.spec.model_copy(update=dependencies)
+        return service.spec.model_copy(update=dependencies)

@@ -1,1 +1,1 @@
-"""A Compose file's text as a tree of values, each with its place: YAML, aliases, variables; and env files."""
+"""Turn Compose text into a tree with source locations: YAML parsing, aliases, interpolation and env files."""

@@ -1,11 +1,14 @@
-"""Files of variables (`env_file`, `.env`), by Compose's syntax.
+"""Parse env files (`env_file`, `.env`) using Compose's syntax.
 
 Source: https://docs.docker.com/compose/how-tos/environment-variables/variable-interpolation/#env-file-syntax.
-`NAME=value` or `NAME: value`, with `export` allowed in front; `#` begins a comment at the start of a line or after a
-space. Single quotes keep their content as it is (but `\\'` is a quote), double quotes know `\\n \\r \\t \\" \\\\ \\$`;
-both may span lines. Variables are filled in everywhere but in single quotes, from the deployer's variables first, then
-from the lines above, then from the files before this one. A name alone takes the deployer's variable and is left out
-where there is none.
+
+A line is `NAME=value` or `NAME: value`, optionally preceded by `export`. `#` starts a comment at the start of a line or
+after a space. Single-quoted values are literal, except for an escaped quote. Double-quoted values support backslash
+escapes for newline, carriage return, tab, quote, backslash and dollar sign. Both may span lines.
+
+Variables are interpolated everywhere except in single quotes. They are looked up in the client's variables, then in
+earlier lines, then in earlier files. A name without a value takes the client's variable, or is omitted if there is
+none.
 """
 
 import re
@@ -21,7 +24,7 @@ from swarmlet.workloads.compose.tree.source import check_size
 
 OnUnset = Callable[[Place, str], None]
 TEXT_LENGTH_MAX = 4 * 1024 * 1024
-"""Of all values of one file together, in characters, variables filled in."""
+"""Maximum total length of one file's values after interpolation, in characters."""
 
 _BLANK = re.compile(r"[ \t]*(?:#[^\n]*)?(?:\n|\Z)")
 _NAME = re.compile(r"[ \t]*(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_.-]*)[ \t]*([=:]?)")
@@ -33,7 +36,7 @@ _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$$"}
 
 
 Assignment = tuple[str, Place, str | None]
-"""A name, where it stands, and its value as a template; None: the name stands alone."""
+"""A variable's name, source location and value template. The template is None for a bare name."""
 
 
 def parse_env_file(
@@ -43,33 +46,33 @@ def parse_env_file(
     on_unset: OnUnset = lambda place, name: None,
     earlier: Mapping[str, str] = MappingProxyType({}),
 ) -> dict[str, str]:
-    """The file's variables. Raises `ComposeError` with the place in this file."""
+    """Parse an env file into its variables. Raises `ComposeError` with a location in that file."""
     values: dict[str, str] = {}
-    known = layered(variables, values, earlier)
-    texts = ReadingBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
-    for name, place, written in _assignments(text, filename):
-        if written is None:
+    scope = layered(variables, values, earlier)
+    budget = ReadingBudget(TEXT_LENGTH_MAX, "more than {limit} characters with its variables, write shorter values")
+    for name, place, template in _assignments(text, filename):
+        if template is None:
             value = variables.get(name)
         else:
             try:
-                value = render(parse_template(written), known, partial(on_unset, place))
+                value = render(parse_template(template), scope, partial(on_unset, place))
             except TemplateError as error:
                 raise ComposeError(place, name, str(error)) from error
         if value is not None:
-            texts.pay(len(value), place, name)
+            budget.pay(len(value), place, name)
             values[name] = value
     return values
 
 
 def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -> dict[str, str]:
-    """As `docker run --env-file` reads it: nothing in a value means anything. Raises `ComposeError`."""
+    """Parse an env file like `docker run --env-file`, taking values literally. Raises `ComposeError`."""
     check_size(text, filename)
     values: dict[str, str] = {}
     for number, line in enumerate(text.removeprefix("\ufeff").replace("\r\n", "\n").split("\n"), 1):
         name, equals, value = line.lstrip().partition("=")
         if (not name.strip() and not equals) or name.startswith("#"):
             continue
-        if not name or any(mark.isspace() for mark in name):
+        if not name or any(char.isspace() for char in name):
             raise ComposeError(Place(filename, number, 1), "", f"{shown(line)} is no variable, write NAME=value")
         if equals:
             values[name] = value
@@ -81,27 +84,27 @@ def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -
 def _assignments(text: str, filename: str) -> Iterator[Assignment]:
     check_size(text, filename)
     text = text.removeprefix("\ufeff").replace("\r\n", "\n")
-    at, line = 0, 1
-    while at < len(text):
-        blank = _BLANK.match(text, at)
+    offset, line = 0, 1
+    while offset < len(text):
+        blank = _BLANK.match(text, offset)
         if blank:
             end = blank.end()
         else:
-            assignment, end = _assignment(text, at, Place(filename, line, 1))
+            assignment, end = _assignment(text, offset, Place(filename, line, 1))
             yield assignment
-        line += text.count("\n", at, end)
-        at = end
+        line += text.count("\n", offset, end)
+        offset = end
 
 
-def _assignment(text: str, at: int, place: Place) -> tuple[Assignment, int]:
-    """The assignment in the line that begins at `at`, and where the next line begins."""
-    head = _NAME.match(text, at)
-    alone = _BLANK.match(text, head.end()) if head and not head[2] else None
-    if head is None or not (head[2] or alone):
-        raise ComposeError(place, "", f"{shown(_line(text, at).strip())} is no variable, write NAME=value")
+def _assignment(text: str, offset: int, place: Place) -> tuple[Assignment, int]:
+    """Parse the assignment at `offset` and return it with the offset of the next line."""
+    head = _NAME.match(text, offset)
+    bare_name = _BLANK.match(text, head.end()) if head and not head[2] else None
+    if head is None or not (head[2] or bare_name):
+        raise ComposeError(place, "", f"{shown(_line(text, offset).strip())} is no variable, write NAME=value")
     name = head[1]
-    if alone:
-        return (name, place, None), alone.end()
+    if bare_name:
+        return (name, place, None), bare_name.end()
     rest_of_line = _line(text, head.end())
     start = head.end() + len(rest_of_line) - len(rest_of_line.lstrip(" \t"))
     quote = text[start : start + 1]
@@ -130,6 +133,6 @@ def _quoted(text: str, start: int, name: str, place: Place) -> tuple[str, int]:
     return _ESCAPE.sub(lambda escape: _ESCAPES.get(escape.group(1), escape.group()), content), rest.end()
 
 
-def _line(text: str, at: int) -> str:
-    matched = _LINE.match(text, at)
+def _line(text: str, offset: int) -> str:
+    matched = _LINE.match(text, offset)
     return matched.group() if matched else ""

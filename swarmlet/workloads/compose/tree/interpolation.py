@@ -1,11 +1,11 @@
-"""Variables filled in, in values only and after YAML: a variable's content can never add keys or lists.
+"""Interpolate variables into values after YAML parsing, so that a variable can never add keys or list items.
 
-Grammar: `$VAR`, `${VAR}`, `${VAR:-default}` and its five sisters, `$$`. Source:
-https://docs.docker.com/reference/compose-file/interpolation/. A `$` that begins none of these is itself, as in Docker's
-reader. With a colon an empty variable counts as unset. Defaults, replacements and error texts are templates themselves
-and only the branch taken is rendered. The values of variables are not: what comes from outside is never interpolated
-again. A value with a variable in it is a string as far as YAML goes; readers that want a number or a boolean take it
-from the string (`replicas: ${N:-3}`).
+Grammar: `$VAR`, `${VAR}`, `$$`, and `${VAR:-default}` with the operators `:-`, `-`, `:?`, `?`, `:+` and `+`. Source:
+https://docs.docker.com/reference/compose-file/interpolation/. Any other `$` is literal, as in Docker's parser.
+Operators with a colon treat an empty variable as unset.
+
+Operands are templates too, and only the branch taken is rendered. Variable values are never interpolated again. An
+interpolated value is a YAML string, from which readers parse numbers and booleans (`replicas: ${N:-3}`).
 """
 
 import re
@@ -21,7 +21,7 @@ from swarmlet.workloads.compose.reading import Findings, ReadingBudget, refused
 
 NESTING_MAX = 16
 TEXT_LENGTH_MAX = 1024 * 1024
-"""Of one rendered value, in characters."""
+"""Maximum length of one rendered value, in characters."""
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _BRACE = re.compile(r"[{}]")
@@ -29,10 +29,12 @@ _OPERATORS = (":-", ":?", ":+", "-", "?", "+", "")
 
 
 class TemplateError(SwarmletError):
-    """A template that cannot be read or rendered; its message ends in a remedy."""
+    """An interpolation template cannot be parsed or rendered. The message ends with a suggested fix."""
 
 
 class Variable(Struct, frozen=True):
+    """A variable reference in a template, such as `${NAME:-default}`."""
+
     name: str
     operator: str = ""
     operand: "Template" = ()
@@ -42,16 +44,20 @@ Template = tuple[str | Variable, ...]
 
 
 def layered(*layers: Mapping[str, str]) -> Mapping[str, str]:
-    """The first that has a name counts. Nothing is copied, since `RecordedLookups` has only what it was asked for."""
+    """Chain mappings so that the first one with a name wins.
+
+    Nothing is copied, because `RecordedLookups` only iterates over names that were already looked up.
+    """
     return ChainMap(*cast(tuple[dict[str, str], ...], layers))
 
 
 def parse_template(text: str) -> Template:
+    """Split a string into literal text and variable references. Raises `TemplateError`."""
     return tuple(_parts(text, depth=0))
 
 
 def render(template: Template, variables: Mapping[str, str], on_unset: Callable[[str], None]) -> str:
-    """`on_unset` hears of each plain `$VAR` that was empty for want of a value."""
+    """Substitute variables into a template, calling `on_unset` for each unset plain `$VAR`."""
     rendered: list[str] = []
     length = 0
     for part in template:
@@ -86,26 +92,26 @@ def _value(variable: Variable, variables: Mapping[str, str], on_unset: Callable[
 def _parts(text: str, depth: int) -> Iterator[str | Variable]:
     if depth > NESTING_MAX:
         raise TemplateError(f"defaults nested deeper than {NESTING_MAX} levels, write fewer")
-    at = 0
-    while (dollar := text.find("$", at)) >= 0:
-        if dollar > at:
-            yield text[at:dollar]
+    offset = 0
+    while (dollar := text.find("$", offset)) >= 0:
+        if dollar > offset:
+            yield text[offset:dollar]
         after = dollar + 1
         if text.startswith("$", after):
             yield "$"
-            at = after + 1
+            offset = after + 1
         elif text.startswith("{", after):
             end = _closing_brace(text, after)
             yield _braced(text[after + 1 : end], depth)
-            at = end + 1
+            offset = end + 1
         elif name := _NAME.match(text, after):
             yield Variable(name.group())
-            at = name.end()
+            offset = name.end()
         else:
             yield "$"
-            at = after
-    if at < len(text):
-        yield text[at:]
+            offset = after
+    if offset < len(text):
+        yield text[offset:]
 
 
 def _closing_brace(text: str, opening: int) -> int:
@@ -128,6 +134,7 @@ def _braced(content: str, depth: int) -> Variable:
 
 
 def interpolate(node: Node, variables: Mapping[str, str], findings: Findings, texts: ReadingBudget) -> Node:
+    """Substitute variables in all scalar values of a YAML tree, recording errors and unset variables."""
     if not isinstance(node, Scalar):
         return with_values(node, lambda value, _: interpolate(value, variables, findings, texts))
     text = node.text

@@ -1,12 +1,11 @@
-"""YAML text -> tree with marks; then aliases and merge keys expanded.
+"""Parse YAML text into a tree with source locations, then expand aliases and merge keys.
 
-PyYAML's events are read one by one, never its constructors: no tag can create an object, no plain scalar is turned
-into a YAML 1.1 boolean or a sexagesimal number, and every limit applies before the text behind it is read. An alias
-shares its anchor's node until `Expansion` gives each node its path and copies it to where it is used.
+Only PyYAML's event stream is used, never its constructors. Thus no tag can create an object, no scalar becomes a YAML
+1.1 boolean or sexagesimal number, and limits apply before further text is read. An alias shares its anchor's node until
+`Expansion` copies it and assigns key paths.
 
-Rules of `<<` (https://yaml.org/type/merge.html): keys of the mapping itself win; of several merged mappings the
-earlier wins. Every copied node and every merged entry is paid from one budget, so that a few lines of aliases of
-aliases cannot fill the memory.
+For `<<` (https://yaml.org/type/merge.html), the mapping's own keys win, then earlier merged mappings. Every copied node
+and merged entry counts against one budget, so that nested aliases ("billion laughs") cannot exhaust memory.
 """
 
 from collections.abc import Iterator
@@ -18,13 +17,13 @@ from swarmlet.workloads.compose.marks import Mapping, MappingEntry, Node, Place,
 from swarmlet.workloads.compose.reading import ComposeError, ReadingBudget
 
 FILE_BYTES_MAX = 1024 * 1024
-"""A hundred times the largest Compose file people write by hand."""
+"""Maximum file size, about a hundred times the largest hand-written Compose file."""
 DEPTH_MAX = 64
-"""Compose itself nests 9 deep; extension keys may nest deeper."""
+"""Maximum YAML nesting depth. Compose itself needs 9 levels, but extension keys may need more."""
 NODES_MAX = 100_000
-"""After expansion. A stack of 500 services with 100 values each is half of it."""
+"""Maximum number of YAML nodes after alias expansion. 500 services with 100 values each use half of it."""
 TEXT_LENGTH_MAX = 4 * FILE_BYTES_MAX
-"""Of all values together, after expansion, in characters: a long text that many services use is read many times."""
+"""Maximum total characters after alias expansion, where a value counts once for each alias."""
 MERGE_KEY = "<<"
 
 _YAML_TAG = "tag:yaml.org,2002:"
@@ -32,12 +31,13 @@ _PLAIN_TAGS = frozenset(_YAML_TAG + name for name in ("int", "float", "bool", "n
 _STRING_TAGS = frozenset({"!", _YAML_TAG + "str"})
 _MERGE_TAGS = {tag.value: tag for tag in (Tag.RESET, Tag.OVERRIDE)}
 _COLLECTION_TAGS = frozenset({"!", _YAML_TAG + "seq", _YAML_TAG + "map"})
-# libyaml is some twenty times faster and part of PyYAML's wheels; the pure loader reads the same.
+# libyaml is about twenty times faster and ships in PyYAML's wheels. The pure Python loader is equivalent.
 _Loader: type[yaml.SafeLoader] | type[yaml.CSafeLoader] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 def check_size(text: str, filename: str) -> None:
-    # Every character is one byte at least, so encoding is only needed below the limit.
+    """Raise `ComposeError` if a file's text exceeds `FILE_BYTES_MAX`."""
+    # Every character takes at least one byte, so longer texts need not be encoded.
     if len(text) > FILE_BYTES_MAX or len(text.encode(errors="replace")) > FILE_BYTES_MAX:
         raise ComposeError(
             Place(filename, 1, 1), "", f"larger than {FILE_BYTES_MAX >> 20} MiB, split it into several stacks"
@@ -45,7 +45,7 @@ def check_size(text: str, filename: str) -> None:
 
 
 def read_tree(text: str, filename: str) -> Node:
-    """The one document of the text. Raises `ComposeError` on what is not YAML, too large or too deep."""
+    """Parse a single YAML document into a tree. Raises `ComposeError` if it is invalid, too large or too deep."""
     check_size(text, filename)
     try:
         return _Source(filename, yaml.parse(text, Loader=_Loader)).document()
@@ -100,11 +100,11 @@ class _Source:
         return node
 
     def _alias(self, event: yaml.AliasEvent) -> Node:
-        found = self._anchors.get(event.anchor or "")
-        if found is None:
+        anchored = self._anchors.get(event.anchor or "")
+        if anchored is None:
             name = event.anchor
             raise self._refused(event, f"alias *{name} has no finished anchor before it, write &{name} at its content")
-        return found
+        return anchored
 
     def _tag(self, event: yaml.ScalarEvent | yaml.CollectionStartEvent, of_yaml: frozenset[str]) -> Tag:
         if event.tag is None or event.tag in of_yaml:
@@ -146,14 +146,14 @@ class _Source:
 
 
 def _place(filename: str, line: int, column: int) -> Place:
-    """Marks count from 0, people from 1."""
+    """Convert PyYAML's 0-based line and column to a 1-based location."""
     return Place(filename, line + 1, column + 1)
 
 
 def _forbidden_character(text: str, filename: str) -> Place:
-    # The two loaders count offsets differently (bytes, characters), so neither's is used.
-    found = yaml.reader.Reader.NON_PRINTABLE.search(text)
-    offset = found.start() if found else 0
+    # The two loaders count offsets differently (bytes or characters), so search for the character here.
+    match = yaml.reader.Reader.NON_PRINTABLE.search(text)
+    offset = match.start() if match else 0
     return Place(filename, text.count("\n", 0, offset) + 1, offset - text.rfind("\n", 0, offset))
 
 
@@ -168,7 +168,7 @@ def _syntax_message(error: yaml.MarkedYAMLError) -> str:
 
 
 class Expansion:
-    """Of all files of a stack: they share the budgets."""
+    """Expands YAML aliases and merge keys within size budgets that all files of a stack share."""
 
     def __init__(self) -> None:
         self._nodes = ReadingBudget(
@@ -179,10 +179,11 @@ class Expansion:
         )
 
     def file(self, root: Node) -> Node:
+        """Return a file's tree with aliases and merge keys expanded and key paths assigned."""
         return self._node(root, path="", depth=0)
 
     def pay(self, nodes: int, node: Node) -> None:
-        """For copies that others make (`extends`)."""
+        """Charge the node budget for copies made elsewhere, as by `extends`."""
         self._nodes.pay(nodes, node.place, node.path)
 
     def _node(self, node: Node, path: str, depth: int) -> Node:
@@ -194,7 +195,7 @@ class Expansion:
                 self._texts.pay(len(node.text), node.place, path)
                 return Scalar(node.place, path, node.text, node.plain, node.tag)
             case Sequence():
-                items = (self._node(item, f"{path}[{at}]", depth + 1) for at, item in enumerate(node.items))
+                items = (self._node(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(node.items))
                 return Sequence(node.place, path, tuple(items), node.tag)
             case Mapping():
                 entries = (
