@@ -1,6 +1,8 @@
 """What older members can't read is registered, and what they are written instead is what the table says."""
 
 import json
+import subprocess
+import sys
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -8,6 +10,7 @@ from typing import Any
 import pytest
 from pydantic import Field
 
+from lab.release import at_next_level
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.releases.features import NeedsUpgrade, at_level
 from swarmlet.model.releases.versions import ADDED, LEVEL, Added, Instead
@@ -100,3 +103,14 @@ def test_what_has_no_stand_in_is_refused_by_its_name() -> None:
 
     assert "upgraded (n2, n3):" in str(refused.value.naming(["n2", "n3"]))
     assert at_level(Leaf(port=81), 1, TABLE) == Leaf(port=81)
+
+
+def test_the_patch_for_the_upgrade_test_still_applies(tmp_path: Path) -> None:
+    at_next_level(tmp_path)
+    script = (
+        "from swarmlet.model.releases.versions import ADDED, LEVEL; print(ADDED['ServiceSpec.greeting'].level, LEVEL)"
+    )
+
+    printed = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path / "source", text=True)
+
+    assert printed.split() == [str(LEVEL + 1)] * 2
