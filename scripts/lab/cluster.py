@@ -17,7 +17,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from lab.hosts import Host, NamespaceHost, make_hosts
-from lab.release import PRESENT, Release
+from lab.release import PRESENT
 from lab.workers import DEADLINE_FACTOR, STALL_TOLERATED_S
 from lab.workspace import Workspace, end_process, run, start_time
 from swarmlet.cluster.identity.founding import found_cluster
@@ -89,9 +89,9 @@ def unix_connection(path: Path, timeout_s: float) -> http.client.HTTPConnection:
 class Agent:
     """One host's agent process."""
 
-    def __init__(self, host: Host, token: str, release: Release = PRESENT) -> None:
+    def __init__(self, host: Host, token: str) -> None:
         self.host = host
-        self.release = release
+        self.release = PRESENT
         """What `start` and `cli` run."""
         self.name = host.name
         self.data_directory = host.directory / "data"
@@ -187,7 +187,6 @@ class Cluster:
         workspace: Workspace,
         count: int,
         runtime: str,
-        release: Release = PRESENT,
         images: Path | None = None,
         *,
         workers: int = 0,
@@ -195,12 +194,12 @@ class Cluster:
         """`images`: as of `NamespaceHost`. The last `workers` are no voters."""
         self.workspace = workspace
         self.runtime = runtime
-        self.policy_level = "privileged" if runtime == "podman" and release is PRESENT else None
+        self.policy_level = "privileged" if runtime == "podman" else None
         """Set once the cluster has formed: the lab's containers mount their hosts' programs. None keeps the default."""
         self.hosts = make_hosts(workspace, count, runtime, images)
         self.token = secrets.token_hex(16)
         """Of the API of all agents, for requests over TCP."""
-        self.agents = [Agent(host, self.token, release) for host in self.hosts]
+        self.agents = [Agent(host, self.token) for host in self.hosts]
         self._roles = [NodeRole.VOTER] * (count - workers) + [NodeRole.NODE] * workers
         self._is_founded = False
         for agent in self.agents:
@@ -382,7 +381,6 @@ def kill_container(agent: Agent, task: str) -> None:
 def cluster(
     count: int = 3,
     runtime: str = "podman",
-    release: Release = PRESENT,
     images: Path | None = None,
     *,
     workers: int = 0,
@@ -390,7 +388,7 @@ def cluster(
     """A cluster that is gone when the block ends, however it ends."""
     workspace = Workspace.create()
     try:
-        made = Cluster(workspace, count, runtime, release, images, workers=workers)
+        made = Cluster(workspace, count, runtime, images, workers=workers)
         try:
             yield made
         except BaseException:

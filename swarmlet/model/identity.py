@@ -41,7 +41,7 @@ class NodeIdentity(Stored, key=IDENTITIES + "{node}"):
     knows_roots: tuple[str, ...] = ()
     """Of a former voter: the roots whose keys it could open, each by its `root_digest`."""
     relay_key: str = ""
-    """The key of its traffic process, written as `PublicKeys.signing` is. Nodes of older releases add it later."""
+    """The key of its traffic process, written as `PublicKeys.signing` is."""
 
 
 def root_digest(certificate: str) -> str:

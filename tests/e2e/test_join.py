@@ -157,6 +157,11 @@ async def test_t1_9_a_worker_asks_for_a_voters_certificate(three: Cluster, voter
             await thief.call(id_of(voter), RENEW, encode(asked), 20.0)
 
 
+def test_a_join_request_without_a_relay_key_is_refused() -> None:
+    with pytest.raises(JoinRefused, match="keys are malformed"):
+        Joiner().request.check("a nonce")
+
+
 async def test_a_node_of_another_cluster_does_not_bring_its_log(voter: Agent) -> None:
     await Joiner(has_log=True).is_refused(voter, a_token(voter), "holds a log")
 

@@ -4,7 +4,6 @@ No container may end or be created, no request to the published port may fail, a
 """
 
 import itertools
-import json
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -164,6 +163,6 @@ def test_a_rolling_upgrade_stops_no_container_and_loses_neither_request_nor_writ
             run_release(three, last, upgraded)
             eventually("the level rises", lambda: feature_levels(three) == {LEVEL + 1})
             last.cli("deploy", "new", "-f", str(new))
-            assert '"greeting": "hello"' in json.dumps(last.get("/v1/objects/services"))
+            assert "nothing changed" in first.cli("deploy", "new", "-f", str(new)).stdout, "the field was stored"
 
         assert containers(three) == running

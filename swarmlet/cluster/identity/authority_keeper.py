@@ -43,7 +43,6 @@ class RenewalRequest(Frozen):
 
     keys: PublicKeys
     certificate: str
-    relay_key: str = ""
 
 
 class AuthorityKeeper:
@@ -122,8 +121,6 @@ class AuthorityKeeper:
             request = decode(RenewalRequest, body)
         except ValueError as error:
             raise AuthorityRefused("the request for a certificate is malformed") from error
-        joining.check_keys(request.keys, request.relay_key)
-        await self._change(lambda state, _now: self._registered(state, sender, request))
         now, identity = self._clocks.now(), self._trust.current.identities.get(sender)
         if identity is None or identity.is_removed or identity.keys != request.keys:
             raise AuthorityRefused(f"the cluster knows no node {sender} with these keys")
@@ -146,13 +143,6 @@ class AuthorityKeeper:
         is_current = self._state.revision >= self._trust.bundle.revision
         known = joining.member_asking(request, self._trust.current)
         return is_current and known is not None and joining.has_certificate(self._state, request.node, now)
-
-    def _registered(self, state: ClusterState, node: NodeId, request: RenewalRequest) -> Transaction | None:
-        """A member may add its relay key, once."""
-        known, keys = state.identities.get(node), request.keys
-        if known is not None and known.value.keys == keys and request.relay_key and not known.value.relay_key:
-            return known.changed(f"node {known.value.name} gets a key for relays", relay_key=request.relay_key)
-        return None
 
     # Writing
 

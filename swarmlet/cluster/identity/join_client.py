@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.cluster.pki.authority import NodeCertificate, fingerprint, read_node
+from swarmlet.cluster.pki.authority import NodeCertificate, fingerprint
 from swarmlet.cluster.pki.join_tokens import TokenText
 from swarmlet.cluster.pki.joining import JoinAnswer, JoinGreeting, JoinRefused, JoinRequest, check_greeting
 from swarmlet.cluster.pki.node_key import NodeKey
@@ -77,8 +77,6 @@ class JoinClient:
         async with self._voter_at(address) as (stream, greeting):
             if greeting.cluster != cluster:
                 raise JoinRefused(f'its cluster has another name: set cluster = "{greeting.cluster}"')
-            if read_node(greeting.certificate).has_relay_certificate:  # else the voter may not know the field
-                request = request.model_copy(update={"relay_key": key.public_relay})
             stream.send(encode(request.signed(key, greeting.nonce)))
             answer = decode(JoinAnswer, await stream.receive(ANSWER_BYTES_MAX))
         if answer.bundle is None:

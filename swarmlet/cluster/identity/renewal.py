@@ -108,15 +108,12 @@ class NodeRenewal:
         state, shown = self._consensus.replica.state, self.shown
         if is_due(shown, self._trust.current, signing_root(state).id, time.time()):
             return True
-        if not shown.has_relay_certificate:
-            return True
         recorded = state.tables[NODE_CERTIFICATES].objects.get(shown.node)
         in_use = CertificateInUse(node=shown.node, root=shown.root, ends_at=shown.ends_at)
         return recorded is None or recorded.value != in_use
 
     async def _ask(self, leader: NodeId) -> None:
-        relay_key = self._key.public_relay
-        request = RenewalRequest(keys=self._key.public, certificate=self._trust.certificate, relay_key=relay_key)
+        request = RenewalRequest(keys=self._key.public, certificate=self._trust.certificate)
         if answer := await self._network.call(leader, RENEW, encode(request), CALL_TIMEOUT_S):
             self._use(answer.decode())
 

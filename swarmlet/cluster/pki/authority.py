@@ -61,7 +61,6 @@ class NodeCertificate(Struct, frozen=True):
     """As `PublicKeys.signing`."""
     root: str
     ends_at: float
-    has_relay_certificate: bool = False
 
     @property
     def signed_at(self) -> float:
@@ -174,7 +173,6 @@ def read_node(chain: str) -> NodeCertificate:
             signing_key_in(leaf.public_bytes(Encoding.DER)),
             _root_id(leaf.issuer),
             leaf.not_valid_after_utc.timestamp(),
-            bool(split_chain(chain)[1]),
         )
     except _MALFORMED as error:
         raise UntrustedCertificate("the certificate is not a node's") from error

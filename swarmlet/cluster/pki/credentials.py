@@ -29,5 +29,5 @@ class NodeCredentials(PeerContexts):
 
     def _pem(self, *, for_relays: bool = False) -> tuple[bytes, bytes]:
         of_agent, of_relays = split_chain(self._bundle.certificate)
-        chain, key = (of_relays, self._key.relay) if for_relays and of_relays else (of_agent, self._key.signing)
+        chain, key = (of_relays, self._key.relay) if for_relays else (of_agent, self._key.signing)
         return chain.encode() + key_pem(key), "".join(self._bundle.roots).encode()

@@ -69,7 +69,9 @@ class JoinRequest(Frozen):
     signature: str = ""
 
     def signed(self, key: NodeKey, nonce: str) -> "JoinRequest":
-        return self.model_copy(update={"signature": key.sign(PURPOSE, self._text(nonce)).hex()})
+        """Return the request with the key's relay key and signature."""
+        request = self.model_copy(update={"relay_key": key.public_relay})
+        return request.model_copy(update={"signature": key.sign(PURPOSE, request._text(nonce)).hex()})
 
     def check(self, nonce: str) -> None:
         """Raises `JoinRefused`."""
@@ -114,8 +116,7 @@ def check_keys(keys: PublicKeys, relay_key: str) -> None:
     """A bad key in the log would break every later use of it. Raises `JoinRefused`."""
     try:
         curve_key(keys.signing)
-        if relay_key:
-            curve_key(relay_key)
+        curve_key(relay_key)
         for each in (keys.wrapping, keys.link):
             wrap_for(keys.model_copy(update={"wrapping": each}), PURPOSE, b"")
         if any(b64encode(b64decode(each)[:POINT_BYTES]).decode() != each for each in (*dict(keys).values(), relay_key)):

@@ -18,9 +18,6 @@ TOKENS_KEPT_S = DAY_S
 
 def is_due(shown: NodeCertificate, trusted: TrustedNodes, signing_root: str, now: float) -> bool:
     is_old = now >= shown.signed_at + RENEW_AFTER_S or not shown.is_valid_at(now)
-    known = trusted.identities.get(shown.node)
-    if known is not None and known.relay_key and not shown.has_relay_certificate:
-        return True
     return is_old or shown.root != signing_root or shown.role is not trusted.role_of(shown.node)
 
 

@@ -11,7 +11,7 @@ from swarmlet._util.backoff import Backoff
 from swarmlet.model.ids import NodeId
 
 FAILURES_MIN = 2
-"""In a row: each node has two ports (`relay_ports`)."""
+"""In a row. A single failure may be a restart of the node's traffic process."""
 ONE_FAILURE_S = 1.0
 """Many clients fail at once; that is one failure."""
 AGAIN = Backoff(first_s=1.0, longest_s=60.0)

@@ -276,7 +276,7 @@ class MemberRow(Struct, array_like=True, forbid_unknown_fields=True):
     lowest: Number
     highest: Number
     signature: Signature = b""
-    """An empty one is left out, here and in an `EntryRow`: older releases know none."""
+    """An empty one is left out, here and in an `EntryRow`."""
 
 
 class EntryRow(Struct, array_like=True, forbid_unknown_fields=True):
