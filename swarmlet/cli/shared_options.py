@@ -1,5 +1,6 @@
 """Options that commands get without declaring them: `--output`, `--context` and the options of listings."""
 
+import re
 from functools import cache, partial
 from inspect import unwrap
 from typing import Annotated, Any, Literal
@@ -101,7 +102,8 @@ def add_shared_options(command: Any, path: str) -> None:
 
 
 def tidy_help(command: Any, context: Any) -> None:
-    """Typer would show Python's types: `<bool>` behind a flag, `<list[str]>` behind an option; and `{NAME}`."""
+    """Replace Python's type names in the help with placeholders like FILE, and let its paragraphs wrap freely."""
+    command.help = command.help and re.sub(r"(?<!\n)\n(?!\n)", " ", command.help)
     for each in command.get_params(context):
         label = each.display_type(context).strip("<>").removeprefix("list[").removesuffix("]").removesuffix(" range")
         if each.param_type_name == "argument":

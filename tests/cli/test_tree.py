@@ -158,6 +158,12 @@ def test_help_explains_every_parameter_without_python_s_types(name: str) -> None
     assert len(words) == len(set(words))
 
 
+def test_help_paragraphs_wrap_at_the_terminal_s_width() -> None:
+    paragraphs = [paragraph for command in COMMANDS.values() for paragraph in command.help.split("\n\n")]
+
+    assert [paragraph for paragraph in paragraphs if "\n" in paragraph] == []
+
+
 def test_every_name_of_a_stack_a_service_a_task_or_a_node_is_completed() -> None:
     assert [
         (name, each.name)
