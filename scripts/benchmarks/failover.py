@@ -4,7 +4,7 @@ Requests come at a steady rate, through one path after the other, while every ta
 rolling update. No client tries again. Then, without load: how long a killed task stays in each path of each host.
 
 A request that was connected when a task died may have been read by that task, and nobody can safely repeat it
-(docs/ports.md). Failures of these are reported in a row of their own, without a bar.
+(docs/guides/ports.md). Failures of these are reported in a row of their own, without a bar.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""The profiles: what is done to a simulated cluster, and what is measured. The bars are those of `docs/gossip.md`."""
+"""Simulation profiles: their faults and measurements. The targets are in docs/concepts/failure-detection.md."""
 
 from collections.abc import Callable
 from random import Random

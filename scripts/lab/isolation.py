@@ -1,4 +1,4 @@
-"""Who may call whom, as docs/names.md says it: the reference for tests. Pure, and without any code of swarmlet's."""
+"""An independent reference model of the network policy in docs/guides/service-discovery.md."""
 
 from collections.abc import Collection
 from ipaddress import ip_address, ip_network

@@ -1,7 +1,7 @@
 """Schemathesis makes requests from a real agent's OpenAPI document, and each is sent with every role and with none.
 
 No answer may be a 5xx, a success that the role does not allow, or of another shape than the document says.
-`ALLOWED` is written by hand, from docs/security/access.md: it does not read the rights that routes declare.
+`ALLOWED` is written by hand, from docs/guides/access-control.md: it does not read the rights that routes declare.
 The examples are the same in each run; SWARMLET_FUZZ_EXAMPLES=100 tries so many new ones for each operation.
 """
 

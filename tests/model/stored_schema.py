@@ -2,7 +2,7 @@
 
     python tests/model/stored_schema.py > tests/model/released_schema.json
 
-records it when a release is tagged, so that the next release is checked against it (docs/upgrading.md).
+records it when a release is tagged, so that the next release is checked against it (docs/guides/upgrading.md).
 """
 
 import json

@@ -1,6 +1,7 @@
 """Who reaches whom: tasks of several stacks and networks on three hosts, and the hosts themselves, call all there is.
 
-What is to pass is what docs/names.md and docs/ports.md say (`may_answer`). Tasks stay the same from round to round,
+`may_answer` follows docs/guides/service-discovery.md and docs/guides/ports.md.
+Tasks stay the same from round to round,
 their networks and who may call them don't. In the last one the first host's kernel takes connections itself
 (`proxy.direct`).
 """

@@ -1,4 +1,4 @@
-"""A typed client for the API, blocking and for asyncio. The `swarmlet` command uses it. See docs/operating/client.md.
+"""A typed API client, blocking and for asyncio, which the CLI uses too. See docs/guides/python-client.md.
 
     client = ApiClient.from_environment()
     client.services.scale("shop.web", 3)

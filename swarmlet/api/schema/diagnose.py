@@ -1,4 +1,4 @@
-"""What a diagnosis answers. docs/operating/diagnose.md lists the causes."""
+"""What a diagnosis answers. docs/guides/diagnose.md lists the causes."""
 
 from typing import Any
 

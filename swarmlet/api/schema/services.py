@@ -122,7 +122,7 @@ class UnplaceableView(Schema):
 
     count: int
     reason: str
-    """The rule (docs/scheduling.md) that refuses the nodes which are closest to taking one; `no-node` where none is."""
+    """The filter (docs/guides/scheduling.md) that rejects the nodes closest to fitting; `no-node` without nodes."""
     cpus: float = 0.0
     """That each reserves, as all that follows."""
     memory_bytes: int = 0

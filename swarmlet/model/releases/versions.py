@@ -8,7 +8,7 @@ own (`LEVEL`). The leader commits the minimum over all known members (`releases.
 Anything that belongs to a higher level is not written, because an older node could not read it.
 
 Until the first release is tagged, formats and models may change freely: `LEVEL` stays 1 and `ADDED` stays empty.
-docs/upgrading.md has the rules that apply from then on.
+docs/guides/upgrading.md has the rules that apply from then on.
 """
 
 from collections.abc import Callable, Mapping

@@ -3,7 +3,7 @@
 Rules: five fields as in cron, or six with seconds in front, or @hourly, @daily … An hour that the clocks skip in spring
 is made up for at once after it; one that comes twice in autumn has fixed times run once, as Debian's cron does it. A
 schedule whose minute or hour begins with `*` goes by elapsed time. Seconds are those of the minutes that the other five
-fields name, so they change none of this. Why cronsim: docs/dependencies.md, decision record 0051.
+fields name, so they change none of this. Why cronsim: docs/reference/dependencies.md, decision record 0051.
 """
 
 from datetime import UTC, datetime

@@ -1,1 +1,1 @@
-"""Links: ways through the kernel between the task subnets of two hosts. See docs/links.md."""
+"""Links: ways through the kernel between the task subnets of two hosts. See docs/guides/direct-routing.md."""

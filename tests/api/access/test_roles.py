@@ -1,4 +1,4 @@
-"""What tokens and roles allow. The numbers are those of the threats in docs/security/access.md."""
+"""What tokens and roles allow. The numbers are those of the threats in docs/guides/access-control.md."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""What a node says of itself, with values that would harm others. See the threats in docs/security/gossip.md."""
+"""What a node says of itself, with values that would harm others. See docs/internals/gossip-security.md."""
 
 import asyncio
 from contextlib import suppress

@@ -138,6 +138,6 @@ def test_a_gossiped_verdict_quotes_nothing() -> None:
 
 
 def test_the_documentation_lists_every_cause() -> None:
-    page = (Path(__file__).parents[3] / "docs/operating/diagnose.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/guides/diagnose.md").read_text()
 
     assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(RootCause)

@@ -34,7 +34,7 @@ has_envoy = False
 """Set by the fixture `engine`."""
 both_engines = pytest.mark.usefixtures("engine")
 embedded_alone = pytest.mark.parametrize("engine", ["embedded"])
-"""The test looks inside that engine, or docs/ingress.md says that Envoy differs."""
+"""The test looks inside that engine, or docs/guides/ingress.md says that Envoy differs."""
 
 
 def trusting(*protocols: str) -> ssl.SSLContext:

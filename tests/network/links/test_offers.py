@@ -1,4 +1,4 @@
-"""The keys of links in a cluster with certificates. See the threats in docs/security/gossip.md."""
+"""The keys of links in a cluster with certificates. See the threats in docs/internals/gossip-security.md."""
 
 from base64 import b64decode, b64encode
 

@@ -1,4 +1,4 @@
-"""What a container may do where its service says nothing, tried from inside: docs/security/hardening.md."""
+"""What a container may do where its service says nothing, tried from inside: docs/guides/hardening.md."""
 
 import os
 import resource

@@ -1,4 +1,4 @@
-"""Text of a Compose file that reaches a host's rules, paths or engine: docs/security/hardening.md."""
+"""Text of a Compose file that reaches a host's rules, paths or engine: docs/guides/hardening.md."""
 
 import json
 

@@ -24,7 +24,7 @@ from tests.workloads.compose.compose_builders import parse, the_error
 from tests.workloads.compose.compose_rows import ROWS, Row
 
 SCHEMA: Mapping[str, Any] = json.loads((Path(__file__).parent / "data" / "compose-spec.json").read_text())
-PAGE = Path(__file__).parents[3] / "docs" / "compose.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/compose.md"
 BY_PATH = {row.path: row for row in ROWS}
 NAMES = {
     "services": "web",

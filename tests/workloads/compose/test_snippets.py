@@ -12,7 +12,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 FENCED = re.compile(r"^```yaml\n(.*?)^```", re.DOTALL | re.MULTILINE)
 SNIPPETS = [
     pytest.param(text, id=f"{page.stem}-{number}")
-    for page in sorted(DOCS.glob("*.md"))
+    for page in sorted(DOCS.rglob("*.md"))
     for number, text in enumerate(FENCED.findall(page.read_text()), 1)
     if text.startswith("services:")  # others show a part of one
 ]
@@ -27,4 +27,4 @@ def test_a_snippet_is_a_stack(text: str) -> None:
 
 
 def test_the_page_of_workloads_has_its_snippets() -> None:
-    assert len(FENCED.findall((DOCS / "workloads.md").read_text())) >= 8
+    assert len(FENCED.findall((DOCS / "guides/workloads.md").read_text())) >= 8

@@ -1,4 +1,4 @@
-"""`client.sessions`. A target is a task's id, or `STACK.SERVICE` for one of its tasks. See docs/operating/exec.md."""
+"""`client.sessions`. A target is a task's id, or `STACK.SERVICE` for one of its tasks. See docs/guides/exec.md."""
 
 import os
 import posixpath

@@ -42,7 +42,7 @@ def _who_answers(place: schema.AnsweredPlace) -> str:
 def _nodes(found: schema.IngressView) -> Iterator[str]:
     answering = [f"{each.node} ({each.address})" for each in found.nodes if not each.problems]
     if not found.places:
-        yield "No service has an ingress: see docs/ingress.md."
+        yield "No service has an ingress: see docs/guides/ingress.md."
         return
     yield f"Nodes that answer: {', '.join(answering) or 'none'}"
     for each in found.nodes:

@@ -24,9 +24,8 @@ def renewed(state: ClusterState, host: str) -> Transaction:
     if not steps:
         if host not in hosts_of(state):
             raise unknown("host", CERTIFICATES + host, host, sorted(hosts_of(state)))
-        message = (
-            f"{host} has no certificate that could be renewed: see `swarmlet network cert ls`, and docs/ingress.md"
-        )
+        hint = "see `swarmlet network cert ls`, and docs/guides/ingress.md"
+        message = f"{host} has no certificate that could be renewed: {hint}"
         raise Refused(AdmissionRefusal("no-renewal", CERTIFICATES + host, message))
     return reduce(Transaction.plus, steps)
 

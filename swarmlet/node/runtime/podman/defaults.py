@@ -86,7 +86,7 @@ class EngineHost(Struct, frozen=True):
             is_delegated = (info.cgroups, info.manager) == ("v2", "systemd")
             is_rootless, controllers = True, list(info.controllers if is_delegated else ())
         if missing := sorted({"memory", "pids"} - set(controllers)):
-            log.warning("podman.default_limits_missing", controllers=missing, hint="see docs/security/hardening.md")
+            log.warning("podman.default_limits_missing", controllers=missing, hint="see docs/guides/hardening.md")
         memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         return cls(is_rootless, DefaultLimits.of(memory_bytes, controllers, files, _processes_max()))

@@ -1,4 +1,4 @@
-"""A worker lies to real cores with real keys. The numbers are those of the threats in docs/security/gossip.md."""
+"""A worker lies to real cores with real keys. Threat numbers: docs/internals/gossip-security.md."""
 
 from collections import deque
 from random import Random

@@ -1,4 +1,4 @@
-"""The seal between two nodes. The numbers are those of the threats in docs/security/gossip.md."""
+"""The seal between two nodes. The numbers are those of the threats in docs/internals/gossip-security.md."""
 
 from collections import deque
 from random import Random

@@ -184,7 +184,7 @@ def test_t7_4_registries_and_requirements_hold(line: str, rules: str) -> None:
 
 
 def test_every_rule_is_tested_and_documented() -> None:
-    document = (Path(__file__).parents[4] / "docs/security/policies.md").read_text()
+    document = (Path(__file__).parents[4] / "docs/guides/admission-policies.md").read_text()
 
     assert {*" ".join(BEYOND_BASELINE.values()).split()} == {*BASELINE}
     assert {*BEYOND_RESTRICTED.values(), *BASELINE} == {*RESTRICTED}
