@@ -42,7 +42,7 @@ AREAS = {
     "network": "certificates connections datagrams egress ingress isolation links names names_quorum ports reach "
     "traffic vip",
     "node": "containers devices disks faults libraries processes",
-    "workloads": "applications compose jobs main_job nodes plan pods rollouts run scaling scheduler secrets volumes "
+    "workloads": "applications compose data jobs main_job nodes plan pods rollouts run scaling scheduler secrets "
     "without_cel",
 }
 """The areas of the modules in `tests/e2e` and `tests/system`. Any other test's area is its directory in `tests`."""

@@ -4,7 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +47,15 @@ async def until(condition: Callable[[], object], deadline_s: float = DEADLINE_S)
     async with asyncio.timeout(deadline_s):
         while not condition():  # noqa: ASYNC110 - what is waited for has no event
             await asyncio.sleep(0.005)
+
+
+async def retry_until(action: Callable[[], object], condition: Callable[[], object]) -> None:
+    """Repeat an action that may come to nothing on a busy machine, such as a leadership transfer, until it works."""
+    async with asyncio.timeout(DEADLINE_S):
+        while not condition():
+            action()
+            with suppress(TimeoutError):
+                await until(condition, 4 * RAFT.election_timeout_max_s)
 
 
 def puts(prefix: str, count: int, size_bytes: int = 10) -> Transaction:

@@ -8,7 +8,7 @@ import pytest
 
 from swarmlet._util.waiting import Watermark
 from swarmlet.cluster.raft.leader_calls import NoLeader
-from tests.cluster.drivers_builders import nodes, puts, until
+from tests.cluster.drivers_builders import nodes, puts, retry_until
 
 
 async def test_what_is_written_before_a_node_runs_holds_up_no_write_when_it_leads(tmp_path: Path) -> None:
@@ -20,8 +20,9 @@ async def test_what_is_written_before_a_node_runs_holds_up_no_write_when_it_lead
 
         last_index = leader.consensus.raft.last_index
         late = await made.start(name, runs_when=lambda node: node.storage.load().entries[-1].index >= last_index)
-        leader.consensus.transfer_leadership(late.id)
-        await until(lambda: late.consensus.is_leader)
+        await retry_until(
+            lambda: (made.leader or leader).consensus.transfer_leadership(late.id), lambda: late.consensus.is_leader
+        )
 
         await late.consensus.submit(puts("kv/now", 1))
 

@@ -12,7 +12,7 @@ from swarmlet.cluster.transport import RemoteError
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import VirtualAddress
 from swarmlet.model.transaction import Delete, Put, RequestId, Transaction, put
-from tests.cluster.drivers_builders import Node, Nodes, nodes, puts, until
+from tests.cluster.drivers_builders import Node, Nodes, nodes, puts, retry_until, until
 
 
 async def ask(made: Nodes, node: Node, transaction: Transaction) -> TransactionResult:
@@ -29,8 +29,7 @@ async def ask(made: Nodes, node: Node, transaction: Transaction) -> TransactionR
 async def hand_over(made: Nodes) -> Node:
     """The new leader."""
     old = await made.led()
-    old.consensus.transfer_leadership()
-    await until(lambda: made.leader not in (None, old))
+    await retry_until(old.consensus.transfer_leadership, lambda: made.leader not in (None, old))
     return await made.led()
 
 

@@ -9,6 +9,7 @@ from gossip_sim.network import GossipNetwork
 from swarmlet.cluster.gossip.core.events import DeleteRecord, Join, Leave, SetRecord
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.model.observed import Address, Liveness
+from tests.tiers import scaled
 
 
 def time_to_death(size: int, seed: int, refuse: bool = False) -> float:
@@ -76,7 +77,8 @@ def test_nobody_is_declared_dead_at_ten_percent_loss() -> None:
     assert network.run_until(network.agree, 2.0)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.scaled
+@pytest.mark.parametrize("seed", range(scaled(3)))
 def test_nobody_is_declared_dead_in_bursts_of_stopped_agents_and_loss(seed: int) -> None:
     network = GossipNetwork(seed)
     names = network.assemble(20)
@@ -121,7 +123,7 @@ def test_a_node_that_stood_still_blames_nobody_and_comes_back() -> None:
     assert all(network.liveness(names[0], other) is Liveness.ALIVE for other in others)
 
 
-@pytest.mark.parametrize("seconds_cut", [5.0, 90.0])
+@pytest.mark.parametrize("seconds_cut", [5.0, pytest.param(90.0, marks=pytest.mark.full)])
 def test_two_halves_agree_soon_after_their_cut_heals(seconds_cut: float) -> None:
     network = GossipNetwork(seed=5)
     names = network.form(20)

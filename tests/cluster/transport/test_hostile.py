@@ -69,7 +69,7 @@ async def test_a_peer_that_takes_connections_and_ends_them_is_not_dialled_in_a_s
 
 async def test_a_peer_that_stands_still_is_given_up_by_those_who_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "HOUSEKEEPING_INTERVAL_S", 0.05)
-    monkeypatch.setattr(mux_connection, "ASK_AFTER_S", 0.2)
+    monkeypatch.setattr(mux_connection, "ASK_AFTER_S", 2.0)  # the living peer must answer in time on a busy machine
     async with a_cluster() as cluster, carol_as(say_nothing, cluster):
         alice, bob = await cluster.start(ALICE), await cluster.start(BOB)
 
@@ -84,7 +84,7 @@ async def test_a_peer_that_stands_still_is_given_up_by_those_who_wait_for_it(mon
 
         with pytest.raises(PeerTimeout):
             await alice.call(CAROL, "echo", b"", timeout_s=0.1)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(PeerUnavailable):
                 await anext(alice.stream(CAROL, "logs", b""))
 

@@ -8,7 +8,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 from swarmlet.workloads.controllers import voters as voter_commands
 from swarmlet.workloads.controllers.voters import VoterSettings
-from tests.cluster.drivers_builders import Nodes, nodes, until
+from tests.cluster.drivers_builders import Nodes, nodes, retry_until, until
 
 SOON = VoterSettings(dead_after_s=0.3)
 
@@ -39,8 +39,7 @@ async def test_a_list_moves_all_votes_and_the_leadership_and_is_kept_by_the_next
         await until(lambda: made.leader is not None and made.leader.id in wanted)
         leader = await made.led()
         assert leader.id in wanted
-        leader.consensus.transfer_leadership()
-        await until(lambda: made.leader not in (None, leader))
+        await retry_until(leader.consensus.transfer_leadership, lambda: made.leader not in (None, leader))
         assert voters(made) == wanted
 
         consensus = (await made.led()).consensus
