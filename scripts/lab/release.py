@@ -59,6 +59,6 @@ def at_next_level(directory: Path) -> Release:
     patch(versions, f"\nLEVEL: Final = {versions.LEVEL}\n", f"\nLEVEL: Final = {level}\n")
     patch(versions, table, f'{table}"ServiceSpec.greeting": Added({level}, "a greeting"),')
     patch(ServiceSpec, "class ServiceSpec(Frozen):\n", 'class ServiceSpec(Frozen):\n    greeting: str = ""\n')
-    built = "ours.built(\n            ServiceSpec,"
+    built = ".built(\n            ServiceSpec,"
     patch(compose_service, built, f'{built} greeting="hello" if name == "greeter" else "",')
     return release
