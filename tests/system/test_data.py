@@ -87,6 +87,7 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     home.host.power_off()
     wait_for_problem(f"(volume store_data) is on {home.name} (is down)")
     assert tasks() == []
+    assert f"swarmlet node rm {home.name}" in asked.cli("ps", DB).stderr
     assert "waits for the node that has its data" in asked.cli("diagnose", DB, check=False).stdout
     home.host.power_on()
     home.start(cluster.addresses)

@@ -1,16 +1,20 @@
 """`swarmlet ps`: list tasks."""
 
 import signal
+import sys
+from contextlib import suppress
 from typing import Annotated
 
 import typer
 
+from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import services as schema
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing, show_table
-from swarmlet.cli.output import age
+from swarmlet.cli.output import age, is_for_programs
 from swarmlet.cli.task_tables import TASK_COLUMNS, NodeOption, TargetArgument, with_verdict
 from swarmlet.cli.words import tasks_of
+from swarmlet.errors import SwarmletError, one_line
 
 STOP_STATUSES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
 
@@ -25,8 +29,9 @@ def ps(
     all_tasks: Annotated[bool, typer.Option("--all", "-a", help="Include stopped tasks.")] = False,
 ) -> None:
     """List tasks with their node, state and health."""
+    client = connect()
     show_table(
-        tasks_of(connect(), target, node=node, everything=all_tasks),
+        tasks_of(client, target, node=node, everything=all_tasks),
         "task=id service node phase health restarts cpu=cpus_used memory=memory_used_bytes exit=exit_code "
         "changed=changed_at message | desired image revision",
         empty="there is no such task: see 'swarmlet service ls'"
@@ -36,6 +41,16 @@ def ps(
         message=lambda task: with_verdict(task.verdict, task.message),
         changed=lambda task: age(task.changed_at),
     )
+    if node is None and not is_for_programs():
+        _note_waiting_replicas(client, target)
+
+
+def _note_waiting_replicas(client: ApiClient, target: str | None) -> None:
+    """Print why replicas have no node. They have no task either, so the table does not show them."""
+    with suppress(SwarmletError):  # only a hint: the table has been printed
+        for service in client.services.list():
+            if service.unplaceable and target in (None, service.stack, service.id):
+                print(one_line(f"note: {service.id}: {service.problem}"), file=sys.stderr)
 
 
 def _exit_text(task: schema.TaskView) -> str:
