@@ -1,1 +1,1 @@
-"""HTTP from outside: by the host name and the path to a service, with certificates that the whole cluster shares."""
+"""HTTP ingress: routes external requests to services by host and path, with cluster-wide TLS certificates."""

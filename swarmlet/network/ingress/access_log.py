@@ -1,6 +1,6 @@
-"""Requests as events of the log: a part of them, and never so many that whoever reads them can't keep up.
+"""The ingress access log, sampled and rate-limited so that its reader can keep up.
 
-What a request asks after its path is left out: passwords and keys are there more often than they should.
+Query strings are omitted because they often contain passwords and keys.
 """
 
 import random
@@ -13,18 +13,20 @@ if TYPE_CHECKING:
     from swarmlet.network.ingress.exchange import HttpExchange
 
 A_SECOND_MAX = 200
-"""The agent writes them, which has other things to do."""
+"""Rate limit for log entries, which the agent has to write in addition to its other work."""
 
 log = structlog.get_logger()
 
 
 class AccessLog:
+    """Sampler and rate limiter for access log entries."""
+
     def __init__(self, part: float) -> None:
         self._part = part
         self._second = self._told = self._left_out = 0
 
     def wants(self) -> bool:
-        """Whether the next request is told."""
+        """Decide whether to log the next request."""
         if random.random() >= self._part:  # nosec B311 # a sample
             return False
         if (now := int(time.monotonic())) != self._second:
@@ -39,6 +41,8 @@ class AccessLog:
 
 
 class LoggedRequest(NamedTuple):
+    """One access log entry."""
+
     id: str
     client: str
     method: str
@@ -51,10 +55,14 @@ class LoggedRequest(NamedTuple):
 
     @classmethod
     def of(cls, exchange: "HttpExchange") -> "LoggedRequest":
+        """Build the log entry for a finished request."""
         request = exchange.request
-        method, host, path = (each.decode("latin-1") for each in (request.method, request.host, exchange.path))
-        asked = exchange.request_id, exchange.asker.address, method, host, path
-        return cls(*asked, exchange.status, round(exchange.took_s * 1000, 1), exchange.sent_bytes, exchange.service)
+        method, host, path = (value.decode("latin-1") for value in (request.method, request.host, exchange.path))
+        request_fields = exchange.request_id, exchange.asker.address, method, host, path
+        return cls(
+            *request_fields, exchange.status, round(exchange.took_s * 1000, 1), exchange.sent_bytes, exchange.service
+        )
 
     def tell(self) -> None:
+        """Write this entry to the access log."""
         log.info("request", **self._asdict())

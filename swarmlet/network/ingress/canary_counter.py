@@ -1,8 +1,8 @@
-"""Counts the requests to the new tasks of rollouts that have a canary analysis, for any engine. Pure.
+"""Request counts for the new tasks of rollouts with canary analysis, for either ingress engine. No I/O.
 
-Rules:
-- A status from 500 on is an error.
-- A request whose client left before the response counts only if it was slow by then: a task that hangs has no others.
+- A status of 500 or above is an error.
+- A request whose client disconnected before the response counts only if it was already slow, because a hung task
+  produces no other requests.
 """
 
 from collections.abc import Mapping
@@ -16,16 +16,22 @@ CountsByTask = Mapping[TaskId, tuple[int, int, int]]
 
 
 class CanaryCounter:
+    """Per-task counts of requests, errors and slow requests for canary analysis."""
+
     def __init__(self) -> None:
         self._limits_s: Mapping[TaskId, float] = {}
         self._counts: dict[TaskId, tuple[int, int, int]] = {}
 
     def poll(self, limits_s: Mapping[TaskId, float]) -> CountsByTask:
-        """The counts since the last poll. `limits_s`: the tasks to count from now on, with their latency limit or 0."""
+        """Return and reset the counts since the last poll.
+
+        `limits_s` maps the tasks to count from now on to their latency limit, or 0 for none.
+        """
         counts, self._counts, self._limits_s = self._counts, {}, limits_s
         return counts
 
     def count(self, task: TaskId | None, status: int, took_s: float) -> None:
+        """Count one request if a canary task handled it."""
         if task is None or task not in self._limits_s:
             return
         is_slow = 0 < self._limits_s[task] < took_s

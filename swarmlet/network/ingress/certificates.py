@@ -1,11 +1,11 @@
-"""Which certificate a client is shown, by the host name that it asks for. The agent tells them, with their keys.
+"""TLS certificate selection by SNI host name. The agent supplies the certificates and their keys.
 
-Rules:
-- The host's own comes before that of `*.parent`, and that before the one for `*`: whoever names no host gets it, too.
-- Connections are accepted with `context`. A host's own context takes its place when the client has said its name, so a
-  new certificate holds from the next connection on, and nothing changes for those that are open.
-- Who offers `acme-tls/1` gets a challenge's certificate, and is to get nothing else. Python tells no program which
-  protocols a client offers before a certificate is chosen; so while there is such a challenge, first messages are read.
+- An exact host takes precedence over `*.parent`, and that over `*`, which also serves clients without SNI.
+- Connections are accepted with `context`, and the SNI callback swaps in the host's own context. A new certificate
+  therefore applies to new connections only.
+- A client that offers `acme-tls/1` gets the challenge certificate and nothing else. Python does not expose the offered
+  ALPN protocols before a certificate is chosen, so ClientHello messages are inspected while such a challenge is
+  pending.
 """
 
 import ssl
@@ -19,59 +19,66 @@ from swarmlet.network.ingress.challenges import ALPN, Challenges
 from swarmlet.network.ingress.rules import ANY_HOST
 
 PROTOCOLS = ["h2", "http/1.1"]
-"""That clients are offered: those that a port of the ingress speaks, the best one first."""
+"""ALPN protocols offered to clients, in order of preference."""
 CONTEXTS_MAX = 1_000
-"""Each takes 20 KB; who was asked for least recently makes room."""
+"""Size of the LRU cache of TLS contexts. Each takes 20 KB."""
 HANDSHAKE, CLIENT_HELLO = 22, 1
 _OFFERED = bytes([len(ALPN)]) + ALPN.encode()
-"""As it stands in a client's first message (RFC 7301, 3.1)."""
+"""The ALPN protocol name as encoded in a ClientHello (RFC 7301, 3.1)."""
 
 log = structlog.get_logger()
 
 
 class HostCertificate(NamedTuple):
+    """The TLS certificate of one host name."""
+
     pem: bytes
-    """The chain, and its key."""
+    """The certificate chain and its private key."""
     is_trusted: bool
-    """By clients that know nothing of this cluster."""
+    """True if clients outside the cluster trust the issuer."""
 
 
 class Certificates:
+    """The ingress's TLS certificates, selected by SNI."""
+
     def __init__(self, on_change: Callable[[], None] = lambda: None) -> None:
         self._on_change = on_change
         self.told: dict[str, HostCertificate] = {}
-        """By host, as rules name it."""
+        """Certificates by host, written as in ingress rules."""
         self.challenges = Challenges()
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        """To accept connections with."""
+        """The TLS context that accepts connections."""
         self.context.sni_callback = self._choose
         self._contexts: dict[str, ssl.SSLContext] = {}
         self._proving: set[int] = set()
-        """Connections whose client offers `acme-tls/1`, until their certificate is chosen."""
+        """IDs of connections that offered `acme-tls/1` and have no certificate selected yet."""
 
     def learn(self, changes: Mapping[str, tuple[bytes, bool] | None], is_whole: bool = False) -> None:
-        """None: the host has no certificate any more; nor have those that aren't named in the whole."""
+        """Apply certificate changes from the agent.
+
+        None removes a host's certificate. With `is_whole`, hosts that are not listed are removed too.
+        """
         if is_whole:
             changes = {**dict.fromkeys(self.told), **changes}
-        for host, found in changes.items():
+        for host, certificate in changes.items():
             self._contexts.pop(host, None)
             self.told.pop(host, None)
-            if found is not None:
-                self.told[host] = HostCertificate(*found)
+            if certificate is not None:
+                self.told[host] = HostCertificate(*certificate)
         self._on_change()
 
     def learn_challenges(
         self, texts: Mapping[str, str], certificates: Mapping[str, bytes], thumbprints: Mapping[str, str] = {}
     ) -> None:
-        """All that are open now (`Challenges`)."""
+        """Replace the pending ACME challenges (see `Challenges`)."""
         self.challenges = challenges = Challenges(texts, certificates, thumbprints)
         self._proving.clear()
-        context: Any = self.context  # the attribute is CPython's own, for debugging
+        context: Any = self.context  # private CPython attribute, meant for debugging
         context._msg_callback = self._read_first if challenges.certificates else None
         self._on_change()
 
     def for_host(self, name: str) -> ssl.SSLContext | None:
-        """`name`: in lower case; empty where the client names none."""
+        """Return the TLS context for a lowercase SNI name, which is empty if the client sent none."""
         host = self.host_for(name)
         if host is None:
             return None
@@ -82,14 +89,14 @@ class Certificates:
         return context
 
     def is_trusted(self, name: str) -> bool:
-        """Whether clients can be sent to HTTPS without being warned there."""
+        """Return whether clients can be redirected to HTTPS for this name without a certificate warning."""
         host = self.host_for(name)
         return host is not None and self.told[host].is_trusted
 
     def host_for(self, name: str) -> str | None:
-        """Whose certificate a client gets that asks for this name."""
+        """Return the host or wildcard whose certificate serves this name."""
         parent = "*." + name.partition(".")[2]
-        return next((each for each in (name, parent, ANY_HOST) if each in self.told), None)
+        return next((host for host in (name, parent, ANY_HOST) if host in self.told), None)
 
     def _read_first(
         self, connection: ssl.SSLObject, direction: str, _version: int, content: int, message: int, data: bytes
@@ -97,8 +104,8 @@ class Certificates:
         if (direction, content, message) == ("read", HANDSHAKE, CLIENT_HELLO):
             (self._proving.add if _OFFERED in data else self._proving.discard)(id(connection))
 
-    def _choose(self, connection: ssl.SSLObject, named: str | None, _context: ssl.SSLContext) -> int | None:
-        name = (named or "").lower().rstrip(".")
+    def _choose(self, connection: ssl.SSLObject, server_name: str | None, _context: ssl.SSLContext) -> int | None:
+        name = (server_name or "").lower().rstrip(".")
         try:
             if id(connection) in self._proving:
                 proof = self.challenges.certificates.get(name)

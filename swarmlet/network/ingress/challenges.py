@@ -1,11 +1,12 @@
-"""What certificate authorities are answered who ask whether a host name is this cluster's (ACME, RFC 8555).
+"""Responses to ACME challenges, which prove to a CA that a host name belongs to this cluster (RFC 8555).
 
-Every host answers all of it, since an authority may ask any of them: the agent tells what the cluster has agreed on.
+The CA may query any node, so every node answers all challenges in the committed state.
 
-- HTTP-01 (RFC 8555, 8.3): a text at a path below `PATH`, by plain HTTP, before any rule is looked at.
-  The text is the token and the account's thumbprint, so for a name with an open order any token is answered: a host
-  whose agent dies during the order never hears the token. Such an answer proves nothing for another account.
-- TLS-ALPN-01 (RFC 8737): a certificate made for that, to whoever speaks `ALPN` (`certificates`). Nothing follows then.
+- HTTP-01 (RFC 8555, 8.3): a key authorization under `PATH`, served over plain HTTP before any rule is matched. It
+  consists of the token and the account's thumbprint. Any token is answered for a name with a pending order, because a
+  node whose agent crashes during the order never receives the token. Such a response proves nothing for another
+  account.
+- TLS-ALPN-01 (RFC 8737): a dedicated certificate for clients that offer `ALPN` (see `certificates`). No data follows.
 """
 
 import re
@@ -19,17 +20,17 @@ ALPN = "acme-tls/1"
 
 
 class Challenges(NamedTuple):
-    """All that are open."""
+    """All pending ACME challenges."""
 
     texts: Mapping[str, str] = {}
-    """By the last part of the path."""
+    """Key authorizations by token."""
     certificates: Mapping[str, bytes] = {}
-    """With their keys, by host name."""
+    """TLS-ALPN-01 certificates with their keys, by host name."""
     thumbprints: Mapping[str, str] = {}
-    """Of the account that has an open order, by host name."""
+    """Thumbprint of the account with a pending order, by host name."""
 
     def answer(self, path: bytes, host: bytes = b"") -> bytes | None:
-        """The body for a request, as `application/octet-stream`; None: no open challenge is there."""
+        """Return the HTTP-01 response body (`application/octet-stream`), or None if no challenge matches."""
         if not path.startswith(PATH):
             return None
         token = path.removeprefix(PATH).decode("ascii", "replace")

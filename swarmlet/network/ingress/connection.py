@@ -1,4 +1,4 @@
-"""What connections of the ingress have in common, whichever version of HTTP they speak."""
+"""Base classes for ingress connections, independent of the HTTP version."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -16,24 +16,28 @@ if TYPE_CHECKING:
 
 
 class NotUnderstood(SwarmletError):
-    """A task says what no request has asked for, or what HTTP has no meaning for."""
+    """A task sent an unsolicited or invalid HTTP response."""
 
 
 class HttpConnection(WatchedConnection):
+    """Base class for HTTP connections to clients and tasks."""
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods but not the class.
+        """Store the transport of the new connection."""
+        # uvloop's transports have the methods but do not inherit from the class.
         self.transport = cast(asyncio.Transport, transport)
 
     def close(self) -> None:
-        if self.transport is not None and not self.transport.is_closing():  # asyncio's TLS loses itself the second time
+        # asyncio's TLS transport breaks if it is closed twice
+        if self.transport is not None and not self.transport.is_closing():
             self.transport.close()
 
 
 class TaskConnection(HttpConnection, ABC):
-    """A connection to a task. It carries one request at a time, and its pool keeps it between two of them."""
+    """A connection to a task that carries one request at a time and is pooled between requests."""
 
     def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
-        """`greeting`: what the task hears before all else, of one client alone."""
+        """Create a connection that first sends `greeting`, a PROXY protocol header for a single client."""
         super().__init__()
         self.load, self.kept_at = load, 0.0
         self._pool, self._greeting = pool, greeting
@@ -41,34 +45,37 @@ class TaskConnection(HttpConnection, ABC):
 
     @abstractmethod
     def upstream(self) -> "Upstream":
-        """The side that takes the next request."""
+        """Return the connection or stream that sends the next request."""
 
     @property
     def is_for_one(self) -> bool:
-        """No other client may use it."""
+        """True if the connection is tied to one client and must not be reused."""
         return bool(self._greeting)
 
     @property
     def is_open(self) -> bool:
+        """True if the connection is established and not closing."""
         return self.transport is not None and not self.transport.is_closing()
 
     @property
     def is_told_more(self) -> bool:
-        """The task has ended it, say, and that is not heard here yet."""
+        """True if the socket has unread input, such as an EOF that the event loop has not seen yet."""
         return self.transport is not None and is_told_more(self.transport.get_extra_info("socket"))
 
     def pay_no_more(self) -> None:
-        """It is gone, or was never made."""
+        """Release the file descriptor reservation of a closed or failed connection."""
         grant, self._grant = self._grant, None
         if grant is not None:
             grant.let_go()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send the PROXY protocol header, if there is one."""
         super().connection_made(transport)
         if self._greeting and self.transport is not None:
             self.transport.write(self._greeting)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Release the descriptor reservation and remove the connection from its pool."""
         self.transport = None
         self.pay_no_more()
         self._pool.lost(self)

@@ -1,4 +1,4 @@
-"""The cookie that keeps a client with one task (`rules.Rule.is_sticky`). Pure. It tells the world no task's id."""
+"""The sticky session cookie (`rules.Rule.is_sticky`). It holds a hash, so task IDs are not exposed. No I/O."""
 
 import re
 from functools import lru_cache
@@ -10,14 +10,16 @@ FOUND = re.compile(rb"(?:^|[;,]) *" + NAME + rb"=([0-9a-f]{16})")
 
 @lru_cache(maxsize=4096)
 def token(task: str) -> bytes:
+    """Return the cookie value for a task."""
     return blake2b(task.encode(), digest_size=8).hexdigest().encode()
 
 
 def tokens(cookies: bytes) -> list[bytes]:
-    """Those of rules for longer paths come first (RFC 6265, 5.4)."""
+    """Extract the sticky session values from a Cookie header, longest path first (RFC 6265, 5.4)."""
     return FOUND.findall(cookies)
 
 
 def set_cookie(task: str, path: str, *, is_secure: bool) -> bytes:
+    """Build the Set-Cookie value that pins a client to a task."""
     value = b"%b=%b; Path=%b; HttpOnly; SameSite=Lax" % (NAME, token(task), path.encode())
     return value + b"; Secure" if is_secure else value

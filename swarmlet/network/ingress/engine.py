@@ -1,7 +1,7 @@
-"""The ingress of a host: HTTP from outside, by rules that the agent tells, to the services of the cluster.
+"""A node's HTTP ingress, which routes external requests to services by the rules that the agent sends.
 
-Nothing of it is loaded before there is a rule. Its ports are the proxy's (`Proxy.answer_at`), and open for as long as
-there are rules; the ways to services are routes of the table, for which nobody listens (`table.backend`).
+It is imported only once there is a rule. The proxy owns its ports (`Proxy.answer_at`) and keeps them open while there
+are rules. Backends are entries of the routing table that have no listener (`table.backend`).
 """
 
 import asyncio
@@ -50,12 +50,14 @@ log = structlog.get_logger()
 
 
 class Ingress:
+    """The HTTP reverse proxy of one node, with its rules, certificates and connection pools."""
+
     def __init__(self, setup: Setup, proxy: Proxy, account: Account) -> None:
-        """The account pays for clients, and for connections to tasks."""
+        """Create the ingress. Client and task connections are charged to the descriptor budget `account`."""
         self._setup, self._proxy = setup, proxy
         self.tasks = proxy.tasks
         self.account, self.counters, self.certificates = account, proxy.counters, Certificates(self._note_change)
-        self.trusted = [ip_network(each) for each in setup.trusted_proxies]
+        self.trusted = [ip_network(network) for network in setup.trusted_proxies]
         self.access_log = AccessLog(setup.access_log) if setup.access_log else None
         self.canaries = CanaryCounter()
         self.scope = TaskScope("ingress")
@@ -67,22 +69,23 @@ class Ingress:
         self._pools: dict[PublishedAddress, TaskPool] = {}
         self._routes: RoutesByPort = {}
         self.front: EnvoyFront | None = None
-        """It has the ports instead of the proxy."""
+        """The Envoy supervisor, if Envoy owns the ports instead of the proxy."""
         if setup.has_envoy and proxy.listens:
-            from swarmlet.network.ingress.envoy import front  # Envoy is installed by choice
+            from swarmlet.network.ingress.envoy import front  # Envoy is an optional dependency
 
             self.front = front.EnvoyFront(self, setup)
 
-    # What it is told
+    # Updates from the agent
 
     def learn(self, stamp: Stamp, is_certain: bool, told: Iterable[tuple[Any, ...]]) -> None:
+        """Replace the ingress rules, unless the update is older than the current one."""
         if not is_not_older(self._stamp, stamp, is_certain):
             return
         self._stamp, before = stamp, self._rules
-        rules = [told_rule(each) for each in told]
-        wanted = {backend(each.service, each.port): each.service for rule in rules for each in rule.backends}
-        for left in self._pools.keys() - wanted.keys():
-            self._pools.pop(left).update(NO_ROUTE)  # requests under way go on
+        rules = [told_rule(fields) for fields in told]
+        wanted = {backend(target.service, target.port): target.service for rule in rules for target in rule.backends}
+        for removed in self._pools.keys() - wanted.keys():
+            self._pools.pop(removed).update(NO_ROUTE)  # in-flight requests continue
         for published in wanted.keys() - self._pools.keys():
             route = self._routes.get(published, NO_ROUTE)
             self._pools[published] = TaskPool(self, wanted[published], route, self._proxy.first_turn)
@@ -96,18 +99,19 @@ class Ingress:
             self.front.note_change()
 
     def served_rules(self) -> Iterable[ServedRule]:
+        """Return the active ingress rules."""
         return self._rules.values()
 
     @property
     def told(self) -> tuple[Any, ...]:
-        """For another process that is to go on with it: what `learn` takes."""
+        """The current rules as arguments for `learn`, for handover to a successor process."""
         return (self._stamp, False, tuple(map(trimmed, self._rules))) if self._stamp is not None else ()
 
     def _served(self, rule: Rule) -> ServedRule:
-        return ServedRule(rule, [self._pools[backend(each.service, each.port)] for each in rule.backends])
+        return ServedRule(rule, [self._pools[backend(target.service, target.port)] for target in rule.backends])
 
     def follow(self, routes: RoutesByPort) -> None:
-        """The ways to services; there may be others among them."""
+        """Update the backend pools from the routing table, ignoring unrelated routes."""
         before, self._routes = self._routes, routes
         for published, pool in self._pools.items():
             if (route := routes.get(published, NO_ROUTE)) is not before.get(published):
@@ -116,28 +120,31 @@ class Ingress:
 
     def _ports(self) -> dict[PublishedAddress, Callable[[], TcpPort]]:
         http, https = self._setup.http_port, self._setup.https_port
-        found: dict[PublishedAddress, Callable[[], TcpPort]] = {}
+        factories: dict[PublishedAddress, Callable[[], TcpPort]] = {}
         if http:
-            found[PublishedAddress("", http)] = lambda: IngressPort(self, None)
+            factories[PublishedAddress("", http)] = lambda: IngressPort(self, None)
         if https:
-            found[PublishedAddress("", https)] = lambda: IngressPort(self, self.certificates.context)
-        return found
+            factories[PublishedAddress("", https)] = lambda: IngressPort(self, self.certificates.context)
+        return factories
 
-    # What its clients ask
+    # Request handling
 
-    def find(self, request: RequestHead, asker: Asker) -> ServedRule:
-        """Raises `OwnReply`."""
+    def find(self, request: RequestHead, client: Asker) -> ServedRule:
+        """Return the ingress rule that matches a request.
+
+        Raises `OwnReply` for an ACME challenge, a redirect to HTTPS, or if no rule matches.
+        """
         if (answer := self.certificates.challenges.answer(request.path, request.host)) is not None:
             raise OwnReply(200, "", body=answer)
-        found = self._index.find(request.host, judged(request.path))
-        if found is None:
+        served = self._index.find(request.host, judged(request.path))
+        if served is None:
             raise OwnReply(404, "no service has this host and path")
-        if not asker.is_secure and self._setup.https_port and self._redirects(found.rule.plain, request.host):
+        if not client.is_secure and self._setup.https_port and self._redirects(served.rule.plain, request.host):
             raise by_https(request, self._setup.https_port)
-        return found
+        return served
 
     def may_redirect(self, rule: Rule) -> bool:
-        """Whether a request by plain HTTP may be sent to HTTPS. Each name below a wildcard has its own answer."""
+        """Return whether a rule may redirect plain HTTP to HTTPS. Under a wildcard this varies by name."""
         depends_on_name = rule.plain == "auto" and rule.host.startswith("*")
         return bool(self._setup.https_port) and (depends_on_name or self._redirects(rule.plain, rule.host.encode()))
 
@@ -145,7 +152,7 @@ class Ingress:
         return plain == "redirect" or (plain == "auto" and self.certificates.is_trusted(host.decode()))
 
     def work(self, exchange: HttpExchange, steps: Coroutine[Any, Any, None]) -> None:
-        """What takes a while on the way to a task. Whatever goes wrong, the client hears of it."""
+        """Run a slow step of a request in the background, and send the client an error response if it fails."""
 
         async def answered() -> None:
             try:
@@ -159,44 +166,46 @@ class Ingress:
         self.scope.spawn(answered())
 
     def ended(self, exchange: HttpExchange) -> None:
+        """Record a finished request in the metrics and the access log."""
         if exchange.rule is not None:
             self.count(exchange.rule, exchange.task, exchange.status, exchange.took_s)
         if self.access_log is not None and self.access_log.wants():
             LoggedRequest.of(exchange).tell()
 
     def count(self, rule: ServedRule, task: TaskId | None, status: int, took_s: float) -> None:
-        """One request, for the route's metrics and for canary analysis. `task`: None where no task had it."""
+        """Count a request for route metrics and canary analysis. `task` is None if no task received it."""
         rule.measures.count(status, took_s)
         self.canaries.count(task, status, took_s)
 
-    # Now and then
+    # Periodic work
 
     def measured(self) -> list[Measured]:
-        """Routes that have served anybody."""
+        """Return the metrics of all routes that have served requests."""
         return [
-            Measured(rule.host, rule.path, rule.service, *each.measures.told)
-            for rule, each in self._rules.items()
-            if each.measures.seconds
+            Measured(rule.host, rule.path, rule.service, *served.measures.told)
+            for rule, served in self._rules.items()
+            if served.measures.seconds
         ]
 
     def tick(self) -> None:
-        """To be called every second or so."""
+        """Close expired idle connections to tasks. Call about once a second."""
         now = asyncio.get_running_loop().time()
         for pool in self._pools.values():
             pool.tick(now)
 
     def sleepers_in_use(self) -> set[ServiceId]:
-        """Services that sleep otherwise, and answer somebody."""
+        """Return the scale-to-zero services that have requests in flight."""
         return {pool.route.service for pool in self._pools.values() if pool.route.sleeps and pool.is_active}
 
     async def close(self) -> None:
-        """Resets what is in flight. Its ports are the proxy's to close."""
+        """Reset all in-flight requests. The proxy closes the listening ports."""
         await self.scope.close()
-        for each in list(self.upstreams):
-            each.reset()
+        for connection in list(self.upstreams):
+            connection.reset()
 
 
 def told_rule(fields: tuple[Any, ...]) -> Rule:
+    """Decode an ingress rule from its wire format."""
     rule = Rule(*fields)
-    backends = tuple(Backend(*each) for each in rule.backends)
+    backends = tuple(Backend(*packed) for packed in rule.backends)
     return rule._replace(backends=backends, rate=None if rule.rate is None else Rate(*rule.rate))

@@ -1,11 +1,10 @@
-"""One request and its response, between whoever asks and whoever answers.
+"""One HTTP request and its response, proxied between a client and a task.
 
-Rules:
-- Neither knows the other, nor by which version of HTTP the other speaks. What one says the exchange passes on, piece by
-  piece, and whoever can't take more holds up the other: no body is ever here as a whole.
-- A request that may be repeated (RFC 9110, 9.2.2), and whose body has not begun to be sent, goes to another task
-  where a connection ends without a response; any request does where none could be made.
-- After 101 both sides say what they like, until both have ended.
+- The two sides are independent of each other's HTTP version. Bodies are streamed with backpressure and never buffered
+  in full.
+- If a connection ends without a response, an idempotent request (RFC 9110, 9.2.2) whose body has not been sent is
+  retried on another task. Any request is retried if no connection could be made.
+- After a 101 response, raw bytes are relayed until both sides have closed.
 """
 
 import time
@@ -26,52 +25,65 @@ if TYPE_CHECKING:
 
 REPEATABLE = frozenset({b"GET", b"HEAD", b"OPTIONS", b"PUT", b"DELETE", b"TRACE"})
 SENT_MAX = 3
-"""A request that ends one task after the other is not to end them all."""
+"""Attempts per request, so that a request that crashes tasks cannot crash all of them."""
 CLIENT_GONE = 499
-"""In counters and logs, as nginx has it: there was nobody to answer."""
+"""nginx's status, for metrics and logs, for a client that disconnected before the response."""
 SWITCHED, FINAL = 101, 200
 NEVER = float("inf")
 
 
 class Side(Protocol):
-    """A connection of HTTP/1, or a stream of HTTP/2."""
+    """One side of an exchange: an HTTP/1 connection or an HTTP/2 stream."""
 
     def write(self, data: bytes) -> None:
-        """Of the body. It may wait until `flush` or `end`."""
+        """Write body data, which may be buffered until `flush` or `end`."""
 
-    def flush(self) -> None: ...
+    def flush(self) -> None:
+        """Send buffered data."""
 
-    def end(self, trailers: Fields) -> None: ...
+    def end(self, trailers: Fields) -> None:
+        """Finish the message, with optional trailers."""
 
     def close(self) -> None:
-        """After all that was written has left."""
+        """Close after all written data has been sent."""
 
     def reset(self) -> None:
-        """What has begun is not completed, and the other end is to know."""
+        """Abort the message in a way that the peer can detect."""
 
-    def pause_reading(self) -> None: ...
+    def pause_reading(self) -> None:
+        """Stop reading from the peer."""
 
-    def resume_reading(self) -> None: ...
+    def resume_reading(self) -> None:
+        """Resume reading from the peer."""
 
 
 class Downstream(Side, Protocol):
-    """Whoever asks. It makes the exchange and calls `start`, tells it of the body (`take_body`, `end_request`), when it
-    can't take more or can again (`hold_response`), and when it is gone (`client_lost`)."""
+    """The client side of an exchange.
+
+    It creates the exchange, calls `start`, and reports the body (`take_body`, `end_request`), backpressure
+    (`hold_response`) and disconnection (`client_lost`).
+    """
 
     def respond(self, head: ResponseHead) -> None:
-        """Once more for each response before the last one (1xx)."""
+        """Send a response head. Also called for each interim (1xx) response."""
 
 
 class Upstream(Side, Protocol):
-    """Whoever answers. It tells its exchange of the response (`take_response`, `take_response_body`, `end_response`),
-    when it can't take more or can again (`hold_request`), and of an end without a whole response (`upstream_lost`)."""
+    """The task side of an exchange.
+
+    It reports the response (`take_response`, `take_response_body`, `end_response`), backpressure (`hold_request`) and a
+    connection that ends before the response is complete (`upstream_lost`).
+    """
 
     load: "EndpointLoad"
 
-    def ask(self, exchange: "HttpExchange", head: RequestHead) -> None: ...
+    def ask(self, exchange: "HttpExchange", head: RequestHead) -> None:
+        """Send a request head to the task."""
 
 
 class HttpExchange:
+    """The state of one proxied request and its response."""
+
     __slots__ = (
         "_body_bytes",
         "_downstream",
@@ -99,56 +111,58 @@ class HttpExchange:
     )
 
     def __init__(self, ingress: "Ingress", downstream: Downstream, peer: Asker, request: RequestHead) -> None:
-        """`peer`: whoever is connected to us."""
+        """Create an exchange. `peer` is the directly connected client or proxy."""
         self._ingress, self._downstream, self._peer = ingress, downstream, peer
         self.request, self.asker, self.request_id = request, peer, ""
         self.rule: ServedRule | None = None
         self.service = ""
-        """Who answers, as people call it."""
+        """Display name of the service that handles the request."""
         self.task: TaskId | None = None
         self.status, self.is_over = 0, False
-        """What the client was told."""
+        """The status sent to the client, and whether the exchange has finished."""
         self._upstream: Upstream | None = None
         self._tried: tuple[EndpointLoad, ...] = ()
-        """Tasks that ended without a response."""
+        """Endpoints that closed the connection without a response."""
         self._early = bytearray()
-        """Of the body, while nobody takes it."""
+        """Request body buffered until a task is connected."""
         self._trailers: Fields = []
         self._is_complete = self._has_sent_body = False
-        """The request."""
+        """Progress of the request."""
         self.path = request.path
-        """As the client wrote it."""
+        """The original path, before any prefix is stripped."""
         self._body_bytes = self.sent_bytes = 0
-        """Of the request's body, and of the response's."""
+        """Sizes of the request body and the response body so far."""
         self.took_s = 0.0
-        """Until the response began."""
+        """Time until the response started."""
         self.begun_at, self._until = time.monotonic(), NEVER
 
     @property
     def wants_http2(self) -> bool:
-        """Towards the task. Upgrades exist in HTTP/1 alone."""
+        """True if the request goes to the task over HTTP/2. Upgrades exist only in HTTP/1."""
         return self.rule is not None and self.rule.rule.is_http2 and not self.request.upgrade
 
-    # What the client's side says
+    # Events from the client
 
     def start(self) -> None:
+        """Match the request to a rule, enforce its policies, and forward or reject the request."""
         request, ingress = self.request, self._ingress
-        told = forwarding(self._peer, request.authority, request.apart, ingress.trusted)
-        self.asker, self.request_id = told.asker, told.request_id
+        forwarded = forwarding(self._peer, request.authority, request.apart, ingress.trusted)
+        self.asker, self.request_id = forwarded.asker, forwarded.request_id
         try:
-            self.rule = rule = ingress.find(request, told.asker)
-            rule.judge(request, told.asker, self.begun_at)
+            self.rule = rule = ingress.find(request, forwarded.asker)
+            rule.judge(request, forwarded.asker, self.begun_at)
             if rule.takes_less(self._body_bytes):
                 raise too_large(rule.rule)
         except OwnReply as reply:
             self.reply(reply)
             return
         if rule.passwords is None:
-            self._ask(rule, told)
+            self._ask(rule, forwarded)
         else:
-            ingress.work(self, self._ask_if_known(rule, rule.passwords, told))
+            ingress.work(self, self._ask_if_known(rule, rule.passwords, forwarded))
 
     def take_body(self, data: bytes) -> None:
+        """Forward a chunk of the request body, or buffer it until a task is connected."""
         self._body_bytes += len(data)
         if self.rule is not None and self.rule.takes_less(self._body_bytes) and self.status != SWITCHED:
             self.reply(too_large(self.rule.rule))
@@ -160,19 +174,23 @@ class HttpExchange:
             self._downstream.pause_reading()
 
     def flush_request(self) -> None:
+        """Send buffered request data to the task."""
         if self._upstream is not None:
             self._upstream.flush()
 
     def end_request(self, trailers: Fields) -> None:
+        """Mark the request as complete and forward its trailers."""
         self._is_complete, self._trailers = True, trailers
         if self._upstream is not None:
             self._end_upstream(self._upstream)
 
     def hold_response(self, is_full: bool) -> None:
+        """Pause or resume reading the response, depending on whether the client's buffer is full."""
         if self._upstream is not None:
             _hold(self._upstream, is_full)
 
     def client_lost(self, error: Exception | None) -> None:
+        """Finish the exchange after the client has disconnected."""
         if self.is_over:
             return
         upstream, self._upstream = self._upstream, None
@@ -183,14 +201,15 @@ class HttpExchange:
             _end(upstream, is_proper=self.status == SWITCHED and error is None)
 
     def tick(self, now: float) -> None:
-        """To be called every second or so."""
+        """Respond with 504 if the response deadline has passed. Call about once a second."""
         if now > self._until and self.rule is not None:
             limit_s = self.rule.rule.answer_within_s
             self.reply(OwnReply(504, TOO_LATE.format(service=self.service, limit=f"{limit_s:g}")))
 
-    # What the service's side says
+    # Events from the task
 
     def take_response(self, head: ResponseHead) -> None:
+        """Forward a response head to the client, applying the rule's header edits."""
         self.status = head.status
         head.date = head.date or http_date()
         if head.is_final:
@@ -200,23 +219,27 @@ class HttpExchange:
         self._downstream.respond(head)
 
     def take_response_body(self, data: bytes) -> None:
+        """Forward a chunk of the response body to the client."""
         self.sent_bytes += len(data)
         self._downstream.write(data)
 
     def flush_response(self) -> None:
+        """Send buffered response data to the client."""
         self._downstream.flush()
 
     def end_response(self, trailers: Fields) -> None:
+        """Finish the response and forward its trailers."""
         if self.status == SWITCHED:
-            self._downstream.end([])  # the client may go on
+            self._downstream.end([])  # the client may keep sending
             return
         self._upstream = None
         self._finish()
         self._downstream.end(trailers)
 
     def hold_request(self, is_full: bool) -> None:
+        """Pause or resume reading the request, depending on whether the task's buffer is full."""
         if self.status == SWITCHED:
-            _hold(self._downstream, is_full)  # the request was complete before, and what follows has no end
+            _hold(self._downstream, is_full)  # the request is complete, but the upgraded stream continues
         elif not self._is_complete and self.rule is not None:
             self._until = (
                 time.monotonic() + self.rule.rule.answer_within_s if is_full and self.status < FINAL else NEVER
@@ -224,10 +247,13 @@ class HttpExchange:
             _hold(self._downstream, is_full)
 
     def upstream_lost(self, error: Exception | None, unprocessed: bytes | None = None) -> None:
-        """`unprocessed`: all that was sent of the body, where the task says that it has not begun with the request."""
+        """Retry the request or fail it after the connection to the task was lost.
+
+        `unprocessed` is the body sent so far, if the task reported that it did not start processing the request.
+        """
         assert self.rule is not None and self._upstream is not None
         self._tried += (self._upstream.load,)
-        if self.status != SWITCHED and unprocessed is None:  # this task has failed, even if another one answers
+        if self.status != SWITCHED and unprocessed is None:  # count the failure even if a retry succeeds
             self._ingress.canaries.count(self.task, 502, 0.0)
             self.task = None
         self._upstream = None
@@ -241,23 +267,23 @@ class HttpExchange:
             self._early += unprocessed or b""
             self.rule.serve(self, self._tried)
 
-    # In between
+    # Dispatch
 
-    async def _ask_if_known(self, rule: "ServedRule", passwords: "Passwords", told: Forwarding) -> None:
-        """Raises `OwnReply`."""
+    async def _ask_if_known(self, rule: "ServedRule", passwords: "Passwords", forwarded: Forwarding) -> None:
+        """Check the client's password, then forward the request. Raises `OwnReply`."""
         await passwords.check(self.request)
         if not self.is_over:
-            self._ask(rule, told)
+            self._ask(rule, forwarded)
 
-    def _ask(self, rule: "ServedRule", told: Forwarding) -> None:
-        rule.edit_request(self.request, told)  # not before: what it takes out may be the password
+    def _ask(self, rule: "ServedRule", forwarded: Forwarding) -> None:
+        rule.edit_request(self.request, forwarded)  # only after authentication, since the edits may remove the password
         rule.serve(self, ())
 
     def send(self, upstream: Upstream, service: str) -> None:
-        """To the task that was chosen for it. `service`: whose."""
+        """Send the request to the selected task of `service`."""
         self._upstream, self.service, self.task = upstream, service, upstream.load.endpoint.task
         if not self._is_complete:
-            self._downstream.resume_reading()  # before anything is written: it may be too much
+            self._downstream.resume_reading()  # before writing, which may pause reading again
         upstream.ask(self, self.request)
         if self._early:
             self._has_sent_body = True
@@ -274,7 +300,7 @@ class HttpExchange:
         upstream.end(self._trailers)
 
     def reply(self, reply: OwnReply) -> None:
-        """The ingress answers; where the service has begun to, the client is to see that something is missing."""
+        """Send a response generated by the ingress, or reset the client if the task's response has started."""
         if self.is_over:
             return
         has_begun = self.status >= FINAL or self.status == SWITCHED

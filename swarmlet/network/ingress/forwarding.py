@@ -1,7 +1,7 @@
-"""What a service is told of its clients, who all reach it through the ingress. Pure.
+"""Forwarding headers, which tell a service about the original client. No I/O.
 
-`X-Forwarded-*` are what most read, `Forwarded` is the standard (RFC 7239), and `X-Request-Id` joins the logs of all
-that a request passes. A client can write them as well as we can: what it says counts only if it is a trusted proxy.
+`X-Forwarded-*` is the common convention, `Forwarded` is the standard (RFC 7239), and `X-Request-Id` correlates logs.
+Clients can forge these headers, so incoming values are used only if they come from a trusted proxy.
 """
 
 import os
@@ -22,32 +22,35 @@ REQUEST_ID_MAX = 128
 
 
 class Asker(NamedTuple):
-    """Whose request it is, as far as it can be known."""
+    """The origin of a request, as far as it can be determined."""
 
     address: str
     is_secure: bool
-    """Whether it came by HTTPS, to us or to a trusted proxy."""
+    """True if the request reached the ingress or a trusted proxy over HTTPS."""
     port: int
-    """Where it came in."""
+    """The port that the client connected to."""
 
 
 FRONT = Asker("", is_secure=False, port=0)
-"""This host's own Envoy, which names its client in each request."""
+"""Placeholder for this node's Envoy, which names the real client in each request."""
 
 
 class Forwarding(NamedTuple):
+    """A request's original client, ID and forwarding headers."""
+
     asker: Asker
     request_id: str
     fields: Fields
 
 
 def is_in(networks: Networks, address: str) -> bool:
-    at = address_of(address)
-    return any(at in each for each in networks)
+    """Return whether an address is in one of the networks."""
+    ip = address_of(address)
+    return any(ip in network for network in networks)
 
 
 def forwarding(peer: Asker, authority: bytes, apart: Apart, trusted: Networks) -> Forwarding:
-    """`peer`: whoever is connected to us."""
+    """Determine a request's client, ID and forwarding headers. `peer` is the directly connected party."""
     if peer is FRONT:
         address, scheme, port = apart[FRONT_CLIENT].decode().split()
         peer = Asker(plain(address.partition("%")[0]), scheme == "https", int(port))
@@ -59,7 +62,7 @@ def forwarding(peer: Asker, authority: bytes, apart: Apart, trusted: Networks) -
 
 @lru_cache(maxsize=4096)
 def _told_of(peer: Asker, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
-    """The same for all requests of a connection."""
+    """Build the forwarding headers that are the same for all requests of a connection."""
     proto = b"https" if peer.is_secure else b"http"
     address = peer.address.encode()
     return (
@@ -73,7 +76,7 @@ def _told_of(peer: Asker, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
 
 
 def _forwarded(address: bytes, host: bytes, proto: bytes) -> bytes:
-    """One element (RFC 7239, 4). What has a colon has to be quoted."""
+    """Format one `Forwarded` element (RFC 7239, 4). Values with a colon must be quoted."""
     return b"for=%b;host=%b;proto=%b" % (_node(address), b'"%b"' % host if b":" in host else host, proto)
 
 
@@ -82,49 +85,49 @@ def _node(address: bytes) -> bytes:
 
 
 def _by_proxy(proxy: Asker, authority: bytes, apart: Apart, trusted: Networks) -> Forwarding:
-    """It has said for whom it asks; each proxy adds to the end whom it has heard."""
+    """Extend the forwarding headers from a trusted proxy. Each proxy appends the address of its peer."""
     chain = _chain(apart.get(b"x-forwarded-for", b"").decode("latin-1"))
-    asker = proxy._replace(address=_client(chain, trusted) or proxy.address)
+    client = proxy._replace(address=_client(chain, trusted) or proxy.address)
     proto = apart.get(b"x-forwarded-proto", b"").lower()
     if proto in (b"http", b"https"):
-        asker = asker._replace(is_secure=proto == b"https", port=443 if proto == b"https" else 80)
+        client = client._replace(is_secure=proto == b"https", port=443 if proto == b"https" else 80)
     port = apart.get(b"x-forwarded-port", b"")
     if port.isdigit() and len(port) <= len("65535"):
-        asker = asker._replace(port=int(port))
-    host = apart.get(b"x-forwarded-host", b"")  # many pass on what a client says there
+        client = client._replace(port=int(port))
+    host = apart.get(b"x-forwarded-host", b"")  # many proxies pass on the client's value unchecked
     host = host if AUTHORITY.fullmatch(host) else authority
     request_id = apart.get(b"x-request-id", b"").decode("latin-1")
     if not request_id or len(request_id) > REQUEST_ID_MAX:
         request_id = f"{_process}{next(_requests):08x}"
-    fields = dict(_told_of(asker, host))
+    fields = dict(_told_of(client, host))
     fields[b"X-Forwarded-For"] = ", ".join([*chain, proxy.address]).encode()
-    before = apart.get(b"forwarded") or b", ".join([b"for=" + _node(each.encode()) for each in chain])
+    before = apart.get(b"forwarded") or b", ".join([b"for=" + _node(address.encode()) for address in chain])
     own = _forwarded(proxy.address.encode(), authority, b"https" if proxy.is_secure else b"http")
     fields[b"Forwarded"] = b", ".join(filter(None, (before, own)))
-    return Forwarding(asker, request_id, [*fields.items(), (b"X-Request-Id", request_id.encode("latin-1"))])
+    return Forwarding(client, request_id, [*fields.items(), (b"X-Request-Id", request_id.encode("latin-1"))])
 
 
 def _client(chain: list[str], trusted: Networks) -> str:
-    """The last one that is no trusted proxy: whoever came before could have written anything."""
+    """Return the last address that is not a trusted proxy. Earlier entries could be forged."""
     for address in reversed(chain):
         if not is_in(trusted, address):
             return address
     return chain[0] if chain else ""
 
 
-def _chain(said: str) -> list[str]:
-    """Up to what can't be read, from the end: who came before that one is nobody's to say."""
-    found = list(takewhile(bool, (_address(each.strip()) for each in reversed(said.split(",")))))
-    return found[::-1]
+def _chain(header: str) -> list[str]:
+    """Parse X-Forwarded-For from the end, stopping at the first invalid entry, before which nothing is reliable."""
+    addresses = list(takewhile(bool, (_address(entry.strip()) for entry in reversed(header.split(",")))))
+    return addresses[::-1]
 
 
-def _address(said: str) -> str:
-    """Some proxies add the client's port. Empty where it is none."""
-    if said.startswith("["):
-        said = said[1:].partition("]")[0]
-    elif said.count(":") == 1:
-        said = said.partition(":")[0]
+def _address(entry: str) -> str:
+    """Parse an IP address, dropping the port that some proxies add. Returns "" if it is invalid."""
+    if entry.startswith("["):
+        entry = entry[1:].partition("]")[0]
+    elif entry.count(":") == 1:
+        entry = entry.partition(":")[0]
     try:
-        return str(address_of(said))
+        return str(address_of(entry))
     except ValueError:
         return ""

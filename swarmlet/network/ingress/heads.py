@@ -1,8 +1,7 @@
-"""Heads of requests and responses, whatever the version of HTTP that they came by. Pure.
+"""Request and response heads (start line and headers), independent of the HTTP version. No I/O.
 
-Rules (RFC 9110, 7.6.1):
-- `fields` are for the other end alone: what concerns one connection, and how bodies are framed, is taken out before.
-- So is what the ingress itself tells a service of its clients (`forwarding`): nobody else's word counts.
+- `fields` holds end-to-end headers only. Hop-by-hop and framing headers are removed first (RFC 9110, 7.6.1).
+- Forwarding headers are removed as well, because the ingress sets them itself (see `forwarding`).
 """
 
 from itertools import product
@@ -10,12 +9,12 @@ from itertools import product
 from msgspec import Struct
 
 Fields = list[tuple[bytes, bytes]]
-"""Names as they were written, and values."""
+"""Headers as (name, value), with the original case of names."""
 
 OF_CONNECTION = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"te", b"transfer-encoding", b"upgrade", b"http2-settings"}
 )
-"""`Trailer` is none of them: trailers are passed on."""
+"""Hop-by-hop headers. `Trailer` is not included because trailers are forwarded."""
 OF_FRAMING = frozenset({b"content-length"})
 OF_FORWARDING = frozenset(
     {
@@ -32,78 +31,83 @@ OF_FORWARDING = frozenset(
 
 
 def as_cgi_reads(names: frozenset[bytes]) -> frozenset[bytes]:
-    """CGI and its heirs make one variable of `X-Forwarded-For` and `X_Forwarded_For`."""
-    written = (product(*([letter] if letter != "-" else ["-", "_"] for letter in name.decode())) for name in names)
-    return frozenset("".join(letters).encode() for each in written for letters in each)
+    """Return every spelling of the header names with dashes or underscores, which CGI treats as equal."""
+    spellings = (product(*([letter] if letter != "-" else ["-", "_"] for letter in name.decode())) for name in names)
+    return frozenset("".join(letters).encode() for variants in spellings for letters in variants)
 
 
 FRONT_CLIENT = b"x-swarmlet-client"
-"""Envoy names its client in this field (`envoy`): address, scheme and port."""
+"""The header in which Envoy passes the client's address, scheme and port."""
 NO_REQUEST_FIELD = as_cgi_reads(OF_FORWARDING) | {b"proxy", b"proxy-authorization"}
-"""`Proxy` would become HTTP_PROXY, by which programs choose their own way out (httpoxy.org)."""
+"""Request headers that are never forwarded. `Proxy` would become HTTP_PROXY in CGI (httpoxy.org)."""
 REQUEST_APART = OF_CONNECTION | OF_FRAMING | NO_REQUEST_FIELD | {b"host", b"expect", FRONT_CLIENT}
 RESPONSE_APART = OF_CONNECTION | OF_FRAMING | {b"date"}
 
 Apart = dict[bytes, bytes]
-"""Fields that are not simply passed on, by their names in lower case; several of one name are joined by commas."""
+"""Headers that the ingress handles itself, by lowercase name. Repeated headers are joined with commas."""
 
 GRPC = b"application/grpc"
-"""Begins the content type of its calls."""
+"""Content type prefix of gRPC calls."""
 
 UNKNOWN = -1
-"""The length of a body that ends when it ends."""
+"""The length of a body whose size is not known in advance."""
 
 
 class RequestHead(Struct, gc=False):
+    """The method, target and headers of an HTTP request."""
+
     method: bytes
     host: bytes
-    """In lower case, without its port. Empty where HTTP/1.0 names none."""
+    """Lowercase, without the port. Empty if an HTTP/1.0 request has no host."""
     authority: bytes
-    """As the client wrote it."""
+    """Host and port as sent by the client."""
     path: bytes
-    """As the client wrote it."""
+    """The path as sent by the client."""
     query: bytes
-    """With its question mark; empty where there is none."""
+    """The query string with its question mark, or empty."""
     fields: Fields
     apart: Apart
     body_bytes: int = 0
     expects_continue: bool = False
     takes_trailers: bool = False
     upgrade: bytes = b""
-    """Which protocol is to follow (RFC 9110, 7.8)."""
+    """The protocol requested in `Upgrade` (RFC 9110, 7.8)."""
 
     @classmethod
     def unread(cls) -> "RequestHead":
-        """Stands for a head that is refused."""
+        """Return a placeholder for a request head that was rejected."""
         return cls(b"GET", b"", b"", b"/", b"", [], {}, UNKNOWN)
 
     def get(self, name: bytes) -> bytes:
-        """`name`: in lower case. Empty where there is none; several are joined by commas."""
-        return b", ".join([value for each, value in self.fields if each.lower() == name])
+        """Return a header by lowercase name, or empty if absent. Repeated headers are joined with commas."""
+        return b", ".join([value for field_name, value in self.fields if field_name.lower() == name])
 
 
 class ResponseHead(Struct, gc=False):
+    """The status and headers of an HTTP response."""
+
     status: int
     fields: Fields
     body_bytes: int = UNKNOWN
-    """As the field says it, also where no body follows since none may (`has_body`)."""
+    """The Content-Length, even if the response cannot have a body (see `has_body`)."""
     upgrade: bytes = b""
     date: bytes = b""
-    """When the response was made; empty where the service does not say it."""
+    """The Date header, or empty if the service sent none."""
 
     @property
     def is_final(self) -> bool:
+        """True unless this is an interim response. 101 counts as final."""
         return self.status >= 200 or self.status == 101
 
 
 def has_body(method: bytes, status: int) -> bool:
-    """Whether a response has one, be it an empty one (RFC 9112, 6.3)."""
+    """Return whether a response has a body, possibly an empty one (RFC 9112, 6.3)."""
     return method != b"HEAD" and status >= 200 and status not in (204, 304)
 
 
 def without_named(fields: Fields, connection: bytes) -> Fields:
-    """Without those that `Connection` names."""
+    """Remove the headers that the `Connection` header lists as hop-by-hop."""
     if connection in (b"keep-alive", b"close"):
         return fields
-    named = {each.strip() for each in connection.lower().split(b",")} - {b"keep-alive", b"close", b"upgrade", b""}
-    return [each for each in fields if each[0].lower() not in named] if named else fields
+    named = {option.strip() for option in connection.lower().split(b",")} - {b"keep-alive", b"close", b"upgrade", b""}
+    return [field for field in fields if field[0].lower() not in named] if named else fields

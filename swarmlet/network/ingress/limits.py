@@ -1,18 +1,18 @@
-"""What a client may take of the ingress. Every version of HTTP, and both engines, keep to these numbers."""
+"""Size limits and timeouts for ingress clients, shared by all HTTP versions and both engines."""
 
 HEAD_BYTES_MAX = 64 << 10
 FIELDS_MAX = 200
 TARGET_BYTES_MAX = 16 << 10
 STREAMS_MAX = 128
-"""Requests under way on one connection of HTTP/2. Clients assume 100 until they have read our settings."""
+"""Concurrent requests per HTTP/2 connection. Clients assume 100 until they have read our settings."""
 WINDOW_BYTES = 512 << 10
-"""What a stream of HTTP/2 may send ahead: 10 MB/s at a round trip of 50 ms."""
+"""Flow control window of an HTTP/2 stream, which allows 10 MB/s at a round-trip time of 50 ms."""
 
 HANDSHAKE_WITHIN_S = 15.0
 HEAD_WITHIN_S = 30.0
 IDLE_MAX_S = 75.0
-"""Between two requests."""
+"""Keep-alive timeout between two requests."""
 STILL_MAX_S = 60.0
-"""A client may send nothing of its body, or take nothing of its response, for so long."""
+"""How long a client may stall while sending its body or reading its response."""
 LINGER_S = 2.0
-"""A connection that ends is still read for so long: a client that is reset loses what it has not read."""
+"""How long a closing connection is still read, because a reset makes the client lose unread data."""

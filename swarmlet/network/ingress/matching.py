@@ -1,7 +1,7 @@
-"""Which rule a request is for. Pure.
+"""Matching of requests to ingress rules. No I/O.
 
-Rules: what is more exact wins (`rules.Rule`). Where a host has no rule for a path, those of its parent's `*` are asked,
-then those of any host. A look-up costs what the path has segments, however many rules there are.
+The most specific rule wins (see `rules.Rule`). If a host has no rule for the path, `*.parent` is tried, then `*`. The
+cost of a lookup depends on the number of path segments, not on the number of rules.
 """
 
 from collections.abc import Iterable
@@ -14,53 +14,58 @@ ANY = ANY_HOST.encode()
 
 
 class HasRule(Protocol):
+    """An object that wraps an ingress rule and can be stored in a `RuleIndex`."""
+
     @property
-    def rule(self) -> Rule: ...
+    def rule(self) -> Rule:
+        """The wrapped ingress rule."""
 
 
 T = TypeVar("T", bound=HasRule)
 
 
 class _Host(Generic[T]):
-    """All rules of one host, or of one pattern."""
+    """The rules of one host or wildcard pattern."""
 
     def __init__(self) -> None:
         self.exact: dict[bytes, T] = {}
         self.prefixes: dict[bytes, T] = {}
-        """Without the slash at the end; that of all paths is empty."""
+        """Entries by path prefix without a trailing slash. The root prefix is empty."""
         self.longest = 0
 
-    def add(self, each: T) -> None:
-        path = unquote_to_bytes(each.rule.path)
-        if each.rule.is_exact:
-            self.exact.setdefault(path, each)
+    def add(self, entry: T) -> None:
+        path = unquote_to_bytes(entry.rule.path)
+        if entry.rule.is_exact:
+            self.exact.setdefault(path, entry)
             return
         path = path.rstrip(b"/")
-        self.prefixes.setdefault(path, each)
+        self.prefixes.setdefault(path, entry)
         self.longest = max(self.longest, len(path))
 
     def find(self, path: bytes) -> T | None:
-        found = self.exact.get(path)
-        if found is not None:
-            return found
+        entry = self.exact.get(path)
+        if entry is not None:
+            return entry
         if len(path) > self.longest:
-            # Up to the last slash that a prefix may end before.
+            # Truncate at the last slash before which a prefix could end.
             path = path[: path.rfind(b"/", 0, self.longest + 1)]
-        while (found := self.prefixes.get(path)) is None and path:
+        while (entry := self.prefixes.get(path)) is None and path:
             path = path[: path.rfind(b"/")]
-        return found
+        return entry
 
 
 class RuleIndex(Generic[T]):
+    """An index of ingress rules by host and path."""
+
     def __init__(self, entries: Iterable[T]) -> None:
         self._hosts: dict[bytes, _Host[T]] = {}
-        for each in entries:
-            self._hosts.setdefault(each.rule.host.encode(), _Host()).add(each)
+        for entry in entries:
+            self._hosts.setdefault(entry.rule.host.encode(), _Host()).add(entry)
 
     def find(self, host: bytes, path: bytes) -> T | None:
-        """`host` in lower case; `path` as `targets.judged` has it."""
+        """Return the most specific entry for a lowercase host and a path normalized by `targets.judged`."""
         for pattern in (host, b"*." + host.partition(b".")[2], ANY):
             rules = self._hosts.get(pattern)
-            if rules is not None and (found := rules.find(path)) is not None:
-                return found
+            if rules is not None and (entry := rules.find(path)) is not None:
+                return entry
         return None

@@ -1,8 +1,7 @@
-"""Who may ask where a rule names users (RFC 7617).
+"""HTTP Basic authentication for ingress rules that list users (RFC 7617).
 
-Rules:
-- A hash is made to be slow: it is compared in a thread, one at a time, and what was right is remembered.
-- Names that nobody has take as long as others, so that nobody finds out by time which there are.
+- bcrypt is deliberately slow, so checks run in a thread, one at a time, and valid credentials are cached.
+- Unknown user names take as long as known ones, which prevents user enumeration by timing.
 """
 
 import asyncio
@@ -16,35 +15,37 @@ from swarmlet.network.ingress.replies import OwnReply
 
 REMEMBERED_MAX = 1_000
 WAITING_MAX = 50
-"""Some seconds of a processor."""
+"""Maximum number of queued password checks, a few seconds of CPU time."""
 PASSWORD_BYTES_MAX = 72
-"""What bcrypt reads."""
+"""bcrypt's input limit."""
 
 
 class Passwords:
+    """The Basic authentication checker of one ingress rule."""
+
     def __init__(self, users: Mapping[str, str], realm: str) -> None:
-        """`users`: hashes by names."""
+        """Create a checker. `users` maps user names to bcrypt hashes."""
         self._users = users
         self._asks = b"WWW-Authenticate", b'Basic realm="%b", charset="UTF-8"' % realm.replace('"', "").encode()
         self._right: OrderedDict[bytes, None] = OrderedDict()
-        """Digests of fields that were."""
+        """LRU cache of the digests of valid Authorization headers."""
         self._one_at_a_time, self._waiting = asyncio.Lock(), 0
 
     async def check(self, request: RequestHead) -> None:
-        """Raises `OwnReply`."""
-        said = request.get(b"authorization")
-        known = blake2b(said, digest_size=16).digest()
-        if known in self._right:
-            self._right.move_to_end(known)
-        elif said and await self._is_right(said):
-            self._right[known] = None
+        """Verify a request's credentials. Raises `OwnReply` if they are invalid or too many checks are queued."""
+        authorization = request.get(b"authorization")
+        digest = blake2b(authorization, digest_size=16).digest()
+        if digest in self._right:
+            self._right.move_to_end(digest)
+        elif authorization and await self._is_right(authorization):
+            self._right[digest] = None
             if len(self._right) > REMEMBERED_MAX:
                 self._right.popitem(last=False)
         else:
             raise OwnReply(401, "a name and its password are needed", self._asks)
 
-    async def _is_right(self, said: bytes) -> bool:
-        scheme, _, encoded = said.partition(b" ")
+    async def _is_right(self, authorization: bytes) -> bool:
+        scheme, _, encoded = authorization.partition(b" ")
         try:
             name, colon, password = b64decode(encoded.strip(), validate=True).partition(b":")
         except ValueError:
@@ -66,7 +67,7 @@ def _is_password(users: Mapping[str, str], name: str, password: bytes) -> bool:
 
     hashed = users.get(name, next(iter(users.values())))
     try:
-        is_right = bcrypt.checkpw(password[:PASSWORD_BYTES_MAX], hashed.encode())
-    except ValueError:  # no hash, or a password with a zero byte
+        matches = bcrypt.checkpw(password[:PASSWORD_BYTES_MAX], hashed.encode())
+    except ValueError:  # invalid hash, or a password with a NUL byte
         return False
-    return is_right and name in users
+    return matches and name in users

@@ -1,11 +1,10 @@
-"""The way from the ingress to one port of a service: its tasks, and the connections that are kept to each of them.
+"""Connection pools from the ingress to the tasks behind one service port.
 
-Rules:
-- The balancer chooses the task, by the requests under way; a cookie does where the rule wants clients to stay. A task
-  to which a connection is kept is asked on it at once.
-- A kept connection may be ended by its task in the very moment in which a request is sent. Most servers wait for five
-  seconds at least, so it is kept for less; and what may not be repeated is sent only on one that was busy just now, and
-  whose end the kernel has not heard of either.
+- The load balancer selects a task by in-flight requests, unless a sticky session cookie names one. An idle connection
+  to that task is used immediately.
+- A task may close an idle connection just as a request is sent. Most servers wait at least five seconds, so idle
+  connections expire sooner. Non-idempotent requests only use connections that were busy very recently and have no
+  pending EOF in the kernel.
 """
 
 import asyncio
@@ -31,47 +30,53 @@ if TYPE_CHECKING:
     from swarmlet.network.ingress.engine import Ingress
 
 KEPT_MAX = 64
-"""A task."""
+"""Idle connections per task."""
 KEPT_S, KEPT_JUST_NOW_S = 4.0, 1.0
 
 
 class TaskPool:
+    """The load balancer and idle HTTP connections for one service port."""
+
     def __init__(self, ingress: "Ingress", service: str, route: Route, first_turn: int) -> None:
-        """`service`: as people call it."""
+        """Create a pool. `service` is the display name."""
         self._ingress, self.service = ingress, service
         self._endpoints = Endpoints(route, first_turn, ingress.tasks)
         self._kept: dict[tuple[EndpointLoad, type[TaskConnection]], list[TaskConnection]] = {}
-        """By task and protocol. Those used last come last."""
+        """Idle connections by endpoint and protocol, most recently used last."""
 
     @property
     def route(self) -> Route:
+        """The current route to the service port."""
         return self._endpoints.route
 
     @property
     def is_active(self) -> bool:
+        """True if any request is in flight."""
         return any(load.active for load in self._endpoints.balancer.loads())
 
     def update(self, route: Route) -> None:
+        """Apply a new route, and close idle connections to removed endpoints."""
         self._endpoints.update(route)
-        for gone in [(load, kind) for load, kind in self._kept if load not in self._endpoints.balancer]:
-            for left in self._kept.pop(gone):
-                left.close()
+        for key in [(load, kind) for load, kind in self._kept if load not in self._endpoints.balancer]:
+            for connection in self._kept.pop(key):
+                connection.close()
 
     def tick(self, now: float) -> None:
-        """To be called every second or so."""
+        """Close expired idle connections. Call about once a second."""
         for kept in self._kept.values():
             while kept and kept[0].kept_at + KEPT_S < now:
                 kept.pop(0).close()
 
     def named(self, tokens: Collection[bytes]) -> EndpointLoad | None:
-        """The task that a cookie names, if it can be asked."""
+        """Return the usable endpoint that a sticky session cookie refers to, if any."""
         usable = self._endpoints.balancer.usable(asyncio.get_running_loop().time())
         return next((load for load in usable if token(load.endpoint.task) in tokens), None)
 
     def serve(self, exchange: HttpExchange, tried: Collection[EndpointLoad], load: EndpointLoad | None = None) -> None:
-        """Sends it to a task, at once or as soon as one is connected; or has it answered by the ingress.
+        """Send a request to a task, connecting first if necessary, or respond with an error.
 
-        `tried`: those that are passed over. `load`: who is asked first."""
+        Endpoints in `tried` are avoided, and `load` is tried first.
+        """
         now = asyncio.get_running_loop().time()
         if load is None:
             choose, client = self._endpoints.balancer.choose, exchange.asker.address
@@ -87,34 +92,34 @@ class TaskPool:
     def _take_kept(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:
         is_repeatable = exchange.request.method in REPEATABLE
         limit_s = KEPT_S if is_repeatable else KEPT_JUST_NOW_S
-        kept = self._kept.get((load, _protocol(exchange)))
-        while kept and kept[-1].kept_at + limit_s >= now:
-            found = kept.pop()
-            if found.is_open and (is_repeatable or not found.is_told_more):
-                return found
-            found.close()
+        idle = self._kept.get((load, _protocol(exchange)))
+        while idle and idle[-1].kept_at + limit_s >= now:
+            connection = idle.pop()
+            if connection.is_open and (is_repeatable or not connection.is_told_more):
+                return connection
+            connection.close()
         return None
 
     async def _connect(
         self, exchange: HttpExchange, tried: Collection[EndpointLoad], first: EndpointLoad | None
     ) -> None:
-        made: list[TaskConnection] = []
+        connections: list[TaskConnection] = []
 
         async def attempt(load: EndpointLoad, timeout_s: float) -> Exception | None:
-            found = await self._connected(load, exchange, timeout_s)
-            if isinstance(found, Exception):
-                return found
-            made.append(found)
+            result = await self._connected(load, exchange, timeout_s)
+            if isinstance(result, Exception):
+                return result
+            connections.append(result)
             return None
 
         is_served = await self._endpoints.connect(
             exchange.asker.address, attempt, lambda: not exchange.is_over, passed_over=tried, first=first
         )
         if exchange.is_over:
-            for each in made:
-                self.keep(each)
-        elif made:
-            exchange.send(made[0].upstream(), self.service)
+            for unused in connections:
+                self.keep(unused)
+        elif connections:
+            exchange.send(connections[0].upstream(), self.service)
         elif not is_served:
             has_tasks = bool(self.route.endpoints)
             reason = NO_CONNECTION.format(service=self.service) if has_tasks else f"no healthy task of {self.service}"
@@ -127,7 +132,7 @@ class TaskPool:
         if grant is None:
             return OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         upstream = _protocol(exchange)(self, load, grant, _greeting(load, exchange))
-        load.active += 1  # from the attempt on: many at once must not all choose the same
+        load.active += 1  # count from the attempt on, so that concurrent requests spread out
         try:
             await self._ingress.tasks.connect(load.endpoint, upstream, "", timeout_s)
         except BaseException as error:
@@ -142,10 +147,10 @@ class TaskPool:
         self._ingress.upstreams.add(upstream)
         return upstream
 
-    # What connections say
+    # Calls from connections
 
     def keep(self, upstream: TaskConnection) -> None:
-        """For the next request."""
+        """Return a connection to the pool for reuse, or close it if it cannot be pooled."""
         kept = self._kept.setdefault((upstream.load, type(upstream)), [])
         if upstream.is_for_one or len(kept) >= KEPT_MAX or upstream.load not in self._endpoints.balancer:
             upstream.close()
@@ -154,13 +159,14 @@ class TaskPool:
         kept.append(upstream)
 
     def lost(self, upstream: TaskConnection) -> None:
+        """Remove a closed connection from the pool."""
         self._ingress.upstreams.discard(upstream)
         kept = self._kept.get((upstream.load, type(upstream)), [])
         if upstream in kept:
             kept.remove(upstream)
 
     def failed(self, upstream: TaskConnection) -> None:
-        """It took a new connection, and ended it without a word: to fail quickly is not to have time for more."""
+        """Penalize a task that closed a new connection without responding. Failing fast must not attract traffic."""
         self._endpoints.balancer.penalize(upstream.load, asyncio.get_running_loop().time())
 
 
@@ -169,9 +175,9 @@ def _protocol(exchange: HttpExchange) -> type[TaskConnection]:
 
 
 def _greeting(load: EndpointLoad, exchange: HttpExchange) -> bytes:
-    """What a task hears first that wants to know who the client is."""
+    """Build the PROXY protocol header if the task's port expects one."""
     if load.endpoint.target_port not in load.endpoint.header_ports:
         return b""
-    asker = exchange.asker
-    family = "::" if ":" in asker.address else "0.0.0.0"
-    return header(Address(asker.address, 0), Address(family, asker.port))
+    client = exchange.asker
+    family = "::" if ":" in client.address else "0.0.0.0"
+    return header(Address(client.address, 0), Address(family, client.port))

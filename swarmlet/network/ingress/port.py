@@ -1,6 +1,6 @@
-"""A port of the ingress: whoever connects there speaks HTTP, by TLS or without.
+"""A listening HTTP or HTTPS port of the ingress.
 
-A client costs the account one descriptor; a connection to a task is one more, for as long as it is open.
+Each client and each open connection to a task uses one file descriptor of the budget.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 TICK_S = 1.0
 LEFT_PART = 0.25
-"""Of the account: however many clients do nothing, others are taken to tasks."""
+"""Fraction of the descriptor budget reserved for connections to tasks, so that idle clients cannot exhaust it."""
 
 HttpClient = Http1Downstream | Http2Downstream
 
@@ -36,22 +36,26 @@ log = structlog.get_logger()
 
 
 class IngressPort(TcpPort):
+    """A listening HTTP or HTTPS port and its client connections."""
+
     route = OWN_ROUTE
 
     def __init__(self, ingress: "Ingress", context: ssl.SSLContext | None) -> None:
-        """`context`: to accept connections with; None: without TLS."""
+        """Create the port. `context` is the TLS context, or None for plain HTTP."""
         super().__init__(ingress.account, ingress.counters)
         self.ingress, self._context = ingress, context
         self._clients: dict[HttpClient, Grant] = {}
         self.is_leaving = False
-        """No client stays after the response that it waits for."""
+        """True while draining: connections close after their current response."""
         ingress.scope.spawn(self._tick())
 
     @property
     def active(self) -> int:
+        """The number of connected clients."""
         return len(self._clients)
 
     def take(self, accepted: socket.socket) -> None:
+        """Serve an accepted client, or reset it if the descriptor budget is exhausted."""
         grant = self._grant_for(accepted, 1, left=int(self._account.limit * LEFT_PART))
         if grant is not None:
             client = Http1Downstream(self, buffer_bytes(self._counters.active))
@@ -59,10 +63,10 @@ class IngressPort(TcpPort):
             self.ingress.scope.spawn(self._serve(client, accepted))
 
     async def _serve(self, client: Http1Downstream, accepted: socket.socket) -> None:
-        """Until it is connected, or has gone."""
+        """Set up a client connection, and clean up if that fails."""
         try:
             await self._connect(client, accepted)
-        except OSError:  # no TLS, or none that both understand: scanners and old clients do that all day
+        except OSError:  # failed TLS handshakes are routine with scanners and old clients
             self.ingress.counters.failed += 1
         finally:
             if client.transport is None:
@@ -70,20 +74,20 @@ class IngressPort(TcpPort):
                 self.lost(client)
 
     async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
-        """Raises `OSError`."""
+        """Attach the socket to its protocol and perform the TLS handshake. Raises `OSError`."""
         limit_s = None if self._context is None else limits.HANDSHAKE_WITHIN_S
         await self._loop.connect_accepted_socket(
             lambda: client, accepted, ssl=self._context, ssl_handshake_timeout=limit_s
         )
 
     def peer_of(self, client: Http1Downstream) -> Asker | None:
-        """While it is being connected. None: it has gone again."""
+        """Identify a client during connection setup. Returns None if it has already disconnected."""
         assert client.transport is not None
         peer, own = client.transport.get_extra_info("peername"), client.transport.get_extra_info("sockname")
         return Asker(plain(peer[0].partition("%")[0]), self._context is not None, own[1]) if peer and own else None
 
     def switch_to_http2(self, client: Http1Downstream, peer: Asker) -> Http2Downstream:
-        """Hands the connection of a client that has asked nothing yet to the other protocol."""
+        """Hand a connection over to the HTTP/2 protocol before its first request."""
         assert client.transport is not None
         switched = Http2Downstream(self, peer)
         self._clients[switched] = self._clients.pop(client)
@@ -92,7 +96,10 @@ class IngressPort(TcpPort):
         return switched
 
     def grant_for_stream(self, *, is_first: bool) -> Grant | None:
-        """None: there are too many. A client's further streams are refused sooner than new clients, its first later."""
+        """Reserve budget for an HTTP/2 stream, or return None if there is none left.
+
+        A client's first stream has priority over new clients, which have priority over additional streams.
+        """
         left_part = LEFT_PART / 2 if is_first else LEFT_PART * 2
         if self._account.used < self._account.limit * (1 - left_part):
             return self._account.take(1, self._loop.time())
@@ -101,6 +108,7 @@ class IngressPort(TcpPort):
         return None
 
     def lost(self, client: HttpClient) -> None:
+        """Forget a disconnected client and release its descriptor."""
         grant = self._clients.pop(client, None)
         if grant is not None:
             self._counters.active -= 1
@@ -113,26 +121,30 @@ class IngressPort(TcpPort):
                 try:
                     client.tick(time.monotonic())
                 except Exception:
-                    log.exception("client_not_looked_at")  # the others still are
+                    log.exception("client_not_looked_at")  # continue with the other clients
                 if number % LOOKS_A_TURN == 0:
                     await asyncio.sleep(0)
 
     def stop_accepting(self) -> None:
+        """Stop listening, and close each connection once it is idle."""
         super().stop_accepting()
         self.is_leaving = True
         for client in list(self._clients):
             client.close_if_idle()
 
     def abort(self) -> None:
+        """Stop listening and reset all clients."""
         self.stop_accepting()
         for client in list(self._clients):
             client.reset()
 
     def connections(self) -> list[HttpClient]:
+        """Return the client connections."""
         return list(self._clients)
 
     def update(self, route: Route) -> None:
-        """It follows rules, and no route."""
+        """Do nothing, because the ingress routes by rules and not by a single route."""
 
     def show(self) -> tuple[ShownEndpoint, ...]:
+        """Return no endpoint statistics, because the port has no endpoints of its own."""
         return ()

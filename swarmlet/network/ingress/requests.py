@@ -1,4 +1,4 @@
-"""What a request's head says, as far as it makes sense (RFC 9112, 3 and 6; RFC 9110, 7.6.1 and 7.8). Pure."""
+"""Validation of request heads (RFC 9112, 3 and 6; RFC 9110, 7.6.1 and 7.8). No I/O."""
 
 from swarmlet.network.ingress import limits
 from swarmlet.network.ingress.heads import UNKNOWN, Apart, Fields, RequestHead, without_named
@@ -9,7 +9,7 @@ OLD, CURRENT = "1.0", "1.1"
 
 
 def read_head(method: bytes, version: str, target: bytes, fields: Fields, apart: Apart) -> RequestHead:
-    """Raises `OwnReply`."""
+    """Validate a parsed request and build its head. Raises `OwnReply`."""
     if version not in (OLD, CURRENT):
         raise OwnReply(505, "this version of HTTP is not spoken here")
     if method == b"CONNECT":
@@ -29,7 +29,7 @@ def read_head(method: bytes, version: str, target: bytes, fields: Fields, apart:
 
 
 def is_last(version: str, apart: Apart) -> bool:
-    """Whether the connection ends with the response (RFC 9112, 9.3)."""
+    """Return whether the connection must close after the response (RFC 9112, 9.3)."""
     options = apart.get(b"connection", b"").lower()
     return b"close" in options or (version == OLD and b"keep-alive" not in options)
 
@@ -57,6 +57,6 @@ def _read_apart(head: RequestHead, version: str, apart: Apart) -> None:
 
 
 def _upgrade(protocols: bytes) -> bytes:
-    """HTTP/2 is ours to speak: by it a client could ask a service past all rules."""
-    named = (each.strip() for each in protocols.split(b","))
-    return b", ".join([each for each in named if not each.lower().startswith((b"h2", b"http", b"tls"))])
+    """Remove HTTP and TLS from the requested upgrades, since a client could use them to bypass the rules."""
+    requested = (offered.strip() for offered in protocols.split(b","))
+    return b", ".join([protocol for protocol in requested if not protocol.lower().startswith((b"h2", b"http", b"tls"))])

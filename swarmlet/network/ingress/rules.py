@@ -1,7 +1,7 @@
-"""What the ingress is told by the agent: which hosts and paths lead to which service, and what is asked of requests.
+"""Ingress rules as sent by the agent: which hosts and paths lead to which service, under which policies.
 
-Pure, and without the model's libraries. An agent of another release may tell fewer fields: new ones come last, with a
-default that means what was so before (`table.trimmed`).
+No I/O, and no imports of the model's libraries. An agent of another release may send fewer fields, so new fields go
+last, with a default that preserves the previous behavior (`table.trimmed`).
 """
 
 from typing import NamedTuple
@@ -12,59 +12,61 @@ ANY_HOST = "*"
 
 
 class Backend(NamedTuple):
-    """Who answers. The way there is the table's route at `table.backend(service, port)`."""
+    """A service port that receives a rule's requests. Its routing table key is `table.backend(service, port)`."""
 
     service: ServiceId
     port: int
-    """Of the container."""
+    """The container port."""
     share: int = 100
-    """Of all clients, in percent."""
+    """Percentage of clients that this backend receives."""
 
 
 class Rate(NamedTuple):
-    """What one client's address may ask: a token bucket."""
+    """A token bucket rate limit per client address."""
 
     requests_per_s: float
     burst: int
 
 
 class Rule(NamedTuple):
-    """One host and path. What is more exact wins: the host itself before `*.parent` before `*`; an exact path before a
-    prefix, a longer one before a shorter."""
+    """An ingress rule for one host and path.
+
+    The most specific rule wins: an exact host before `*.parent` before `*`, an exact path before a prefix, and a longer
+    prefix before a shorter one.
+    """
 
     host: str
-    """Lower case, as in certificates: `shop.example.org`, `*.example.org` for one label more, `*` for any."""
+    """Lowercase, as in certificates: `shop.example.org`, `*.example.org` for one extra label, or `*` for any host."""
     path: str
-    """Begins with a slash. A prefix of whole segments: `/a` is `/a` and `/a/b`, and not `/ab`."""
+    """Starts with a slash. Prefixes match whole segments: `/a` matches `/a` and `/a/b`, but not `/ab`."""
     backends: tuple[Backend, ...]
-    """Their shares are 100 together. Empty where `redirect` answers."""
+    """The shares add up to 100. Empty if the rule redirects."""
     is_exact: bool = False
-    """`path` is meant alone."""
+    """Match `path` exactly instead of as a prefix."""
     strips_path: bool = False
-    """The service is asked without the prefix; it hears of that in `X-Forwarded-Prefix`."""
+    """Remove the prefix before forwarding, and pass it in `X-Forwarded-Prefix`."""
     redirect: str = ""
-    """Where clients are sent (308), with the rest of the path and the question: the service is not asked."""
+    """Target of a 308 redirect, to which the rest of the path and the query are appended."""
     plain: str = "auto"
-    """What becomes of requests by plain HTTP: `serve`, `redirect` to HTTPS, or `auto`: the latter where clients trust
-    the host's certificate."""
+    """Handling of plain HTTP: `serve`, `redirect` to HTTPS, or `auto` to redirect if the certificate is trusted."""
     request_headers: tuple[tuple[str, str], ...] = ()
-    """That the service gets in place of the client's; with an empty value: it gets none."""
+    """Request headers to replace. An empty value removes the header."""
     response_headers: tuple[tuple[str, str], ...] = ()
     users: tuple[tuple[str, str], ...] = ()
-    """Names and hashes of passwords (bcrypt): others are asked for one (RFC 7617)."""
+    """User names and bcrypt password hashes for Basic authentication (RFC 7617)."""
     allow_from: tuple[str, ...] = ()
-    """Networks of clients; empty: all."""
+    """Allowed client networks. Empty allows all."""
     body_bytes_max: int = 0
-    """0: none."""
+    """Request body limit, or 0 for none."""
     answer_within_s: float = 60.0
-    """How long the service may take until its answer begins."""
+    """Timeout until the service starts its response."""
     rate: Rate | None = None
     is_sticky: bool = False
-    """A cookie keeps a client with the task that answered it first."""
+    """Use a cookie to keep each client on the task that served it first."""
     is_http2: bool = False
-    """Tasks are asked by HTTP/2."""
+    """Use HTTP/2 for connections to tasks."""
 
     @property
     def service(self) -> str:
-        """Whose rule it is; empty where it redirects."""
+        """The service that owns the rule, or empty for a redirect."""
         return self.backends[0].service if self.backends else ""

@@ -1,4 +1,4 @@
-"""One rule in force: what becomes of a request that is for it, up to the service that answers."""
+"""The runtime state of an ingress rule, which takes a matching request through its policies to a backend."""
 
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
@@ -20,11 +20,13 @@ if TYPE_CHECKING:
 
 
 class ServedRule:
+    """An active ingress rule with its policies, backend pools and metrics."""
+
     def __init__(self, rule: Rule, pools: Sequence[TaskPool]) -> None:
-        """`pools`: of its backends; one at least, unless it redirects."""
+        """Activate a rule. `pools` has one pool per backend, and is empty only for a redirect."""
         self.rule, self._pools = rule, pools
         self.name = rule.host + rule.path
-        """For people."""
+        """The display name: host and path."""
         self._policies = Policies(rule)
         self.passwords = Passwords(dict(rule.users), self.name) if rule.users else None
         self._request_edits, self._response_edits = Edits(rule.request_headers), Edits(rule.response_headers)
@@ -33,19 +35,20 @@ class ServedRule:
 
     @property
     def route(self) -> Route:
-        """To the rule's own service."""
+        """The route to the rule's first backend."""
         return self._pools[0].route if self._pools else NO_ROUTE
 
     def takes_less(self, body_bytes: int) -> bool:
+        """Return whether a request body of this size exceeds the rule's limit."""
         return 0 < self.rule.body_bytes_max < body_bytes
 
-    def judge(self, request: RequestHead, asker: Asker, now: float) -> None:
-        """Raises `OwnReply`."""
-        self._policies.judge(asker, request, now)
+    def judge(self, request: RequestHead, client: Asker, now: float) -> None:
+        """Apply the rule's policies to a request. Raises `OwnReply` to stop it."""
+        self._policies.judge(client, request, now)
 
-    def edit_request(self, request: RequestHead, told: Forwarding) -> None:
-        """Afterwards it is as the service is to get it."""
-        request.fields += told.fields
+    def edit_request(self, request: RequestHead, forwarded: Forwarding) -> None:
+        """Add forwarding headers, strip the path prefix and apply header edits, in place."""
+        request.fields += forwarded.fields
         if self._prefix:
             request.path = below(request.path, self._prefix)
             request.fields.append((b"X-Forwarded-Prefix", self._prefix))
@@ -54,7 +57,7 @@ class ServedRule:
             request.authority = self._request_edits.host or request.authority
 
     def serve(self, exchange: "HttpExchange", tried: Collection[EndpointLoad]) -> None:
-        """By the task that a cookie names, or else by one of the service that this client gets."""
+        """Send a request to the task in its sticky session cookie, or else to the client's backend."""
         if self.rule.is_sticky and (wanted := cookies.tokens(exchange.request.get(b"cookie"))):
             for pool in self._pools:
                 if (load := pool.named(wanted)) is not None and load not in tried:
@@ -63,13 +66,14 @@ class ServedRule:
         self._pool_for(exchange.asker.address).serve(exchange, tried)
 
     def _pool_for(self, client: str) -> TaskPool:
-        """Where a service has no tasks, the others take its share."""
+        """Select a client's backend pool. Backends without tasks yield their share to the others."""
         if len(self._pools) == 1:
             return self._pools[0]
-        found = shared_out(self._pools, [each.share for each in self.rule.backends], client)
-        return next((pool for pool in found if pool.route.endpoints), found[0])
+        ordered = shared_out(self._pools, [backend.share for backend in self.rule.backends], client)
+        return next((pool for pool in ordered if pool.route.endpoints), ordered[0])
 
     def edit_response(self, exchange: "HttpExchange", head: ResponseHead, load: EndpointLoad) -> None:
+        """Apply response header edits and set the sticky session cookie, in place."""
         if self._response_edits:
             head.fields = self._response_edits.apply(head.fields)
         task = load.endpoint.task

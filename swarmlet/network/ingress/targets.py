@@ -1,11 +1,10 @@
-"""What a request asks for: the host, the path, and which path that is to rules. Pure.
+"""Parsing of request targets, and path normalization for rule matching. No I/O.
 
-Rules:
-- A request-target is a path, a whole URI, or `*` (RFC 9112, 3.2). The host of a URI counts, not the field's (3.2.2).
-- Services read paths in their own ways: some decode `%2F`, some take `/a;b` for `/a`. Rules are looked up for the path
-  that the most eager one of them would end up at (`judged`). What is passed on is what the client wrote.
-- Some follow `..`, and others take `/admin/..` for something below `/admin`. Clients follow it themselves, so whoever
-  sends it wants one rule to be asked and another one's service to answer: it is refused.
+- A request target is a path, an absolute URI or `*` (RFC 9112, 3.2). A URI's host overrides the Host header (3.2.2).
+- Services interpret paths differently: some decode `%2F`, and some treat `/a;b` as `/a`. Rules are matched against the
+  most aggressive normalization (`judged`), but the client's original path is forwarded.
+- Some services resolve `..`, while others treat `/admin/..` as being under `/admin`. Regular clients resolve it
+  themselves, so it indicates an attempt to bypass a rule and is rejected.
 """
 
 import re
@@ -20,31 +19,31 @@ BAD_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})|%00")
 UNQUOTED = "/:@!$&'()*+,;="
 """RFC 3986, 3.3."""
 ODD = re.compile(rb"[%;\\]|//|/\.")
-"""In a path that could be read in several ways."""
+"""Matches paths that services could interpret in different ways."""
 SLASH = re.compile(rb"[/\\]")
-"""Browsers' rules for URLs, which many services follow, know both (https://url.spec.whatwg.org)."""
+"""Browsers and many services accept both separators (https://url.spec.whatwg.org)."""
 NOT_PASSED_ON = re.compile(rb"[^!-~]|#")
-"""A fragment is the client's own; the rest can't be in a URI."""
+"""Fragments, which clients must not send, and characters that are invalid in a URI."""
 
 
 @lru_cache(maxsize=4096)
 def host_of(authority: bytes) -> bytes:
-    """In lower case, without its port and the dot of the root. Raises `OwnReply`."""
-    found = AUTHORITY.fullmatch(authority)
-    if found is None:
+    """Extract the lowercase host from an authority, without port or trailing dot. Raises `OwnReply`."""
+    match = AUTHORITY.fullmatch(authority)
+    if match is None:
         raise OwnReply(400, "this is no host")
-    return found[1].lower().rstrip(b".")
+    return match[1].lower().rstrip(b".")
 
 
 def read_target(method: bytes, target: bytes, host: bytes) -> tuple[bytes, bytes, bytes]:
-    """Authority, path and query. `host`: what that field says. Raises `OwnReply`."""
+    """Split a request target into authority, path and query. `host` is the Host header. Raises `OwnReply`."""
     if target[:1] != b"/":
         if target == b"*" and method == b"OPTIONS":
             return host, target, b""
-        found = URI.fullmatch(target)
-        if found is None:
+        match = URI.fullmatch(target)
+        if match is None:
             raise OwnReply(400, "this is no path")
-        host, target = found[1], found[2]
+        host, target = match[1], match[2]
         if target[:1] != b"/":
             target = b"/" + target
     if NOT_PASSED_ON.search(target):
@@ -54,27 +53,27 @@ def read_target(method: bytes, target: bytes, host: bytes) -> tuple[bytes, bytes
 
 
 def _rooted(path: bytes) -> bytes:
-    """With one slash at its beginning: after two of them, many services take what follows for a host."""
+    """Collapse leading slashes, because many services read `//name` as a host."""
     return b"/" + path.lstrip(b"/\\") if path[1:2] in (b"/", b"\\") else path
 
 
 def judged(path: bytes) -> bytes:
-    """The path that rules are about. Raises `OwnReply`."""
+    """Normalize a path for rule matching. Raises `OwnReply` for `..` and invalid escapes."""
     if ODD.search(path) is None:
         return path
     if BAD_ESCAPE.search(path):
         raise OwnReply(400, "the path has a % that nothing follows")
-    names = [each.partition(b";")[0] for each in SLASH.split(unquote_to_bytes(path))]
+    names = [part.partition(b";")[0] for part in SLASH.split(unquote_to_bytes(path))]
     if b".." in names:
         raise OwnReply(400, "the path has a .. that services would read in different ways")
-    segments = [each for each in names if each not in (b"", b".")]
+    segments = [name for name in names if name not in (b"", b".")]
     is_directory = names[-1] in (b"", b".")
     return b"/" + b"/".join(segments) + (b"/" if is_directory and segments else b"")
 
 
 def below(path: bytes, prefix: bytes) -> bytes:
-    """What is left of a path that a prefix was found for; a slash at least."""
+    """Strip a matched prefix from a path, leaving at least a slash."""
     rest = path[len(prefix) :]
-    if not path.startswith(prefix) or rest[:1] not in (b"", b"/"):  # the client wrote the prefix in another way
+    if not path.startswith(prefix) or rest[:1] not in (b"", b"/"):  # the client encoded the prefix differently
         rest = quote_from_bytes(judged(path)[len(unquote_to_bytes(prefix)) :], safe=UNQUOTED).encode()
     return _rooted(rest) or b"/"

@@ -1,8 +1,8 @@
-"""Envoy in front of the embedded engine (`ingress.engine = "envoy"`). Decision record 0140.
+"""Envoy as the front proxy of the embedded ingress engine (`ingress.engine = "envoy"`).
 
-Envoy owns the ports, speaks TLS and HTTP/1 to 3, and takes requests straight to tasks. A request that needs more than
-Envoy can say in the same way goes to the embedded engine, by a Unix socket. So both engines follow the same rules.
+Envoy owns the ports, handles TLS and HTTP/1 to HTTP/3, and sends requests directly to tasks. Requests that Envoy cannot
+handle identically go to the embedded engine over a Unix socket, so both engines follow the same rules.
 
-`routes`, `clusters` and `listeners` make its configuration; `files` keeps that up to date; `process` runs Envoy, and
-`front` looks after it.
+`routes`, `clusters` and `listeners` generate the configuration, `files` keeps it up to date, `process` runs Envoy, and
+`front` supervises it.
 """

@@ -1,4 +1,4 @@
-"""Envoy's clusters: the tasks behind one port of a service, and the embedded engine. Pure."""
+"""Envoy cluster configuration for service ports and the embedded engine. No I/O."""
 
 from collections.abc import Mapping
 
@@ -12,32 +12,34 @@ from swarmlet.network.proxy.endpoints import ATTEMPT_TIMEOUT_S
 EMBEDDED, EMBEDDED_HTTP2, EMBEDDED_SOCKET = "embedded", "embedded/h2c", "embedded.sock"
 PASSTHROUGH, PASSTHROUGH_SOCKET = "passthrough", "passthrough.sock"
 UNLIMITED = 1_000_000
-"""Envoy's own limits are 1,024 requests and 3 retries at a time. The number of its clients is the limit here."""
+"""Overrides Envoy's defaults of 1,024 concurrent requests and 3 retries. The client limit applies instead."""
 BUFFER_BYTES = 256 << 10
-"""Envoy reads so much from a task before it passes it on. With its own 1 MiB large bodies are a tenth slower."""
+"""Read buffer per task connection. Envoy's default of 1 MiB makes large bodies 10% slower."""
 HTTP_OPTIONS = "extensions.upstreams.http.v3.HttpProtocolOptions"
 
 
 def cluster_name(rule: Rule) -> str:
+    """Return the name of the Envoy cluster for a rule's backend."""
     return f"{rule.service}/{rule.backends[0].port}" + ("/h2c" if rule.is_http2 else "")
 
 
 def embedded_clusters() -> dict[str, Message]:
-    found = {
+    """Build the Envoy clusters that lead to the embedded engine, by name."""
+    clusters = {
         name: cluster(name, {EMBEDDED: EMBEDDED_SOCKET}, is_http2=name == EMBEDDED_HTTP2)
         for name in (EMBEDDED, EMBEDDED_HTTP2)
     }
-    tells_client = extension(
+    proxy_protocol = extension(
         "transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport",
         config={"version": "V2"},
         transport_socket=extension("transport_sockets.raw_buffer.v3.RawBuffer"),
     )
     passthrough = cluster(PASSTHROUGH, {PASSTHROUGH: PASSTHROUGH_SOCKET}, is_http2=False)
-    return found | {PASSTHROUGH: passthrough | {"transport_socket": tells_client}}
+    return clusters | {PASSTHROUGH: passthrough | {"transport_socket": proxy_protocol}}
 
 
 def cluster(name: str, tasks: Mapping[str, Address | str], *, is_http2: bool) -> Message:
-    """`tasks`: by their ids, an address or the path of a Unix socket."""
+    """Build an Envoy cluster. `tasks` maps task IDs to an address or a Unix socket path."""
     http1 = {"http_protocol_options": http1_options()}
     http2 = {"http2_protocol_options": {"initial_stream_window_size": limits.WINDOW_BYTES, "max_concurrent_streams": 1}}
     options = typed(
@@ -61,13 +63,14 @@ def cluster(name: str, tasks: Mapping[str, Address | str], *, is_http2: bool) ->
 
 
 def address(at: Address | str) -> Message:
+    """Convert a TCP address or Unix socket path to Envoy's format."""
     if isinstance(at, str):
         return {"pipe": {"path": at}}
     return {"socket_address": {"address": at.host, "port_value": at.port}}
 
 
 def _passed_over() -> Message:
-    """As `balancer` has it: a task is passed over for connections that fail, and never for what it answers."""
+    """Build outlier detection that, like `balancer`, ejects tasks for failed connections and never for responses."""
     return {
         "split_external_local_origin_errors": True,
         "consecutive_local_origin_failure": 1,

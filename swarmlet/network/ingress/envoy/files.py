@@ -1,10 +1,9 @@
-"""What one Envoy has read, and when it is to read what has changed since. Decision record 0146.
+"""Tracks the configuration that Envoy has loaded, and schedules reloads.
 
-Rules:
-- A change holds at once: the routes that it outdates are turned off, and the embedded engine serves in their place.
-- Envoy reads routes and listeners whole, which may take seconds, and no switch meanwhile. So changes are gathered for
-  these files, the longer the more time a file has taken. What nobody can stand in for waits for nothing.
-- Make before break: Envoy hears of a cluster before a route leads there, and loses it after none does any more.
+- Changes take effect immediately: outdated routes are disabled, and the embedded engine serves them in the meantime.
+- Envoy reloads routes and listeners in full, which can take seconds and blocks route switches. Changes to these files
+  are therefore debounced in proportion to the last load time, unless the embedded engine cannot substitute.
+- Make before break: a cluster is added before any route uses it, and removed after the last route stops using it.
 """
 
 import asyncio
@@ -32,54 +31,58 @@ if TYPE_CHECKING:
     from swarmlet.network.ingress.engine import Ingress
 
 GATHER_FACTOR, GATHER_MAX_S = 10.0, 15.0
-"""A change waits for others so many times as long as Envoy took for the file the last time."""
+"""Changes are debounced for this multiple of the file's last load time."""
 
 Rules = dict[Rule, bool]
-"""All of them, and whether Envoy serves each one itself."""
+"""All rules, each with whether Envoy serves it directly."""
 
 log = structlog.get_logger()
 
 
 class Gathering(Struct):
-    """Of the changes of one file."""
+    """Debounce state of one configuration file."""
 
     took_s: float = 0.0
     since: float | None = None
     """When the file was first found outdated."""
 
     def due_at(self, now: float) -> float:
-        """The file is outdated."""
+        """Mark the file as outdated, and return when to reload it."""
         self.since = now if self.since is None else self.since
         return self.since + min(GATHER_FACTOR * self.took_s, GATHER_MAX_S)
 
 
 class EnvoyFiles:
+    """Synchronizes one Envoy's configuration files with the ingress state."""
+
     def __init__(self, ingress: "Ingress", setup: Setup) -> None:
         self._ingress, self._setup = ingress, setup
         self.served: dict[str, ServedRule] = {}
-        """By their names in Envoy's access log."""
+        """Active rules by their route name in Envoy's access log."""
         ports = {"https": setup.https_port, "http": setup.http_port}
         self._ports = {scheme: port for scheme, port in ports.items() if port}
         self._clusters: dict[str, xds.Message] = {}
         self._off: set[str] = set()
         self._routed: dict[str, Rules] = {}
-        """By scheme."""
+        """The rules that Envoy has loaded, by URL scheme."""
         self._listening: _Listening | None = None
         self._gatherings = {file: Gathering() for file in (*self._ports, "listeners")}
 
     @property
     def has_routes(self) -> bool:
+        """True if Envoy has loaded a route configuration."""
         return bool(self._routed)
 
     @property
     def has_listeners(self) -> bool:
-        """Envoy has taken the last ones that it was offered."""
+        """True if Envoy accepted the latest listener configuration."""
         return self._listening is not None
 
     async def update(self, envoy: EnvoyProcess, sockets: EnvoySockets, *, hurries: bool) -> float | None:
-        """In how many seconds to call it again; None: Envoy has read all. Raises `EnvoyRefuses` and `OSError`.
+        """Apply pending changes, and return the seconds until the next call, or None if Envoy is up to date.
 
-        It lets Envoy read one large file at most, so that the next change need not wait for the others.
+        Loads at most one large file per call, so that the next change is not delayed. Raises `EnvoyRefuses` and
+        `OSError`.
         """
         clusters, in_use = self._make_clusters(sockets)
         if clusters != self._clusters:
@@ -87,7 +90,7 @@ class EnvoyFiles:
             await envoy.apply(xds.CLUSTERS, list(clusters.values()))
             self._clusters = clusters
         sockets.keep(in_use)
-        wanted = self._wanted(clusters)  # anew after each wait: what was outdated meanwhile must not be turned on
+        wanted = self._wanted(clusters)  # recompute after each await, so that routes outdated meanwhile stay disabled
         if await self._switch(envoy, wanted):
             return 0.0
         return await self._read_large(envoy, wanted, hurries)
@@ -96,31 +99,31 @@ class EnvoyFiles:
         return [] if self._setup.trusted_proxies else direct_endpoints(served.rule, served.route)
 
     def _make_clusters(self, sockets: EnvoySockets) -> tuple[dict[str, xds.Message], set[Address | str]]:
-        """For the rules that Envoy can serve itself; and where their tasks are."""
+        """Return the clusters for the rules that Envoy serves directly, and their tasks' addresses."""
         clusters, in_use = embedded_clusters(), set[Address | str]()
-        for each in self._ingress.served_rules():
-            if (endpoints := self._direct_endpoints(each)) and (name := cluster_name(each.rule)) not in clusters:
+        for served in self._ingress.served_rules():
+            if (endpoints := self._direct_endpoints(served)) and (name := cluster_name(served.rule)) not in clusters:
                 try:
-                    places = sockets.places(each.route.service, endpoints)
+                    addresses = sockets.places(served.route.service, endpoints)
                 except OSError as error:
-                    log.warning("envoy_socket_not_opened", service=each.rule.service, problem=str(error))
+                    log.warning("envoy_socket_not_opened", service=served.rule.service, problem=str(error))
                     continue
-                clusters[name] = cluster(name, places, is_http2=each.rule.is_http2)
-                in_use.update(places.values())
+                clusters[name] = cluster(name, addresses, is_http2=served.rule.is_http2)
+                in_use.update(addresses.values())
         return clusters, in_use
 
     def _wanted(self, clusters: Container[str]) -> dict[str, Rules]:
-        """By scheme, as the ingress has it now. `clusters`: to which routes may lead."""
-        self.served = {route_key(each.rule): each for each in self._ingress.served_rules()}
+        """Return the desired rules by URL scheme, given the clusters that routes may use."""
+        self.served = {route_key(served.rule): served for served in self._ingress.served_rules()}
         is_direct = {
-            each.rule: bool(self._direct_endpoints(each)) and cluster_name(each.rule) in clusters
-            for each in self.served.values()
+            served.rule: bool(self._direct_endpoints(served)) and cluster_name(served.rule) in clusters
+            for served in self.served.values()
         }
         is_plain = {rule: direct and not self._ingress.may_redirect(rule) for rule, direct in is_direct.items()}
         return {scheme: is_direct if scheme == "https" else is_plain for scheme in self._ports}
 
     async def _switch(self, envoy: EnvoyProcess, wanted: dict[str, Rules]) -> bool:
-        """Turns outdated routes off, and all others on. Whether there was anything to do."""
+        """Disable outdated routes, enable all others, and return whether anything changed."""
         off = {switch for scheme, read in self._routed.items() for switch in outdated(scheme, read, wanted[scheme])}
         if off == self._off:
             return False
@@ -144,7 +147,8 @@ class EnvoyFiles:
         due_at = {file: now if hurries else self._gatherings[file].due_at(now) for file in reads}
         if listening.is_urgent_after(self._listening):
             due_at["listeners"] = now
-        file = min(due_at, key=due_at.__getitem__)  # of equals the first: routes are there before listeners name them
+        # ties go to the first, so routes load before listeners refer to them
+        file = min(due_at, key=due_at.__getitem__)
         if due_at[file] > now:
             return due_at[file] - now
         await reads[file]()
@@ -156,20 +160,22 @@ class EnvoyFiles:
         try:
             await envoy.apply(xds.routes_of(scheme), [routes])
         except EnvoyRefuses as error:
-            # Old routes may let in clients that the new ones keep out. The embedded engine serves all instead.
+            # The old routes may admit clients that the new ones deny, so send everything to the embedded engine.
             log.error("envoy_refuses_routes", problem=str(error))
             await envoy.apply(xds.routes_of(scheme), [route_configuration(scheme, self._ports[scheme], {})])
         self._routed[scheme] = rules
 
     async def _read_listeners(self, envoy: EnvoyProcess, listening: "_Listening") -> None:
-        self._listening = None  # Envoy takes the good listeners of a file that it refuses
-        made = list(listeners(self._setup, self._ingress.certificates, listening.pems)) if listening.has_rules else []
-        await envoy.apply(xds.LISTENERS, made)
+        self._listening = None  # Envoy applies the valid listeners even of a file that it rejects
+        resources = (
+            list(listeners(self._setup, self._ingress.certificates, listening.pems)) if listening.has_rules else []
+        )
+        await envoy.apply(xds.LISTENERS, resources)
         self._listening = listening
 
 
 class _Listening(Struct, frozen=True):
-    """What listeners are made from."""
+    """The inputs from which Envoy's listeners are generated."""
 
     has_rules: bool
     pems: dict[str, bytes]
@@ -177,21 +183,24 @@ class _Listening(Struct, frozen=True):
 
     @classmethod
     def of(cls, ingress: "Ingress") -> "_Listening":
-        pems = {host: each.pem for host, each in ingress.certificates.told.items()}
-        hosts = {each.rule.host for each in ingress.served_rules()}
+        pems = {host: certificate.pem for host, certificate in ingress.certificates.told.items()}
+        hosts = {served.rule.host for served in ingress.served_rules()}
         if ANY_HOST not in hosts:
-            pems.pop(ANY_HOST, None)  # or Envoy would show it for a new name
+            pems.pop(ANY_HOST, None)  # otherwise Envoy would present it for a new name
         return cls(bool(hosts), pems, ingress.certificates.challenges.certificates)
 
     def is_urgent_after(self, read: "_Listening | None") -> bool:
-        """The embedded engine can't stand in for a port, nor for a name that Envoy has a certificate for."""
+        """Return whether ports, challenges or a certificate that Envoy presents have changed.
+
+        The embedded engine cannot substitute for Envoy in these cases.
+        """
         if read is None or (read.has_rules, read.challenges) != (self.has_rules, self.challenges):
             return True
         shown = ((read.shown_for(host), self.shown_for(host)) for host in {*read.pems, *self.pems})
         return any(before and after and before != after for before, after in shown)
 
     def shown_for(self, host: str) -> bytes | None:
-        """Envoy's wildcard stands for any number of labels."""
+        """Return the certificate that Envoy presents for a host. Its wildcards match any number of labels."""
         labels = host.split(".")
         names = host, *(".".join(["*", *labels[start:]]) for start in range(1, len(labels))), ANY_HOST
         return next((self.pems[name] for name in names if name in self.pems), None)

@@ -1,8 +1,7 @@
-"""Keeps an Envoy running, and its configuration equal to what the ingress knows.
+"""Keeps Envoy running and its configuration in sync with the ingress.
 
-Rules:
-- An Envoy that ends or hangs is started again. A configuration that it refuses is offered again. `problem` tells both.
-- A successor's Envoy listens beside this one (SO_REUSEPORT) before this one drains.
+- Envoy is restarted if it exits or hangs, and a rejected configuration is retried. `problem` reports both.
+- During a handover, the successor's Envoy listens on the same ports (SO_REUSEPORT) before this one drains.
 """
 
 import asyncio
@@ -34,19 +33,24 @@ log = structlog.get_logger()
 
 
 class EnvoyFront:
+    """Supervisor of the Envoy process."""
+
     def __init__(self, ingress: "Ingress", setup: Setup) -> None:
         self._ingress, self._setup = ingress, setup
         self.problem, self.connections = "", 0
-        """`connections`: of clients, while it drains."""
+        """`connections` counts the client connections while Envoy drains."""
         self.settled = asyncio.Event()
-        """Envoy follows all that the ingress knows, or `problem` says why not."""
+        """Set when Envoy is up to date, or `problem` explains why it is not."""
         self._changed, self._is_leaving = asyncio.Event(), False
         self._files = EnvoyFiles(ingress, setup)
         self._is_awaited = False
         ingress.scope.spawn(self._supervise())
 
     async def wait_until_it_serves(self) -> None:
-        """Or until it waits for a port. Raises `ChildProcessError` where Envoy does not run."""
+        """Wait until Envoy serves traffic or is only waiting for a port.
+
+        Raises `ChildProcessError` if Envoy is not running.
+        """
         self._is_awaited = True
         self._changed.set()
         try:
@@ -57,24 +61,26 @@ class EnvoyFront:
             raise ChildProcessError(self.problem)
 
     def port_problems(self) -> tuple[PortProblem, ...]:
-        """While Envoy may not listen. A floating address leaves such a node."""
+        """Return the ports on which Envoy may not be listening. Floating IPs move off such a node."""
         ports = (self._setup.http_port, self._setup.https_port) if self.problem else ()
         return tuple(PortProblem(PublishedAddress("", port), self.problem) for port in ports if port)
 
     def note_change(self) -> None:
+        """Schedule a configuration update."""
         self.settled.clear()
         self._changed.set()
 
     def stop_accepting(self) -> None:
+        """Start draining Envoy."""
         if not self._is_leaving:
             self._is_leaving = True
-            self.connections = 1  # until Envoy has said how many it has
+            self.connections = 1  # placeholder until Envoy reports the real count
             self._changed.set()
 
     async def _supervise(self) -> None:
         failures = 0
         while not self._is_leaving:
-            begun = time.monotonic()
+            started_at = time.monotonic()
             try:
                 await self._run()
             except* OSError as errors:
@@ -82,12 +88,12 @@ class EnvoyFront:
             except* Exception:
                 log.exception("envoy_front_failed")
                 self._tell("the log of this node has the details")
-            failures = 1 if time.monotonic() > begun + RESTARTS.longest_s else failures + 1
+            failures = 1 if time.monotonic() > started_at + RESTARTS.longest_s else failures + 1
             await asyncio.sleep(RESTARTS.delay_s(failures))
         self.connections = 0
 
     async def _run(self) -> None:
-        """One Envoy, until it fails."""
+        """Run one Envoy process until it fails."""
         self._files = EnvoyFiles(self._ingress, self._setup)
         with closing(EnvoyDirectory()) as directory, closing(EnvoySockets(self._ingress, directory.path)) as sockets:
             async with EnvoyProcess.started(directory.path, self._setup) as envoy, asyncio.TaskGroup() as tasks:
@@ -120,7 +126,7 @@ class EnvoyFront:
                 continue
             while not self._changed.is_set():
                 self.settled.set()
-                await envoy.stats()  # raises where it hangs
+                await envoy.stats()  # raises if Envoy hangs
                 await self._wait_for_change(TICK_S)
 
     async def _wait_for_change(self, limit_s: float) -> None:
@@ -129,7 +135,7 @@ class EnvoyFront:
                 await self._changed.wait()
 
     def _count(self, text: str) -> None:
-        """The embedded engine counts its own requests. Their routes have no name."""
+        """Count a line of Envoy's access log. The embedded engine counts its own requests, on unnamed routes."""
         served = self._files.served.get(text.partition("\t")[0])
         if served is None:
             return
@@ -137,8 +143,10 @@ class EnvoyFront:
         status, took_s = int(line.status or 0) or CLIENT_GONE, int(line.took_us or 0) / 1e6
         self._ingress.count(served, TaskId(line.task), status, took_s)
         if (access_log := self._ingress.access_log) is not None and access_log.wants():
-            asked = line.id, line.client, line.method, line.authority.partition(":")[0], line.path
-            LoggedRequest(*asked, status, round(took_s * 1000, 1), int(line.sent_bytes), served.rule.service).tell()
+            request_fields = line.id, line.client, line.method, line.authority.partition(":")[0], line.path
+            LoggedRequest(
+                *request_fields, status, round(took_s * 1000, 1), int(line.sent_bytes), served.rule.service
+            ).tell()
 
     def _tell(self, problem: str) -> None:
         if self.problem != (problem := f"Envoy: {problem}"):

@@ -1,7 +1,7 @@
-"""Envoy's listeners: ports, certificates, limits, error pages and the access log. Pure.
+"""Envoy listener configuration: ports, certificates, limits, error pages and the access log. No I/O.
 
-Each certificate has a filter chain. When it is renewed, Envoy lets the connections of that chain alone finish.
-Connections for any other name are passed through to the embedded engine, which may know a certificate for it by now.
+Each certificate has its own filter chain, so a renewal drains only that chain's connections. Connections for other
+names are passed through to the embedded engine, which may already have a certificate for them.
 """
 
 from collections.abc import Iterator, Mapping
@@ -22,13 +22,13 @@ from swarmlet.network.ingress.rules import ANY_HOST
 from swarmlet.network.protocol.messages import Setup
 
 SILENT_MAX_S = 3600.0
-"""For a WebSocket or a stream of events."""
+"""Idle timeout for WebSockets and event streams."""
 PAGES = ((502, ("UF", "UH"), NO_CONNECTION), (504, ("UT",), TOO_LATE), (502, ("UC", "UR", "UPE"), NO_RESPONSE))
-"""By Envoy's response flags."""
+"""Error pages as (status, Envoy response flags, reason)."""
 
 
 class AccessLogLine(NamedTuple):
-    """Of the access log, with tabs between its fields. The defaults are Envoy's commands for them."""
+    """A tab-separated line of Envoy's access log. The defaults are Envoy's format operators."""
 
     route: str = "%ROUTE_NAME%"
     task: str = "%UPSTREAM_HOST_NAME%"
@@ -44,7 +44,7 @@ class AccessLogLine(NamedTuple):
 
 @lru_cache(maxsize=4_096)
 def can_show(pem: bytes) -> bool:
-    """Envoy refuses a whole listener for one certificate with another kind of key."""
+    """Return whether Envoy supports a certificate's key type. One unsupported key fails the whole listener."""
     key = x509.load_pem_x509_certificate(pem).public_key()
     if isinstance(key, ec.EllipticCurvePublicKey):
         return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
@@ -52,7 +52,7 @@ def can_show(pem: bytes) -> bool:
 
 
 def listeners(setup: Setup, certificates: Certificates, pems: Mapping[str, bytes]) -> Iterator[Message]:
-    """`pems`: those of the certificates that are for Envoy to show, by host."""
+    """Yield Envoy's listener configurations. `pems` holds the certificates that Envoy presents, by host."""
     if setup.http_port:
         yield _listener("http", setup, filter_chains=[{"filters": [_connection_manager("http", setup)]}])
     if not setup.https_port:
@@ -80,7 +80,8 @@ def _tls_chains(setup: Setup, certificates: Certificates, pems: Mapping[str, byt
         }
 
     filters, proofs = [_connection_manager("https", setup)], certificates.challenges.certificates
-    # Envoy tries no wildcard for a name that any chain has, so a name with a challenge needs both chains.
+    # Envoy does not fall back to a wildcard once any chain matches the name, so a name with a challenge needs both
+    # chains.
     for host in sorted({ANY_HOST, *certificates.told, *proofs}):
         pem = pems.get(certificates.host_for(host) or ANY_HOST)
         if pem is not None and can_show(pem):
@@ -92,7 +93,7 @@ def _tls_chains(setup: Setup, certificates: Certificates, pems: Mapping[str, byt
 
 
 def _passthrough() -> Message:
-    """Envoy keeps a silent client whom the embedded engine has given up: for an hour, unless it is told less."""
+    """Build the TCP passthrough filter. Without a timeout, Envoy keeps abandoned idle clients for an hour."""
     silent_max = duration(limits.IDLE_MAX_S + limits.HANDSHAKE_WITHIN_S)
     return extension(
         "filters.network.tcp_proxy.v3.TcpProxy", stat_prefix=PASSTHROUGH, cluster=PASSTHROUGH, idle_timeout=silent_max
@@ -105,7 +106,7 @@ def _quic_chains(setup: Setup, pems: Mapping[str, bytes]) -> Iterator[Message]:
         if not can_show(pem):
             continue
         tls = _tls(pem, ["h3"])
-        # Whoever listens in could repeat a request that comes with the handshake.
+        # An eavesdropper could replay 0-RTT requests.
         quic = extension(
             "transport_sockets.quic.v3.QuicDownstreamTransport", downstream_tls_context=tls, enable_early_data=False
         )
@@ -133,7 +134,7 @@ def _connection_manager(scheme: str, setup: Setup, codec: str = "AUTO") -> Messa
         upgrade_configs=[{"upgrade_type": "websocket"}],
         use_remote_address=True,
         skip_xff_append=True,
-        # What proxies say is then left to the embedded engine, which knows whom to believe.
+        # Forwarding headers are then left to the embedded engine, which knows the trusted proxies.
         xff_num_trusted_hops=int(bool(setup.trusted_proxies)),
         preserve_external_request_id=bool(setup.trusted_proxies),
         server_header_transformation="PASS_THROUGH",
@@ -157,7 +158,7 @@ def _connection_manager(scheme: str, setup: Setup, codec: str = "AUTO") -> Messa
 
 
 def _pages() -> Iterator[Message]:
-    """The embedded engine's own, in place of Envoy's, which tell the world of its connections."""
+    """Yield the embedded engine's error pages to replace Envoy's, which expose connection details."""
     service, route, limit = (f"%METADATA(ROUTE:swarmlet:{name})%" for name in ("service", "route", "limit"))
     wants_json = {"header_filter": {"header": {"name": "accept", "string_match": {"contains": "json"}}}}
     for status, flags, reason in PAGES:

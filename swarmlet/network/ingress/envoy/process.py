@@ -1,10 +1,9 @@
-"""One Envoy process: its directory, its configuration files, and what it says.
+"""One Envoy process: its directory, configuration files, logs and admin API.
 
-Rules:
-- Its files have private keys. They lie in memory (/dev/shm), in a directory that its owner alone can enter and keeps
-  locked. The next owner on this host removes directories that nobody has locked.
-- Envoy ends with the process that started it: nobody would tell it of tasks any more.
-- A file is replaced by a rename, and counts as applied when Envoy shows its version.
+- The files contain private keys, so they are kept in memory (/dev/shm), in a directory that only its owner can enter
+  and that it keeps locked. The next owner on this host removes unlocked directories.
+- Envoy exits with its parent process, since it would receive no more endpoint updates.
+- Files are replaced atomically, and count as applied once Envoy reports their version.
 """
 
 import asyncio
@@ -32,31 +31,36 @@ IN_MEMORY = Path("/dev/shm")  # nosec B108 # for mkdtemp
 PREFIX, BOOTSTRAP = "swarmlet-envoy-", "bootstrap.json"
 ANSWER_WITHIN_S, ASK_EVERY_S = 30.0, 0.01
 LINE_BYTES_MAX, TOLD_CHARACTERS_MAX = 64 << 20, 300
-"""Envoy's complaint may quote a whole file. Only its beginning is told, where no key stands."""
+"""Envoy's errors may quote a whole file. Only the beginning, which contains no key, is logged."""
 
 log = structlog.get_logger()
 
 
 class EnvoyRefuses(SwarmletError):
-    """It goes on with the configuration that it had."""
+    """Envoy rejected a configuration and keeps the previous one."""
 
 
 class EnvoyDirectory:
+    """A private, locked, in-memory directory for Envoy's files."""
+
     def __init__(self) -> None:
-        """Raises `OSError`."""
-        for other in IN_MEMORY.glob(f"{PREFIX}*/{BOOTSTRAP}"):  # that file is written after the lock is taken
-            with suppress(OSError):  # it is in use, or another user's
+        """Remove stale directories and create a new one. Raises `OSError`."""
+        for other in IN_MEMORY.glob(f"{PREFIX}*/{BOOTSTRAP}"):  # that file is only written once the lock is held
+            with suppress(OSError):  # still in use, or owned by another user
                 os.close(_locked(other.parent))
                 shutil.rmtree(other.parent)
         self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=IN_MEMORY))
         self._lock = _locked(self.path)
 
     def close(self) -> None:
+        """Delete the directory and release its lock."""
         shutil.rmtree(self.path, ignore_errors=True)
         os.close(self._lock)
 
 
 class EnvoyProcess:
+    """A running Envoy process and the client for its admin API."""
+
     def __init__(self, directory: Path, process: asyncio.subprocess.Process) -> None:
         self._directory, self.pid = directory, process.pid
         self._process = process
@@ -65,10 +69,10 @@ class EnvoyProcess:
     @classmethod
     @asynccontextmanager
     async def started(cls, directory: Path, setup: Setup) -> AsyncIterator["EnvoyProcess"]:
-        """Without any listener. Raises `OSError`."""
+        """Run Envoy, initially without listeners, and kill it on exit. Raises `OSError`."""
         write_atomically(directory / BOOTSTRAP, json.dumps(xds.bootstrap(setup.descriptors // 3)).encode())
-        for each in (xds.CLUSTERS, xds.LISTENERS):
-            write_atomically(directory / each.file, xds.response("0", []))
+        for subscription in (xds.CLUSTERS, xds.LISTENERS):
+            write_atomically(directory / subscription.file, xds.response("0", []))
         pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(
             *("setpriv", "--pdeathsig", "KILL", str(get_envoy_path()), "--config-path", BOOTSTRAP),
@@ -89,6 +93,7 @@ class EnvoyProcess:
             await process.communicate()
 
     async def read_access_log(self, on_line: Callable[[str], None]) -> None:
+        """Call `on_line` for each line of Envoy's access log until it ends."""
         assert self._process.stdout is not None
         rest = ""
         while data := await self._process.stdout.read(1 << 16):
@@ -97,16 +102,16 @@ class EnvoyProcess:
                 on_line(line)
 
     async def watch(self) -> None:
-        """Logs what Envoy complains of. Raises `ChildProcessError` when it has ended."""
+        """Log Envoy's warnings, and raise `ChildProcessError` when it exits."""
         assert self._process.stderr is not None
         async for line in self._process.stderr:
-            words = line.decode(errors="replace").partition("-----BEGIN")[0].strip()[:TOLD_CHARACTERS_MAX]
-            self._last_words = words
-            log.warning("envoy_complains", problem=words)
+            message = line.decode(errors="replace").partition("-----BEGIN")[0].strip()[:TOLD_CHARACTERS_MAX]
+            self._last_words = message
+            log.warning("envoy_complains", problem=message)
         raise ChildProcessError(f"it ended with status {await self._process.wait()}. {self._last_words}".strip())
 
     async def apply(self, subscription: xds.Subscription, resources: Sequence[xds.Message]) -> None:
-        """Returns when Envoy follows them. Raises `EnvoyRefuses` and `OSError`."""
+        """Write an xDS file and wait until Envoy has applied it. Raises `EnvoyRefuses` and `OSError`."""
         version = str(next(self._versions))
         content = xds.response(version, resources)
         refusals = _refusals(await self.stats())
@@ -119,16 +124,16 @@ class EnvoyProcess:
                 await asyncio.sleep(ASK_EVERY_S)
 
     async def switch(self, off: Iterable[str], on: Iterable[str]) -> None:
-        """Routes, by their switches. No file: to ask whether one was read takes Envoy 20 ms with 500 certificates.
+        """Disable and enable routes by their runtime keys. Raises `OSError`.
 
-        Raises `OSError`.
+        Uses the admin API, because checking whether a file was loaded takes Envoy 20 ms with 500 certificates.
         """
-        answer = await self._ask("POST /runtime_modify", dict.fromkeys(off, "0") | dict.fromkeys(on, ""))
-        if not answer.startswith("HTTP/1.1 200"):
-            raise ChildProcessError(f"it does not turn routes off: {answer[:TOLD_CHARACTERS_MAX]}")
+        response = await self._ask("POST /runtime_modify", dict.fromkeys(off, "0") | dict.fromkeys(on, ""))
+        if not response.startswith("HTTP/1.1 200"):
+            raise ChildProcessError(f"it does not turn routes off: {response[:TOLD_CHARACTERS_MAX]}")
 
     async def wait_until_live(self) -> None:
-        """Raises `TimeoutError`."""
+        """Wait until Envoy's workers have started. Raises `TimeoutError`."""
         async with asyncio.timeout(ANSWER_WITHIN_S):
             while True:
                 with suppress(FileNotFoundError, ConnectionError):
@@ -137,12 +142,12 @@ class EnvoyProcess:
                 await asyncio.sleep(ASK_EVERY_S)
 
     async def drain(self) -> None:
-        """Closes the ports, and each connection after its next response. Raises `OSError`."""
+        """Close the listeners, and each connection after its next response. Raises `OSError`."""
         await self._ask("POST /healthcheck/fail")
         await self._ask("POST /drain_listeners")
 
     async def stats(self) -> dict[str, str]:
-        """Raises `OSError`."""
+        """Fetch Envoy's statistics by name. Raises `OSError`."""
         pairs = (line.partition(": ") for line in (await self._ask("GET /stats")).splitlines())
         return {name: value.strip('"') for name, _, value in pairs}
 
@@ -163,7 +168,7 @@ def _refusals(stats: dict[str, str]) -> int:
 
 
 def _locked(directory: Path) -> int:
-    """The descriptor that holds the lock. Raises `OSError`."""
+    """Lock a directory and return the descriptor that holds the lock. Raises `OSError`."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

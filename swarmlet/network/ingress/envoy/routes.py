@@ -1,10 +1,9 @@
-"""Envoy's routes: which requests it takes straight to tasks. Pure.
+"""Envoy route configuration, which decides the requests that Envoy sends directly to tasks. No I/O.
 
-Rules:
-- Envoy serves a request itself only where no other rule could be meant: its host and path are written plainly, and the
-  longest path of its host's rules fits. All other requests go to the embedded engine, which knows every rule.
-- Paths are looked up in a trie, so a request costs the same with a thousand rules as with ten.
-- The routes of each host have a switch. While it is off, the embedded engine gets all of that host's requests.
+- Envoy serves a request directly only if the rule is unambiguous: host and path are in canonical form, and the longest
+  path among the host's rules matches. All other requests go to the embedded engine, which knows every rule.
+- Paths are matched in a trie, so the cost per request does not depend on the number of rules.
+- Each host's routes have a runtime switch. While it is off, the embedded engine gets all requests for that host.
 """
 
 import re
@@ -20,54 +19,60 @@ from swarmlet.network.ingress.rules import ANY_HOST, Rule
 from swarmlet.network.protocol.table import USUAL, Route, RoutedEndpoint
 
 PLAIN_PATH = r"(/[\w~!$&'()*+,=:@-][\w.~!$&'()*+,=:@-]*)*/?"
-"""`targets.judged` leaves such a path as it is. No segment begins with a dot, so no challenge's path is one."""
+"""Paths that `targets.judged` leaves unchanged. No segment starts with a dot, which excludes ACME challenges."""
 assert not re.fullmatch(PLAIN_PATH, challenges.PATH.decode())
 LABEL, ANY_PORT = "[a-z0-9-]+", "(:[0-9]{1,5})?"
 DASHES_MAX = 4
-"""In the name of a field that a rule replaces. Envoy has to remove each way to write it with underscores."""
+"""Limit for header names that a rule replaces, because Envoy must remove every spelling with underscores."""
 CLIENT = "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
 SET_BY_ENVOY = frozenset({"x-request-id", "x-forwarded-proto"})
 BEFORE_SENDING = "connect-failure,refused-stream,reset-before-request"
 
 
 def direct_endpoints(rule: Rule, route: Route) -> list[RoutedEndpoint]:
-    """The tasks that Envoy asks itself for a rule. Empty: the embedded engine serves the rule."""
-    judges_clients = rule.users or rule.allow_from or rule.rate or rule.body_bytes_max
+    """Return the endpoints that Envoy contacts directly for a rule, or none if the embedded engine serves it."""
+    has_client_policy = rule.users or rule.allow_from or rule.rate or rule.body_bytes_max
     chooses_tasks = rule.is_sticky or len(rule.backends) != 1 or route.sleeps or route.choice != USUAL
     edited = [name.lower().replace("_", "-") for name, _ in (*rule.request_headers, *rule.response_headers)]
     has_odd_edits = any(name == "host" or name.count("-") > DASHES_MAX for name in edited)
-    wants_greeting = any(each.target_port in each.header_ports for each in route.endpoints)
-    if judges_clients or chooses_tasks or has_odd_edits or wants_greeting or not re.fullmatch(PLAIN_PATH, rule.path):
+    wants_proxy_header = any(endpoint.target_port in endpoint.header_ports for endpoint in route.endpoints)
+    if (
+        has_client_policy
+        or chooses_tasks
+        or has_odd_edits
+        or wants_proxy_header
+        or not re.fullmatch(PLAIN_PATH, rule.path)
+    ):
         return []
-    return [each for each in route.endpoints if not (each.is_doubtful or each.is_unready)]
+    return [endpoint for endpoint in route.endpoints if not (endpoint.is_doubtful or endpoint.is_unready)]
 
 
 def route_key(rule: Rule) -> str:
-    """Names a rule in Envoy's access log."""
+    """Return a rule's route name in Envoy's access log."""
     return ("=" if rule.is_exact else "") + rule.host + rule.path
 
 
 def outdated(scheme: str, read: Mapping[Rule, bool], wanted: Mapping[Rule, bool]) -> set[str]:
-    """The switches of those routes that Envoy has `read` and that may serve a request otherwise than `wanted` says.
+    """Return the runtime keys of loaded routes (`read`) that may behave differently from the `wanted` rules.
 
-    And of those that it is to read in their place: they may be outdated, too, when it is done.
+    Includes the keys of their replacements, which may also be outdated by the time Envoy has loaded them.
     """
     hosts = {rule.host for rule, _ in read.items() ^ wanted.items()}
-    unknown = hosts - {rule.host for rule in read}  # to Envoy, which takes them for names below its patterns
+    unknown = hosts - {rule.host for rule in read}  # Envoy would match these against its wildcard hosts
     hosts |= {pattern for host in unknown for pattern in (ANY_HOST, "*." + host.partition(".")[2])}
     both = (*read.items(), *wanted.items())
     return {_switch(scheme, rule.host) for rule, is_direct in both if is_direct and rule.host in hosts}
 
 
 def _switch(scheme: str, host: str) -> str:
-    """Of characters that a form carries as they are."""
+    """Return the runtime key for a host's routes, using only characters that need no form encoding."""
     return f"{scheme}.{host.encode().hex()}"
 
 
 def route_configuration(scheme: str, port: int, rules: Mapping[Rule, bool]) -> Message:
-    """`rules`: all of them, and whether Envoy serves each one itself by this scheme."""
+    """Build Envoy's routes for a URL scheme. `rules` maps every rule to whether Envoy serves it directly."""
     by_host: dict[str, dict[str, list[Rule]]] = {ANY_HOST: {}}
-    for rule in sorted(rules, key=lambda each: not each.is_exact):
+    for rule in sorted(rules, key=lambda candidate: not candidate.is_exact):
         by_host.setdefault(rule.host, {}).setdefault(_path(rule), []).append(rule)
     listener = _Routes(scheme, port, rules)
     return typed(
@@ -80,7 +85,7 @@ def route_configuration(scheme: str, port: int, rules: Mapping[Rule, bool]) -> M
 
 
 class _Routes:
-    """Of one scheme."""
+    """Builder of the Envoy routes for one URL scheme."""
 
     def __init__(self, scheme: str, port: int, is_direct: Mapping[Rule, bool]) -> None:
         self._scheme, self._port, self._is_direct = scheme, port, is_direct
@@ -97,7 +102,7 @@ class _Routes:
         return {"name": host, "domains": [host], "matcher": matcher}
 
     def _at_path(self, rules: list[Rule]) -> Iterator[Message]:
-        """`rules`: the exact one first."""
+        """Yield the routes for one path. The exact rule must come first in `rules`."""
         if all(self._is_direct[rule] for rule in rules):
             for rule in rules:
                 yield self._to_tasks(rule, is_repeatable=True)
@@ -105,11 +110,15 @@ class _Routes:
         yield from self._to_embedded()
 
     def _to_embedded(self) -> Iterator[Message]:
-        told = _set({FRONT_CLIENT.decode(): f"{CLIENT} {self._scheme} {self._port}"})
+        client_header = _set({FRONT_CLIENT.decode(): f"{CLIENT} {self._scheme} {self._port}"})
         is_grpc = {"name": "content-type", "string_match": {"prefix": GRPC.decode()}}
         for cluster, headers in ((EMBEDDED_HTTP2, [is_grpc]), (EMBEDDED, [])):
             action = {"cluster": cluster, "timeout": "0s"}
-            yield {"match": {"prefix": "", "headers": headers}, "route": action, "request_headers_to_add": told}
+            yield {
+                "match": {"prefix": "", "headers": headers},
+                "route": action,
+                "request_headers_to_add": client_header,
+            }
 
     def _to_tasks(self, rule: Rule, *, is_repeatable: bool) -> Message:
         path = _path(rule)
@@ -121,28 +130,28 @@ class _Routes:
             headers.append({"name": "content-length", "present_match": False})
         elif not rule.is_http2:
             action["idle_timeout"] = duration(max(limits.STILL_MAX_S, rule.answer_within_s + 1))
-        told = self._forwarding()
+        forwarding_headers = self._forwarding()
         if rule.strips_path and (prefix := path.rstrip("/")):
             action["regex_rewrite"] = {"pattern": {"regex": f"^{re.escape(prefix)}/?"}, "substitution": "/"}
-            told["x-forwarded-prefix"] = prefix
-        asked, answered = _literal(rule.request_headers), _literal(rule.response_headers)
-        removed = NO_REQUEST_FIELD | as_cgi_reads(frozenset(name.replace("_", "-").encode() for name in asked))
-        about = {"route": rule.host + rule.path, "service": rule.service, "limit": f"{rule.answer_within_s:g}"}
+            forwarding_headers["x-forwarded-prefix"] = prefix
+        request_edits, response_edits = _literal(rule.request_headers), _literal(rule.response_headers)
+        removed = NO_REQUEST_FIELD | as_cgi_reads(frozenset(name.replace("_", "-").encode() for name in request_edits))
+        metadata = {"route": rule.host + rule.path, "service": rule.service, "limit": f"{rule.answer_within_s:g}"}
         return {
             "name": route_key(rule),
             "match": {kind: path, "headers": headers, **unless_off(_switch(self._scheme, rule.host))},
             "route": action,
-            "metadata": {"filter_metadata": {"swarmlet": about}},
+            "metadata": {"filter_metadata": {"swarmlet": metadata}},
             "request_headers_to_remove": sorted(
-                {name.decode() for name in removed} - (told.keys() - asked) - SET_BY_ENVOY
+                {name.decode() for name in removed} - (forwarding_headers.keys() - request_edits) - SET_BY_ENVOY
             ),
-            "request_headers_to_add": _set(told | asked),
-            "response_headers_to_remove": list(answered),
-            "response_headers_to_add": _set(answered),
+            "request_headers_to_add": _set(forwarding_headers | request_edits),
+            "response_headers_to_remove": list(response_edits),
+            "response_headers_to_add": _set(response_edits),
         }
 
     def _forwarding(self) -> dict[str, str]:
-        """As `forwarding` tells it. `Forwarded` has the client's port, or IPv6 would lack its brackets."""
+        """Return the same headers as `forwarding`. `Forwarded` includes the client port to get IPv6 brackets."""
         return {
             "x-forwarded-for": CLIENT,
             "x-real-ip": CLIENT,
@@ -156,7 +165,7 @@ def _retries(rule: Rule, is_repeatable: bool) -> Message:
     return {
         "retry_on": f"{BEFORE_SENDING},reset" if is_repeatable else BEFORE_SENDING,
         "num_retries": SENT_MAX - 1,
-        "per_try_timeout": duration(rule.answer_within_s),  # the one time-out that ends when the response begins
+        "per_try_timeout": duration(rule.answer_within_s),  # the only timeout that stops when the response starts
         "retry_host_predicate": [extension("retry.host.previous_hosts.v3.PreviousHostsPredicate")],
         "host_selection_retry_max_attempts": 50,
     }
@@ -168,7 +177,7 @@ def _path(rule: Rule) -> str:
 
 
 def _authority(host: str) -> str:
-    """Envoy's wildcard stands for any number of labels, and a dot at the end makes another host for it."""
+    """Return a strict regex for a host. Envoy's wildcard spans labels, and it treats a trailing dot as another host."""
     return (rf"{LABEL}(\.{LABEL})*" if host == ANY_HOST else re.escape(host).replace(r"\*", LABEL)) + ANY_PORT
 
 
@@ -186,7 +195,7 @@ def _route_list(routes: Iterable[Message]) -> Message:
 
 
 def _literal(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Envoy would read `%ENVIRONMENT(…)%` in a value as a command."""
+    """Escape header values, in which Envoy would otherwise expand operators like `%ENVIRONMENT(…)%`."""
     return {name.lower(): value.replace("%", "%%") for name, value in fields}
 
 

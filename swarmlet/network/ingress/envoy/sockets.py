@@ -1,7 +1,7 @@
-"""Unix sockets at which Envoy reaches the traffic process: its embedded engine, and each task on another node.
+"""Unix sockets through which Envoy reaches the embedded engine and tasks on other nodes.
 
-Bytes for a task elsewhere take the same encrypted relay as those of a published port. Envoy takes a connection to the
-socket for one to the task, so it would not try another task with a POST. The socket does that in its place.
+Traffic to remote tasks uses the same encrypted relay as published ports. Envoy treats a connection to the socket as one
+to the task, so it would not retry a POST elsewhere. The socket's listener does that failover instead.
 """
 
 import asyncio
@@ -32,14 +32,15 @@ STAND_INS = 2
 
 
 class FrontPort(IngressPort):
-    """Where Envoy asks what it has been asked."""
+    """The socket on which the embedded engine receives HTTP requests from Envoy."""
 
     def peer_of(self, client: Http1Downstream) -> Asker:
+        """Return the `FRONT` placeholder, since Envoy names the real client in each request."""
         return FRONT
 
 
 class PassthroughPort(IngressPort):
-    """Where Envoy passes on connections for which it has no certificate, and says first whose they are."""
+    """The socket that receives TLS connections, with a PROXY header, for which Envoy has no certificate."""
 
     def __init__(self, ingress: "Ingress") -> None:
         super().__init__(ingress, ingress.certificates.context)
@@ -48,31 +49,34 @@ class PassthroughPort(IngressPort):
     async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
         async with asyncio.timeout(limits.HANDSHAKE_WITHIN_S):
             head = await self._read(accepted, proxy_protocol.HEAD.size)
-            whole = head + await self._read(accepted, proxy_protocol.rest_bytes(head))
+            header = head + await self._read(accepted, proxy_protocol.rest_bytes(head))
         try:
-            source, asked = proxy_protocol.parsed(whole)
+            source, destination = proxy_protocol.parsed(header)
         except ValueError as error:
             raise ConnectionError(str(error)) from error
-        self._connecting[client] = Asker(plain(source.host), is_secure=True, port=asked.port)
+        self._connecting[client] = Asker(plain(source.host), is_secure=True, port=destination.port)
         try:
             await super()._connect(client, accepted)
         finally:
             del self._connecting[client]
 
     async def _read(self, accepted: socket.socket, size_bytes: int) -> bytes:
-        """No more, since TLS follows; less where the connection ends."""
+        """Read exactly `size_bytes`, since TLS data follows. Returns less at EOF."""
         data = b""
         while len(data) < size_bytes and (more := await self._loop.sock_recv(accepted, size_bytes - len(data))):
             data += more
         return data
 
     def peer_of(self, client: Http1Downstream) -> Asker | None:
+        """Return the client named in the PROXY protocol header."""
         return self._connecting.get(client)
 
 
 class EnvoySockets:
+    """All Unix sockets that one Envoy process connects to."""
+
     def __init__(self, ingress: "Ingress", directory: Path) -> None:
-        """Raises `OSError`."""
+        """Open the embedded engine's sockets. Raises `OSError`."""
         self._ingress, self._directory = ingress, directory
         self._embedded = self._listen(EMBEDDED_SOCKET, FrontPort(ingress, None))
         self.passthrough = self._listen(PASSTHROUGH_SOCKET, PassthroughPort(ingress))
@@ -80,25 +84,28 @@ class EnvoySockets:
         self._draining: list[TcpPort] = []
 
     def places(self, service: ServiceId, endpoints: Sequence[RoutedEndpoint]) -> dict[str, Address | str]:
-        """Where Envoy finds each task. Raises `OSError`."""
-        found: dict[str, Address | str] = {}
-        for number, each in enumerate(endpoints):
+        """Return the address or socket path for each task, opening relay sockets as needed. Raises `OSError`."""
+        addresses: dict[str, Address | str] = {}
+        for number, endpoint in enumerate(endpoints):
             others = [*endpoints[number + 1 :], *endpoints[:number]][:STAND_INS]
-            route = Route(service, (each, *(other._replace(is_far=True) for other in others)))
-            found[each.task] = each.local_address or self._relay(f"{each.task}-{each.target_port}.sock", route)
-        return found
+            route = Route(service, (endpoint, *(other._replace(is_far=True) for other in others)))
+            addresses[endpoint.task] = endpoint.local_address or self._relay(
+                f"{endpoint.task}-{endpoint.target_port}.sock", route
+            )
+        return addresses
 
     def keep(self, places: Collection[Address | str]) -> None:
-        """Closes the sockets of all other tasks. Their connections go on."""
+        """Close the relay sockets that are not in `places`. Their open connections continue."""
         for name in self._relays.keys() - places:
             self._draining.append(self._relays.pop(name))
             self._draining[-1].stop_accepting()
             (self._directory / name).unlink()
-        self._draining = [each for each in self._draining if each.active]
+        self._draining = [port for port in self._draining if port.active]
 
     def close(self) -> None:
-        for each in (self._embedded, self.passthrough, *self._relays.values(), *self._draining):
-            each.abort()
+        """Close all sockets and reset their connections."""
+        for port in (self._embedded, self.passthrough, *self._relays.values(), *self._draining):
+            port.abort()
 
     def _relay(self, name: str, route: Route) -> str:
         if name not in self._relays:

@@ -1,6 +1,6 @@
-"""The envelope of Envoy's configuration: discovery responses in files, and the bootstrap that names them. Pure.
+"""File-based xDS for Envoy: discovery responses and the bootstrap configuration that refers to them. No I/O.
 
-Paths are relative to Envoy's own directory. https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol
+Paths are relative to Envoy's directory. https://www.envoyproxy.io/docs/envoy/latest/api-docs/xds_protocol
 """
 
 from collections.abc import Sequence
@@ -9,21 +9,24 @@ from typing import Any, NamedTuple
 import msgspec
 
 Message = dict[str, Any]
-"""A protocol buffer of Envoy's API, as JSON has it."""
+"""A protobuf message of Envoy's API in JSON form."""
 
 ADMIN_SOCKET = "admin.sock"
 RUNTIME = {"re2.max_program_size.error_level": 100_000, "envoy.reloadable_features.strict_chunk_parsing": True}
 
 
 class Subscription(NamedTuple):
+    """An xDS configuration file that Envoy watches."""
+
     file: str
     stat: str
-    """Shows the version that Envoy has accepted."""
+    """The statistic that reports the version Envoy has accepted."""
     is_read_from_start: bool = True
-    """Routes are not read, and have no statistics, before a listener uses them."""
+    """False for routes, which are not loaded and have no statistics until a listener uses them."""
 
     @property
     def source(self) -> Message:
+        """The Envoy `ConfigSource` that points to this file."""
         return {"path_config_source": {"path": f"./{self.file}"}}
 
 
@@ -33,20 +36,22 @@ CONNECTIONS = "listener.ingress.downstream_cx_active"
 
 
 def routes_of(scheme: str) -> Subscription:
+    """Return the subscription for the routes of a URL scheme."""
     return Subscription(f"{scheme}.json", f"http.ingress.rds.{scheme}.version_text", is_read_from_start=False)
 
 
 def typed(kind: str, /, **fields: Any) -> Message:
+    """Build an Envoy API message with its `@type` field."""
     return {"@type": f"type.googleapis.com/envoy.{kind}", **fields}
 
 
 def extension(kind: str, /, **fields: Any) -> Message:
-    """Envoy finds an extension by the type of its configuration."""
+    """Build the configuration of an Envoy extension, which Envoy identifies by its type."""
     return {"name": kind, "typed_config": typed(f"extensions.{kind}", **fields)}
 
 
 def http1_options(**fields: Any) -> Message:
-    """Names of fields keep their case, as with the embedded engine: some programs depend on it."""
+    """Build HTTP/1 options that preserve header case like the embedded engine, since some programs rely on it."""
     as_written = extension(
         "http.header_formatters.preserve_case.v3.PreserveCaseFormatterConfig",
         formatter_type_on_envoy_headers="PROPER_CASE",
@@ -55,26 +60,29 @@ def http1_options(**fields: Any) -> Message:
 
 
 def duration(seconds: float) -> str:
+    """Format seconds as a protobuf duration."""
     return f"{seconds:.3f}s"
 
 
 def response(version: str, resources: Sequence[Message]) -> bytes:
+    """Encode an xDS discovery response as JSON."""
     return msgspec.json.encode({"version_info": version, "resources": resources})
 
 
 def unless_off(switch: str) -> Message:
-    """For a route's match. `switch`: a key of Envoy's runtime."""
+    """Build a route match condition that holds unless the runtime key `switch` is turned off."""
     return {"runtime_fraction": {"runtime_key": switch, "default_value": {"numerator": 100}}}
 
 
 def bootstrap(connections_max: int) -> Message:
+    """Build Envoy's bootstrap configuration."""
     limit = extension(
         "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
         max_active_downstream_connections=connections_max,
     ) | {"name": "envoy.resource_monitors.global_downstream_max_connections"}
-    # All other statistics would cost 10 KB a cluster, and nobody reads them.
+    # The other statistics are unused and would cost 10 KB per cluster.
     prefixes = "cluster_manager.", "listener_manager.", "http.ingress.", "server.", CONNECTIONS
-    counted = [{"prefix": each} for each in prefixes]
+    counted = [{"prefix": prefix} for prefix in prefixes]
     switched = {"name": "switches", "admin_layer": {}}
     return {
         "node": {"id": "ingress", "cluster": "swarmlet"},

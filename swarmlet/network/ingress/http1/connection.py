@@ -1,5 +1,4 @@
-"""What both sides of the ingress have in common where they speak HTTP/1.1: how bodies are framed (RFC 9112, 7), and raw
-bytes once another protocol has taken over."""
+"""HTTP/1.1 code shared by client and task connections: body framing (RFC 9112, 7) and raw bytes after an upgrade."""
 
 import structlog
 from httptools import HttpParserError, HttpParserInvalidMethodError
@@ -10,35 +9,39 @@ from swarmlet.network.ingress.heads import Fields
 from swarmlet.network.ingress.replies import OwnReply
 
 JOINED_BYTES_MAX = 16 << 10
-"""Smaller pieces leave as one; copying larger ones costs more than it saves."""
+"""Smaller writes are coalesced. Copying larger ones costs more than it saves."""
 
 log = structlog.get_logger()
 
 
 class Http1Connection(HttpConnection):
+    """Base class for HTTP/1.1 connections, with buffered and optionally chunked writes."""
+
     def __init__(self) -> None:
         super().__init__()
         self._leaving: list[bytes] = []
         self._is_chunked = self._is_paused = False
         self._is_raw = self._has_ended_here = self._has_ended_there = False
-        """Another protocol has taken over; who of both says no more."""
+        """Whether the connection was upgraded, and which directions have ended."""
 
     def write(self, data: bytes) -> None:
+        """Buffer body data, as a chunk if chunked encoding is in use."""
         if self._is_chunked:
             self._leaving += (b"%x\r\n" % len(data), data, b"\r\n")
         else:
             self._leaving.append(data)
 
     def flush(self) -> None:
-        leaving, self._leaving = self._leaving, []
-        if not leaving or self.transport is None or self.transport.is_closing():
+        """Send the buffered data."""
+        chunks, self._leaving = self._leaving, []
+        if not chunks or self.transport is None or self.transport.is_closing():
             return
-        if len(leaving) == 1:
-            self.transport.write(leaving[0])
-        elif sum(map(len, leaving)) <= JOINED_BYTES_MAX:
-            self.transport.write(b"".join(leaving))
+        if len(chunks) == 1:
+            self.transport.write(chunks[0])
+        elif sum(map(len, chunks)) <= JOINED_BYTES_MAX:
+            self.transport.write(b"".join(chunks))
         else:
-            self.transport.writelines(leaving)
+            self.transport.writelines(chunks)
 
     def _end_body(self, trailers: Fields) -> None:
         if self._is_chunked:
@@ -57,22 +60,25 @@ class Http1Connection(HttpConnection):
             self.transport.write_eof()
 
     def close(self) -> None:
+        """Flush and close the connection."""
         self.flush()
         super().close()
 
     def pause_reading(self) -> None:
+        """Stop reading from the socket."""
         if not self._is_paused and self.transport is not None and not self.transport.is_closing():
             self._is_paused = True
             self.transport.pause_reading()
 
     def resume_reading(self) -> None:
+        """Resume reading from the socket."""
         if self._is_paused and self.transport is not None and not self.transport.is_closing():
             self._is_paused = False
             self.transport.resume_reading()
 
 
 def reply_to(error: HttpParserError) -> OwnReply:
-    """Callbacks may say it themselves; else it is the parser who has found something wrong."""
+    """Convert a parser error, or the exception that a parser callback raised, to an error response."""
     cause = error.__context__
     if isinstance(cause, OwnReply):
         return cause

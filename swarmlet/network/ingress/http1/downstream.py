@@ -1,12 +1,10 @@
-"""A client's connection by HTTP/1.1 or 1.0: one request after the other (RFC 9112).
+"""A client connection over HTTP/1.1 or 1.0, which handles one request at a time (RFC 9112).
 
-Rules:
-- Framing is llhttp's, which is strict: two lengths, a length beside chunks, folded lines, bare line feeds and the
-  like are refused, and end the connection. Nothing of a head is passed on as it came: both sides write their own.
-- Requests that come before the one before them is answered wait for their turn, and the client is not read meanwhile.
-- A response that comes before the end of its request ends the connection: what follows might be its body, or a request.
-- A client has so much time for a head, and between two requests. One that sends nothing of its body, or takes nothing
-  of its response, is given up after a while.
+- llhttp parses strictly. Duplicate lengths, a length with chunked encoding, folded lines, bare line feeds and the like
+  are rejected and close the connection. Heads are always re-serialized, never forwarded verbatim.
+- Pipelined requests are queued, and reading from the client pauses in the meantime.
+- A response that precedes the end of its request closes the connection, since the next bytes could be body or request.
+- Timeouts apply to the head, between requests, and to clients that stall while sending or receiving a body.
 """
 
 import asyncio
@@ -29,14 +27,14 @@ if TYPE_CHECKING:
     from swarmlet.network.ingress.port import IngressPort
 
 WAITING_MAX = 64
-"""Requests that a client sends before it has an answer."""
+"""Maximum number of queued pipelined requests."""
 HTTP2_BEGINS = b"PRI "
-"""A client that knows that we speak it begins so (RFC 9113, 3.4)."""
+"""Start of the preface that an HTTP/2 client with prior knowledge sends (RFC 9113, 3.4)."""
 STATUS_LINES = {each.value: f"HTTP/1.1 {each.value} {each.phrase}\r\n".encode() for each in HTTPStatus}
 
 
 class _Turn:
-    """A request, and how its response is to be written."""
+    """A request on this connection, and how its response must be written."""
 
     __slots__ = ("exchange", "is_last", "is_old", "refusal")
 
@@ -45,8 +43,10 @@ class _Turn:
 
 
 class Http1Downstream(Http1Connection):
+    """The server side of an HTTP/1 client connection."""
+
     def __init__(self, port: "IngressPort", buffer_bytes: int) -> None:
-        """`buffer_bytes`: what may wait here to be written."""
+        """Create the protocol. `buffer_bytes` is the high-water mark of the write buffer."""
         super().__init__()
         self._port, self._buffer_bytes = port, buffer_bytes
         self._peer = Asker("", is_secure=False, port=0)
@@ -55,33 +55,35 @@ class Http1Downstream(Http1Connection):
         self._fields: Fields = []
         self._apart: Apart = {}
         self._quiet_bytes = 0
-        """That came since something was complete."""
+        """Bytes received since the parser last completed an element."""
         self._turn: _Turn | None = None
-        """Whose request is answered."""
+        """The request being answered."""
         self._waiting: deque[_Turn] = deque()
         self._incoming: _Turn | None = None
-        """Whose request is not complete yet."""
+        """The request still being received."""
         self._lacks_body, self._is_new = False, True
         self._is_switching, self._rest = False, b""
-        """Another protocol is asked for; what has come after that."""
+        """Whether an upgrade was requested, and the bytes received after that request."""
         self._is_deaf = self._is_held = self._is_full = False
-        """What comes is dropped; the client is not read, since its requests wait; it takes no more of a response."""
+        """Input is discarded; reading is paused for queued requests; the write buffer is full."""
         self._until = time.monotonic() + limits.HEAD_WITHIN_S
-        """While nothing is answered."""
+        """The deadline that applies while no request is being answered."""
         self._has_moved, self._still_since, self._unsent_bytes = False, self._until, 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Set the write buffer limit and identify the client."""
         super().connection_made(transport)
         assert self.transport is not None
         self.transport.set_write_buffer_limits(high=self._buffer_bytes)
         if (peer := self._port.peer_of(self)) is not None:
             self._peer = peer
         else:
-            self.reset()  # it has gone again
+            self.reset()  # the client has already disconnected
 
-    # What the client says
+    # Events from the client
 
     def data_received(self, data: bytes) -> None:
+        """Parse or relay received bytes, switching to HTTP/2 if the client starts with it."""
         self._has_moved = True
         is_first, self._is_new = self._is_new, False
         if is_first and self._speaks_http2(data):
@@ -120,7 +122,10 @@ class Http1Downstream(Http1Connection):
             self._refuse(OwnReply(431, f"at most {limits.HEAD_BYTES_MAX} bytes are read of a head"))
 
     def _after_upgrade(self, rest: bytes) -> None:
-        """llhttp takes all that follows for another protocol's, even a body that was announced (RFC 9110, 7.8)."""
+        """Handle the bytes after an upgrade request (RFC 9110, 7.8).
+
+        llhttp treats all of them as the new protocol, even a declared body.
+        """
         if self._lacks_body:
             assert self._incoming is not None
             length = self._incoming.exchange.request.body_bytes
@@ -132,25 +137,28 @@ class Http1Downstream(Http1Connection):
             self._parse(rest)
 
     def on_url(self, url: bytes) -> None:
+        """Collect a part of the request target."""
         self._target += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        """Collect a request header."""
         lowered = name.lower()
         if lowered in REQUEST_APART:
-            known = self._apart.get(lowered)
-            self._apart[lowered] = value.strip() if known is None else known + b", " + value.strip()
+            previous = self._apart.get(lowered)
+            self._apart[lowered] = value.strip() if previous is None else previous + b", " + value.strip()
         else:
             self._fields.append((name, value))
 
     def on_headers_complete(self) -> None:
+        """Validate the request head and queue an exchange for it."""
         parser, target, fields, apart = self._parser, self._target, self._fields, self._apart
         self._target, self._fields, self._apart = b"", [], {}
         if self._lacks_body:
-            self._lacks_body = False  # this is no request, but the head that llhttp wants to see before a body
+            self._lacks_body = False  # this is the synthetic head that llhttp needs before a body
             return
         if self._is_deaf:
             raise OwnReply(400, "the connection ends with the response before")
-        # Many bytes may also have come because the body is large.
+        # The byte count may include body data, so measure the headers too.
         if self._quiet_bytes > limits.HEAD_BYTES_MAX and _size(fields) > limits.HEAD_BYTES_MAX:
             raise OwnReply(431, f"at most {limits.HEAD_BYTES_MAX} bytes are read of a head")
         if len(self._waiting) >= WAITING_MAX:
@@ -165,11 +173,13 @@ class Http1Downstream(Http1Connection):
             self._lacks_body, self._is_switching = head.body_bytes != 0, head.upgrade != b""
 
     def on_body(self, data: bytes) -> None:
+        """Pass a chunk of the request body to its exchange."""
         self._quiet_bytes = 0
         if self._incoming is not None:
             self._incoming.exchange.take_body(data)
 
     def on_message_complete(self) -> None:
+        """Pass the end of the request and its trailers to its exchange."""
         if self._lacks_body or self._incoming is None:
             return
         incoming, self._incoming = self._incoming, None
@@ -178,7 +188,7 @@ class Http1Downstream(Http1Connection):
         incoming.exchange.end_request(trailers)
 
     def _refuse(self, reply: OwnReply) -> None:
-        """Whatever follows can't be understood."""
+        """Reject the current request and discard further input, which can no longer be parsed."""
         if self._is_deaf:
             return
         self._is_deaf = True
@@ -192,20 +202,25 @@ class Http1Downstream(Http1Connection):
             incoming.exchange.reply(reply)
 
     def eof_received(self) -> bool:
-        """Who says no more has gone, as far as HTTP/1 can tell: nobody would wait for the end of an event stream."""
+        """Treat EOF from the client as a disconnect, except on upgraded connections.
+
+        HTTP/1 has no other disconnect signal, and an event stream might never end otherwise.
+        """
         self._has_ended_there = True
         if not self._is_raw or self._turn is None:
             return False
         self._turn.exchange.end_request([])
-        # TLS has no half-closed connections, and says so in the log each time.
+        # asyncio's TLS does not support half-close, and logs a warning on each attempt.
         return not self._has_ended_here and self.transport is not None and self.transport.can_write_eof()
 
     def pause_writing(self) -> None:
+        """Apply backpressure to the response."""
         self._is_full = True
         if self._turn is not None:
             self._turn.exchange.hold_response(is_full=True)
 
     def resume_writing(self) -> None:
+        """Resume the response, or start the next queued request."""
         self._is_full = False
         if self._turn is not None:
             self._turn.exchange.hold_response(is_full=False)
@@ -213,15 +228,17 @@ class Http1Downstream(Http1Connection):
             self._next()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Notify the port and all pending exchanges of the disconnect."""
         self.transport = None
         self._port.lost(self)
         for turn in (self._turn, *self._waiting):
             if turn is not None:
                 turn.exchange.client_lost(exc)
 
-    # What the exchange says
+    # Calls from the exchange
 
     def respond(self, head: ResponseHead) -> None:
+        """Write a response head."""
         turn = self._turn
         assert turn is not None
         lines = [STATUS_LINES.get(head.status) or b"HTTP/1.1 %d \r\n" % head.status]
@@ -263,12 +280,13 @@ class Http1Downstream(Http1Connection):
     def _switch(self, exchange: HttpExchange) -> None:
         self._is_raw, rest, self._rest = True, self._rest, b""
         self.flush()
-        self.resume_reading()  # before anything is written: it may be too much
+        self.resume_reading()  # before writing, which may pause reading again
         if rest:
             exchange.take_body(rest)
             exchange.flush_request()
 
     def end(self, trailers: Fields) -> None:
+        """Finish the response, then start the next request or close the connection."""
         self._end_body(trailers)
         if self._is_raw:
             return
@@ -278,10 +296,10 @@ class Http1Downstream(Http1Connection):
             self._leave(has_all=turn is None or (turn is not self._incoming and turn.refusal is None))
             return
         if not self._is_held:
-            self.resume_reading()  # what came of the body before anybody took it
+            self.resume_reading()  # reading may have been paused for a buffered body
         self._next()
-        if self._is_switching:  # the service did not want to
-            # In a turn of its own: the rest may be many requests like this one.
+        if self._is_switching:  # the service declined the upgrade
+            # Defer to avoid deep recursion: the remaining bytes may hold many such requests.
             asyncio.get_running_loop().call_soon(self._go_on)
 
     def _go_on(self) -> None:
@@ -291,7 +309,7 @@ class Http1Downstream(Http1Connection):
             self.data_received(rest)
 
     def _next(self) -> None:
-        if self._waiting and not self._is_full:  # else nobody would hold up the next response
+        if self._waiting and not self._is_full:  # otherwise the next response would get no backpressure
             turn = self._turn = self._waiting.popleft()
             if turn.refusal is None:
                 turn.exchange.start()
@@ -300,7 +318,7 @@ class Http1Downstream(Http1Connection):
         self._hold(bool(self._waiting))
 
     def _hold(self, is_held: bool) -> None:
-        """While requests wait."""
+        """Pause reading while pipelined requests are queued."""
         if is_held != self._is_held:
             self._is_held = is_held
             if is_held:
@@ -309,7 +327,10 @@ class Http1Downstream(Http1Connection):
                 self.resume_reading()
 
     def _leave(self, *, has_all: bool) -> None:
-        """`has_all`: nothing more is to come from the client. It asks elsewhere for what it has no answer to."""
+        """Close the connection, lingering unless `has_all` says that the client has nothing more to send.
+
+        The client retries unanswered requests on another connection.
+        """
         self._waiting.clear()
         if self.transport is None:
             return
@@ -321,17 +342,20 @@ class Http1Downstream(Http1Connection):
         if self.transport.can_write_eof() and not self.transport.is_closing():
             self.transport.write_eof()
 
-    # Now and then
+    # Periodic work
 
     def close_if_idle(self) -> None:
-        """A new connection gets a moment for its first request: browsers retry only where a kept one ends."""
+        """Close the connection if no request is in progress.
+
+        A new connection gets a grace period for its first request, because browsers retry only on reused connections.
+        """
         if self._is_new:
             self._until = min(self._until, time.monotonic() + limits.LINGER_S)
         elif self._turn is None and not self._quiet_bytes and self.transport is not None:
             self.close()
 
     def tick(self, now: float) -> None:
-        """To be called every second or so."""
+        """Enforce the connection's timeouts. Call about once a second."""
         if self.transport is None:
             return
         turn = self._turn
@@ -343,16 +367,16 @@ class Http1Downstream(Http1Connection):
                 self._refuse(OwnReply(408, "the head of the request did not end in time"))
                 self._next()
             elif self.transport.is_closing():
-                self.reset()  # it does not take the rest of its response
+                self.reset()  # the client is not reading the rest of its response
             else:
                 self.close()
 
     def _look_at(self, turn: _Turn, now: float) -> None:
-        """Whether it is the client who keeps all waiting."""
+        """Time out a client that has stalled while sending the request or reading the response."""
         assert self.transport is not None
         unsent_bytes = self.transport.get_write_buffer_size()
-        is_clients_turn = unsent_bytes > 0 or (turn is self._incoming and not self._is_paused)
-        if self._has_moved or not is_clients_turn or unsent_bytes < self._unsent_bytes:
+        is_waiting_for_client = unsent_bytes > 0 or (turn is self._incoming and not self._is_paused)
+        if self._has_moved or not is_waiting_for_client or unsent_bytes < self._unsent_bytes:
             self._still_since = now
         elif now > self._still_since + limits.STILL_MAX_S:
             if turn is self._incoming:

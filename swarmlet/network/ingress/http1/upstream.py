@@ -1,4 +1,4 @@
-"""A connection to a task by HTTP/1.1: one request after the other, while both ends agree where each of them ends."""
+"""An HTTP/1.1 connection to a task, reused for further requests as long as message framing is unambiguous."""
 
 from typing import TYPE_CHECKING
 
@@ -23,12 +23,14 @@ if TYPE_CHECKING:
     from swarmlet.network.ingress.pools import TaskPool
 
 HEAD_BYTES_MAX = 256 << 10
-"""Of a response: as much as browsers take."""
+"""Maximum size of a response head, the same as in browsers."""
 WITH_LENGTH = frozenset({b"POST", b"PUT", b"PATCH"})
-"""Servers expect to be told of an empty body, too (RFC 9110, 8.6)."""
+"""Methods for which servers expect Content-Length even with an empty body (RFC 9110, 8.6)."""
 
 
 class Http1Upstream(TaskConnection, Http1Connection):
+    """The client side of an HTTP/1.1 connection to a task."""
+
     def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
         super().__init__(pool, load, grant, greeting)
         self._exchange: HttpExchange | None = None
@@ -37,17 +39,19 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._trailers: Fields = []
         self._apart: Apart = {}
         self._is_asked = self._is_final = self._is_over = False
-        """All of the request is sent; the response has begun, and is complete."""
+        """The request is fully sent; the final response has started; the response is complete."""
         self._is_reusable = self._is_ended_by_close = False
         self._quiet_bytes = 0
-        """That came since something was complete."""
+        """Bytes received since the parser last completed an element."""
 
     def upstream(self) -> "Http1Upstream":
+        """Return this connection, since HTTP/1 has no streams."""
         return self
 
-    # What the exchange says
+    # Calls from the exchange
 
     def ask(self, exchange: "HttpExchange", head: RequestHead) -> None:
+        """Write a request head."""
         self._exchange = exchange
         self.load.active += 1
         self._is_asked = self._is_final = self._is_over = False
@@ -68,14 +72,17 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._leaving.append(b"".join(lines))
 
     def end(self, trailers: Fields) -> None:
+        """Finish the request, with optional trailers."""
         self._is_asked = True
         self._end_body(trailers)
 
     def reset(self) -> None:
+        """Detach the exchange and abort the connection."""
         self._leave()
         super().reset()
 
     def close(self) -> None:
+        """Detach the exchange and close the connection."""
         self._leave()
         super().close()
 
@@ -85,12 +92,13 @@ class Http1Upstream(TaskConnection, Http1Connection):
             self.load.active -= 1
         return exchange
 
-    # What the task says
+    # Events from the task
 
     def data_received(self, data: bytes) -> None:
+        """Parse received bytes, or relay them after an upgrade."""
         exchange = self._exchange
         if exchange is None:
-            super().reset()  # nobody has asked
+            super().reset()  # unsolicited data
             return
         if self._is_raw:
             exchange.take_response_body(data)
@@ -109,9 +117,9 @@ class Http1Upstream(TaskConnection, Http1Connection):
             if len(rest := data[upgrade.args[0] :]):
                 exchange.take_response_body(rest)
         except HttpParserError as error:
-            reply_to(error)  # which logs what should not happen
+            reply_to(error)  # called only to log unexpected exceptions
             if self._is_over:
-                self._is_reusable = False  # it says more than it was asked
+                self._is_reusable = False  # extra data after the response
             else:
                 self._fail(exchange)
         else:
@@ -124,18 +132,21 @@ class Http1Upstream(TaskConnection, Http1Connection):
             exchange.upstream_lost(NotUnderstood("its response is no HTTP/1.1"))
 
     def on_message_begin(self) -> None:
+        """Reject a second response to the same request."""
         if self._is_over:
             raise NotUnderstood("a response too many")
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        """Collect a response header."""
         lowered = name.lower()
         if lowered in RESPONSE_APART:
-            known = self._apart.get(lowered)
-            self._apart[lowered] = value if known is None else known + b", " + value
+            previous = self._apart.get(lowered)
+            self._apart[lowered] = value if previous is None else previous + b", " + value
         else:
             self._fields.append((name, value))
 
     def on_headers_complete(self) -> None:
+        """Validate the response head and pass it to the exchange."""
         exchange = self._exchange
         if exchange is None:
             raise NotUnderstood("nobody wants it any more")
@@ -150,22 +161,24 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._is_ended_by_close = head.body_bytes == UNKNOWN and b"transfer-encoding" not in apart
         exchange.take_response(head)
         if self._is_final and exchange.request.method == b"HEAD":
-            # llhttp can't be told what was asked: it would wait for a body.
+            # llhttp does not know that the method was HEAD, and would wait for a body.
             self._is_over, self._parser = True, HttpResponseParser(self)
 
     def on_body(self, data: bytes) -> None:
+        """Pass a chunk of the response body to the exchange."""
         self._quiet_bytes = 0
         if self._exchange is None or self._is_over:
             raise NotUnderstood("a body too many")
         self._exchange.take_response_body(data)
 
     def on_message_complete(self) -> None:
+        """Record the end of a response and its trailers."""
         self._is_over = self._is_final and not self._is_raw
         self._trailers, self._fields, self._apart = self._fields, [], {}
 
     def _end_response(self) -> None:
         exchange = self._leave()
-        self.resume_reading()  # its client may have had enough with the last piece
+        self.resume_reading()  # the last chunk may have triggered backpressure
         if self._is_reusable and self._is_asked:
             self._pool.keep(self)
         else:
@@ -174,6 +187,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
             exchange.end_response(self._trailers)
 
     def eof_received(self) -> bool:
+        """Forward a half-close on an upgraded connection, and close the connection otherwise."""
         self._has_ended_there = True
         if not self._is_raw or self._exchange is None:
             return False
@@ -181,14 +195,17 @@ class Http1Upstream(TaskConnection, Http1Connection):
         return not self._has_ended_here
 
     def pause_writing(self) -> None:
+        """Apply backpressure to the request body."""
         if self._exchange is not None:
             self._exchange.hold_request(is_full=True)
 
     def resume_writing(self) -> None:
+        """Release backpressure on the request body."""
         if self._exchange is not None:
             self._exchange.hold_request(is_full=False)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Finish a response that is delimited by close, or report the failure to the exchange."""
         super().connection_lost(exc)
         exchange = self._leave()
         if exchange is None:
@@ -202,7 +219,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
 
 def response_head(status: int, fields: Fields, apart: Apart) -> ResponseHead:
-    """Raises `NotUnderstood`."""
+    """Validate a parsed response and build its head. Raises `NotUnderstood`."""
     if status < 100:
         raise NotUnderstood("a status that HTTP has not")
     if apart.get(b"transfer-encoding", b"chunked").lower() != b"chunked":

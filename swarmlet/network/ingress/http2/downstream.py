@@ -1,10 +1,9 @@
-"""A client's connection by HTTP/2: many requests at once, each an exchange of its own.
+"""A client connection over HTTP/2, with one exchange per concurrent stream.
 
-Rules:
-- A stream costs the account as much as a client of HTTP/1: it can hold as much memory.
-- A request starts when all frames that came with it are handled. No task hears of a stream that is reset at once.
-- A connection ends by GOAWAY. Its streams finish, and the client knows which requests it has to send elsewhere.
-- A call of gRPC may be silent for as long as it likes. Other requests have to go on with their bodies.
+- A stream is charged to the descriptor budget like an HTTP/1 client, because it can hold as much memory.
+- A request starts after all frames received with it are handled, so streams that are reset at once never reach a task.
+- Connections end with GOAWAY. Open streams finish, and the client knows which requests to retry.
+- gRPC calls may be idle indefinitely. Other requests must keep sending their bodies.
 """
 
 import asyncio
@@ -30,22 +29,25 @@ if TYPE_CHECKING:
     from swarmlet.network.ingress.port import IngressPort
 
 SLICE_BYTES, TURN_MAX_S = 4_096, 0.005
-"""One read can bring 25,000 frames. Other clients get their turn between its slices."""
+"""One read can contain 25,000 frames, so it is handled in slices with other clients served in between."""
 ALL_READ = b"all read"
 UNSENT_BYTES_MAX = 4 << 20
-"""Streams stop writing long before. A client gets beyond it only by asking for answers to frames and reading none."""
+"""Write buffer limit. Streams pause far earlier, so only a client that ignores control replies reaches it."""
 
 
 class Http2Downstream(Http2Connection["ClientStream"]):
+    """The server side of an HTTP/2 client connection."""
+
     def __init__(self, port: "IngressPort", peer: Asker) -> None:
         super().__init__()
         self.framing = Framing(is_client=False)
         self.port, self.peer = port, peer
         self._is_leaving, self._unread = False, b""
         self._until = time.monotonic() + limits.HEAD_WITHIN_S
-        """While there is no stream."""
+        """The deadline that applies while there is no stream."""
 
     def data_received(self, data: bytes) -> None:
+        """Buffer received bytes and handle them in time-limited slices."""
         is_waiting, self._unread = bool(self._unread), self._unread + data
         if not is_waiting:
             self._read_some()
@@ -87,23 +89,25 @@ class Http2Downstream(Http2Connection["ClientStream"]):
 
     def _refuse(self, stream_id: int, code: ErrorCodes) -> None:
         self.framing.earn(-RESET_COSTS)
-        with suppress(NoSuchStreamError):  # the client has reset it already
+        with suppress(NoSuchStreamError):  # the client has already reset the stream
             self.framing.reset_stream(stream_id, code)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all streams and notify the port."""
         super().connection_lost(exc)
         self.port.lost(self)
 
     def restart_idle_time(self) -> None:
+        """Restart the idle timeout, and send the final ping once a draining connection is empty."""
         self._until = time.monotonic() + limits.IDLE_MAX_S
         if self._is_leaving and not self.streams:
-            # A client that still reads sends WINDOW_UPDATE. A closed socket would answer that by a reset.
+            # A client that is still reading sends WINDOW_UPDATE, to which a closed socket would respond with a reset.
             with suppress(ProtocolError):  # the connection has failed
                 self.framing.ping(ALL_READ)
             self.send()
 
     def close_if_idle(self) -> None:
-        """Or as soon as it is."""
+        """Send GOAWAY, and close the connection once its streams have finished."""
         if not self._is_leaving:
             self._is_leaving = True
             self.framing.go_away()
@@ -111,21 +115,23 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             self.send()
 
     def tick(self, now: float) -> None:
-        """To be called every second or so."""
+        """Enforce timeouts and replenish the flood protection credit. Call about once a second."""
         if self.transport is None:
             return
         self.framing.earn(CREDIT_A_SECOND)
         for stream in list(self.streams.values()):
             stream.tick(now)
-        is_over = not self.streams and now > self._until
-        was_told = self._is_leaving or self.transport.is_closing()
-        if (is_over and was_told) or self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+        is_expired = not self.streams and now > self._until
+        is_closing = self._is_leaving or self.transport.is_closing()
+        if (is_expired and is_closing) or self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
             self.reset()
-        elif is_over:
+        elif is_expired:
             self.close_if_idle()
 
 
 class ClientStream(Http2Stream):
+    """An HTTP/2 stream that carries one client request."""
+
     def __init__(
         self, connection: Http2Downstream, stream_id: int, grant: Grant, head: RequestHead, refusal: OwnReply | None
     ) -> None:
@@ -137,12 +143,15 @@ class ClientStream(Http2Stream):
         self._progress, self._still_since = (0, 0), self._exchange.begun_at
 
     def respond(self, head: ResponseHead) -> None:
+        """Queue a response head."""
         self.queue.append(response_block(head))
 
     def reset(self, code: ErrorCodes = ErrorCodes.INTERNAL_ERROR) -> None:
+        """Reset the stream, by default with INTERNAL_ERROR."""
         super().reset(code)
 
     def tick(self, now: float) -> None:
+        """Enforce the stream's response, stall and linger timeouts."""
         exchange = self._exchange
         exchange.tick(now)
         owes_body = not (self._has_ended_there or self._is_paused or self._is_grpc())
@@ -161,7 +170,7 @@ class ClientStream(Http2Stream):
         return self._exchange.wants_http2 and self._exchange.request.get(b"content-type").startswith(GRPC)
 
     def _take_head(self, event: events.Event) -> None:
-        """The stream was made from it."""
+        """Do nothing, because the stream was created from its head."""
 
     def _take_body(self, data: bytes) -> None:
         self._exchange.take_body(data)
@@ -172,6 +181,7 @@ class ClientStream(Http2Stream):
             self.close()
 
     def pass_on(self) -> None:
+        """Start the exchange on the first call, and flush request data on later calls."""
         has_started, self._has_started = self._has_started, True
         if has_started:
             self._exchange.flush_request()
@@ -187,7 +197,7 @@ class ClientStream(Http2Stream):
         if self._has_ended_there:
             self.close()
         else:
-            # RFC 9113, 8.1 allows a reset at once, but curl then drops the response.
+            # RFC 9113, 8.1 allows an immediate reset, but curl then discards the response.
             self._lingers_until = time.monotonic() + limits.LINGER_S
             self.resume_reading()
 

@@ -1,10 +1,10 @@
-"""`h2`'s state machine, with what a proxy misses in it. Pure.
+"""The `h2` state machine, extended with the behavior that a proxy needs. No I/O.
 
-- GOAWAY lets streams under way finish (RFC 9113, 6.8). `h2` refuses every frame after it.
-- Frames that carry no message cost credit, which messages and time earn. That ends floods of PING, SETTINGS, PRIORITY
-  and empty frames (CVE-2019-9512 to 9518), and of streams that either end resets (CVE-2023-44487, CVE-2025-8671).
-- A frame or a header block that never ends is refused early. `h2` would collect 16 MB of it.
-- One stream too many, or a body of the wrong length, costs that stream alone. `h2` ends the connection for them.
+- In-flight streams can finish after GOAWAY (RFC 9113, 6.8), whereas `h2` rejects all later frames.
+- Frames without payload cost credit, which is earned by messages and over time. This stops floods of PING, SETTINGS,
+  PRIORITY and empty frames (CVE-2019-9512 to 9518), and of stream resets (CVE-2023-44487, CVE-2025-8671).
+- An endless frame or header block is rejected early, whereas `h2` would buffer 16 MB of it.
+- An excess stream or a body of the wrong length fails only that stream, whereas `h2` closes the connection.
 """
 
 from typing import Any
@@ -22,16 +22,16 @@ from swarmlet.network.ingress import limits
 
 CREDIT_AT_FIRST, CREDIT_MAX, CREDIT_A_SECOND = 2_000, 20_000, 400
 RESET_COSTS = 8
-"""A browser that leaves a page resets a hundred streams at once."""
+"""Credit per stream reset. A browser that leaves a page resets a hundred streams at once."""
 FRAME_EARNS = 3
-"""A peer may answer each frame of ours with two WINDOW_UPDATE and a PING."""
+"""Credit per sent frame, to which a peer may respond with two WINDOW_UPDATE frames and a PING."""
 CONNECTION_WINDOW_BYTES = 1 << 30
-"""The streams' own windows limit memory. With this one no stream that waits holds up another."""
+"""Large enough that no stalled stream blocks another. The stream windows limit memory."""
 TABLE_BYTES_MAX = 4_096
 
 
 class _FrugalEncoder(Encoder):
-    """Huffman codes take seconds for one long value, and a peer may offer a table of 4 GB."""
+    """An HPACK encoder without Huffman coding, which can take seconds, and with a cap on the 4 GB table size."""
 
     def encode(self, headers: Any, huffman: bool = False) -> bytes:
         if self.table_size_changes:
@@ -42,10 +42,12 @@ class _FrugalEncoder(Encoder):
 
 
 class Framing(H2Connection):
+    """An HTTP/2 connection state machine with graceful shutdown and flood protection."""
+
     MAX_CLOSED_STREAMS = 1_024
 
     def __init__(self, *, is_client: bool) -> None:
-        # `messages` checks fields: a bad one then costs its stream, and not the connection.
+        # `messages` validates headers, so that a bad one fails its stream and not the connection.
         super().__init__(H2Configuration(is_client, validate_inbound_headers=False, validate_outbound_headers=False))
         self.local_settings = Settings(
             is_client,
@@ -62,7 +64,10 @@ class Framing(H2Connection):
         self.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
 
     def receive(self, data: bytes) -> list[Event]:
-        """Raises `h2.exceptions.ProtocolError`; `data_to_send` then has the GOAWAY."""
+        """Parse received bytes into events.
+
+        Raises `h2.exceptions.ProtocolError`, after which `data_to_send` contains the GOAWAY.
+        """
         self._unframed_bytes += len(data)
         events = self.receive_data(data)
         if self._unframed_bytes > 2 * limits.HEAD_BYTES_MAX:
@@ -71,19 +76,21 @@ class Framing(H2Connection):
         return events
 
     def earn(self, credit: int) -> None:
+        """Add to the flood protection credit, or subtract if `credit` is negative."""
         self._credit = min(self._credit + credit, CREDIT_MAX)
 
     def go_away(self) -> None:
-        """Tells the peer to open no further stream."""
+        """Queue a GOAWAY frame, which tells the peer to open no more streams."""
         self._prepare_for_sending([GoAwayFrame(last_stream_id=self.highest_inbound_stream_id)])
 
     @property
     def open_inbound_streams(self) -> int:
-        return min(super().open_inbound_streams, limits.STREAMS_MAX - 1)  # `downstream` refuses the others
+        """The number of open inbound streams, capped so that `h2` never enforces the limit itself."""
+        return min(super().open_inbound_streams, limits.STREAMS_MAX - 1)  # `downstream` refuses excess streams
 
     def _begin_new_stream(self, stream_id: int, allowed_ids: AllowedStreamIDs) -> H2Stream:
         stream = super()._begin_new_stream(stream_id, allowed_ids)
-        vars(stream)["_track_content_length"] = lambda *_: None  # `streams` does that
+        vars(stream)["_track_content_length"] = lambda *_: None  # `streams` checks the length
         return stream
 
     def _receive_frame(self, frame: Frame) -> list[Event]:

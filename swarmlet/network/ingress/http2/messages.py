@@ -1,7 +1,7 @@
-"""Header blocks of HTTP/2 to heads and back (RFC 9113, 8). Pure.
+"""Conversion between HTTP/2 header blocks and request or response heads (RFC 9113, 8). No I/O.
 
-A header block can hold any byte, and the other side may speak HTTP/1, where a line feed begins a new field and a space
-ends the method. So every name and value has to be one that HTTP/1 allows (8.2.1).
+A header block can contain any byte, but the other side may use HTTP/1, where line feeds and spaces are delimiters.
+Every name and value must therefore be valid in HTTP/1 (8.2.1).
 """
 
 import re
@@ -31,11 +31,14 @@ OF_REQUESTS = frozenset({b":method", b":scheme", b":authority", b":path"})
 
 
 class MalformedMessage(SwarmletError):
-    """Its stream is reset (RFC 9113, 8.1.1)."""
+    """An invalid HTTP/2 message, which resets its stream (RFC 9113, 8.1.1)."""
 
 
 def read_request(block: Block, *, has_ended: bool) -> RequestHead:
-    """`has_ended`: no body follows. Raises `MalformedMessage` and `OwnReply`."""
+    """Parse a request header block. `has_ended` means that no body follows.
+
+    Raises `MalformedMessage` and `OwnReply`.
+    """
     pseudo, fields, apart = _split(block, OF_REQUESTS, REQUEST_APART)
     method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
     is_whole = pseudo.get(b":scheme") in (b"http", b"https") and (target[:1] == b"/" or target == b"*")
@@ -50,7 +53,7 @@ def read_request(block: Block, *, has_ended: bool) -> RequestHead:
 
 
 def read_response(block: Block) -> ResponseHead:
-    """Raises `MalformedMessage`."""
+    """Parse a response header block. Raises `MalformedMessage`."""
     pseudo, fields, apart = _split(block, (b":status",), RESPONSE_APART)
     if not STATUS.fullmatch(status := pseudo.get(b":status", b"")):
         raise MalformedMessage("a response needs a status")
@@ -58,11 +61,12 @@ def read_response(block: Block) -> ResponseHead:
 
 
 def read_trailers(block: Block) -> Fields:
-    """Raises `MalformedMessage`."""
+    """Parse a trailer block. Raises `MalformedMessage`."""
     return _split(block, (), REQUEST_APART)[1]
 
 
 def request_block(head: RequestHead) -> Fields:
+    """Convert a request head to an HTTP/2 header block."""
     target = head.path + head.query
     block = [(b":method", head.method), (b":scheme", b"http"), (b":authority", head.authority), (b":path", target)]
     if head.body_bytes > 0:
@@ -75,6 +79,7 @@ def request_block(head: RequestHead) -> Fields:
 
 
 def response_block(head: ResponseHead) -> Fields:
+    """Convert a response head to an HTTP/2 header block."""
     block = [(b":status", b"%d" % head.status), *head.fields]
     if head.is_final:
         block.append((b"date", head.date))
@@ -84,25 +89,25 @@ def response_block(head: ResponseHead) -> Fields:
 
 
 def _split(
-    block: Block, pseudo_names: Collection[bytes], apart_names: Collection[bytes]
+    block: Block, pseudo_names: Collection[bytes], control_names: Collection[bytes]
 ) -> tuple[Apart, Fields, Apart]:
-    """Pseudo-header fields, fields for the other end, and fields that the ingress reads. Raises `MalformedMessage`."""
+    """Split a block into pseudo-headers, end-to-end headers and control headers. Raises `MalformedMessage`."""
     pseudo: Apart = {}
     fields: Fields = []
-    apart: Apart = {}
+    control: Apart = {}
     for name, value in block:
         if not NAME.fullmatch(name) or CONTROL.search(value):
             raise MalformedMessage("a field has a character that HTTP does not allow")
         if name[:1] == b":":
-            if name not in pseudo_names or name in pseudo or fields or apart:
+            if name not in pseudo_names or name in pseudo or fields or control:
                 raise MalformedMessage("a pseudo-header field is unknown, repeated or late")
             pseudo[name] = value
         elif name in OF_CONNECTION and (name, value.lower()) != (b"te", b"trailers"):
             raise MalformedMessage("a field belongs to a connection of HTTP/1")
-        elif name in apart_names:
-            apart[name] = apart[name] + b", " + value if name in apart else value
+        elif name in control_names:
+            control[name] = control[name] + b", " + value if name in control else value
         else:
             fields.append((name, value))
-    if not LENGTH.fullmatch(apart.get(b"content-length", b"0")):
+    if not LENGTH.fullmatch(control.get(b"content-length", b"0")):
         raise MalformedMessage("a length is no number")
-    return pseudo, fields, apart
+    return pseudo, fields, control

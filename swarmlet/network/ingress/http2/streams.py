@@ -1,11 +1,10 @@
-"""Streams of HTTP/2 and their flow control (RFC 9113, 5), towards clients and towards tasks alike.
+"""HTTP/2 streams and flow control (RFC 9113, 5), shared by client and task connections.
 
-Rules:
-- A stream queues what its window or the socket can't take, and holds up its exchange while anything is queued.
-- A stream that is paused opens its window no further. The connection is still read, so other streams go on.
-- The last frame of a message ends its stream: gRPC tells an error by a head that does so.
-- A body has the length that its head announced. `h2` does not check that where a header block ends the stream, and a
-  task that speaks HTTP/1 would take the next client's request for the rest.
+- A stream queues data that its window or the socket cannot accept, and applies backpressure while data is queued.
+- A paused stream stops extending its window. The connection is still read, so other streams continue.
+- The last frame of a message carries END_STREAM, because gRPC signals errors with a head that ends the stream.
+- A body must have its declared length. `h2` does not check this if a header block ends the stream, and an HTTP/1 task
+  would read the next client's request as the rest of the body.
 """
 
 from abc import ABC, abstractmethod
@@ -23,21 +22,24 @@ from swarmlet.network.ingress.http2.framing import FRAME_EARNS, Framing
 from swarmlet.network.ingress.http2.messages import MalformedMessage, read_trailers
 
 SMALL_BYTES = 1_024
-"""Smaller pieces are joined in the queue: each costs 400 bytes there."""
+"""Smaller chunks are coalesced, because each queue entry has 400 bytes of overhead."""
 
 S = TypeVar("S", bound="Http2Stream")
 
 
 class Http2Connection(HttpConnection, Generic[S]):
+    """Base class for HTTP/2 connections, which dispatches frames to streams."""
+
     framing: Framing
 
     def __init__(self) -> None:
         super().__init__()
         self.streams: dict[int, S] = {}
         self.is_full = False
-        """The socket takes no more."""
+        """True while the socket's write buffer is full."""
 
     def data_received(self, data: bytes) -> None:
+        """Parse received frames and dispatch their events to the streams."""
         try:
             received = self.framing.receive(data)
         except ProtocolError as error:
@@ -45,7 +47,7 @@ class Http2Connection(HttpConnection, Generic[S]):
             self.close()
             self._lose_streams(error)
             return
-        heard: dict[S, None] = {}
+        updated_streams: dict[S, None] = {}
         may_send_more = False
         for event in received:
             self._hear(event)
@@ -53,10 +55,10 @@ class Http2Connection(HttpConnection, Generic[S]):
                 may_send_more = True
             elif (stream := self.streams.get(getattr(event, "stream_id", 0))) is not None:
                 stream.receive(event)
-                heard[stream] = None
+                updated_streams[stream] = None
             elif isinstance(event, events.DataReceived):
                 self.framing.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
-        for stream in heard:
+        for stream in updated_streams:
             if not stream.is_closed:
                 stream.pass_on()
         if may_send_more:
@@ -64,27 +66,34 @@ class Http2Connection(HttpConnection, Generic[S]):
         self.send()
 
     def _hear(self, event: events.Event) -> None:
-        """Sees each event before its stream does."""
+        """Handle an event before it is dispatched to its stream."""
 
     def send(self) -> None:
+        """Write all pending frames to the socket."""
         data = self.framing.data_to_send()
         if data and self.transport is not None and not self.transport.is_closing():
             self.transport.write(data)
 
     def pause_writing(self) -> None:
+        """Stop streams from sending."""
         self.is_full = True
 
     def resume_writing(self) -> None:
+        """Send the data that streams have queued."""
         self.is_full = False
         self._flush_streams()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all open streams."""
         self.transport = None
         self._lose_streams(exc)
 
     def _flush_streams(self) -> None:
-        """The stream that has sent least goes first: a download does not hold up a page."""
-        for stream in sorted((each for each in self.streams.values() if each.queue), key=lambda each: each.frames):
+        """Flush the streams that have sent least first, so that a download does not delay a page."""
+        for stream in sorted(
+            (candidate for candidate in self.streams.values() if candidate.queue),
+            key=lambda candidate: candidate.frames,
+        ):
             stream.flush()
 
     def _lose_streams(self, error: Exception | None) -> None:
@@ -93,34 +102,37 @@ class Http2Connection(HttpConnection, Generic[S]):
 
 
 class Http2Stream(ABC):
-    """One side of an exchange (`exchange.Side`)."""
+    """Base class for an HTTP/2 stream as one side of an exchange (`exchange.Side`)."""
 
     def __init__(self, connection: "Http2Connection[S]", stream_id: int) -> None:
         self._wire, self._framing, self.id = connection, connection.framing, stream_id
         self.queue: deque[Fields | memoryview] = deque()
-        """Header blocks and pieces of the body, to be sent."""
+        """Header blocks and body chunks waiting to be sent."""
         self.frames = 0
-        """That were sent."""
+        """Number of frames sent."""
         self.is_closed = self._is_paused = self._is_holding = False
         self._has_ended_here = self._has_ended_there = False
         self._announced_bytes, self._body_bytes, self._unacknowledged_bytes = UNKNOWN, 0, 0
         self._trailers: Fields = []
 
-    # What the exchange says
+    # Calls from the exchange
 
     def write(self, data: bytes) -> None:
+        """Queue body data."""
         if self.queue and isinstance(last := self.queue[-1], memoryview) and len(last) < SMALL_BYTES:
             self.queue[-1] = memoryview(bytes(last) + data)
         else:
             self.queue.append(memoryview(data))
 
     def end(self, trailers: Fields) -> None:
+        """Queue the end of the message, with optional trailers, and flush."""
         self._has_ended_here = True
         if trailers or not self.queue:
             self.queue.append(trailers or memoryview(b""))
         self.flush()
 
     def flush(self) -> None:
+        """Send as much queued data as flow control allows, and update backpressure."""
         if self.is_closed:
             return
         try:
@@ -128,7 +140,7 @@ class Http2Stream(ABC):
                 self.frames += 1
                 self._framing.earn(FRAME_EARNS)
         except NoSuchStreamError:
-            return  # the peer has reset it, and that event is about to be handled
+            return  # the peer has reset the stream, and that event is about to be handled
         if self._has_ended_here and not self.queue:
             self._sent_all()
         elif self._is_holding != bool(self.queue):
@@ -137,7 +149,7 @@ class Http2Stream(ABC):
         self._wire.send()
 
     def _send_frame(self) -> bool:
-        """False: the window is shut."""
+        """Send the next queued frame. Returns False if the flow control window is exhausted."""
         first, is_last = self.queue[0], self._has_ended_here and len(self.queue) == 1
         if isinstance(first, list):
             self._send_block(first, is_last)
@@ -156,34 +168,39 @@ class Http2Stream(ABC):
 
     def _send_block(self, block: Fields, is_last: bool) -> None:
         if self.frames or not self._framing.config.client_side:
-            self._framing.local_flow_control_window(self.id)  # raises where `send_headers` would open it anew
+            self._framing.local_flow_control_window(self.id)  # raises if closed, where `send_headers` would reopen it
         self._framing.send_headers(self.id, block, end_stream=is_last)
 
     def pause_reading(self) -> None:
+        """Stop extending the stream's receive window."""
         self._is_paused = True
 
     def resume_reading(self) -> None:
+        """Acknowledge received data, so that the peer can send more."""
         self._is_paused = False
         self._acknowledge()
         self._wire.send()
 
     def close(self) -> None:
+        """Close the stream without an error."""
         self.reset(ErrorCodes.NO_ERROR)
 
     def reset(self, code: ErrorCodes = ErrorCodes.CANCEL) -> None:
+        """Reset the stream and discard its queued data."""
         if self.is_closed:
             return
         self.is_closed = True
         self.queue.clear()
         del self._wire.streams[self.id]
-        with suppress(ProtocolError):  # the stream or the connection has ended already
+        with suppress(ProtocolError):  # the stream or the connection has already ended
             self._framing.reset_stream(self.id, code)
         self.resume_reading()
         self._closed()
 
-    # What the peer says
+    # Events from the peer
 
     def receive(self, event: events.Event) -> None:
+        """Handle an `h2` event for this stream."""
         try:
             match event:
                 case events.DataReceived():
@@ -207,7 +224,7 @@ class Http2Stream(ABC):
         self._unacknowledged_bytes += event.flow_controlled_length
         if UNKNOWN != self._announced_bytes < self._body_bytes:
             raise MalformedMessage("a body is longer than announced")
-        if event.data:  # an empty chunk would end a body of HTTP/1
+        if event.data:  # an empty chunk would terminate an HTTP/1 body
             self._take_body(event.data)
         if not self._is_paused:
             self._acknowledge()
@@ -218,15 +235,16 @@ class Http2Stream(ABC):
             self._framing.acknowledge_received_data(size_bytes, self.id)
 
     def fail(self, error: Exception | None) -> None:
+        """Reset the stream and report the error to its exchange."""
         if not self.is_closed:
             self.reset(ErrorCodes.PROTOCOL_ERROR)
             self._lost(error)
 
-    # What differs between a client's stream and a task's
+    # Hooks for client and task streams
 
     @abstractmethod
     def _take_head(self, event: events.Event) -> None:
-        """Passes over events that bring no head. Raises `MalformedMessage`."""
+        """Handle a head event and ignore other events. Raises `MalformedMessage`."""
 
     @abstractmethod
     def _take_body(self, data: bytes) -> None: ...
@@ -236,7 +254,7 @@ class Http2Stream(ABC):
 
     @abstractmethod
     def pass_on(self) -> None:
-        """All frames that have arrived were handled."""
+        """Forward the received data after a batch of frames has been handled."""
 
     @abstractmethod
     def _hold(self, is_full: bool) -> None: ...
@@ -249,4 +267,4 @@ class Http2Stream(ABC):
 
     @abstractmethod
     def _closed(self) -> None:
-        """Called once, however the stream ends."""
+        """Clean up. Called exactly once, however the stream ends."""

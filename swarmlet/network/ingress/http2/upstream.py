@@ -1,7 +1,7 @@
-"""A connection to a task by HTTP/2 without TLS (RFC 9113, 3.3), as servers of gRPC want it.
+"""A cleartext HTTP/2 (h2c) connection to a task, as gRPC servers expect (RFC 9113, 3.3).
 
-It carries one stream at a time, as nginx's do. So the balancer counts requests as it does for HTTP/1, and a client that
-makes a task end a connection harms no other client.
+Like nginx, it carries one stream at a time. The load balancer can then count requests as for HTTP/1, and a client that
+makes a task close the connection affects no other client.
 """
 
 from typing import TYPE_CHECKING
@@ -22,39 +22,44 @@ if TYPE_CHECKING:
     from swarmlet.network.ingress.pools import TaskPool
 
 REPLAYED_BYTES_MAX = 64 << 10
-"""A body up to this size is kept, for another task where this one refuses the stream (RFC 9113, 8.7)."""
+"""Bodies up to this size are kept for a retry if the task refuses the stream (RFC 9113, 8.7)."""
 STREAM_ID_MAX = 1 << 30
-"""Half of what a connection has."""
+"""Half of a connection's stream ID space."""
 
 
 class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
+    """The client side of an h2c connection to a task."""
+
     def __init__(self, pool: "TaskPool", load: EndpointLoad, grant: Grant, greeting: bytes) -> None:
         super().__init__(pool, load, grant, greeting)
         self.framing = Framing(is_client=True)
         self._is_leaving = self._has_spoken = False
 
     def upstream(self) -> "TaskStream":
+        """Open a stream for the next request."""
         stream = TaskStream(self, self.framing.get_next_available_stream_id())
         self.streams[stream.id] = stream
         return stream
 
     def data_received(self, data: bytes) -> None:
+        """Handle received frames, or reset the connection if the task responds in HTTP/1."""
         if not self._has_spoken and data.startswith(b"HTTP/1"):
-            self.reset()  # `h2` would read these letters as the length of a frame, and wait for it
+            self.reset()  # `h2` would read these bytes as a frame length and wait for the frame
         else:
             super().data_received(data)
 
     def _hear(self, event: events.Event) -> None:
         self._has_spoken = True
-        self.framing.earn(CREDIT_MAX)  # a task may ping a silent stream for weeks
+        self.framing.earn(CREDIT_MAX)  # a task may ping an idle stream for weeks
         if isinstance(event, events.ConnectionTerminated):
             self._is_leaving = True
             if not self.streams:
                 self.close()
-        for stream in [each for each in self.streams.values() if _refuses(event, each.id)]:
+        for stream in [candidate for candidate in self.streams.values() if _refuses(event, candidate.id)]:
             stream.fail(ConnectionRefusedError("the task has not begun with the request"))
 
     def stream_closed(self, *, is_answered: bool) -> None:
+        """Return the connection to the pool after its stream ends, or close it if it is not reusable."""
         if is_answered and not self._is_leaving and self.framing.highest_outbound_stream_id < STREAM_ID_MAX:
             self._pool.keep(self)
         elif is_answered:
@@ -63,12 +68,15 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
             self.reset()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fail the open stream, and penalize the task if it never sent a frame."""
         if self.streams and not self._has_spoken:
             self._pool.failed(self)
         super().connection_lost(exc)
 
 
 class TaskStream(Http2Stream):
+    """An HTTP/2 stream that carries one request to a task."""
+
     _exchange: HttpExchange
 
     def __init__(self, connection: Http2Upstream, stream_id: int) -> None:
@@ -77,11 +85,13 @@ class TaskStream(Http2Stream):
         self._sent: bytearray | None = bytearray()
 
     def ask(self, exchange: HttpExchange, head: RequestHead) -> None:
+        """Queue a request head."""
         self._exchange = exchange
         self.load.active += 1
         self.queue.append(request_block(head))
 
     def write(self, data: bytes) -> None:
+        """Queue body data, and keep a copy of small bodies for a retry."""
         super().write(data)
         if self._sent is not None and len(self._sent) + len(data) <= REPLAYED_BYTES_MAX:
             self._sent += data
@@ -102,13 +112,14 @@ class TaskStream(Http2Stream):
         self._exchange.end_response(self._trailers)
 
     def pass_on(self) -> None:
+        """Flush the received response data to the client."""
         self._exchange.flush_response()
 
     def _hold(self, is_full: bool) -> None:
         self._exchange.hold_request(is_full)
 
     def _sent_all(self) -> None:
-        """The response is still to come."""
+        """Do nothing, because the stream stays open for the response."""
 
     def _lost(self, error: Exception | None) -> None:
         sent = self._sent if isinstance(error, ConnectionRefusedError) else None
