@@ -1,29 +1,31 @@
-"""Where the records of a DNS message end, and how long they hold (RFC 1035, section 4.1). Pure.
+"""A minimal DNS parser that finds record boundaries and TTLs (RFC 1035, section 4.1). No I/O.
 
-It reads other servers' answers. dnslib follows every pointer of every name, and a hostile answer keeps it busy for
-seconds. This follows none, so it looks at each byte once at most.
+It reads responses from external servers. dnslib follows every compression pointer, so a malicious response can keep it
+busy for seconds. This parser follows none, and reads each byte at most once.
 """
 
 import struct
 from typing import NamedTuple
 
 COUNTS = struct.Struct("!4x3H2x")
-"""The header: questions, answers, records of authority."""
+"""The header's counts of questions, answers and authority records."""
 RECORD = struct.Struct("!4xIH")
-"""What follows a record's name: the TTL, and the size of its data."""
+"""The TTL and data length that follow a record's name."""
 TYPE_AND_CLASS_BYTES = 4
 POINTER, POINTER_BYTES = 0xC0, 2
 
 
 class MessageOutline(NamedTuple):
+    """The record offsets and TTLs of a DNS message."""
+
     ends: list[int]
     """Offsets: the end of the questions, then that of each answer."""
     ttls_s: list[int]
-    """Of the answers and the records of authority."""
+    """TTLs of the answer and authority records."""
 
 
 def outline_of(message: bytes) -> MessageOutline | None:
-    """None where the message is shorter than it says."""
+    """Scan a DNS message for record offsets and TTLs. Returns None if it is cut short."""
     try:
         questions, answers, authorities = COUNTS.unpack_from(message)
         at = COUNTS.size

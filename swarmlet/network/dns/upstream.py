@@ -1,12 +1,12 @@
-"""Asks the host's own name servers what the cluster does not know.
+"""Forwarding of external DNS queries to the host's upstream servers.
 
-Rules:
-- They are those of /etc/resolv.conf, in their order, each for `ANSWER_WITHIN_S`, all of them `ROUNDS` times.
-- A service's own servers (`dns`) take their place. What these answer is kept apart from what others do.
-- A server that fails or refuses is passed over like a silent one (moby/libnetwork#1664), and its answer is not kept.
-- A question goes out with a random id: a task that knew the id could forge an answer for all tasks (RFC 5452).
-- Equal questions are asked once while they wait for an answer, and for as long as that may be kept: `KEPT_S_MAX`.
-- An answer that was too long for a datagram goes on as it is, marked as cut off: the client asks again by a stream.
+- The servers in /etc/resolv.conf are tried in order, each for `ANSWER_WITHIN_S`, for `ROUNDS` rounds.
+- A service's own `dns` servers replace them. Their responses are cached separately.
+- A server that fails or refuses is skipped like an unresponsive one (moby/libnetwork#1664), and its response is not
+  cached.
+- Queries are sent with a random ID, because a task that knew the ID could poison the cache for all tasks (RFC 5452).
+- Identical concurrent queries are coalesced, and responses are cached for up to `KEPT_S_MAX`.
+- Truncated responses are passed on unchanged, and the client retries over TCP.
 """
 
 import asyncio
@@ -27,9 +27,9 @@ PORT = 53
 ANSWER_WITHIN_S = 1.5
 ROUNDS = 2
 KEPT_S_MAX = 5.0
-"""So short that nobody has to count down the time that an answer says of itself."""
+"""Short enough that the TTLs in cached responses need not be decremented."""
 KEPT_MAX, KEPT_BYTES_MAX = 10_000, 2_048
-"""Answers, and the size of one with its question."""
+"""Limits on the number of cache entries, and on the size of a response plus its query."""
 WAITING_MAX = 1_000
 HEADER_BYTES = 12
 FAILURES = frozenset({RCODE.SERVFAIL, RCODE.NOTIMP, RCODE.REFUSED})
@@ -37,34 +37,40 @@ LENGTH = struct.Struct("!H")
 
 
 def servers_of(text: str) -> list[str]:
-    """Addresses in a resolv.conf(5)."""
+    """Parse the name server addresses from the text of a resolv.conf(5)."""
     lines = (line.split() for line in text.splitlines())
     return [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver" and is_ip_address(words[1])]
 
 
 class UpstreamResolver:
+    """A caching forwarder to upstream DNS servers."""
+
     def __init__(self, config: Path = RESOLV_CONF, port: int = PORT) -> None:
         self._config, self._port = config, port
         self._scope = TaskScope("name server")
         self._waiting: dict[bytes, asyncio.Task[bytes | None]] = {}
         self._kept: dict[bytes, tuple[float, bytes]] = {}
-        """Until when, and the answer. Both are here without their ids, the first two bytes of each."""
+        """Cache of (expiry time, response). Queries and responses are stored without their two-byte ID."""
 
     async def close(self) -> None:
+        """Cancel all pending queries."""
         await self._scope.close()
 
     async def ask(self, query: bytes, *, by_stream: bool = False, servers: Sequence[str] = ()) -> bytes | None:
-        """None where nobody answers. `servers`: instead of the host's."""
+        """Forward a query and return the response, or None if no server responds.
+
+        `servers`, if given, replaces the host's servers.
+        """
         key = " ".join(servers).encode() + bytes([by_stream]) + query[2:]
         until, answer = self._kept.get(key, (0.0, b""))
         if until < time.monotonic():
-            found = self._waiting.get(key)
-            if found is None:
+            pending = self._waiting.get(key)
+            if pending is None:
                 if len(self._waiting) >= WAITING_MAX:
                     return None
-                found = self._waiting[key] = self._scope.spawn(self._ask_all(query, by_stream, servers))
-                found.add_done_callback(lambda task: self._answered(key, task))
-            answer = await asyncio.shield(found) or b""  # type: ignore[arg-type]  # typeshed wants no None there
+                pending = self._waiting[key] = self._scope.spawn(self._ask_all(query, by_stream, servers))
+                pending.add_done_callback(lambda task: self._answered(key, task))
+            answer = await asyncio.shield(pending) or b""  # type: ignore[arg-type]  # typeshed wants no None there
         return query[:2] + answer if answer else None
 
     def _answered(self, key: bytes, task: "asyncio.Task[bytes | None]") -> None:
@@ -106,7 +112,7 @@ def _is_failure(answer: bytes) -> bool:
 
 
 def _kept_s(answer: bytes) -> float:
-    """That a name or a record does not exist holds as long as the SOA record beside it (RFC 2308, section 5)."""
+    """Return how long to cache a response. Negative responses use the SOA record's TTL (RFC 2308, section 5)."""
     outline = outline_of(answer)
     return 0.0 if outline is None or _is_failure(answer) else min([KEPT_S_MAX, *outline.ttls_s])
 
@@ -127,11 +133,11 @@ class _Asked(asyncio.DatagramProtocol):
 
 async def _ask(query: bytes, server: str, port: int) -> bytes:
     loop = asyncio.get_running_loop()
-    # A socket for each question has a port of its own: who answers in another's place has to guess that, too.
-    transport, asked = await loop.create_datagram_endpoint(lambda: _Asked(query), remote_addr=(server, port))
+    # A new socket per query gets its own source port, which a spoofer also has to guess.
+    transport, protocol = await loop.create_datagram_endpoint(lambda: _Asked(query), remote_addr=(server, port))
     try:
         transport.sendto(query)
-        return await asked.answer
+        return await protocol.answer
     finally:
         transport.close()
 

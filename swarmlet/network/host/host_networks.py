@@ -1,4 +1,4 @@
-"""Which networks this host is on, by its routes (/proc/net/route)."""
+"""The host's attached networks, read from its routing table (/proc/net/route)."""
 
 import fcntl
 import socket
@@ -12,35 +12,35 @@ CATCH_ALL_BITS = 8
 ROUTES = Path("/proc/net/route")
 BRIDGES_FILTERED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 OWN = "sw-"
-"""What the names of tasks' bridges begin with (`runtime.podman.networks`)."""
+"""Name prefix of task bridges (`runtime.podman.networks`)."""
 SIOCGIFHWADDR, IFREQ, LINK_ADDRESS = 0x8927, struct.Struct("16s24x"), slice(18, 24)
 """See netdevice(7)."""
 LINK_METRICS = range(537_900_000, 537_900_000 + (1 << 16))
-"""Of the routes to other nodes' tasks (`links`), by the agent's port. They are none of the host's own."""
+"""Metrics of the routes to other nodes' tasks (`links`), indexed by agent port. They are not host networks."""
 
 
 def network_within(virtual: str, routes: str) -> str:
-    """The first one that overlaps the range; empty where none is.
+    """Return the first host network that overlaps the range `virtual`, or "".
 
-    A route to all of 10.0.0.0/8, or a wider one, says of no address that it is in use.
+    Routes of /8 or wider are ignored, since they do not show that an address is in use.
     """
-    used = (found for link, found in _networks(routes) if found.prefixlen > CATCH_ALL_BITS and link[:3] != OWN)
-    return str(next((each for each in used if each.overlaps(IPv4Network(virtual))), ""))
+    used = (network for link, network in _networks(routes) if network.prefixlen > CATCH_ALL_BITS and link[:3] != OWN)
+    return str(next((network for network in used if network.overlaps(IPv4Network(virtual))), ""))
 
 
 def network_of(address: str, routes: str) -> IPv4Network | None:
-    """The one that an address is on; None where no route but the default one leads to it."""
-    found = [each for _, each in _networks(routes) if each.prefixlen and IPv4Address(address) in each]
-    return max(found, key=lambda each: each.prefixlen, default=None)
+    """Return the most specific routed network that contains an address, ignoring the default route."""
+    matching = [network for _, network in _networks(routes) if network.prefixlen and IPv4Address(address) in network]
+    return max(matching, key=lambda network: network.prefixlen, default=None)
 
 
 def are_bridges_filtered() -> bool:
-    """Whether the host's rules for IPv4 see bridged packets, too (br_netfilter). Raises `OSError`."""
+    """Return whether the host's IPv4 rules also see bridged packets (br_netfilter). Raises `OSError`."""
     return BRIDGES_FILTERED.exists() and BRIDGES_FILTERED.read_text().strip() == "1"
 
 
 def link_address_on(subnet: str) -> str:
-    """This host's own (MAC); empty while it has no link there. Blocks, and raises `OSError`."""
+    """Return the MAC address of the host's interface on a subnet, or "". Blocks, and raises `OSError`."""
     link = _link_to(subnet, ROUTES.read_text())
     if not link:
         return ""
@@ -50,16 +50,16 @@ def link_address_on(subnet: str) -> str:
 
 @lru_cache(maxsize=1)
 def _link_to(subnet: str, routes: str) -> str:
-    return next((link for link, found in _networks(routes) if str(found) == subnet), "")
+    return next((link for link, network in _networks(routes) if str(network) == subnet), "")
 
 
 def has_links(agent_port: int, routes: str) -> bool:
-    """Whether a traffic process of that agent has left routes."""
+    """Return whether the data plane of the agent on this port has left routes to other nodes."""
     return f"\t{LINK_METRICS[agent_port]}\t" in routes
 
 
 def _networks(routes: str) -> Iterator[tuple[str, IPv4Network]]:
-    """With the names of the links."""
+    """Yield (interface name, network) for each of the host's own routes."""
     for line in routes.splitlines()[1:]:
         link, destination, _, _, _, _, metric, mask, *_ = line.split()
         if int(metric) not in LINK_METRICS:
@@ -67,5 +67,5 @@ def _networks(routes: str) -> Iterator[tuple[str, IPv4Network]]:
 
 
 def _address(word: str) -> str:
-    """As the kernel writes it there: the bytes the other way round."""
+    """Decode an IPv4 address from the kernel's little-endian hex format."""
     return str(IPv4Address(int.from_bytes(bytes.fromhex(word), "little")))

@@ -1,12 +1,11 @@
-"""A traffic process that root starts becomes a user of its own before it reads a client's first byte. Decision 0183.
+"""Privilege dropping: a data plane started by root switches to a dedicated user before it reads any client data.
 
-Rules:
-- It keeps two capabilities, both for the network, and can gain no others. Its helpers, its successors, Envoy, `nft`
-  and `ip` inherit just those (capabilities(7), the ambient set).
-- It owns one directory, `traffic` in the data directory. It can't enter the data directory, so it holds its own as its
-  working directory. A symbolic link leads the agent to its socket.
-- Root opens nothing in that directory and follows no link there.
-- Where only root can read swarmlet or Python, the process keeps the right to read all files, and says so.
+- It keeps two network capabilities and can gain no others. Its workers, successors, Envoy, `nft` and `ip` inherit only
+  those (capabilities(7), the ambient set).
+- It owns one directory, `traffic` in the data directory. It cannot enter the data directory, so it uses its own as the
+  working directory. The agent finds its socket through a symbolic link.
+- Root opens nothing in that directory and follows no links there.
+- If only root can read swarmlet or Python, the process keeps the capability to read all files and logs that.
 """
 
 import ctypes
@@ -24,7 +23,7 @@ from swarmlet._util.interpreter import prctl
 from swarmlet.network.protocol.messages import SOCKET_NAME, Start
 
 USER = 65_521
-"""And group. Neither Debian nor systemd gives this number to an account (https://systemd.io/UIDS-GIDS)."""
+"""The UID and GID. Neither Debian nor systemd assigns this number to an account (https://systemd.io/UIDS-GIDS)."""
 DIRECTORY_NAME = "traffic"
 HERE = Path()
 TUN, OWN_TUN = Path("/dev/net/tun"), Path("tun")
@@ -35,11 +34,14 @@ PR_SET_KEEPCAPS, PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS, PR_CAP_AMBIENT, PR_CAP_AM
 
 
 def drop_privileges(directory: Path, start: Start) -> Path:
-    """Before any thread is made. Returns the directory for the process's files. Raises `OSError`."""
+    """Switch from root to the data plane's user, and return the directory for the process's files.
+
+    Call it before any thread is started. Raises `OSError`.
+    """
     os.umask(0o077)
     prctl(PR_SET_NO_NEW_PRIVS, 1)
     if os.geteuid() == USER:
-        return HERE  # a helper or a successor
+        return HERE  # a worker or successor that has already dropped privileges
     if os.geteuid() != 0 or not _user_exists():
         return directory
     _make_own_directory(directory)
@@ -52,7 +54,7 @@ def drop_privileges(directory: Path, start: Start) -> Path:
 
 
 def excess_rights() -> str:
-    """What this process may do and should not, for the log; empty where all is well."""
+    """Describe the privileges that this process could not drop, or return "" if there are none."""
     if os.geteuid() == 0:
         return f"it runs as root, because this user namespace has no user {USER}"
     if CAP_DAC_READ_SEARCH in _capabilities("CapPrm"):
@@ -61,12 +63,12 @@ def excess_rights() -> str:
 
 
 def can_start_this_release(pid: int) -> bool:
-    """Whether that traffic process can read it. Raises `OSError` where it has ended."""
+    """Return whether a data plane process can read this installation. Raises `OSError` if it has exited."""
     return os.geteuid() != 0 or _is_installed_for_all() or CAP_DAC_READ_SEARCH in _capabilities("CapPrm", str(pid))
 
 
 def _user_exists() -> bool:
-    """A user namespace may have root alone (user_namespaces(7))."""
+    """Return whether the UID is mapped. A user namespace may contain only root (user_namespaces(7))."""
     mapping = Path("/proc/self/uid_map")
     if not mapping.exists():
         return True
@@ -75,7 +77,7 @@ def _user_exists() -> bool:
 
 
 def _is_installed_for_all() -> bool:
-    files = [Path(each) for each in (__file__, os.__file__, msgpack.__file__, sys.executable)]
+    files = [Path(path) for path in (__file__, os.__file__, msgpack.__file__, sys.executable)]
     return all(
         file.stat().st_mode & stat.S_IROTH and all(folder.stat().st_mode & stat.S_IXOTH for folder in file.parents)
         for file in (*files, *map(Path.resolve, files))
@@ -94,9 +96,9 @@ def _make_own_directory(data: Path) -> None:
 
 
 def _copy_tun(data: Path) -> None:
-    """On a host without udev only root may open the device by which links are probed."""
+    """Create a private TUN device node for link probes, since without udev only root may open the shared one."""
     copy = data / f"{OWN_TUN}.{os.getpid()}"
-    with suppress(OSError):  # only links need it, and they say what they lack
+    with suppress(OSError):  # only links need it, and they report the problem themselves
         if not TUN.stat().st_mode & stat.S_IWOTH:
             os.mknod(copy, stat.S_IFCHR | 0o600, TUN.stat().st_rdev)
             os.chown(copy, USER, USER)
@@ -110,7 +112,7 @@ def _become_user(kept: Collection[int]) -> None:
     os.setgroups([])
     os.setresgid(USER, USER, USER)
     os.setresuid(USER, USER, USER)
-    mask = sum(1 << each for each in kept)
+    mask = sum(1 << bit for bit in kept)
     header, sets = struct.pack("Ii", CAPABILITY_VERSION, 0), struct.pack("6I", mask, mask, mask, 0, 0, 0)
     if ctypes.CDLL(None, use_errno=True).capset(header, sets):
         raise OSError(ctypes.get_errno(), f"capset: {os.strerror(ctypes.get_errno())}")
@@ -119,6 +121,6 @@ def _become_user(kept: Collection[int]) -> None:
 
 
 def _capabilities(kind: str, process: str = "self") -> set[int]:
-    """By the set's name in proc_pid_status(5)."""
+    """Read a process's capability set, named as in proc_pid_status(5)."""
     mask = int(Path("/proc", process, "status").read_text().partition(f"{kind}:")[2].split()[0], 16)
-    return {each for each in range(mask.bit_length()) if mask >> each & 1}
+    return {bit for bit in range(mask.bit_length()) if mask >> bit & 1}

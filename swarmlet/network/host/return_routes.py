@@ -1,15 +1,14 @@
-"""Brings answers to this host's foreign sockets home.
+"""Routes replies back to the transparent proxy's sockets.
 
-What a task says to a client in whose name this host has called it (`tasks_here`) is meant for that client's address,
-and would leave the host. nftables marks such packets; a rule and a route of their own make the host take them. Others
-may remove these (systemd-networkd does when it starts), so the kernel is asked now and then where it would send such a
-packet: rtnetlink(7).
+When the proxy connects from a client's address (`tasks_here`), the task's replies go to that address and would leave
+the host. nftables marks these packets, and a policy routing rule delivers them locally. Other programs may remove the
+rule, as systemd-networkd does on start, so the route is checked periodically (rtnetlink(7)).
 
-A client on the task's own bridge would get the answers without the host's rules seeing them, unless br_netfilter is on.
-So the bridge hands all that one task sends to another to the host, which routes it. Decision record 0156.
+Without br_netfilter, replies to a client on the same bridge would bypass the host's rules. The bridge therefore passes
+all traffic between tasks to the host for routing.
 
-The one netlink request is written by hand. Every proxy process sends it from its event loop each second. pyroute2's
-asyncio API fails on uvloop, and loading the library would grow each of these processes from 32 to 43 MB.
+The single netlink request is built by hand, because every proxy process sends it from its event loop each second.
+pyroute2's asyncio API fails on uvloop, and importing it would grow each process from 32 to 43 MB.
 """
 
 import socket
@@ -20,18 +19,18 @@ from pathlib import Path
 from swarmlet.network.host.conntrack import KERNEL_PATH
 
 ALIASES = "240"
-"""What they begin with: a reserved range (RFC 1112, section 4)."""
+"""First octet of alias addresses, from a reserved range (RFC 1112, section 4)."""
 MARK, ROUTES = 0x5377, 5377
-"""Of answers; and the number of the routing table that is for them."""
+"""The packet mark for replies, and the ID of their routing table."""
 FIRST = "1"
-"""The rule's place, before those of others, which may be for all packets; none but these packets are its business."""
+"""The rule's priority. It precedes other rules, which may match everything, and affects only marked packets."""
 ANYWHERE = "192.0.2.1"
-"""Nobody has this address (RFC 5737)."""
+"""A documentation address that no host has (RFC 5737)."""
 NEWROUTE, GETROUTE, REQUEST = 24, 26, 1
 DESTINATION_KIND, MARK_KIND = 1, 16
 """RTA_DST and RTA_MARK"""
 LOCAL = 2
-"""RTN_LOCAL: it is for this host itself."""
+"""RTN_LOCAL: the packet is delivered to this host."""
 HEAD, ROUTE, ADDRESS, WORD = struct.Struct("IHHII"), struct.Struct("8BI"), struct.Struct("HH4s"), struct.Struct("HHI")
 ANSWER_BYTES_MAX = 4_096
 VALID_MARKS = Path("/proc/sys/net/ipv4/conf/all/src_valid_mark")
@@ -39,17 +38,19 @@ WITHIN_S = 10.0
 
 
 def alias_of(task: str) -> str:
-    """The address that a foreign socket has in place of a task's own; of a range, the range of these.
+    """Map a task IP or range to the alias that transparent sockets bind to instead.
 
-    A task's own connections pass this host, too. Where a socket here had the same addresses and ports, even one in
-    TIME_WAIT, the kernel would take the answers for that socket's, and drop them.
+    A task's own connections also pass through this host. If a local socket had the same addresses and ports, even in
+    TIME_WAIT, the kernel would deliver the replies to that socket and drop them.
     """
     return f"{ALIASES}.{task.partition('.')[2]}"
 
 
 def foreign(subnet: str, containers: str) -> str:
-    """For a table of nftables: marks what tasks say to foreign sockets, and shows them an alias as the task's own
-    address, at a port that is free. `subnet`: of this node's tasks. `containers`: the range of all."""
+    """Render the nftables chains that mark replies to transparent sockets and SNAT aliases back to task IPs.
+
+    `subnet` is this node's task subnet, and `containers` is the cluster's container range.
+    """
     own = f"ip saddr & 0.255.255.255 | {containers.partition('.')[0]}.0.0.0"
     return f"""
   chain calls {{
@@ -64,7 +65,7 @@ def foreign(subnet: str, containers: str) -> str:
 
 
 def by_way_of_the_host(subnet: str, bridge: str) -> str:
-    """For a table of the bridge family. `bridge`: its link address (MAC)."""
+    """Render the bridge chain that sends traffic between tasks through the host. `bridge` is its MAC."""
     return f"""
   chain to_the_host {{
     type filter hook prerouting priority -300;
@@ -74,33 +75,36 @@ def by_way_of_the_host(subnet: str, bridge: str) -> str:
 
 
 def answers_come_home() -> bool:
-    """Raises `OSError`."""
+    """Return whether the kernel delivers marked replies locally. Raises `OSError`."""
     if VALID_MARKS.read_text().strip() != "0":
-        return False  # the kernel would take them for forged
+        return False  # the kernel would drop the replies as spoofed
     body = ROUTE.pack(socket.AF_INET, 32, 0, 0, 0, 0, 0, 0, 0)
     body += ADDRESS.pack(ADDRESS.size, DESTINATION_KIND, socket.inet_aton(ANYWHERE)) + WORD.pack(8, MARK_KIND, MARK)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as asking:
-        asking.settimeout(WITHIN_S)
-        asking.send(HEAD.pack(HEAD.size + len(body), GETROUTE, REQUEST, 1, 0) + body)
-        said = asking.recv(ANSWER_BYTES_MAX)
-    if HEAD.unpack_from(said)[1] != NEWROUTE:
-        return False  # there is no way there at all
-    return bool(ROUTE.unpack_from(said, HEAD.size)[7] == LOCAL)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as netlink:
+        netlink.settimeout(WITHIN_S)
+        netlink.send(HEAD.pack(HEAD.size + len(body), GETROUTE, REQUEST, 1, 0) + body)
+        response = netlink.recv(ANSWER_BYTES_MAX)
+    if HEAD.unpack_from(response)[1] != NEWROUTE:
+        return False  # no route at all
+    return bool(ROUTE.unpack_from(response, HEAD.size)[7] == LOCAL)
 
 
 def lead_answers_home() -> None:
-    """Blocks for some milliseconds. Raises `OSError` where they still don't come."""
+    """Install the route and rule that deliver marked replies locally.
+
+    Blocks for a few milliseconds. Raises `OSError` if the replies are still not delivered.
+    """
     if VALID_MARKS.read_text().strip() != "0":
         raise OSError("net.ipv4.conf.all.src_valid_mark is set, as wg-quick does")
     problems = []
-    for words in (
+    for arguments in (
         ["route", "replace", "local", "default", "dev", "lo", "table", str(ROUTES)],
-        ["rule", "add", "pref", FIRST, "fwmark", hex(MARK), "lookup", str(ROUTES)],  # a second one is refused
+        ["rule", "add", "pref", FIRST, "fwmark", hex(MARK), "lookup", str(ROUTES)],  # the kernel rejects a duplicate
     ):
         try:
-            done = subprocess.run(["ip", *words], check=False, capture_output=True, text=True, timeout=WITHIN_S)
+            result = subprocess.run(["ip", *arguments], check=False, capture_output=True, text=True, timeout=WITHIN_S)
         except subprocess.TimeoutExpired as error:
             raise OSError(str(error)) from None
-        problems += [" ".join(done.stderr.split())] if done.returncode else []
+        problems += [" ".join(result.stderr.split())] if result.returncode else []
     if not answers_come_home():
         raise OSError("; ".join(problems) or "another rule of this host comes first")

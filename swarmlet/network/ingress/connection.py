@@ -28,6 +28,7 @@ class HttpConnection(WatchedConnection):
         self.transport = cast(asyncio.Transport, transport)
 
     def close(self) -> None:
+        """Close the connection after buffered data has been sent."""
         # asyncio's TLS transport breaks if it is closed twice
         if self.transport is not None and not self.transport.is_closing():
             self.transport.close()

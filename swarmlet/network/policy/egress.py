@@ -1,12 +1,11 @@
-"""The egress policy as a table of nftables, on the node of the calling task. Pure.
+"""The nftables rules that enforce the egress policy on the calling task's node. No I/O.
 
-Rules:
-- A closed port is refused at once: TCP by a reset, all else by ICMP. `ping` passes.
-- The table judges the node's whole subnet, so it holds from a container's first packet on. While nobody knows whose a
-  container is, its packets are dropped instead of refused: its service may have asked for the port, and TCP retries.
-- Of TCP only the first packet is judged. The kernel may have lost track of a connection while the rules were flushed,
-  and a task's answer to its node must not be reset then.
-- Packets to fixed addresses are redirected to the traffic process, as those to virtual addresses are.
+- Traffic to a blocked port is rejected immediately, TCP with a reset and the rest with ICMP. `ping` is allowed.
+- The rules cover the node's whole subnet, so they apply from a container's first packet. Packets from an unidentified
+  container are dropped instead of rejected, because its service may be allowed and TCP will retry.
+- Only the first packet of a TCP connection is checked. The kernel may lose track of a connection while the rules are
+  flushed, and a task's reply to its node must not be reset then.
+- Packets to static IPs are redirected to the data plane, like those to service IPs.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -20,21 +19,23 @@ from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP
 def egress_rules(
     policy: EgressPolicy, subnet: str, tasks: Mapping[str, NamedService], port: int, datagrams: int
 ) -> str:
-    """For the family `ip`; empty where the node has no containers.
+    """Render the egress policy as an nftables table body (family `ip`), or "" if the node has no containers.
 
-    `tasks`: by their addresses, which may lie outside of `subnet`. `port`, `datagrams`: where the traffic process takes
-    TCP and UDP; 0 for nowhere.
+    `tasks` is keyed by task IP, which may be outside `subnet`. `port` and `datagrams` are the data plane's TCP and UDP
+    ports, or 0 if closed.
     """
-    known = {address: policy.of(each.id) for address, each in sorted(tasks.items()) if not address.startswith("127.")}
-    if not subnet and not known:
+    by_task = {
+        address: policy.of(service.id) for address, service in sorted(tasks.items()) if not address.startswith("127.")
+    }
+    if not subnet and not by_task:
         return ""
     sources = [*([subnet] if subnet else []), "@tasks"]
-    fixed = [f"{address} . {each}" for address, egress in known.items() for each in egress.fixed]
-    asking: dict[tuple[OpenPort, ...], list[str]] = {}
-    for address, egress in known.items():
-        asking.setdefault(egress.open_ports, []).append(address)
+    fixed = [f"{address} . {static_ip}" for address, egress in by_task.items() for static_ip in egress.fixed]
+    tasks_by_ports: dict[tuple[OpenPort, ...], list[str]] = {}
+    for address, egress in by_task.items():
+        tasks_by_ports.setdefault(egress.open_ports, []).append(address)
     lines = [
-        named_set("tasks", "ipv4_addr", known),
+        named_set("tasks", "ipv4_addr", by_task),
         named_set("nodes", "ipv4_addr", policy.nodes),
         named_set("agent_ports", "inet_service", [*map(str, policy.agent_ports)]),
         named_set("fixed", "ipv4_addr . ipv4_addr", fixed),
@@ -45,7 +46,11 @@ def egress_rules(
         'iif "lo" accept',
         "ip protocol icmp accept",
         *(f"{match} accept" for match in _matches(policy.public)),
-        *(f"ip saddr {any_of(who)} {match} accept" for ports, who in asking.items() for match in _matches(ports)),
+        *(
+            f"ip saddr {any_of(addresses)} {match} accept"
+            for ports, addresses in tasks_by_ports.items()
+            for match in _matches(ports)
+        ),
         "ip saddr != @tasks drop",
         "ip protocol tcp reject with tcp reset",
         "reject\n}",
@@ -61,22 +66,22 @@ def egress_rules(
 
 
 def fixed_addresses(policy: EgressPolicy) -> list[str]:
-    """All that any task of the node knows."""
-    return sorted({address for each in policy.services.values() for address in each.fixed})
+    """Return all static IPs that are visible to any task on the node."""
+    return sorted({address for egress in policy.services.values() for address in egress.fixed})
 
 
 def _matches(ports: Iterable[OpenPort]) -> Iterator[str]:
-    """One for each host, however many of its ports are open."""
+    """Yield nftables match expressions for allowed ports, grouped by host."""
     numbered: dict[str, set[str]] = {}
-    for each in ports:
-        host = {ANY_NODE: "", OWN_NODE: "fib daddr type local"}.get(each.host, f"ip daddr {each.host}")
-        if each.port == ANY_PORT:
+    for entry in ports:
+        host = {ANY_NODE: "", OWN_NODE: "fib daddr type local"}.get(entry.host, f"ip daddr {entry.host}")
+        if entry.port == ANY_PORT:
             yield f"{host} meta l4proto {{ tcp, udp }} th dport != @agent_ports"
         else:
-            protocols = [each.protocol] if each.protocol else [TCP, UDP]
-            numbered.setdefault(host, set()).update(f"{protocol} . {each.port}" for protocol in protocols)
-    for host, found in numbered.items():
-        yield f"{host} meta l4proto . th dport {any_of(sorted(found))}"
+            protocols = [entry.protocol] if entry.protocol else [TCP, UDP]
+            numbered.setdefault(host, set()).update(f"{protocol} . {entry.port}" for protocol in protocols)
+    for host, elements in numbered.items():
+        yield f"{host} meta l4proto . th dport {any_of(sorted(elements))}"
 
 
 def _redirects(fixed: Collection[str], subnet: str, ports: Mapping[str, int]) -> Iterator[str]:
@@ -86,7 +91,7 @@ def _redirects(fixed: Collection[str], subnet: str, ports: Mapping[str, int]) ->
     for protocol, port in ports.items():
         if port:
             yield f"ip saddr . ip daddr @fixed meta l4proto {protocol} redirect to :{port}"
-    yield "ip saddr . ip daddr @fixed drop"  # a stranger outside may have that address
+    yield "ip saddr . ip daddr @fixed drop"  # an external host may have the same address
     if subnet:
         yield f"ip saddr {subnet} ip saddr != @tasks ip daddr {any_of(fixed)} drop"
     yield "}"

@@ -1,15 +1,14 @@
-"""Which containers of one host may talk to each other directly: those whose services share a network. Pure.
+"""The nftables rules that isolate a host's containers unless their services share a network. No I/O.
 
-Containers of a host have addresses on a bridge, where packets can pass between them without meeting the host's own
-rules. So these are rules of the bridge, and of the way through the host (`answers_home` sends most packets there). In
-the node's subnet, which is the tasks' alone, a container that is not known (yet) reaches nobody and is reached by
-nobody. Names and published ports lead through the host itself, and are not concerned.
+Bridged packets can bypass the host's IP rules, so there are rules both for the bridge and for the routed path, where
+`return_routes` sends most packets. In the node's task subnet, an unidentified container can neither send nor receive.
+Traffic to service IPs and published ports goes through the host itself and is not affected.
 
-Whoever is in internal networks alone gets no further than to other tasks, and to its host only where that leads to
-them. Its container's link tells what it is, so that this holds before anybody knows whose task is there.
+A container that is only in internal networks can reach only other tasks, and the host only on the way to them. Its MAC
+address marks it, so this holds even before the task is identified.
 
-A service that names its callers takes new connections from these alone. A bridge knows no connections of datagrams: one
-is an answer where it goes the way back of a question that has just been let through.
+A service with `allow_from` accepts new connections only from those callers. The bridge has no connection tracking, so a
+datagram counts as a reply if it reverses a recently allowed request.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -22,7 +21,7 @@ from swarmlet.network.protocol.directory import Directory, NamedService
 from swarmlet.network.protocol.table import AllowedCaller
 
 SHUT_IN_LINKS = "0a:73"
-"""What the links' own addresses (MAC) begin with of containers that are made for internal networks alone."""
+"""MAC address prefix of containers that are only in internal networks."""
 PROBES = "ip saddr & 0.0.0.255 == 0.0.0.0"
 """Links are probed between the first addresses of two subnets, which no task has (`links.packets`)."""
 ASKED = """\
@@ -32,7 +31,7 @@ flags dynamic,timeout;
 timeout 30s;
 size 65535;
 }"""
-"""The ways on which answers are expected, for as long as the kernel expects them elsewhere."""
+"""The nftables set of expected UDP replies, with the same timeout as the kernel's connection tracking."""
 
 
 def fences(
@@ -44,25 +43,32 @@ def fences(
     ranges: Collection[str] = (),
     is_bridged: bool,
 ) -> str:
-    """For a table of nftables, of the bridge family or of that of IPv4. At least one network is given.
+    """Render the container isolation rules as an nftables table body, for the `bridge` or `ip` family.
 
-    `subnet`: the tasks' own network; `others`: where they are among other containers. `tasks`: by their addresses.
-    `callers`: of the services that name them. `ranges`: of addresses that lead to tasks by way of this host.
+    `subnet` is the task subnet, and `others` are networks that tasks share with other containers. At least one is
+    required. `tasks` is keyed by IP, `callers` holds each service's `allow_from`, and `ranges` are the addresses that
+    lead to tasks through this host.
     """
     members: dict[str, list[str]] = {}
     for address, service in sorted(tasks.items()):
         for network in service.networks:
             members.setdefault(network, []).append(address)
-    together = [found for _, found in sorted(members.items()) if len(found) > 1]
-    here = any_of([*([subnet] if subnet else []), *map(str, sorted(others))])
-    choosy = sorted(address for address, service in tasks.items() if service.id in callers)
+    shared_networks = [addresses for _, addresses in sorted(members.items()) if len(addresses) > 1]
+    local_networks = any_of([*([subnet] if subnet else []), *map(str, sorted(others))])
+    restricted = sorted(address for address, service in tasks.items() if service.id in callers)
     return "\n".join(
         [
             named_set("tasks", "ipv4_addr", sorted(tasks)),
-            *(named_set(f"network{number}", "ipv4_addr", found) for number, found in enumerate(together)),
-            *(_on_bridge(here, choosy) if is_bridged else _on_host(here, tasks, ranges)),
-            *(line for id_, named in sorted(callers.items()) for line in _narrowed(id_, named, tasks)),
-            *(f"ip saddr @network{number} ip daddr @network{number} goto let_in" for number in range(len(together))),
+            *(
+                named_set(f"network{number}", "ipv4_addr", addresses)
+                for number, addresses in enumerate(shared_networks)
+            ),
+            *(_on_bridge(local_networks, restricted) if is_bridged else _on_host(local_networks, tasks, ranges)),
+            *(line for id_, allowed in sorted(callers.items()) for line in _narrowed(id_, allowed, tasks)),
+            *(
+                f"ip saddr @network{number} ip daddr @network{number} goto let_in"
+                for number in range(len(shared_networks))
+            ),
             *([f"{PROBES} ip daddr {subnet.partition('/')[0]} accept"] if subnet else []),
             *([f"ip saddr {subnet} drop", f"ip daddr {subnet} drop"] if subnet else []),
             "ip saddr @tasks drop",
@@ -72,8 +78,8 @@ def fences(
     )
 
 
-def _on_bridge(here: str, choosy: Collection[str]) -> Iterator[str]:
-    """How the chain begins. `choosy`: tasks whose services name their callers, and so let no answer in otherwise."""
+def _on_bridge(local_networks: str, choosy: Collection[str]) -> Iterator[str]:
+    """Yield the start of the bridge rules. `choosy` lists tasks with `allow_from`, which would block UDP replies."""
     yield ASKED
     yield "chain let_in {"
     if choosy:
@@ -81,20 +87,20 @@ def _on_bridge(here: str, choosy: Collection[str]) -> Iterator[str]:
         yield f"ip protocol udp ip saddr {any_of(choosy)} update @asked {{ {way_back} }}"
     yield "accept\n}"
     yield "chain passing {\ntype filter hook forward priority -200;"
-    yield f"ip saddr != {here} accept"
-    yield f"ip daddr != {here} accept"
+    yield f"ip saddr != {local_networks} accept"
+    yield f"ip daddr != {local_networks} accept"
     yield "ip saddr . udp sport . ip daddr . udp dport @asked accept"
 
 
-def _on_host(here: str, tasks: Mapping[str, NamedService], ranges: Collection[str]) -> Iterator[str]:
-    """Likewise."""
-    shut_in = sorted(address for address, service in tasks.items() if service.isolated)
+def _on_host(local_networks: str, tasks: Mapping[str, NamedService], ranges: Collection[str]) -> Iterator[str]:
+    """Yield the start of the rules for routed traffic."""
+    isolated = sorted(address for address, service in tasks.items() if service.isolated)
     yield "chain shut_in {"
-    if shut_in:
-        yield f"ip saddr {any_of(shut_in)} drop"
+    if isolated:
+        yield f"ip saddr {any_of(isolated)} drop"
     links = f"{SHUT_IN_LINKS}:00:00:00:00-{SHUT_IN_LINKS}:ff:ff:ff:ff"
-    # Of this host's containers alone: a neighbour's or the router's link may begin like that by chance.
-    yield f"ether saddr {links} ip saddr {here} ip saddr != @tasks drop\n}}"
+    # Match only this host's containers: a neighbor's or router's MAC address may have the same prefix by chance.
+    yield f"ether saddr {links} ip saddr {local_networks} ip saddr != @tasks drop\n}}"
     yield "chain entering {\ntype filter hook input priority -200;"
     yield "ct state established,related accept"
     if ranges:
@@ -103,40 +109,40 @@ def _on_host(here: str, tasks: Mapping[str, NamedService], ranges: Collection[st
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
     yield f"ct mark {KERNEL_PATH:#x} accept"
-    # Each packet of a calling task is judged: a flow must not outlast its permission, or reach an address's next owner.
+    # Check every packet from a calling task, so that a flow cannot outlive its permission or reach an IP's next owner.
     yield "ct direction reply accept"
     yield "ct state related accept"
-    yield f"ip saddr != {here} ct state established accept"
-    yield f"ip daddr != {here} jump shut_in"
-    yield f"ip daddr != {here} accept"
+    yield f"ip saddr != {local_networks} ct state established accept"
+    yield f"ip daddr != {local_networks} jump shut_in"
+    yield f"ip daddr != {local_networks} accept"
 
 
 def _narrowed(id_: ServiceId, callers: Iterable[AllowedCaller], tasks: Mapping[str, NamedService]) -> Iterator[str]:
-    """Of a service that names its callers."""
+    """Yield the rules that enforce one service's `allow_from`."""
     called = {address: service for address, service in tasks.items() if service.id == id_}
     if not called:
         return
     to = f"ip daddr {any_of(sorted(called))}"
     service = next(iter(called.values()))
     for caller in callers:
-        known = sorted(
+        sources = sorted(
             address
             for address, client in tasks.items()
             if Directory.may_reach(client, service) and is_one(caller, IPv4Address(address), client)
         )
-        if known:
+        if sources:
             ports = f"th dport {any_of(map(str, caller.ports))}" if caller.ports else ""
-            yield f"{to} ip saddr {any_of(known)} {ports} goto let_in"
+            yield f"{to} ip saddr {any_of(sources)} {ports} goto let_in"
     yield f"{to} tcp flags & (syn | ack) == syn drop"
     yield f"{to} ip protocol != tcp drop"
 
 
 def named_set(name: str, kind: str, elements: Collection[str]) -> str:
-    """Its declaration in a table of nftables. `kind`: the type of its elements."""
+    """Render the declaration of a named nftables set whose elements have the type `kind`."""
     listed = f"elements = {any_of(elements)}" if elements else ""
     return f"set {name} {{\ntype {kind};\n{listed}\n}}"
 
 
 def any_of(elements: Iterable[str]) -> str:
-    """An anonymous set of nftables."""
+    """Render an anonymous nftables set."""
     return f"{{ {', '.join(elements)} }}"

@@ -1,9 +1,8 @@
-"""Checks again, on the node of the task that is called, who may talk to whom (decision 162). Pure.
+"""A second network policy check for relayed connections, on the destination task's node. No I/O.
 
-Rules:
-- The caller's node names the caller's service. So a task that has just started needs no introduction here.
-- This node judges by its own table: the two services share a network, and `allow_from` lets the caller in.
-- Where this node has not heard of one of the two services yet, the verdict of the caller's node stands.
+- The source node names the calling service, so a new task need not be known here yet.
+- This node checks against its own table that the two services share a network and that `allow_from` admits the caller.
+- If this node does not know one of the two services yet, the source node's decision stands.
 """
 
 from collections.abc import Mapping
@@ -17,7 +16,7 @@ from swarmlet.network.proxy.relay import RelayHeader
 
 
 class RelayGuard:
-    """Apart from `names.host`, since helping processes carry relays too."""
+    """The network policy check for incoming relays. It is standalone because worker processes handle relays too."""
 
     def __init__(self, table: ReceivedTable) -> None:
         self._table = table
@@ -25,31 +24,38 @@ class RelayGuard:
         self._services: dict[str, NamedService] = {}
         self._clients: Mapping[str, ServiceId] = {}
         self._routes: tuple[object, dict[TaskId, Route]] = None, {}
-        """Of which table, and by the tasks of this node the routes of their services' names."""
+        """Cache of the service IP route for each local task, with the table it was built from."""
 
     def learn_services(self, stamp: Stamp, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
+        """Replace the service directory, unless the update is older than the current one."""
         if is_not_older(self._stamp, stamp, is_certain):
-            self._stamp, self._services = stamp, {each[0]: NamedService(*each) for each in services}
+            self._stamp, self._services = stamp, {fields[0]: NamedService(*fields) for fields in services}
 
     def learn_clients(self, clients: Mapping[str, ServiceId], is_whole: bool) -> None:
+        """Merge or, with `is_whole`, replace the mapping of local task IPs to services."""
         self._clients = clients if is_whole else {**self._clients, **clients}
 
     def caller_at(self, address: str) -> str:
-        """The service whose task on this node has it; else empty."""
+        """Return the service of the local task with this IP, or ""."""
         return self._clients.get(address, "")
 
-    def admits(self, asked: RelayHeader, client: str) -> bool:
-        """`client`: the caller's address."""
-        caller = self._services.get(asked.caller)
-        if caller is None or (route := self._route_of(asked.task)) is None or route.service not in self._services:
+    def admits(self, request: RelayHeader, client: str) -> bool:
+        """Return whether network policy allows a relay from the IP address `client`."""
+        caller = self._services.get(request.caller)
+        if caller is None or (route := self._route_of(request.task)) is None or route.service not in self._services:
             return True
-        callers = callers_at(route.callers, asked.target_port)
+        callers = callers_at(route.callers, request.target_port)
         return Directory.may_reach(caller, self._services[route.service]) and may_call(callers, client, caller)
 
     def _route_of(self, task: TaskId) -> Route | None:
         routes = self._table.routes
         if self._routes[0] is not routes:
-            named = (route for at, route in routes.items() if at.port == ANY_PORT and at != HERE)
-            found = {each.task: route for route in named for each in route.endpoints if each.local_address}
-            self._routes = routes, found
+            service_routes = (route for at, route in routes.items() if at.port == ANY_PORT and at != HERE)
+            by_task = {
+                endpoint.task: route
+                for route in service_routes
+                for endpoint in route.endpoints
+                if endpoint.local_address
+            }
+            self._routes = routes, by_task
         return self._routes[1].get(task)

@@ -1,7 +1,7 @@
-"""Who may call a service that names its callers (`allow_from`). Pure.
+"""Matching of clients against a service's `allow_from` list. No I/O.
 
-The node itself always may: its agent asks its tasks how they are. Whose tasks have which addresses a node knows of its
-own alone; tasks elsewhere are told from others by the node that they are on, where they call a service by its name.
+The node itself is always allowed, because its agent runs health checks. A node knows only the IPs of its own tasks.
+Remote tasks are identified by their own node when they call a service by name.
 """
 
 from functools import lru_cache
@@ -12,27 +12,29 @@ from swarmlet.network.protocol.table import AllowedCaller
 
 
 def may_call(callers: tuple[AllowedCaller, ...] | None, host: str, client: NamedService | None) -> bool:
-    """`host`: where it calls from. `client`: whose task is there, where that is known."""
+    """Return whether `allow_from` admits a client at the IP `host`. `client` is its service, if known."""
     if callers is None:
         return True
-    at = address_of(host)
-    return at.is_loopback or any(is_one(each, at, client) for each in callers)
+    ip = address_of(host)
+    return ip.is_loopback or any(is_one(caller, ip, client) for caller in callers)
 
 
-def is_one(caller: AllowedCaller, at: IPv4Address | IPv6Address, client: NamedService | None) -> bool:
+def is_one(caller: AllowedCaller, ip: IPv4Address | IPv6Address, client: NamedService | None) -> bool:
+    """Return whether a client matches one `allow_from` entry."""
     if caller.addresses:
-        return at in _range(caller.addresses)
+        return ip in _range(caller.addresses)
     if client is None:
         return False
     return caller.network in client.networks if caller.network else client.id == caller.service != ""
 
 
 def plain(host: str) -> str:
-    """IPv4 clients of a socket for both families are shown as IPv6 ones."""
+    """Strip the IPv4-mapped prefix with which dual-stack sockets report IPv4 clients."""
     return host.removeprefix("::ffff:")
 
 
 def address_of(host: str) -> IPv4Address | IPv6Address:
+    """Parse an IP address, ignoring a zone ID and an IPv4-mapped prefix."""
     return ip_address(plain(host.partition("%")[0]))
 
 

@@ -1,12 +1,11 @@
-"""Which services there are, what each is called by whom, and who may reach them. Pure.
+"""The service discovery directory: services, their DNS names, and which clients can reach them. No I/O.
 
-Rules:
-- Two tasks meet in a network that both are in. Every service is in its stack's own one unless its file says otherwise.
-- A name means, in this order: what the asking service calls somebody itself (`links`); a service of its own stack;
-  `SERVICE.STACK`; another service of one of its networks, by its name or an alias. So no neighbour can pass for a
-  service of a third stack. All of them also with `DOMAIN` after them. Case does not matter.
-- `NODE.node` is a node, for everybody, unless a stack called `node` has such a service.
-- The node itself, and what runs on its network, is in none: it knows whole names alone, and reaches everybody.
+- Two tasks can communicate if they share a network. By default, a service is in its stack's network.
+- A name resolves in this order: the client's `links`; a service of the client's stack; `SERVICE.STACK`; the name or
+  alias of another service on a shared network. A neighbor therefore cannot impersonate a service of a third stack.
+  Names are case-insensitive and may end in `DOMAIN`.
+- `NODE.node` resolves to a node for all clients, unless a stack called `node` has such a service.
+- The node itself and host-network tasks are in no network. They resolve only qualified names and reach every service.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -16,42 +15,46 @@ from typing import NamedTuple
 from swarmlet.model.ids import ServiceId
 
 DOMAIN = "swarmlet.internal"
-"""RFC 9476 and ICANN keep `.internal` for private use."""
+"""RFC 9476 and ICANN reserve `.internal` for private use."""
 
 NODES, ALL_TASKS = "node", "tasks"
 
 
 class NamedService(NamedTuple):
+    """A service's entry in the service discovery directory."""
+
     id: ServiceId
     address: str
-    """Its virtual one."""
+    """The service IP."""
     networks: Mapping[str, tuple[str, ...]]
-    """And what else it is called there."""
+    """The service's networks, each with its aliases there."""
     links: Mapping[str, ServiceId] = {}
-    """What its own tasks call others."""
+    """Aliases by which this service's tasks refer to other services."""
     ports: tuple[int, ...] = ()
-    """Those that its tasks are known to answer at."""
+    """The known container ports."""
     isolated: bool = False
-    """Its tasks can't connect to the outside."""
+    """True if its tasks have no external network access."""
     has_dns_round_robin: bool = False
-    """Its name stands for its tasks' own addresses."""
+    """True if its name resolves to task IPs instead of the service IP."""
     is_single: bool = False
-    """It has one task, but for a moment of a rollout."""
+    """True if it has one task, except briefly during a rollout."""
     port_names: Mapping[str, int] = {}
-    """Ports of its tasks by the labels of their SRV records, like `_http._tcp`."""
+    """Container ports by SRV label, such as `_http._tcp`."""
 
     @property
     def names(self) -> tuple[str, str]:
-        """Its stack's and its own."""
+        """The lowercase stack name and service name."""
         stack, _, name = self.id.partition(".")
         return stack.lower(), name.lower()
 
 
 NOBODY = NamedService(ServiceId(""), "", {})
-"""Knows nobody by name, and is known by none."""
+"""A placeholder client that has no name and can resolve no service."""
 
 
 class Directory:
+    """An index of services by name and IP, for service discovery."""
+
     def __init__(
         self,
         services: Iterable[NamedService] | None = None,
@@ -59,26 +62,29 @@ class Directory:
         nodes: Mapping[str, str] | None = None,
         ranges: Iterable[IPv4Network] = (),
     ) -> None:
-        """`services`: None while nobody has told of them. `clients`: whose tasks on this node have which addresses.
-        `nodes`: their addresses, by their names. `ranges`: of all addresses that the cluster gives."""
+        """Build the index.
+
+        `services` is None until the agent has sent them. `clients` maps local task IPs to services, `nodes` maps node
+        names to addresses, and `ranges` lists the IP ranges that the cluster allocates from.
+        """
         self._nodes = {f"{name.lower()}.{NODES}": address for name, address in (nodes or {}).items()}
-        self._services = {each.id: each for each in services or ()}
+        self._services = {service.id: service for service in services or ()}
         self._has_names = services is None or bool(self._services)
-        self._by_address = {each.address: each for each in self._services.values()}
-        self._by_name = {each.names: each for each in self._services.values()}
+        self._by_address = {service.address: service for service in self._services.values()}
+        self._by_name = {service.names: service for service in self._services.values()}
         self._clients = clients or {}
         self._ranges = tuple(ranges)
         self._called: dict[tuple[str, str], list[NamedService]] = {}
-        """By network and name; the oldest stack of the alphabet first, so that all nodes say the same."""
-        for _, each in sorted(self._services.items()):
-            for network, aliases in each.networks.items():
-                for name in dict.fromkeys((each.names[1], *map(str.lower, aliases))):
-                    self._called.setdefault((network, name), []).append(each)
+        """Services by network and name, sorted by ID so that all nodes resolve a name identically."""
+        for _, service in sorted(self._services.items()):
+            for network, aliases in service.networks.items():
+                for name in dict.fromkeys((service.names[1], *map(str.lower, aliases))):
+                    self._called.setdefault((network, name), []).append(service)
 
     def client(self, address: str) -> NamedService | None:
-        """Whose task asks; None where that is not known, or not a task.
+        """Return the service of the local task with this IP, or None if it is unknown.
 
-        Where no service has a name (not all nodes know of names yet), nobody can be known.
+        Returns `NOBODY` if no service has a name, as when some nodes do not support service discovery yet.
         """
         if not self._has_names:
             return NOBODY
@@ -86,29 +92,31 @@ class Directory:
 
     @property
     def clients(self) -> dict[str, NamedService]:
-        """All that are known, by their addresses."""
+        """The services of all known local tasks, by task IP."""
         return {address: self._services[id_] for address, id_ in self._clients.items() if id_ in self._services}
 
     def at(self, address: str) -> NamedService | None:
+        """Return the service with this service IP, if any."""
         return self._by_address.get(address)
 
     def has(self, address: str) -> bool:
-        """Whether it is one of the cluster's, whoever may have it."""
+        """Return whether an address is in one of the cluster's IP ranges, allocated or not."""
         try:
-            return any(IPv4Address(address) in each for each in self._ranges)
+            return any(IPv4Address(address) in network for network in self._ranges)
         except AddressValueError:
             return False
 
-    def find(self, asked: str, client: NamedService | None) -> NamedService | None:
-        """Whom a name means to this client, among those that it may reach."""
-        return next((each for each in self._meant(_short(asked), client) if self.may_reach(client, each)), None)
+    def find(self, name: str, client: NamedService | None) -> NamedService | None:
+        """Resolve a name to a service that the client can reach."""
+        return next((service for service in self._meant(_short(name), client) if self.may_reach(client, service)), None)
 
     def node(self, asked: str) -> str:
-        """The address of one that is called so; empty where none is."""
+        """Resolve a `NODE.node` name to the node's address, or "" if there is no such node."""
         return self._nodes.get(_short(asked), "")
 
     @staticmethod
     def may_reach(client: NamedService | None, service: NamedService) -> bool:
+        """Return whether a client shares a network with a service. None means the node, which reaches all."""
         return client is None or not client.networks.keys().isdisjoint(service.networks)
 
     def _meant(self, name: str, client: NamedService | None) -> Iterator[NamedService]:
@@ -119,13 +127,15 @@ class Directory:
                 yield self._services[linked]
             if (own := self._by_name.get((client.names[0], name))) is not None:
                 yield own
-            others = [each for network in sorted(client.networks) for each in self._called.get((network, name), ())]
-            yield from (each for each in others if each.names[0] == client.names[0])
+            others = [
+                candidate for network in sorted(client.networks) for candidate in self._called.get((network, name), ())
+            ]
+            yield from (candidate for candidate in others if candidate.names[0] == client.names[0])
         service, _, stack = name.rpartition(".")
-        if (whole := self._by_name.get((stack, service))) is not None:
-            yield whole
+        if (qualified := self._by_name.get((stack, service))) is not None:
+            yield qualified
         yield from others
 
 
-def _short(asked: str) -> str:
-    return asked.rstrip(".").lower().removesuffix(f".{DOMAIN}")
+def _short(name: str) -> str:
+    return name.rstrip(".").lower().removesuffix(f".{DOMAIN}")

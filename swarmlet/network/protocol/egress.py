@@ -1,11 +1,8 @@
-"""The egress policy of one node's tasks, as its agent tells it to the traffic process. Pure.
+"""The egress policy for one node's tasks, as the agent sends it to the data plane. No I/O.
 
-Rules:
-- The ports of all nodes are closed to a task, but for the public ones and those that are open to its service.
-- `ANY_PORT` leaves the agents' ports closed: these are opened by their numbers alone.
-- A fixed address stands for a virtual address, to the tasks of its network alone.
-
-Decision records 0159 and 0161.
+- Tasks cannot reach node ports, except public ports and those opened to their service.
+- `ANY_PORT` excludes the agents' ports, which must be opened by number.
+- A static IP is an alias for a service IP, visible only to tasks in its network.
 """
 
 from collections.abc import Mapping
@@ -19,53 +16,61 @@ ANY_NODE, OWN_NODE = "", "own"
 
 
 class OpenPort(NamedTuple):
+    """A node port that the egress policy allows tasks to reach."""
+
     host: str
     """An IPv4 address, `ANY_NODE` or `OWN_NODE`."""
     port: int
-    """Or `ANY_PORT`."""
+    """A port number or `ANY_PORT`."""
     reason: str = ""
-    """For people."""
+    """Explanation shown to users."""
     protocol: str = ""
-    """Empty: TCP and UDP."""
+    """Empty means both TCP and UDP."""
 
 
 class ServiceEgress(NamedTuple):
+    """One service's egress settings: allowed node ports, static IPs and DNS servers."""
+
     open_ports: tuple[OpenPort, ...] = ()
     fixed: Mapping[str, str] = {}
-    """Virtual addresses, by the fixed addresses that stand for them in the service's networks."""
+    """Service IPs by the static IPs that represent them in the service's networks."""
     name_servers: tuple[str, ...] = ()
-    """Compose's `dns`: asked instead of the node's, for names that are not the cluster's."""
+    """Compose's `dns`, used instead of the node's servers for external names."""
 
 
 NOTHING_ASKED = ServiceEgress()
 
 
 class EgressPolicy(NamedTuple):
+    """The policy that limits which node ports the local tasks can reach."""
+
     nodes: tuple[str, ...] = ()
-    """Their IPv4 addresses, floating ones included."""
+    """The IPv4 addresses of all nodes, including floating IPs."""
     agent_ports: tuple[int, ...] = ()
     public: tuple[OpenPort, ...] = ()
-    """Published ports, and those of the ingress."""
+    """Published ports and ingress ports."""
     services: Mapping[ServiceId, ServiceEgress] = {}
-    """Those with tasks on this node."""
+    """Settings of the services that have tasks on this node."""
 
     @classmethod
     def unpack(cls, plain: tuple[Any, ...]) -> "EgressPolicy":
+        """Decode a policy from its wire format."""
         nodes, agent_ports, public, services, *_ = plain
-        found = {
-            id_: ServiceEgress(tuple(OpenPort(*each) for each in ports), fixed, name_servers)
+        by_service = {
+            id_: ServiceEgress(tuple(OpenPort(*fields) for fields in ports), fixed, name_servers)
             for id_, (ports, fixed, name_servers, *_) in services.items()
         }
-        return cls(nodes, agent_ports, tuple(OpenPort(*each) for each in public), found)
+        return cls(nodes, agent_ports, tuple(OpenPort(*fields) for fields in public), by_service)
 
     def of(self, service: ServiceId) -> ServiceEgress:
+        """Return a service's egress settings, or the defaults."""
         return self.services.get(service, NOTHING_ASKED)
 
     def opening(self, service: ServiceId, to: Address, protocol: str, *, is_own_node: bool) -> OpenPort | None:
-        """What lets a task of the service through to a node's port; None where the port is closed to it."""
+        """Return the entry that lets a service reach a node port, or None if the port is blocked."""
         hosts = {ANY_NODE, to.host, *([OWN_NODE] if is_own_node else [])}
         ports = {to.port} if to.port in self.agent_ports else {to.port, ANY_PORT}
-        for each in (*self.public, *self.of(service).open_ports):
-            if each.host in hosts and each.port in ports and each.protocol in ("", protocol):
-                return each
+        for entry in (*self.public, *self.of(service).open_ports):
+            if entry.host in hosts and entry.port in ports and entry.protocol in ("", protocol):
+                return entry
         return None

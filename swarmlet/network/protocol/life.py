@@ -1,26 +1,29 @@
-"""When a traffic process lets go of its ports, and when it ends. Pure: time is handed in.
+"""The lifecycle of a data plane process: when it drains and when it exits. No I/O: the caller supplies the time.
 
-Rules:
-- It outlives its agent: a restart, a crash, an upgrade. But for no longer than the cluster waits for the agent before
-  it replaces what runs here: from then on the table that it has is yesterday's.
-- Without an agent it also gives up when its socket is gone, or another process's: nobody could find it any more.
-- A successor that is ready is another reason. In each case no new client is taken, connections go on until they end by
-  themselves, and the process ends with the last of them, or after `DRAIN_MAX_S`.
+- It survives an agent restart, crash or upgrade, but only until the cluster reschedules this node's tasks, after which
+  its routing table is stale.
+- Without an agent, it also drains if its control socket is deleted or replaced, since no agent could find it again.
+- It also drains when a successor is ready. While draining it accepts no new clients, and it exits after the last
+  connection closes or after `DRAIN_MAX_S`.
 """
 
 from enum import StrEnum
 
 DRAIN_MAX_S = 86_400.0
-"""An old process costs 30 MB. Whoever holds a connection for longer than a day is used to making a new one."""
+"""A draining process uses 30 MB. Clients that hold a connection for over a day can be expected to reconnect."""
 
 
 class Stage(StrEnum):
+    """The lifecycle stage of a data plane process."""
+
     SERVING = "serving"
     DRAINING = "draining"
     OVER = "over"
 
 
 class Life:
+    """The state machine that decides when a data plane process drains and exits."""
+
     def __init__(self, away_max_s: float, now: float) -> None:
         self.stage = Stage.SERVING
         self._away_max_s = away_max_s
@@ -28,7 +31,7 @@ class Life:
         self._let_go_at = now
 
     def tick(self, now: float, *, has_agent: bool, can_be_found: bool, connections: int) -> Stage:
-        """To be called every now and then; what it says holds until the next tick."""
+        """Advance the lifecycle and return the current stage. Call periodically."""
         if has_agent:
             self._agent_seen_at = now
         elif not can_be_found or now - self._agent_seen_at > self._away_max_s:
@@ -38,5 +41,6 @@ class Life:
         return self.stage
 
     def let_go(self, now: float) -> None:
+        """Start draining, if the process is still serving."""
         if self.stage is Stage.SERVING:
             self.stage, self._let_go_at = Stage.DRAINING, now

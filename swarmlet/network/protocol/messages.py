@@ -1,11 +1,11 @@
-"""What an agent and its host's traffic process say to each other, over a Unix socket in the node's data directory.
+"""The control protocol between an agent and its data plane, over a Unix socket in the node's data directory.
 
-Each message is four bytes of length and a msgpack array: its kind, then what it carries. The agent only tells, the
-process only reports; nobody waits for an answer.
+Each message is a four-byte length and a msgpack array of the kind and its payload. Messages are one-way, and neither
+side waits for a response.
 
-Agent and process are of different releases for a moment of each upgrade. So a process that was started with another
-`FORMAT` is told nothing but to start its successor, which reads what it hands on: fields are only added, last and with
-a default. What a process says is the same in all formats. Whoever meets a kind that it doesn't know passes it over.
+During an upgrade, agent and data plane briefly run different releases. A process with another `FORMAT` is only told to
+start its successor, which must read its handover state, so fields are only added at the end and with a default.
+Messages from the data plane are the same in all formats. Unknown kinds are ignored.
 """
 
 import asyncio
@@ -23,170 +23,174 @@ import structlog
 from swarmlet.model.ids import Address, NodeId
 
 FORMAT = 1
-"""Of what an agent tells; another number for each change of it."""
+"""Version of the agent's messages. Increment it on every change."""
 ALIVE_EVERY_S = 5.0
 SOCKET_NAME = "traffic.sock"
 MESSAGE_BYTES_MAX = 64 << 20
-"""A table of a hundred thousand endpoints has 10 MB."""
+"""A routing table with 100,000 endpoints takes 10 MB."""
 LENGTH = struct.Struct("!I")
 RULES_MENDED = "nftables_mended"
-"""An event of the log on which the agent acts."""
+"""A log event that the agent reacts to."""
 LOG_LEVELS = frozenset({"debug", "info", "warning", "error", "critical"})
 
 
 class ControlKind(StrEnum):
-    """Of the agent's messages, then of the process's."""
+    """The kinds of control message: first those from the agent, then those from the data plane."""
 
     UPDATE = "update"
-    """of the table (`table.Update`)"""
+    """A routing table update (`table.Update`)."""
     PEERS = "peers"
-    """relay addresses of other nodes: those that are new or have moved"""
+    """New or changed relay addresses of other nodes."""
     SILENT = "silent"
-    """a node that nobody hears of: its host may be lost"""
+    """A node that is unreachable and may have failed."""
     CERTIFICATES = "certificates"
-    """the chain to show, the authorities to trust"""
+    """The node's certificate chain and the trusted CAs."""
     GATE = "gate"
-    """which peers may have connections (`security.peer_gate.PeerGate`)"""
+    """The peers that may connect (`security.peer_gate.PeerGate`)."""
     GUARDED = "guarded"
-    """which tasks take relays from some nodes only (`relay.GuardedTasks`)"""
+    """The tasks that accept relays only from certain nodes (`relay.GuardedTasks`)."""
     SERVICES = "services"
-    """all that have names, with the stamp that tables have (`names.directory.NamedService`)"""
+    """The service directory, versioned like the routing table (`directory.NamedService`)."""
     CLIENTS = "clients"
-    """whose task on this node has which address, whether these are all, and the subnet of this node's containers"""
+    """The service of each local task IP, whether that list is complete, and the node's container subnet."""
     NODES = "nodes"
-    """addresses of all in the cluster, by their names"""
+    """The addresses of all nodes, by name."""
     EGRESS = "egress"
-    """what this node's tasks reach beside services (`egress.policy.EgressPolicy`), and whether the agent is certain"""
+    """The egress policy (`egress.EgressPolicy`), and whether the agent is known to be up to date."""
     INGRESS = "ingress"
-    """which hosts and paths lead to which service (`ingress.rules.Rule`), with the stamp that tables have"""
+    """The ingress rules (`ingress.rules.Rule`), versioned like the routing table."""
     HOST_CERTIFICATES = "host_certificates"
-    """of the ingress, those that changed (`ingress.certificates.Certificates.learn`)"""
+    """Changed ingress certificates (`ingress.certificates.Certificates.learn`)."""
     CHALLENGES = "challenges"
-    """of certificate authorities, all that are open (`ingress.challenges.Challenges`)"""
+    """All pending ACME challenges (`ingress.challenges.Challenges`)."""
     CANARIES = "canaries"
-    """the tasks whose requests are to be counted (`ingress.canary_counter.CanaryCounter.poll`)"""
+    """The tasks whose requests must be counted (`ingress.canary_counter.CanaryCounter.poll`)."""
     ROSTER = "roster"
-    """the nodes to which there may be links (`links.choice.LinkRoster`), and whether the agent is certain of them"""
+    """The nodes eligible for links (`links.choice.LinkRoster`), and whether the agent is up to date."""
     SHOW = "show"
-    """what it carries (`SHOWN`), for people"""
+    """A request for port statistics, answered by `SHOWN`."""
     NOTES = "notes"
-    """a number, a task's address and a wall time: what the task has asked and was refused since (`NOTED`)"""
+    """A request for a task's call log: request number, task IP and start timestamp. Answered by `NOTED`."""
     SUCCEED = "succeed"
-    """start another process with this command and environment for that setup; it gets all that listens here"""
+    """An order to start a successor with this command, environment and setup, and hand it all listeners."""
 
     SETUP = "setup"
-    """first of all: what this process was started for, and its id"""
+    """The data plane's first message, with its setup and process ID."""
     FENCED = "fenced"
-    """once to each agent: the kernel has the rules for this node's containers"""
+    """Sent once to each agent when the nftables rules for this node's containers are installed."""
     REFUSED = "refused"
-    """the last update: it was older, or a difference to another table"""
+    """The last update was rejected, because it was stale or a delta to another table."""
     REPORT = "report"
-    """counters, published ports that don't listen and why, and other problems: when any of it changed"""
+    """Counters, failed published ports and other problems, sent on change."""
     SERVED = "served"
-    """by the ingress since the process began, a route each (`ingress.measures.Measured`): when any of it changed"""
+    """Cumulative ingress metrics per route (`ingress.measures.Measured`), sent on change."""
     COUNTED = "counted"
-    """requests to canaries since the last poll: answers `CANARIES`, once for each process"""
+    """Canary request counts since the last poll. Each process sends one in response to `CANARIES`."""
     ALIVE = "alive"
-    """every `ALIVE_EVERY_S`"""
+    """A heartbeat, sent every `ALIVE_EVERY_S`."""
     USED = "used"
-    """a service that sleeps otherwise"""
+    """A scale-to-zero service has received traffic."""
     SHOWN = "shown"
-    """ports and endpoints, as `proxy.ShownPort` has them: answers `SHOW`"""
+    """Port and endpoint statistics (`shown.ShownPort`), in response to `SHOW`."""
     NOTED = "noted"
-    """that number, and `call_notes.Notes`: answers `NOTES`"""
+    """The request number and `call_notes.Notes`, in response to `NOTES`."""
     CALL_REFUSED = "call_refused"
-    """from a helper to the first process (`call_notes.CallNotes.refused`)"""
+    """A refused connection, from a worker to the main process (`call_notes.CallNotes.refused`)."""
     LINKS = "links"
-    """to other nodes, by their ids (`links.choice.LinkReport`): when any of them changed"""
+    """The state of links to other nodes by node ID (`links.choice.LinkReport`), sent on change."""
     LOG = "log"
-    """an event for the agent's log: level, name, fields"""
+    """An event for the agent's log: level, name and fields."""
 
 
 class Setup(NamedTuple):
-    """What a traffic process is for. It never changes: for another one there is a successor."""
+    """The immutable configuration of a data plane process. Changing it requires a successor process."""
 
     version: str
-    """Of the release, and with it the format in which its agent tells (`version_of`)."""
+    """The release and control protocol format (see `version_of`)."""
     node: NodeId
     listen_host: str
-    """Where ports are published whose service names no address."""
+    """The default bind address for published ports."""
     relays: Address
-    """Where other nodes' traffic processes ask for tasks of this node."""
+    """The address on which relays from other nodes are accepted."""
     away_max_s: float
-    """How long the agent may be gone before its tasks are replaced elsewhere."""
+    """How long the agent may be down before its tasks are rescheduled."""
     descriptors: int
-    """How many the agent may have open: as many as it gives to the process."""
+    """The agent's file descriptor limit, which also applies to the data plane."""
     cores: int = 1
-    """So many processes share the work, this one among them."""
+    """The number of data plane processes, including this one."""
     virtual: str = ""
-    """The range of services' virtual addresses; empty where this node has no names."""
+    """The service IP range, or empty if service discovery is off on this node."""
     containers: str = ""
-    """The range of all containers' own addresses in the whole cluster; empty where engines choose them."""
+    """The cluster-wide container IP range, or empty if the container engines assign addresses."""
     is_direct: bool = False
-    """Whether the kernel may take connections past the process (`proxy.direct`)."""
+    """Whether the kernel may forward connections without the userspace proxy."""
     unencrypted_networks: tuple[str, ...] = ()
-    """On which relays need no encryption."""
+    """Networks on which relays need no encryption."""
     http_port: int = 0
-    """Where the ingress answers as soon as there is a rule for it; 0: nowhere."""
+    """The port that the ingress opens once it has a rule, or 0 to disable it."""
     https_port: int = 0
     trusted_proxies: tuple[str, ...] = ()
-    """Networks of those who may say for whom they ask (X-Forwarded-For and the like)."""
+    """Networks whose forwarding headers, such as X-Forwarded-For, are trusted."""
     access_log: float = 0.0
-    """Which part of all requests the log tells of."""
+    """The fraction of requests to write to the access log."""
     has_envoy: bool = False
-    """Envoy answers at the ingress' ports."""
+    """Whether Envoy serves the ingress ports."""
 
     @classmethod
     def of(cls, plain: tuple[Any, ...]) -> "Setup":
+        """Decode the configuration from its wire format."""
         version, node, listen_host, relays, *others = plain[: len(cls._fields)]
         return cls(version, node, listen_host, Address(*relays), *others)
 
 
 def version_of(release: str) -> str:
+    """Return the version string that combines a release with the control protocol format."""
     return f"{release}/{FORMAT}"
 
 
 class Start(NamedTuple):
-    """What a process begins with, on its standard input."""
+    """The initial state that a data plane process reads from standard input."""
 
     setup: Setup
     certificates: tuple[bytes, bytes]
     table: bytes = b""
-    """Of the process that it succeeds, as an update; empty where there is none."""
+    """The predecessor's routing table as a packed update, or empty."""
     peers: tuple[tuple[NodeId, str, int], ...] = ()
     listeners: tuple[tuple[str, int, int], ...] = ()
-    """Address, port, and the descriptor that listens there."""
+    """Inherited listening sockets as (host, port, descriptor)."""
     ready: int = -1
-    """A descriptor: a byte written there says that all of it has been taken over."""
+    """A descriptor to which the process writes a byte once the takeover is complete."""
     helps: tuple[int, int] | None = None
-    """For a process that helps another one (`helpers`): the sockets by which it is told, and given clients."""
+    """For a worker process: the sockets on which it receives control messages and clients."""
     names: tuple[tuple[Any, ...], ...] = ()
-    """What the process before it was told of services, and of clients."""
+    """The predecessor's service directory and task IPs."""
     shared: tuple[tuple[str, int], ...] = ()
-    """UDP ports that the process before it has until this one is ready."""
+    """UDP ports that the predecessor holds until this process is ready."""
     rules: tuple[Any, ...] = ()
-    """What the process before it was told of the ingress (`ControlKind.INGRESS`)."""
+    """The predecessor's ingress rules (`ControlKind.INGRESS`)."""
     host_certificates: tuple[Any, ...] = ()
-    """And of its certificates (`ControlKind.HOST_CERTIFICATES`). Its agent soon tells it the open challenges."""
+    """The predecessor's ingress certificates. The agent resends pending ACME challenges."""
     gate: tuple[Any, ...] = ()
-    """As `ControlKind.GATE`."""
+    """The payload of `ControlKind.GATE`."""
     guarded: tuple[Any, ...] = ()
-    """As `ControlKind.GUARDED`."""
+    """The payload of `ControlKind.GUARDED`."""
 
     def pack(self) -> bytes:
+        """Serialize the startup state with msgpack."""
         return msgpack.packb(self)
 
     @classmethod
     def unpack(cls, packed: bytes) -> "Start":
+        """Deserialize the startup state, ignoring unknown trailing fields."""
         setup, *others = msgpack.unpackb(packed, use_list=False)[: len(cls._fields)]
         return cls(Setup.of(setup), *others)
 
 
-def tell_log(tell: Callable[[str, str, dict[str, str]], None]) -> None:
-    """Each event of this process's log is told (level, name, fields) instead of printed."""
+def tell_log(send: Callable[[str, str, dict[str, str]], None]) -> None:
+    """Redirect this process's log events to a callback that takes level, name and fields."""
 
     def end_of_chain(_logger: object, _method: str, event: Any) -> str:
-        tell(event.pop("level"), event.pop("event"), {name: str(value) for name, value in event.items()})
+        send(event.pop("level"), event.pop("event"), {name: str(value) for name, value in event.items()})
         return ""
 
     structlog.configure(
@@ -196,36 +200,36 @@ def tell_log(tell: Callable[[str, str, dict[str, str]], None]) -> None:
 
 
 def log_told(level: str, event: str, fields: dict[str, str]) -> None:
-    """The other end of `tell_log`."""
+    """Log an event that another process forwarded with `tell_log`."""
     getattr(structlog.get_logger(), level if level in LOG_LEVELS else "error")(event, **fields)
 
 
-def write(writer: asyncio.StreamWriter, kind: str, *what: Any) -> None:
-    """Whoever reads nothing for long is given up. To one who has gone nothing is said: its reader finds that out."""
+def write(writer: asyncio.StreamWriter, kind: str, *payload: Any) -> None:
+    """Send a control message, unless the connection is closing. Aborts it if the peer has stopped reading."""
     if not writer.transport.is_closing() and writer.transport.get_write_buffer_size() > MESSAGE_BYTES_MAX:
         writer.transport.abort()
     if writer.transport.is_closing():
         return
-    body = msgpack.packb((kind, *what))
+    body = msgpack.packb((kind, *payload))
     writer.write(LENGTH.pack(len(body)) + body)
 
 
 async def read_all(reader: asyncio.StreamReader) -> AsyncGenerator[tuple[str, tuple[Any, ...]], None]:
-    """Until the other end is gone."""
+    """Yield control messages as (kind, payload) until the connection ends."""
     try:
         while True:
             (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
             if length > MESSAGE_BYTES_MAX:
                 return
-            kind, *what = msgpack.unpackb(await reader.readexactly(length), use_list=False)
-            yield kind, tuple(what)
+            kind, *payload = msgpack.unpackb(await reader.readexactly(length), use_list=False)
+            yield kind, tuple(payload)
     except (asyncio.IncompleteReadError, ConnectionError):
         return
 
 
 @contextmanager
 def short_path(directory: Path, name: str) -> Iterator[str]:
-    """For the same file, while the block lasts: the kernel takes no path of more than 107 bytes for a socket."""
+    """Yield a temporary short alias for a file, since Unix socket paths are limited to 107 bytes."""
     descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{descriptor}/{name}"

@@ -1,10 +1,12 @@
-"""What a proxy carries, as people are shown it."""
+"""Proxy statistics per port and endpoint, for display to users."""
 
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 
 class ShownEndpoint(NamedTuple):
+    """Connection statistics for one endpoint of a proxied port."""
+
     task: str
     node: str
     target_port: int
@@ -13,46 +15,48 @@ class ShownEndpoint(NamedTuple):
     failed: int
     connect_ms: float
     state: str
-    """Why it is not asked like the others, or empty."""
+    """Why the load balancer avoids this endpoint, or empty."""
 
 
 class ShownPort(NamedTuple):
+    """Connection statistics for one proxied port."""
+
     host: str
     port: int
     protocol: str
     service: str
     active: int
-    """Clients, at present."""
+    """The number of current clients."""
     endpoints: tuple[ShownEndpoint, ...]
 
 
-def shown_ports(told: Iterable[tuple[Any, ...]]) -> list[ShownPort]:
-    """As another process tells them."""
-    found = (ShownPort(*each) for each in told)
-    return [each._replace(endpoints=tuple(ShownEndpoint(*endpoint) for endpoint in each.endpoints)) for each in found]
+def shown_ports(packed: Iterable[tuple[Any, ...]]) -> list[ShownPort]:
+    """Decode port statistics received from another process."""
+    ports = (ShownPort(*fields) for fields in packed)
+    return [port._replace(endpoints=tuple(ShownEndpoint(*endpoint) for endpoint in port.endpoints)) for port in ports]
 
 
 def together(processes: Iterable[Iterable[ShownPort]]) -> list[ShownPort]:
-    """What all processes of a host carry."""
-    found: dict[tuple[str, int, str], ShownPort] = {}
+    """Sum the port statistics of all data plane processes on a node."""
+    totals: dict[tuple[str, int, str], ShownPort] = {}
     for port in (port for ports in processes for port in ports):
-        known = found.get(port[:3])
-        if known is None:
-            found[port[:3]] = port
+        previous = totals.get(port[:3])
+        if previous is None:
+            totals[port[:3]] = port
             continue
-        endpoints = {each[:3]: each for each in known.endpoints}
-        for each in port.endpoints:
-            other = endpoints.get(each[:3])
-            endpoints[each[:3]] = each if other is None else _sum(other, each)
-        found[port[:3]] = known._replace(active=known.active + port.active, endpoints=tuple(endpoints.values()))
-    return [port for _, port in sorted(found.items())]
+        endpoints = {endpoint[:3]: endpoint for endpoint in previous.endpoints}
+        for endpoint in port.endpoints:
+            other = endpoints.get(endpoint[:3])
+            endpoints[endpoint[:3]] = endpoint if other is None else _sum(other, endpoint)
+        totals[port[:3]] = previous._replace(active=previous.active + port.active, endpoints=tuple(endpoints.values()))
+    return [port for _, port in sorted(totals.items())]
 
 
-def _sum(one: ShownEndpoint, other: ShownEndpoint) -> ShownEndpoint:
-    return one._replace(
-        active=one.active + other.active,
-        connected=one.connected + other.connected,
-        failed=one.failed + other.failed,
-        connect_ms=max(one, other, key=lambda each: each.connected).connect_ms,
-        state=one.state or other.state,
+def _sum(first: ShownEndpoint, second: ShownEndpoint) -> ShownEndpoint:
+    return first._replace(
+        active=first.active + second.active,
+        connected=first.connected + second.connected,
+        failed=first.failed + second.failed,
+        connect_ms=max(first, second, key=lambda endpoint: endpoint.connected).connect_ms,
+        state=first.state or second.state,
     )

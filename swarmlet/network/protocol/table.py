@@ -1,14 +1,12 @@
-"""What the traffic process routes by, and how one table follows another. Pure, and without the model's libraries.
+"""The data plane's routing table and its update rules. No I/O, and no imports of the model's libraries.
 
-Rules:
-- A table is stamped with the agreed state that it follows from. An older one is refused: an agent that has just
-  started reads its log again, and must not take the cluster back to yesterday.
-- A state of another log (`storage.lineage`) can't be compared. It is taken once its sender is certain that it is
-  not behind.
-- Unknown is not absent. A table names the tasks of which their nodes have said nothing yet, neither that they serve nor
-  that they don't: where such a one had an endpoint, it keeps it, as a last resort.
-- Most updates are differences to the one before. After one that was refused, and from each new sender, the whole table
-  is needed.
+- A table is stamped with the revision of the committed state it derives from. Older tables are rejected, because a
+  restarted agent replays its log and must not roll routing back.
+- Revisions of different logs (`storage.lineage`) are not comparable. Such a table is accepted once its sender has
+  confirmed that it is up to date.
+- Unknown does not mean absent. A table lists the tasks whose nodes have not reported on them yet, and their previous
+  endpoints are kept as a last resort.
+- Most updates are deltas. A full table is required after a rejected update and from each new sender.
 """
 
 from collections.abc import Mapping
@@ -22,7 +20,7 @@ TCP, UDP = "tcp", "udp"
 
 
 class PublishedAddress(NamedTuple):
-    """Where a route is listened for. An empty host means the node's proxy address."""
+    """The address, port and protocol of a route. An empty host means the proxy's default bind address."""
 
     host_address: str
     port: int
@@ -34,68 +32,71 @@ class PublishedAddress(NamedTuple):
 
 
 class RoutedEndpoint(NamedTuple):
+    """A task port to which a route can send traffic."""
+
     node: NodeId
     task: TaskId
     target_port: int
     local_address: Address | None
-    """Where it answers, if it runs on this node; others are reached through their own node."""
+    """The address of a task on this node. Remote tasks are reached through their own node."""
     is_doubtful: bool = False
-    """Nobody vouches for it at present, since its node's agent is silent. It gets what no other endpoint can take."""
+    """True if its node's agent is unreachable. The endpoint is then used only as a last resort."""
     own_address: str = ""
-    """The task's own, by which the whole cluster can reach it; empty where it has none, and at published ports."""
+    """The task's cluster-wide IP. Empty if it has none, and for published ports."""
     slot: int = 0
     is_far: bool = False
-    """Clients prefer nearer ones, as long as there are any."""
+    """True if it is used only when no closer endpoint is available."""
     is_unready: bool = False
-    """It runs, and is not healthy (yet): it gets who finds no other one."""
+    """True if it is running but not healthy. It is used only if there is no other endpoint."""
     header_ports: tuple[int, ...] = ()
-    """Where it expects connections to begin with who the client is."""
+    """The ports on which the task expects a PROXY protocol header."""
     ready_at: int = 0
-    """Since when, in seconds by its node's clock; 0 where it is not, and at published ports."""
+    """When it became ready, in seconds by its node's clock. 0 if unready, and for published ports."""
     weight: float = 1.0
 
 
 class Choice(NamedTuple):
-    """Which endpoint a client gets, if not the one with the fewest connections; and the limits of its connection."""
+    """A route's load balancing options and connection limits. The default is least connections."""
 
     is_sticky: bool = False
-    """The client's address decides."""
+    """Select the endpoint by client IP."""
     slow_start_s: float = 0.0
     prefers_near: bool = False
     is_round_robin: bool = False
     is_weighted: bool = False
     connections_max: int = 0
-    """Or UDP flows; 0: no limit of its own."""
+    """Limit on TCP connections or UDP flows, or 0 for none."""
     idle_s: float = 0.0
-    """After which a TCP connection is reset; 0: never."""
+    """Idle time after which a TCP connection is reset, or 0 for never."""
     udp_idle_s: float = 0.0
-    """After which a UDP flow is forgotten; 0: as `datagrams.flows` has it."""
+    """Idle time after which a UDP flow expires, or 0 for the defaults in `udp.flows`."""
 
 
 USUAL = Choice()
 
 
 class AllowedCaller(NamedTuple):
-    """Who may call a service that names its callers: the tasks of a service or of a network, or whoever has one of the
-    addresses."""
+    """An `allow_from` entry, which admits a service, a network or an IP range."""
 
     service: str = ""
     network: str = ""
     addresses: str = ""
     ports: tuple[int, ...] = ()
-    """Of the service's tasks; empty: all."""
+    """The container ports that it may call. Empty allows all."""
 
 
 class Route(NamedTuple):
+    """The endpoints, access policy and load balancing options for one address of a service."""
+
     service: ServiceId
     endpoints: tuple[RoutedEndpoint, ...]
     """Sorted by task; may be empty."""
     unheard: tuple[TaskId, ...] = ()
-    """Tasks that should serve, and of which their nodes have not said (yet) whether they do."""
+    """Tasks that should be serving, but whose nodes have not reported on them yet."""
     callers: tuple[AllowedCaller, ...] | None = None
-    """None: whoever reaches it."""
+    """The `allow_from` entries, or None if unrestricted."""
     sleeps: bool = False
-    """While nobody uses it, it has no tasks: the first client waits for one."""
+    """True if the service scales to zero when idle. The first client then waits for a task."""
     choice: Choice = USUAL
 
 
@@ -103,11 +104,11 @@ NO_ROUTE = Route(ServiceId(""), ())
 
 
 class PortProblem(NamedTuple):
-    """A published port that does not listen on this node."""
+    """A published port that could not be opened on this node."""
 
     published: PublishedAddress
     reason: str
-    """In the system's own words."""
+    """The system's error message."""
 
     def __str__(self) -> str:
         return f"published port {self.published}: {self.reason}"
@@ -115,46 +116,57 @@ class PortProblem(NamedTuple):
 
 RoutesByPort = Mapping[PublishedAddress, Route]
 BACKEND = "@"
-"""Begins the host of a published address for which nobody listens: that of a service's port, for the ingress."""
+"""Host prefix of the table keys for ingress backends, which have no listener."""
 ANY_PORT = 0
-"""Of a published address: it is a service's virtual one. Of an endpoint: all of the task's ports answer there."""
+"""In a table key, marks a service IP. In an endpoint, means that all of the task's ports are reachable."""
 HERE = PublishedAddress("", 0)
-"""No port: the route to all tasks of this node, for those whom other nodes relay here."""
+"""The key of the route to all local tasks, used for incoming relays."""
 
 
 def backend(service: ServiceId, port: int) -> PublishedAddress:
-    """The way from the ingress to a service: what its route is called."""
+    """Return the routing table key for an ingress backend."""
     return PublishedAddress(BACKEND + service, port)
 
 
 class Stamp(NamedTuple):
+    """The version of the committed state from which an update derives."""
+
     lineage: tuple[str, int, str]
-    """Which log it is."""
+    """The identity of the Raft log."""
     revision: int
 
 
-def is_not_older(known: Stamp | None, told: Stamp, is_certain: bool) -> bool:
-    """Whether what is told may take the place of what is known. `is_certain`: its sender knows all that is agreed."""
-    return known is None or is_certain or (told.lineage == known.lineage and told.revision >= known.revision)
+def is_not_older(current: Stamp | None, received: Stamp, is_certain: bool) -> bool:
+    """Return whether a received version may replace the current one.
+
+    `is_certain` means that the sender has confirmed it has all committed state.
+    """
+    return (
+        current is None or is_certain or (received.lineage == current.lineage and received.revision >= current.revision)
+    )
 
 
 class Update(NamedTuple):
+    """A full or incremental routing table update."""
+
     stamp: Stamp
     is_certain: bool
-    """The sender has made sure that it knows all that is agreed."""
+    """True if the sender has confirmed that it has all committed state."""
     is_whole: bool
     routes: Mapping[PublishedAddress, Route | None]
-    """None: the port is nobody's any more. In a whole table, neither are those that it doesn't name."""
+    """None removes a route. A full update also removes all routes that it does not list."""
 
     def pack(self) -> bytes:
+        """Serialize the update with msgpack."""
         routes = tuple((published, _told(route)) for published, route in self.routes.items())
         return msgpack.packb((self.stamp, self.is_certain, self.is_whole, routes))
 
     @classmethod
     def unpack(cls, packed: bytes) -> "Update":
+        """Deserialize an update."""
         (lineage, revision), is_certain, is_whole, routes = msgpack.unpackb(packed, use_list=False)
-        found = {PublishedAddress(*published): route and _route(*route) for published, route in routes}
-        return cls(Stamp(lineage, revision), is_certain, is_whole, found)
+        decoded = {PublishedAddress(*published): route and _route(*route) for published, route in routes}
+        return cls(Stamp(lineage, revision), is_certain, is_whole, decoded)
 
 
 def trimmed(record: Any) -> tuple[Any, ...]:
@@ -169,25 +181,27 @@ def _told(route: Route | None) -> tuple[Any, ...] | None:
     if route is None:
         return None
     service, _, *others = trimmed(route)
-    others = [trimmed(each) if isinstance(each, Choice) else each for each in others]
+    others = [trimmed(field) if isinstance(field, Choice) else field for field in others]
     return service, tuple(map(trimmed, route.endpoints)), *others
 
 
 def at_port(route: Route, port: int) -> Route:
-    """Of a virtual address, where a client has asked for this port: all of its tasks' ports can be reached there."""
-    found = (
-        each._replace(target_port=port, local_address=each.local_address and Address(each.local_address.host, port))
-        for each in route.endpoints
-        if each.target_port == ANY_PORT
+    """Narrow a service IP's route, which covers all task ports, to one port."""
+    any_port = (
+        endpoint._replace(
+            target_port=port, local_address=endpoint.local_address and Address(endpoint.local_address.host, port)
+        )
+        for endpoint in route.endpoints
+        if endpoint.target_port == ANY_PORT
     )
-    own = (each for each in route.endpoints if each.target_port == port)
-    return route._replace(endpoints=(*found, *own), callers=callers_at(route.callers, port))
+    exact = (endpoint for endpoint in route.endpoints if endpoint.target_port == port)
+    return route._replace(endpoints=(*any_port, *exact), callers=callers_at(route.callers, port))
 
 
 def callers_at(callers: tuple[AllowedCaller, ...] | None, *ports: int) -> tuple[AllowedCaller, ...] | None:
-    """Those who may call one of these ports of the tasks."""
+    """Return the `allow_from` entries that apply to any of these container ports."""
     return callers and tuple(
-        each._replace(ports=()) for each in callers if not each.ports or not {*ports}.isdisjoint(each.ports)
+        caller._replace(ports=()) for caller in callers if not caller.ports or not {*ports}.isdisjoint(caller.ports)
     )
 
 
@@ -199,40 +213,45 @@ def _route(
     sleeps: bool = False,
     choice: tuple[Any, ...] = (),
 ) -> Route:
-    found = (RoutedEndpoint(node, task, port, at and Address(*at), *more) for node, task, port, at, *more in endpoints)
-    named = callers and tuple(AllowedCaller(*each) for each in callers)
-    return Route(service, tuple(found), unheard, named, sleeps, Choice(*choice))
+    decoded = (
+        RoutedEndpoint(node, task, port, at and Address(*at), *more) for node, task, port, at, *more in endpoints
+    )
+    allowed = callers and tuple(AllowedCaller(*fields) for fields in callers)
+    return Route(service, tuple(decoded), unheard, allowed, sleeps, Choice(*choice))
 
 
 class ReceivedTable:
-    """As the traffic process has it."""
+    """The data plane's copy of the routing table."""
 
     def __init__(self) -> None:
         self.stamp: Stamp | None = None
         self.routes: dict[PublishedAddress, Route] = {}
         self.owners: dict[str, PublishedAddress] = {}
-        """By tasks' own addresses: the virtual ones of their services. A difference changes it in place."""
+        """The service IP for each task IP. Delta updates modify it in place."""
         self._is_followed = False
-        """Whether the next difference is one to this very table."""
+        """Whether the next delta is based on this table."""
 
     def expect_sender(self) -> None:
-        """Another one: it does not know what this table says."""
+        """Reject deltas until a full update arrives, because a new sender does not know this table."""
         self._is_followed = False
 
     def take(self, update: Update) -> bool:
-        """False: refused, and all stays as it is until a whole table comes that is not older."""
+        """Apply an update and return whether it was accepted.
+
+        After a rejection, the table stays unchanged until a full update arrives that is not older.
+        """
         self._is_followed = (update.is_whole or self._is_followed) and is_not_older(
             self.stamp, update.stamp, update.is_certain
         )
         if not self._is_followed:
             return False
         routes, owners = ({}, {}) if update.is_whole else (dict(self.routes), self.owners)
-        for published, told in update.routes.items():
+        for published, route in update.routes.items():
             before = _own_addresses(routes.get(published))
-            if told is None:
+            if route is None:
                 routes.pop(published, None)
             else:
-                routes[published] = _following(self.routes.get(published), told)
+                routes[published] = _following(self.routes.get(published), route)
             owned = dict.fromkeys(_own_addresses(routes.get(published)), published)
             owners |= owned
             for address in before:
@@ -242,25 +261,31 @@ class ReceivedTable:
         return True
 
     def as_update(self) -> Update:
-        """For another process that is to go on with it."""
+        """Export the table as a full update, for handover to another process."""
         assert self.stamp is not None
         return Update(self.stamp, is_certain=False, is_whole=True, routes=self.routes)
 
 
 def _own_addresses(route: Route | None) -> list[str]:
-    """Of tasks that are reached there at all of their ports."""
+    """Return the IPs of a route's tasks that are reachable on all ports."""
     endpoints = route.endpoints if route else ()
-    return [each.own_address for each in endpoints if each.own_address and each.target_port == ANY_PORT]
+    return [endpoint.own_address for endpoint in endpoints if endpoint.own_address and endpoint.target_port == ANY_PORT]
 
 
-def _following(known: Route | None, told: Route) -> Route:
-    if known is None or not told.unheard:
-        return told
-    silent = [each for each in known.endpoints if each.task in told.unheard and not each.is_unready]
-    # A task at another address has been restarted, too quickly for the news of its end.
-    addresses = {each.task: each.own_address for each in told.endpoints if each.own_address}
-    silent = [each for each in silent if addresses.get(each.task, each.own_address) == each.own_address]
-    kept = {each.task for each in silent}
-    others = (each for each in told.endpoints if each.task not in kept)
-    found = (*others, *(each._replace(is_doubtful=True) for each in silent))
-    return told._replace(endpoints=tuple(sorted(found, key=lambda each: each.task)))
+def _following(previous: Route | None, received: Route) -> Route:
+    if previous is None or not received.unheard:
+        return received
+    unreported = [
+        endpoint for endpoint in previous.endpoints if endpoint.task in received.unheard and not endpoint.is_unready
+    ]
+    # A changed address means that the task restarted before its exit was reported.
+    addresses = {endpoint.task: endpoint.own_address for endpoint in received.endpoints if endpoint.own_address}
+    unreported = [
+        endpoint
+        for endpoint in unreported
+        if addresses.get(endpoint.task, endpoint.own_address) == endpoint.own_address
+    ]
+    kept = {endpoint.task for endpoint in unreported}
+    others = (endpoint for endpoint in received.endpoints if endpoint.task not in kept)
+    merged = (*others, *(endpoint._replace(is_doubtful=True) for endpoint in unreported))
+    return received._replace(endpoints=tuple(sorted(merged, key=lambda endpoint: endpoint.task)))

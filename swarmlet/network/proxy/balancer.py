@@ -1,16 +1,14 @@
-"""Which endpoint of a route gets the next connection.
+"""Load balancing across the endpoints of a route. No I/O: the caller supplies the time.
 
-Rules: the one with the fewest connections from this proxy; among equals they take turns. An endpoint that failed to
-connect is passed over for a while (`PENALTY`), longer each time that it fails again, and one that nobody vouches for
-always, unless nothing else is left to try. So are those that are farther than others.
-
-A port that all of them refuse is nobody's, unless one has ever answered there or may still be starting.
-
-Where a route says so, the client's address decides instead of the number of connections (weighted rendezvous hashing:
-Schindelhauer and Schomaker 2005, section 3); and the share of one that has just come grows for a while (its weight).
-With round robin they take turns whatever their connections; a lighter one skips turns (deficit round robin: Shreedhar
-and Varghese 1995).
-Pure: time is handed in.
+- The default is least connections from this proxy, with round robin among ties.
+- An endpoint that fails to connect is avoided with exponential backoff (`PENALTY`). Endpoints whose agent is
+  unreachable, and distant endpoints, are used only as a last resort.
+- A port that all endpoints refuse counts as closed, unless one of them has accepted a connection there or may still be
+  starting.
+- Sticky routes select by client address (weighted rendezvous hashing: Schindelhauer and Schomaker 2005, section 3).
+  With slow start, a new endpoint's weight grows over time.
+- Round robin ignores connection counts, and lighter endpoints skip turns (deficit round robin: Shreedhar and Varghese
+  1995).
 """
 
 import math
@@ -22,23 +20,23 @@ from swarmlet.network.protocol.shown import ShownEndpoint
 from swarmlet.network.protocol.table import USUAL, Choice, RoutedEndpoint
 
 PENALTY = Backoff(first_s=1.0, longest_s=30.0)
-"""Short at first: health is the business of the task's own node; this only spares connections the known-bad attempt."""
+"""Short at first, because it only avoids known-bad attempts. Health checks are the job of the task's own node."""
 
 AVERAGED = 0.1
-"""The weight of the latest connection."""
+"""Weight of the latest sample in the moving average of connect times."""
 
 WEIGHT_MIN = 0.05
 
 REFUSED_S = 1.0
-"""So long all refuse a port before it is nobody's: of a task that has just ended, its node is about to say so."""
+"""How long all endpoints must refuse a port before it counts as closed. A task's exit is reported within this time."""
 OPEN_AFTER_S = 30.0
-"""Who has been ready for so long has opened its ports. Without a health check that is soon after its start."""
+"""A task that has been ready this long has opened its ports. Without a health check, it is ready on start."""
 
 EndpointKey = tuple[str, str, int]
 
 
 class EndpointLoad:
-    """One endpoint as this proxy knows it. Outlives its place in the table while connections use it."""
+    """Load balancer state for one endpoint. It outlives the table entry while connections use it."""
 
     __slots__ = (
         "active",
@@ -60,66 +58,70 @@ class EndpointLoad:
         self.key: EndpointKey = (endpoint.node, endpoint.task, endpoint.target_port)
         self.active = 0
         self.connected = self.failed = self.in_a_row = 0
-        """How often it was, and how often it failed; how often since it last was."""
+        """Counts of successful connections, failures, and consecutive failures."""
         self.took_s = 0.0
-        """To connect, on a running average."""
+        """Moving average of the connect time."""
         self.penalized_until = float("-inf")
         self.refused_since = float("inf")
-        """Since when nobody has listened there, as far as it was tried."""
+        """Start of the current series of refused connections."""
         self.came_at = float("-inf")
-        """When it joined others."""
+        """When the endpoint joined an existing route, for slow start."""
         self.credit = 0.0
-        """Of weights, while it has no whole one: each time that its turn comes. One connection costs 1."""
+        """Deficit counter: grows by the relative weight on each turn, and a connection costs 1."""
         self.turn = 0
-        """When it was last chosen, counted in choices."""
+        """Sequence number of the last selection."""
 
 
 class Balancer:
+    """The load balancer for one route."""
+
     def __init__(self, first_turn: int = 0) -> None:
-        """`first_turn` differs between nodes, so that all proxies don't begin with the same endpoint."""
+        """Create a balancer. `first_turn` differs per node, so that proxies start with different endpoints."""
         self._first_turn = first_turn
         self._loads: dict[EndpointKey, EndpointLoad] = {}
         self._turns = 0
         self._choice, self._is_known = USUAL, False
-        """`_is_known`: who comes from now on is new."""
+        """`_is_known` is set by the first update. Endpoints that appear later get slow start."""
 
     def __len__(self) -> int:
         return len(self._loads)
 
     def __contains__(self, load: EndpointLoad) -> bool:
-        """Whether it is (still) in the table."""
+        """Return whether the endpoint is still in the route."""
         return self._loads.get(load.key) is load
 
     @property
     def has_certain(self) -> bool:
-        """Whether somebody vouches for one of them."""
+        """True if a ready endpoint is on a node whose agent is reachable."""
         return any(not (load.endpoint.is_doubtful or load.endpoint.is_unready) for load in self._loads.values())
 
     def update(self, endpoints: Sequence[RoutedEndpoint], now: float = 0.0, choice: Choice = USUAL) -> None:
+        """Replace the endpoints and balancing options, keeping the state of unchanged endpoints."""
         self._choice = choice
         fresh = {load.key: load for load in map(EndpointLoad, endpoints)}
         for position, (key, load) in enumerate(fresh.items()):
-            known = self._loads.get(key)
-            if known is not None and known.endpoint.local_address == load.endpoint.local_address:
-                if known.endpoint.is_unready and not load.endpoint.is_unready:
-                    # What it did before says nothing of it.
-                    known.penalized_until, known.in_a_row, known.came_at = float("-inf"), 0, now
-                known.endpoint = load.endpoint
-                fresh[key] = known
+            existing = self._loads.get(key)
+            if existing is not None and existing.endpoint.local_address == load.endpoint.local_address:
+                if existing.endpoint.is_unready and not load.endpoint.is_unready:
+                    # Failures from before it was ready are irrelevant.
+                    existing.penalized_until, existing.in_a_row, existing.came_at = float("-inf"), 0, now
+                existing.endpoint = load.endpoint
+                fresh[key] = existing
             elif not self._turns:
                 load.turn = (position - self._first_turn) % len(fresh) - len(fresh)
             else:
-                # It joins the end of the queue of equals: least connections bring it its share at once.
+                # Queue it last among ties. Least connections gives it its share immediately anyway.
                 load.turn = self._turns
-            if known is None and self._is_known:
+            if existing is None and self._is_known:
                 load.came_at = now
         self._loads, self._is_known = fresh, True
 
     def loads(self) -> Collection[EndpointLoad]:
+        """Return the state of all endpoints."""
         return self._loads.values()
 
     def usable(self, now: float) -> Iterator[EndpointLoad]:
-        """Those that nothing speaks against."""
+        """Return the ready endpoints that are not penalized, unconfirmed or distant."""
         return (
             load for load in self._loads.values() if not load.endpoint.is_unready and not any(_drawbacks(load, now))
         )
@@ -127,8 +129,11 @@ class Balancer:
     def choose(
         self, now: float, tried: Collection[EndpointLoad], client: str = "", *, has_waited: bool = True
     ) -> EndpointLoad | None:
-        """The caller counts `active` up when it uses the endpoint, and down when that ends. `client`: its address.
-        `has_waited`: it takes one that is not ready, where no other one is."""
+        """Select an endpoint that is not in `tried`, or return None.
+
+        The caller must increment `active` while it uses the endpoint. `client` is the client's address. With
+        `has_waited`, an unready endpoint is selected if none is ready.
+        """
         candidates = [load for load in self._loads.values() if load not in tried]
         if any(load.endpoint.is_unready for load in candidates):
             takes_all = has_waited and all(load.endpoint.is_unready for load in self._loads.values())
@@ -144,7 +149,7 @@ class Balancer:
         return chosen
 
     def _chosen_otherwise(self, candidates: Collection[EndpointLoad], now: float, client: str) -> EndpointLoad:
-        """`client`: who always gets the same."""
+        """Select an endpoint under non-default options. A non-empty `client` always gets the same one."""
         least = min(_drawbacks(load, now) for load in candidates)
         best = [load for load in candidates if _drawbacks(load, now) == least]
         if not client:
@@ -152,12 +157,12 @@ class Balancer:
         return min(best, key=lambda load: _draw(client, load) / self._weight(load, now))
 
     def _least_loaded(self, loads: Collection[EndpointLoad], now: float) -> EndpointLoad:
-        """For their weights. Who has less than others gets so much of a connection each time that its turn comes."""
+        """Select by weighted load. Lighter endpoints earn a fraction of a connection on each turn."""
         weights = {load: self._weight(load, now) for load in loads}
-        whole = max(weights.values())
+        max_weight = max(weights.values())
         counts = not self._choice.is_round_robin
         for chosen in sorted(loads, key=lambda load: (load.active / weights[load] if counts else 0, load.turn)):
-            chosen.credit += weights[chosen] / whole
+            chosen.credit += weights[chosen] / max_weight
             if chosen.credit >= 1:
                 break
             chosen.turn = self._turns
@@ -170,7 +175,7 @@ class Balancer:
         return load.endpoint.weight * (1.0 if age_s >= grows_s else max(age_s / grows_s, WEIGHT_MIN))
 
     def is_nobodys(self, now: float, wall_time: float) -> bool:
-        """Whether all refuse the port and will go on to do so."""
+        """Return whether all endpoints refuse the port and are expected to keep refusing it."""
         return self._loads != {} and all(
             load.refused_since + REFUSED_S <= now
             and not load.connected
@@ -180,17 +185,20 @@ class Balancer:
         )
 
     def penalize(self, load: EndpointLoad, now: float, *, is_refused: bool = False) -> None:
+        """Record a failed connection and avoid the endpoint for a backoff period."""
         load.refused_since = min(load.refused_since, now) if is_refused else float("inf")
         load.failed += 1
         load.in_a_row += 1
         load.penalized_until = now + PENALTY.delay_s(load.in_a_row)
 
     def succeeded(self, load: EndpointLoad, took_s: float) -> None:
+        """Record a successful connection and its connect time."""
         load.connected += 1
         load.in_a_row = 0
         load.took_s += (took_s - load.took_s) * (AVERAGED if load.connected > 1 else 1.0)
 
     def show(self, now: float) -> tuple[ShownEndpoint, ...]:
+        """Return connection statistics for each endpoint."""
         return tuple(
             ShownEndpoint(
                 load.endpoint.task,
@@ -217,6 +225,6 @@ def _state(load: EndpointLoad, now: float) -> str:
 
 
 def _draw(client: str, load: EndpointLoad) -> float:
-    """The least one gets the client: as if each waited for it, for an exponentially distributed time."""
+    """Hash a client and an endpoint to an exponentially distributed score. The lowest score gets the client."""
     drawn = int.from_bytes(blake2b(f"{client} {load.endpoint.task}".encode(), digest_size=8).digest())
     return -math.log((drawn + 1) / (1 << 64))

@@ -1,12 +1,10 @@
-"""One published port of the proxy: joins each client to an endpoint.
+"""A published TCP port of the proxy, which connects each client to an endpoint.
 
-Rules:
-- A client is not read before an endpoint is connected (`endpoints`), so attempts can be repeated without losing a byte.
-  When none can be, it is reset, and at once where nobody will ever listen.
-- A client is joined to an endpoint only after the attempt has returned. An attempt may be given up in the very turn in
-  which its connection was made (a process that has stood still finds both waiting), and takes that connection with it.
-- All ports share one account of the process's budget; a client that finds it empty is reset at once. So is one beyond
-  the limit of its service.
+- A client is not read until an endpoint is connected (see `endpoints`), so retries lose no data. The client is reset if
+  no endpoint can be connected, and immediately if the port is known to be closed.
+- Client and endpoint are joined only after the attempt returns. An attempt can time out in the same loop iteration in
+  which it connects, for example after a stall, and then closes that connection.
+- All ports share one descriptor budget. Clients beyond it, or beyond their service's limit, are reset immediately.
 """
 
 import asyncio
@@ -36,52 +34,55 @@ from swarmlet.network.proxy.sockets import original_destination
 from swarmlet.network.proxy.to_tasks import ToTasks
 
 DESCRIPTORS_A_CLIENT = 2
-"""Its own connection and the one to an endpoint."""
+"""One for the client connection and one for the endpoint connection."""
 
 HandOut = Callable[[socket.socket], bool]
-"""Whether another process serves this client, who then is its own."""
+"""Offers a client to a worker process, and returns whether that process took ownership."""
 ClientAt = Callable[[str], NamedService | None]
-"""Whose task on this node has an address."""
+"""Returns the service of the local task with a given IP address."""
 
 
 class ProxyCounters(Struct):
+    """Connection and datagram counters of the proxy."""
+
     ports: int = 0
-    """That listen now."""
+    """Ports currently listening."""
     accepted: int = 0
     connected: int = 0
-    """Joined to an endpoint."""
+    """Clients connected to an endpoint."""
     failed: int = 0
     """Reset because no endpoint could be connected in time."""
     over_limit: int = 0
     not_allowed: int = 0
-    """By the service's own choice (`allow_from`)."""
+    """Clients rejected by the service's `allow_from`."""
     attempts_failed: int = 0
     active: int = 0
     datagram_clients: int = 0
-    """Of UDP ports, at present."""
+    """Current UDP flows."""
     datagrams_dropped: int = 0
-    """Since no task or relay could take them, or their clients no answer."""
+    """Datagrams that could not be delivered to a task, relay or client."""
 
     def drop_datagram(self) -> None:
+        """Count a dropped datagram."""
         self.datagrams_dropped += 1
 
 
 class TcpPort(ABC):
-    """A port with clients, who may be given to `take`, or come by themselves after `listen`."""
+    """Base class for a TCP port whose clients are accepted after `listen` or passed to `take`."""
 
     route: Route
 
     def __init__(self, account: Account, counters: ProxyCounters) -> None:
-        """The account pays for clients."""
+        """Create a port whose clients are charged to the descriptor budget `account`."""
         self._account, self._counters = account, counters
-        self._loop = asyncio.get_running_loop()  # asking for it each time costs a system call
+        self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
         self._acceptor: Acceptor | None = None
         self._grant: Grant | None = None
         self.handed_on: socket.socket | None = None
-        """What a process that succeeds this one listens with."""
+        """The listening socket, to be passed to a successor process."""
 
     def listen(self, listener: socket.socket, grant: Grant, hand_out: HandOut, client_at: ClientAt) -> None:
-        """`grant` is for this socket."""
+        """Start accepting clients on a socket. `grant` is the socket's descriptor reservation."""
         self.handed_on, self._grant = listener, grant
 
         def on_accepted(accepted: socket.socket, source: tuple[str, int]) -> None:
@@ -94,11 +95,11 @@ class TcpPort(ABC):
         self._acceptor = Acceptor(listener, on_accepted)
 
     def _may_call(self, accepted: socket.socket, host: str, client_at: ClientAt) -> bool:
-        """This node itself always may."""
+        """Check a client against `allow_from`. The node itself is always allowed."""
         return host == plain(accepted.getsockname()[0]) or may_call(self.route.callers, host, client_at(host))
 
     def stop_accepting(self) -> None:
-        """Connections in flight go on."""
+        """Stop listening. Open connections continue."""
         if self._acceptor is not None:
             self._acceptor.close()
         if self._grant is not None:
@@ -106,7 +107,7 @@ class TcpPort(ABC):
             self._grant = None
 
     def _grant_for(self, accepted: socket.socket, descriptors: int, left: int = 0) -> Grant | None:
-        """`left`: for others. None: there are too many, and this client was sent away."""
+        """Reserve descriptors for a client, leaving `left` for others, or reset it and return None."""
         now, held = self._loop.time(), descriptors * self.active
         if self._account.has_room(descriptors + left, held, self._counters.ports):
             grant = self._account.take(descriptors, now, held, self._counters.ports)
@@ -124,26 +125,32 @@ class TcpPort(ABC):
     @property
     @abstractmethod
     def active(self) -> int:
-        """Clients, at present."""
+        """The number of connected clients."""
 
     @abstractmethod
-    def take(self, accepted: socket.socket) -> None: ...
+    def take(self, accepted: socket.socket) -> None:
+        """Serve an accepted client socket."""
 
     @abstractmethod
-    def update(self, route: Route) -> None: ...
+    def update(self, route: Route) -> None:
+        """Apply a new route."""
 
     @abstractmethod
-    def show(self) -> tuple[ShownEndpoint, ...]: ...
+    def show(self) -> tuple[ShownEndpoint, ...]:
+        """Return connection statistics for each endpoint."""
 
     @abstractmethod
     def connections(self) -> Iterable[MayBeLost]:
-        """On both sides."""
+        """Return the open connections to clients and tasks."""
 
     @abstractmethod
-    def abort(self) -> None: ...
+    def abort(self) -> None:
+        """Stop listening and reset all connections."""
 
 
 class ProxyListener(TcpPort):
+    """A TCP port that load-balances its clients across a service's endpoints."""
+
     def __init__(
         self,
         route: Route,
@@ -165,24 +172,30 @@ class ProxyListener(TcpPort):
 
     @property
     def active(self) -> int:
+        """The number of connected clients."""
         return len(self._clients)
 
     def update(self, route: Route) -> None:
+        """Apply a new route."""
         self.route = route
         self._endpoints.update(route)
 
     def show(self) -> tuple[ShownEndpoint, ...]:
+        """Return connection statistics for each endpoint."""
         return self._endpoints.balancer.show(self._loop.time())
 
     def connections(self) -> list[Pipe]:
+        """Return the open connections to clients and tasks."""
         return [*self._clients, *self._upstreams]
 
     def abort(self) -> None:
+        """Stop listening and reset all connections."""
         self.stop_accepting()
         for pipe in self.connections():
             pipe.reset()
 
     def take(self, accepted: socket.socket) -> None:
+        """Connect an accepted client to an endpoint, or reset it if a limit is reached."""
         if 0 < self.route.choice.connections_max <= self.active:
             self._endpoints.note_refusal(_name_of(accepted), "over_limit")
             self._counters.over_limit += 1
@@ -197,7 +210,7 @@ class ProxyListener(TcpPort):
         serving.add_done_callback(lambda _: self._close_if_unowned(client, accepted))
 
     def _close_if_unowned(self, client: Pipe, accepted: socket.socket) -> None:
-        """Where serving ended before there was a transport, nobody else closes the socket."""
+        """Close the socket if serving ended before a transport took ownership of it."""
         if client in self._clients and client.transport is None:
             accepted.close()
             self._client_lost(client)
@@ -217,17 +230,17 @@ class ProxyListener(TcpPort):
             if not await self._endpoints.connect(name, attempt, lambda: client.transport is not None):
                 self._counters.failed += 1
                 client.reset()
-        except OSError:  # it had gone before it was taken over
+        except OSError:  # the client disconnected before the transport was set up
             client.reset()
         except BaseException:
             client.reset()
             raise
 
     async def _connect(self, client: Pipe, name: str, load: EndpointLoad, timeout_s: float) -> Exception | None:
-        """Why this endpoint could not be connected, if so; nothing of the client's bytes was touched then."""
+        """Connect a client to one endpoint. On failure, returns the error with the client's data unread."""
         grant = self._clients.get(client)
         if grant is None:
-            return None  # it has gone in this very turn
+            return None  # the client disconnected in this loop iteration
         endpoint = load.endpoint
         greeting = _greeting(client) if endpoint.target_port in endpoint.header_ports else b""
         upstream = Pipe(self._upstream_lost, buffer_bytes=client.buffer_bytes, greeting=greeting)
@@ -265,7 +278,7 @@ def _reset(client: Pipe, upstream: Pipe) -> None:
 
 
 def _name_of(client: socket.socket) -> str:
-    """Its address; empty where it has gone, or has none."""
+    """Return a client's IP address, or "" if it has disconnected or has none."""
     try:
         peer = client.getpeername()
     except OSError:
@@ -274,9 +287,9 @@ def _name_of(client: socket.socket) -> str:
 
 
 def _greeting(client: Pipe) -> bytes:
-    """What a task hears first that wants to know who the client is."""
+    """Build the PROXY protocol header for a client."""
     if client.transport is None or (source := client.transport.get_extra_info("peername")) is None:
-        return b""  # it has gone
+        return b""  # the client has disconnected
     accepted = client.transport.get_extra_info("socket")
-    asked = original_destination(accepted) or Address(*accepted.getsockname()[:2])
-    return header(Address(plain(source[0]), source[1]), asked._replace(host=plain(asked.host)))
+    destination = original_destination(accepted) or Address(*accepted.getsockname()[:2])
+    return header(Address(plain(source[0]), source[1]), destination._replace(host=plain(destination.host)))

@@ -1,7 +1,7 @@
-"""Nodes that can't be reached are asked for by way of a third one. Pure: time and chance are handed in.
+"""Selection of intermediate nodes for peers that are not directly reachable. The caller supplies time and randomness.
 
-A firewall may be between two nodes that both reach all others. The failure detector finds that out by itself, since it
-asks others (`gossip.detector`), and their tasks go on serving.
+A firewall may separate two nodes that both reach all others. The failure detector tolerates this through indirect
+probes (`gossip.detector`), so their tasks keep serving.
 """
 
 from collections.abc import Collection, Iterable
@@ -11,48 +11,52 @@ from swarmlet._util.backoff import Backoff
 from swarmlet.model.ids import NodeId
 
 FAILURES_MIN = 2
-"""In a row. A single failure may be a restart of the node's traffic process."""
+"""Consecutive failures before a detour is used. A single failure may be a restart of the node's data plane."""
 ONE_FAILURE_S = 1.0
-"""Many clients fail at once; that is one failure."""
+"""Failures within this window count as one, because many clients fail together."""
 AGAIN = Backoff(first_s=1.0, longest_s=60.0)
-"""Until one client tries the straight way again, which costs him some seconds."""
+"""Delay until one client retries the direct path, which costs that client a few seconds."""
 THIRDS_MAX = 3
-"""That are asked, one after the other."""
+"""Number of intermediate nodes to try in sequence."""
 
 
 class Detours:
+    """Tracks which nodes are not directly reachable, and through which nodes to relay instead."""
+
     def __init__(self, own: NodeId, rng: Random) -> None:
         self._own, self._rng = own, rng
         self._failures: dict[NodeId, tuple[int, float]] = {}
-        """How many in a row, and when the last was."""
+        """Consecutive failure count and time of the last failure, by node."""
         self._by: dict[NodeId, NodeId] = {}
-        """By which third one a node was reached last."""
+        """The intermediate node that last worked, by destination."""
 
     def is_needed(self, node: NodeId, now: float) -> bool:
+        """Return whether a node should be reached through an intermediate node."""
         count, at = self._failures.get(node, (0, now))
         return count >= FAILURES_MIN and now < at + AGAIN.delay_s(count - FAILURES_MIN + 1)
 
     def try_again(self, node: NodeId, now: float) -> None:
-        """Somebody tries the straight way: nobody else, until he knows."""
+        """Record a retry of the direct path, so that other clients keep detouring until its result is known."""
         count, _ = self._failures.get(node, (0, now))
         if count >= FAILURES_MIN:
             self._failures[node] = count, now
 
     def failed(self, node: NodeId, now: float) -> None:
-        """Nobody has answered there."""
+        """Record a failed direct connection to a node."""
         count, at = self._failures.get(node, (0, now - ONE_FAILURE_S))
         if now >= at + ONE_FAILURE_S:
             self._failures[node] = count + 1, now
 
     def reached(self, node: NodeId, third: NodeId | None = None) -> None:
+        """Record a successful connection, either direct or through the node `third`."""
         if third is None:
             self._failures.pop(node, None)
         else:
             self._by[node] = third
 
     def thirds(self, node: NodeId, nodes: Iterable[NodeId], living: Collection[NodeId], now: float) -> list[NodeId]:
-        """Whom to ask: the one that helped last, then any, those first that are known to live."""
-        found = (each for each in nodes if each not in (node, self._own) and not self.is_needed(each, now))
+        """Return the intermediate nodes to try: the last one that worked, then live nodes, then the rest."""
+        candidates = (peer for peer in nodes if peer not in (node, self._own) and not self.is_needed(peer, now))
         last = self._by.get(node)
-        ordered = sorted(found, key=lambda each: (each != last, each not in living, self._rng.random()))
+        ordered = sorted(candidates, key=lambda peer: (peer != last, peer not in living, self._rng.random()))
         return ordered[:THIRDS_MAX]

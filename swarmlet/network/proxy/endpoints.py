@@ -1,9 +1,8 @@
-"""The tasks behind a route: which of them gets a connection, and what becomes of those that take none.
+"""Connection attempts to a route's endpoints, with retries and timeouts.
 
-Rules:
-- Endpoints are tried one after the other, each at most `ATTEMPT_TIMEOUT_S`. When none is left, or there are none, a
-  change of the table is waited for, until `CONNECT_TIMEOUT_S` are over in all; and not where nobody will ever listen.
-- An attempt that fails since this host lacks something (descriptors, ports) says nothing about the endpoint.
+- Endpoints are tried in sequence, each for at most `ATTEMPT_TIMEOUT_S`. When none is left, the client waits for a
+  routing table change, up to `CONNECT_TIMEOUT_S` in total, unless the port is known to be closed.
+- An attempt that fails for lack of local resources (descriptors, ports) does not count against the endpoint.
 """
 
 import asyncio
@@ -17,33 +16,38 @@ from swarmlet.network.proxy.call_notes import Reason
 from swarmlet.network.proxy.to_tasks import ToTasks
 
 CONNECT_TIMEOUT_S = 10.0
-"""As long as clients' own patience: on a host that is busy for a moment, a late connection is better than none."""
+"""Matches typical client timeouts. On a briefly overloaded host, a late connection is better than none."""
 ATTEMPT_TIMEOUT_S = 3.0
-"""A task that is gone refuses at once; one that is slow is only slowed further by giving up and trying again."""
+"""A stopped task refuses immediately, and early retries would only slow a busy task further."""
 DOUBTFUL_TIMEOUT_S = 1.0
-"""Where nobody vouches for an endpoint, a better one may appear in the table meanwhile."""
+"""Shorter timeout for endpoints whose agent is unreachable, since a better one may appear meanwhile."""
 RETRY_INTERVAL_S = 0.2
-"""After every endpoint failed: before they are tried again, unless the table changes first."""
+"""Delay before retrying after all endpoints have failed, unless the routing table changes first."""
 WAKE_TIMEOUT_S = 60.0
-"""Where a service sleeps: its node may have to fetch the image first."""
+"""Timeout for a service that is scaled to zero, whose node may have to pull the image first."""
 READY_WITHIN_S = 2.0
-"""So long a client waits for a task that is ready, before it is taken to one that has just started: most restarts are
-over by then, and members of a cluster, none of which is ready without the others, are more patient."""
+"""How long a client waits for a ready task before it is sent to an unready one.
+
+Most restarts finish within this time. Cluster members that need each other to become ready wait longer than this.
+"""
 
 Attempt = Callable[[EndpointLoad, float], Awaitable[Exception | None]]
-"""Connects to it within so many seconds, or says why not."""
+"""Connects to an endpoint within a timeout in seconds, and returns the error if that fails."""
 
 
 class Endpoints:
+    """Connects clients to a route's endpoints, with load balancing and retries."""
+
     def __init__(self, route: Route, first_turn: int, tasks: ToTasks, port: int = 0) -> None:
-        """`port`: that clients have called, where refusals are to be noted."""
+        """Create a connector. If `port` is set, refusals are recorded as calls to that port."""
         self._tasks, self._port = tasks, port
-        self._loop = asyncio.get_running_loop()  # asking for it each time costs a system call
+        self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
         self.balancer = Balancer(first_turn)
         self._changed = asyncio.Event()
         self.update(route)
 
     def update(self, route: Route) -> None:
+        """Apply a new route and wake the clients that are waiting for an endpoint."""
         self.route = route
         self.balancer.update(route.endpoints, self._loop.time(), route.choice)
         changed, self._changed = self._changed, asyncio.Event()
@@ -58,17 +62,19 @@ class Endpoints:
         passed_over: Collection[EndpointLoad] = (),
         first: EndpointLoad | None = None,
     ) -> bool:
-        """`client`: its address. `first`: who is asked first, if any. False: the time is up, or nobody will ever
-        listen."""
-        met_at = self._loop.time() + READY_WITHIN_S
-        until = self._loop.time() + (WAKE_TIMEOUT_S if self.route.sleeps else CONNECT_TIMEOUT_S)
+        """Try endpoints, starting with `first`, until one connects or the client disconnects.
+
+        `client` is the client's address. Returns False on timeout, or if the port is known to be closed.
+        """
+        ready_deadline = self._loop.time() + READY_WITHIN_S
+        deadline = self._loop.time() + (WAKE_TIMEOUT_S if self.route.sleeps else CONNECT_TIMEOUT_S)
         tried = set(passed_over)
         noted: Reason | None = None
         while is_wanted():
             now = self._loop.time()
-            if now >= until:
+            if now >= deadline:
                 return False
-            chosen = first or self.balancer.choose(now, tried, client, has_waited=now >= met_at)
+            chosen = first or self.balancer.choose(now, tried, client, has_waited=now >= ready_deadline)
             first = None
             if self.route.sleeps:
                 self._tasks.on_use(self.route.service)
@@ -81,11 +87,11 @@ class Endpoints:
                 await self._wait_for_change()
                 tried.clear()
                 continue
-            begun = time.perf_counter()  # the loop counts in milliseconds
+            started_at = time.perf_counter()  # the event loop's clock has only millisecond resolution
             limit_s = DOUBTFUL_TIMEOUT_S if chosen.endpoint.is_doubtful else ATTEMPT_TIMEOUT_S
-            error = await attempt(chosen, min(until - now, limit_s))
+            error = await attempt(chosen, min(deadline - now, limit_s))
             if error is None:
-                self.balancer.succeeded(chosen, time.perf_counter() - begun)
+                self.balancer.succeeded(chosen, time.perf_counter() - started_at)
                 if noted is not None:
                     self.note_refusal(client, noted, -1)
                 return True
@@ -93,10 +99,10 @@ class Endpoints:
             if not lacks_resources(error):
                 is_refused = isinstance(error, ConnectionRefusedError)
                 self.balancer.penalize(chosen, self._loop.time(), is_refused=is_refused)
-        return True  # it has gone itself
+        return True  # the client has disconnected
 
     def note_refusal(self, client: str, reason: Reason, change: int = 1) -> None:
-        """Of this node's tasks only: strangers at a published port must not displace their notes."""
+        """Record a refused connection from a local task. External clients must not evict these records."""
         if self._port and self._tasks.caller_at(client):
             self._tasks.on_refused(client, self.route.service, self._port, reason, change)
 

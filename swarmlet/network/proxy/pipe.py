@@ -1,11 +1,10 @@
-"""Two connections joined: what arrives on one leaves on the other.
+"""Bidirectional forwarding between two TCP connections.
 
-Rules:
-- Bytes go straight from `data_received` to the other side's `write`; no task, no queue of our own.
-- Flow control both ways: while a side's write buffer is above its limit, the other side is not read.
-- An end (FIN) of one direction is passed on and the other direction stays open; when both have ended, both sides are
-  closed after what is buffered has left. A reset of one side resets the other.
-- A side is not read before it is joined, so what a client sends early waits in the kernel.
+- Data goes directly from `data_received` to the other side's `write`, without a task or queue.
+- Backpressure applies in both directions: while one side's write buffer is over its limit, the other side is not read.
+- A FIN is forwarded as a half-close. Once both directions have ended, both sides close after flushing. A reset of one
+  side resets the other.
+- A side is not read until it is joined, so early client data waits in the kernel.
 """
 
 import asyncio
@@ -18,7 +17,7 @@ from swarmlet.network.proxy.sockets import watch_silence
 
 
 class WatchedConnection(asyncio.Protocol):
-    """A connection with a client or a task, whose other end may vanish without a word."""
+    """A connection to a client or task that is monitored for a silently vanished peer."""
 
     __slots__ = ("_is_watched", "transport")
 
@@ -27,24 +26,24 @@ class WatchedConnection(asyncio.Protocol):
         self._is_watched = False
 
     def reset(self) -> None:
-        """Unless it has no connection."""
+        """Abort the connection with a TCP reset, if it is open."""
         if self.transport is not None:
             reset(self.transport)
 
     def end_if_lost(self) -> None:
-        """Called now and then by the owner."""
+        """Reset the connection if its peer is dead, or else enable keepalive. Call periodically."""
         if self.transport is None:
             return
         connected = self.transport.get_extra_info("socket")
         if is_lost(connected):
             reset(self.transport)
         elif not self._is_watched and connected is not None and connected.fileno() >= 0:
-            self._is_watched = True  # not from the start: most connections are over by now
+            self._is_watched = True  # enabled late, since most connections have ended by now
             watch_silence(connected)
 
 
 class Pipe(WatchedConnection):
-    """One side. `on_lost` is called once when its connection is gone."""
+    """One side of a proxied connection. `on_lost` is called once when its connection ends."""
 
     __slots__ = (
         "__weakref__",
@@ -64,22 +63,23 @@ class Pipe(WatchedConnection):
         buffer_bytes: int = BUFFER_BYTES_MAX,
         greeting: bytes = b"",
     ) -> None:
-        """With `waits_for`, it is joined to that side as soon as it is connected itself.
+        """Create one side. With `waits_for`, it joins that side as soon as it is connected.
 
-        `buffer_bytes`: what may wait here to be written; one read of uvloop's size may come on top of it. `greeting`:
-        what is written before all else.
+        `buffer_bytes` is the write buffer limit, which one uvloop read may exceed. `greeting` is written before any
+        other data.
         """
         super().__init__()
         self._on_lost = on_lost
         self._waits_for, self._greeting = waits_for, greeting
         self._other: asyncio.Transport | None = None
         self._early: list[bytes] = []
-        """What the loop had read before it was told not to: a read or two, kept until the join."""
+        """One or two reads that arrived before reading was paused, kept until the join."""
         self._ended = False
         self.buffer_bytes = buffer_bytes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports have the methods but not the class.
+        """Pause reading, send the PROXY header if any, and join the side that is waiting."""
+        # uvloop's transports have the methods but do not inherit from the class.
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(high=self.buffer_bytes)
         self.transport.pause_reading()
@@ -90,6 +90,7 @@ class Pipe(WatchedConnection):
             join(waits_for, self)
 
     def data_received(self, data: bytes) -> None:
+        """Forward data to the other side, or buffer it until the join."""
         other = self._other
         if other is not None:
             other.write(data)
@@ -99,18 +100,22 @@ class Pipe(WatchedConnection):
             self.transport.pause_reading()
 
     def eof_received(self) -> bool:
+        """Forward a half-close to the other side."""
         self._ended = True
         return self._other is None or self._pass_end_on(self._other)
 
     def pause_writing(self) -> None:
+        """Pause reading from the other side."""
         if self._other is not None:
             self._other.pause_reading()
 
     def resume_writing(self) -> None:
+        """Resume reading from the other side."""
         if self._other is not None and not self._other.is_closing():
             self._other.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Close or reset the other side, and notify the owner."""
         other, self._other, self.transport = self._other, None, None
         if other is not None and not other.is_closing():
             if exc is not None:
@@ -119,7 +124,7 @@ class Pipe(WatchedConnection):
                 other.close()
         waits_for, self._waits_for = self._waits_for, None
         if waits_for is not None:
-            # It was given up before it was ever connected: the side it was made for goes too.
+            # This side was abandoned before it connected, so reset the side that was waiting for it.
             waits_for.reset()
         self._on_lost(self)
 
@@ -129,9 +134,9 @@ class Pipe(WatchedConnection):
             other.write(data)
 
     def _pass_end_on(self, other: asyncio.Transport) -> bool:
-        """False: both directions are complete, and this side's transport is to be closed too."""
+        """Forward EOF. Returns False if both directions have ended and this side must close too."""
         if cast(Pipe, other.get_protocol())._ended:
-            other.close()  # after what is still buffered has left
+            other.close()  # flushes buffered data first
             return False
         if not other.is_closing():
             other.write_eof()
@@ -139,7 +144,7 @@ class Pipe(WatchedConnection):
 
 
 def join(one: Pipe, two: Pipe) -> None:
-    """Connect two sides; if one is gone already, the other one goes too."""
+    """Start forwarding between two sides. If either is already closed, reset the other."""
     if one.transport is None or two.transport is None:
         one.reset()
         two.reset()
@@ -148,7 +153,7 @@ def join(one: Pipe, two: Pipe) -> None:
     for transport in (one.transport, two.transport):
         if not transport.is_closing():
             transport.resume_reading()
-    # After that: early bytes may fill a buffer, and then their sender is to stay paused.
+    # Do this after resuming: early data may fill a buffer, and its sender must then stay paused.
     one._pass_early_on(two.transport)
     two._pass_early_on(one.transport)
     for side, other in ((one, two.transport), (two, one.transport)):
@@ -157,7 +162,7 @@ def join(one: Pipe, two: Pipe) -> None:
 
 
 def reset(transport: asyncio.Transport) -> None:
-    """Close at once and let the other end know that it is no regular end."""
+    """Abort a transport with a TCP reset, so that the peer sees an abnormal close."""
     connected = cast(HasDescriptor | None, transport.get_extra_info("socket"))
     if connected is not None and connected.fileno() >= 0:
         reset_on_close(connected)

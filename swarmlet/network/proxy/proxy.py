@@ -1,13 +1,11 @@
-"""The userspace proxy: every published port of the cluster listens on this node.
+"""The userspace proxy, which listens on this node for every published port of the cluster.
 
-Rules:
-- `update` makes the listeners what the table says. It ends no connection: an endpoint or a port that leaves gets no
-  new ones, what is in flight drains.
-- A port that can't be bound is a problem with the system's own words, logged once per change of words, and tried
-  again with every update and every `RETRY_INTERVAL_S`.
-- Routes are compared with the listeners as a whole now and then, so nothing stale can linger.
-- One port's fault, foreseen or not, is that port's problem alone.
-- An endpoint that is a published port of this very proxy gets no connection: it would answer itself without end.
+- `update` reconciles the listeners with the routing table. It closes no connections: removed endpoints and ports drain.
+- A bind failure is reported with the system's error message, logged when that message changes, and retried on every
+  update and every `RETRY_INTERVAL_S`.
+- All routes are periodically compared with the listeners, so that stale state cannot persist.
+- Any failure of one port, expected or not, affects only that port.
+- An endpoint that is itself a published port of this proxy gets no connections, since it would loop forever.
 """
 
 import asyncio
@@ -46,24 +44,24 @@ from swarmlet.network.proxy.udp_listener import DatagramListener
 
 RETRY_INTERVAL_S = 1.0
 LISTENERS_MAX = 4096
-"""More published ports than this are reported and not opened."""
+"""Published ports beyond this limit are reported and not opened."""
 NO_OWNERS: Mapping[str, PublishedAddress] = {}
 
 OWN_ROUTE = Route(ServiceId("ingress"), ())
-"""Of the node's own ports, in the place of a service's."""
+"""Placeholder route for ports that the node's ingress serves."""
 
 Listener = TcpPort | DatagramListener | DatagramCarrier
-"""The last one for datagrams to a virtual address, which arrive elsewhere."""
+"""A `DatagramCarrier` is used alone for datagrams to a service IP, which arrive on a shared socket."""
 
 log = structlog.get_logger()
 
 
 class TooManyPorts(SwarmletError):
-    """One more published port is more than this process may have."""
+    """This process cannot open another published port."""
 
 
 class Proxy:
-    """Make it inside a running event loop; `close` it when done."""
+    """The TCP and UDP proxy of one node. Create it in a running event loop and `close` it when done."""
 
     def __init__(
         self,
@@ -75,10 +73,10 @@ class Proxy:
         *,
         shared: Collection[Address] = (),
     ) -> None:
-        """`account`: the descriptors that published ports and their clients may have.
+        """Create a proxy whose ports and clients are charged to the descriptor budget `account`.
 
-        `inherited`: what a process before this one listened on. The first table takes of it what it names. `shared`:
-        its UDP ports.
+        `inherited` holds the predecessor process's listening sockets, of which the first table reuses those it needs.
+        `shared` lists the predecessor's UDP ports.
         """
         self._listen_host = listen_host
         self.tasks = ToTasks(open_relay)
@@ -86,65 +84,68 @@ class Proxy:
         self._account = account
         self._scope = TaskScope("proxy")
         self._routes: dict[PublishedAddress, Route] = {}
-        """Also of those ports of virtual addresses that somebody has asked for. Nobody listens for them here."""
+        """Includes the service IP ports that clients have used, which have no listening socket."""
         self._published: RoutesByPort = {}
         self._own_ports: Mapping[PublishedAddress, Callable[[], TcpPort]] = {}
-        """And what answers there."""
+        """The ingress ports, each with a factory for its listener."""
         self._virtual: dict[str, Route] = {}
-        """By virtual address."""
+        """Routes by service IP."""
         self._owners: Mapping[str, PublishedAddress] = {}
-        """By tasks' own addresses: the virtual ones of their services."""
+        """The service IP for each task IP."""
         self.client_at: Callable[[str], NamedService | None] = lambda _address: None
-        """Whose task on this node has an address."""
+        """Returns the service of the local task with a given IP address."""
         self._inherited, self._shared = dict(inherited or {}), shared
         self._listeners: dict[PublishedAddress, Listener] = {}
         self._draining: list[Listener] = []
-        """Closed to new clients, with connections in flight."""
+        """Listeners that accept no new clients but still have connections."""
         self._problems: dict[PublishedAddress, str] = {}
         self._hosts_of: dict[tuple[str, int], list[str]] = {}
-        """Where each published port listens."""
+        """The bind addresses for each published protocol and port."""
         self._own: dict[PublishedAddress, Address] = {}
-        """Endpoints that are ports of this proxy, by the port whose clients would get there."""
+        """Endpoints that point back at this proxy, by the published port that routes to them."""
         self._forget_at = 0.0
         self._retrying: asyncio.Task[None] | None = None
         self._closed = False
         self.listens = True
-        """False: others listen, and clients are given to `take`."""
+        """False if another process listens and passes clients to `take`."""
         self.hand_out: Callable[[PublishedAddress, socket.socket], bool] = lambda _published, _client: False
-        """Whether another process serves a client."""
+        """Offers a client to a worker process, and returns whether that process took it."""
         self.counters = ProxyCounters()
 
     def update(
         self, routes: RoutesByPort, owners: Mapping[str, PublishedAddress] = NO_OWNERS, *, is_whole: bool = False
     ) -> None:
-        """Costs what is another in it, unless ports come or go; `is_whole` compares all with the listeners.
+        """Reconcile the listeners with a routing table.
 
-        `owners`: as in `ReceivedTable`.
+        Only changed routes are processed, unless ports are added or removed or `is_whole` is set. For `owners`, see
+        `ReceivedTable`.
         """
         if self._closed:
             return
         self._owners = owners
         self._virtual = {published.host_address: route for published, route in routes.items() if not published.port}
-        self._published = {each: route for each, route in routes.items() if each.port}
+        self._published = {published: route for published, route in routes.items() if published.port}
         self._follow_all(is_whole)
-        for left in self._inherited.values():
-            left.close()
+        for unused in self._inherited.values():
+            unused.close()
         self._inherited.clear()
         self._shared = ()
 
     def answer_at(self, own: Mapping[PublishedAddress, Callable[[], TcpPort]]) -> None:
-        """Ports of the node's own, where no service publishes them. What is inherited of them is kept until the first
-        table."""
+        """Set the ingress ports, which are opened unless a service publishes them.
+
+        Inherited sockets are kept until the first routing table arrives.
+        """
         if not self._closed:
             self._own_ports = own
             self._follow_all(is_whole=False)
 
     def take(self, published: PublishedAddress, client: socket.socket) -> None:
-        """One who was accepted elsewhere. If that port is news here, the client waits for the table that has it."""
+        """Serve a client that was accepted elsewhere. If its port is not yet known, the client waits for a route."""
         if published not in self._listeners:
             route = self._virtual_route(published)
             if route is None and self._behind(published) is not None:
-                refuse(client)  # there are too many
+                refuse(client)  # too many listeners
                 return
             self._listeners[published] = self._listener(published, route or NO_ROUTE)
         listener = self._listeners[published]
@@ -152,14 +153,14 @@ class Proxy:
         listener.take(client)
 
     def is_limited(self, published: PublishedAddress) -> bool:
-        """Whether its service limits the number of its connections."""
+        """Return whether the service behind a port has a connection limit."""
         owner = self._owners.get(published.host_address, published)
         route = self._routes.get(published) or self._virtual.get(owner.host_address)
         return route is not None and route.choice.connections_max > 0
 
-    def take_datagram(self, asked: Address, data: bytes, origin: Origin, answer: Answer) -> None:
-        """That was sent to a virtual address."""
-        published = PublishedAddress(*asked, UDP)
+    def take_datagram(self, destination: Address, data: bytes, origin: Origin, answer: Answer) -> None:
+        """Forward a datagram that was sent to a service IP."""
+        published = PublishedAddress(*destination, UDP)
         carrier = self._listeners.get(published)
         if carrier is None and (route := self._virtual_route(published)) is not None:
             carrier = self._listeners[published] = self._carrier(route, answer)
@@ -169,7 +170,7 @@ class Proxy:
             self.counters.datagrams_dropped += 1
 
     def _virtual_route(self, published: PublishedAddress) -> Route | None:
-        """To a port of a virtual address that nobody has asked for before. None: it is none, or there are too many."""
+        """Add the route for a service IP port on first use. Returns None if it is unknown or over the limit."""
         route = self._behind(published)
         if route is None or (len(self._listeners) >= LISTENERS_MAX and not self._forget_idle()):
             return None
@@ -177,22 +178,24 @@ class Proxy:
         return route
 
     def _behind(self, published: PublishedAddress) -> Route | None:
-        """Of a virtual address, or of a task's own one; None for all others."""
+        """Return the route for a port of a service IP or task IP, or None for other addresses."""
         owner = self._owners.get(published.host_address)
         route = self._virtual.get(owner.host_address if owner else published.host_address)
         if route is None:
             return None
         if owner is not None:
             route = route._replace(
-                endpoints=tuple(each for each in route.endpoints if each.own_address == published.host_address)
+                endpoints=tuple(
+                    endpoint for endpoint in route.endpoints if endpoint.own_address == published.host_address
+                )
             )
         return at_port(route, published.port)
 
     def _forget_idle(self) -> bool:
-        """Somebody has asked for many ports of virtual addresses. Whether there is room now."""
+        """Evict idle service IP listeners, and return whether there is capacity for another."""
         now = asyncio.get_running_loop().time()
         if now >= self._forget_at:
-            self._forget_at = now + RETRY_INTERVAL_S  # looking at all of them takes milliseconds
+            self._forget_at = now + RETRY_INTERVAL_S  # a full scan takes milliseconds
             for published, listener in list(self._listeners.items()):
                 if not listener.active and self._behind(published) is not None:
                     self._forget(published)
@@ -204,7 +207,7 @@ class Proxy:
         self.counters.ports -= 1
 
     def problems(self) -> tuple[PortProblem, ...]:
-        """Published ports that can't be had here; each says itself why."""
+        """Return the published ports that do not work on this node, with the reasons."""
         unbound = (PortProblem(published, reason) for published, reason in sorted(self._problems.items()))
         own = (
             PortProblem(published, f"its task answers at {address}, which is a published port itself")
@@ -219,59 +222,65 @@ class Proxy:
         return (*unbound, *own, *taken)
 
     def sleepers_in_use(self) -> set[ServiceId]:
-        """Services that sleep otherwise, and have clients."""
+        """Return the scale-to-zero services that currently have clients."""
         listeners = (*self._listeners.values(), *self._draining)
-        return {each.route.service for each in listeners if each.route.sleeps and each.active}
+        return {listener.route.service for listener in listeners if listener.route.sleeps and listener.active}
 
     def show(self) -> list[ShownPort]:
-        """Published ports, and what has been asked for of virtual addresses."""
+        """Return statistics for published ports and for the service IP ports in use."""
         return [
-            ShownPort(*published, str(each.route.service), each.active, each.show())
-            for published, each in sorted(self._listeners.items())
+            ShownPort(*published, str(listener.route.service), listener.active, listener.show())
+            for published, listener in sorted(self._listeners.items())
         ]
 
     def listening(self) -> dict[Address, socket.socket]:
-        """For a process that is to go on with them. UDP ports are shared (`share`)."""
-        opened = ((published, each) for published, each in self._listeners.items() if isinstance(each, TcpPort))
-        return {self._address(published): each.handed_on for published, each in opened if each.handed_on}
+        """Return the listening TCP sockets for handover to a successor process. For UDP, see `share`."""
+        opened = (
+            (published, listener) for published, listener in self._listeners.items() if isinstance(listener, TcpPort)
+        )
+        return {self._address(published): listener.handed_on for published, listener in opened if listener.handed_on}
 
     def share(self) -> list[Address]:
-        """UDP ports, with a process that is to succeed this one."""
-        ports = [(published, each) for published, each in self._listeners.items() if isinstance(each, DatagramListener)]
-        for _, each in ports:
-            each.share()
+        """Allow a successor process to bind the UDP ports, and return their addresses."""
+        ports = [
+            (published, listener)
+            for published, listener in self._listeners.items()
+            if isinstance(listener, DatagramListener)
+        ]
+        for _, listener in ports:
+            listener.share()
         return [self._address(published) for published, _ in ports]
 
     @property
     def lingering(self) -> int:
-        """UDP ports that were let go, and still answer what they were asked."""
-        return sum(isinstance(each, DatagramListener) and each.lingers for each in self._listeners.values())
+        """The number of released UDP ports that are still sending pending replies."""
+        return sum(isinstance(listener, DatagramListener) and listener.lingers for listener in self._listeners.values())
 
     def connections(self) -> list[MayBeLost]:
-        """Both sides of all of them."""
-        ports = (each for each in (*self._listeners.values(), *self._draining) if isinstance(each, TcpPort))
+        """Return all TCP connections to clients and tasks."""
+        ports = (listener for listener in (*self._listeners.values(), *self._draining) if isinstance(listener, TcpPort))
         return [connection for port in ports for connection in port.connections()]
 
     def stop_accepting(self) -> None:
-        """For good: tables that come later are passed over. Connections in flight go on."""
+        """Stop listening permanently and ignore later routing tables. Open connections continue."""
         self._closed = True
         for listener in self._listeners.values():
             listener.stop_accepting()
 
     async def close(self) -> None:
-        """Resets what is in flight."""
+        """Close all listeners and reset their connections."""
         self.stop_accepting()
         await self._scope.close()
         for listener in [*self._listeners.values(), *self._draining]:
             listener.abort()
         self._listeners.clear()
         self._draining.clear()
-        # Aborted transports tell their ends in the next turns of the loop.
+        # Aborted transports call `connection_lost` in the following loop iterations.
         for _ in range(3):
             await asyncio.sleep(0)
 
     def is_own(self, address: Address, protocol: str = TCP) -> bool:
-        """Whether whoever connects there gets to this proxy."""
+        """Return whether this proxy itself listens on an address."""
         return any(_covers(host, address.host) for host in self._hosts_of.get((protocol, address.port), ()))
 
     def _follow_all(self, is_whole: bool) -> None:
@@ -281,7 +290,7 @@ class Proxy:
                 self._routes[published] = route
         wanted = self._routes
         if wanted.keys() == before.keys() and not is_whole:
-            # So is what is a port of this proxy's own: no other route has to be looked at again.
+            # The set of ports is unchanged, so unchanged routes need no new check for loops.
             others = (published for published, route in wanted.items() if route is not before[published])
             for published in {*others, *self._problems, *self._own}:
                 self._follow(published)
@@ -291,10 +300,10 @@ class Proxy:
             self._retrying = self._scope.spawn(self._retry())
 
     def _listen(self) -> None:
-        """Make all ports what the table says."""
+        """Reconcile all ports with the routing table."""
         wanted = self._routes
         self._hosts_of = {}
-        for published in (each for each in wanted if self._behind(each) is None):
+        for published in (address for address in wanted if self._behind(address) is None):
             hosts = self._hosts_of.setdefault((published.protocol, published.port), [])
             hosts.append(published.host_address or self._listen_host)
         for drained in (listener for listener in self._draining if not listener.active):
@@ -302,9 +311,9 @@ class Proxy:
         self._draining = [listener for listener in self._draining if listener.active]
         for published in self._listeners.keys() - wanted.keys():
             self._let_go(published)
-        for left in (self._problems, self._own):
-            for published in left.keys() - wanted.keys():
-                del left[published]
+        for by_port in (self._problems, self._own):
+            for published in by_port.keys() - wanted.keys():
+                del by_port[published]
         for published in wanted:
             self._follow(published)
 
@@ -315,17 +324,21 @@ class Proxy:
         self.counters.ports -= 1
 
     def _follow(self, published: PublishedAddress) -> None:
-        """Make one port what the table says."""
+        """Reconcile one port with the routing table."""
         try:
             route = self._without_own(published, self._routes[published])
-            known = self._listeners.get(published)
-            if known is not None and OWN_ROUTE.service in {known.route.service, route.service} and known.route != route:
-                self._let_go(published)  # it is the node's own now, or no more
-                known = None
-            if known is None:
+            existing = self._listeners.get(published)
+            if (
+                existing is not None
+                and OWN_ROUTE.service in {existing.route.service, route.service}
+                and existing.route != route
+            ):
+                self._let_go(published)  # the port moved between the ingress and a service
+                existing = None
+            if existing is None:
                 self._listeners[published] = self._opened(published, route)
-            elif known.route != route:
-                known.update(route)
+            elif existing.route != route:
+                existing.update(route)
         except SwarmletError as error:
             self._report(published, str(error))
         except Exception as error:
@@ -346,7 +359,7 @@ class Proxy:
         return route._replace(endpoints=tuple(others))
 
     def _opened(self, published: PublishedAddress, route: Route) -> Listener:
-        """Raises `TooManyPorts` and `CannotListen`."""
+        """Create the listener for a port. Raises `TooManyPorts` and `CannotListen`."""
         if not self.listens:
             return self._listener(published, route)
         if len(self._listeners) >= LISTENERS_MAX:
@@ -367,14 +380,14 @@ class Proxy:
         return listener
 
     def _grant(self) -> Grant:
-        """Raises `TooManyPorts`."""
+        """Reserve a descriptor for a listening socket. Raises `TooManyPorts`."""
         grant = self._account.take(1, asyncio.get_running_loop().time())
         if grant is None:
             raise TooManyPorts("this process has no descriptor left for it")
         return grant
 
     def _datagram_listener(self, published: PublishedAddress, route: Route) -> DatagramListener:
-        """Raises `TooManyPorts` and `CannotListen`."""
+        """Open a published UDP port. Raises `TooManyPorts` and `CannotListen`."""
         grant = self._grant()
         try:
             address = self._address(published)
@@ -421,9 +434,9 @@ class Proxy:
 
 
 def _covers(listening: str, host: str) -> bool:
-    """Whether a port that listens at one address of this host takes what is sent to the other.
+    """Return whether a socket bound to `listening` receives traffic sent to `host`.
 
-    Endpoints answer on loopback or at an address of their own, so no other address of this host has to be known.
+    Endpoints use loopback or their own IP, so the node's other addresses need not be known.
     """
-    at, asked = ipaddress.ip_address(listening), ipaddress.ip_address(host)
-    return at == asked or (at.is_unspecified and asked.is_loopback)
+    bound, destination = ipaddress.ip_address(listening), ipaddress.ip_address(host)
+    return bound == destination or (bound.is_unspecified and destination.is_loopback)

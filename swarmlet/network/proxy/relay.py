@@ -1,9 +1,9 @@
-"""The far end of a relay: from a peer's proxy to a task on this node.
+"""The receiving end of a relay, which connects another node's proxy to a task on this node.
 
-Rules: the header names the task and its target port; only a task that serves here now, by this node's own table, is
-connected. The local connection is made before the relay is accepted, so a refusal lets the proxy try another
-endpoint. The local connections are paid for by the relays' account. A caller that the header names is checked again
-(`relay_guard`), and so is the node that asks (`relay_sources`).
+The header names the task and target port, which must be serving here according to this node's routing table. The local
+connection is made before the relay is accepted, so a refusal lets the proxy try another endpoint. Local connections are
+charged to the relay descriptor budget. The calling service (`relay_guard`) and the requesting node (`relay_sources`)
+are checked again here.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from swarmlet.network.proxy.tasks_here import TasksHere
 from swarmlet.network.proxy.udp.relay import NearSide, NearTask
 
 CONNECT_TIMEOUT_S = 2.5
-"""Less than the other end waits for the answer."""
+"""Shorter than the requesting node's timeout."""
 
 BAD_HEADER = "the relay's header is not a task and a port"
 NOT_ALLOWED = "its service does not let this caller in"
@@ -35,7 +35,7 @@ OpenRelay = Callable[[NodeId, bytes, Callable[[], asyncio.Protocol], float], Awa
 
 
 class RelayRefused(SwarmletError):
-    """This node does not connect the relay; the proxy that asked tries another endpoint."""
+    """This node refused a relay, so the requesting proxy should try another endpoint."""
 
     def __init__(self, task: str, reason: str) -> None:
         super().__init__(f"task {task}: {reason}")
@@ -44,53 +44,57 @@ class RelayRefused(SwarmletError):
 
 
 class NotPassedOn(SwarmletError):
-    """This node takes nothing to that other one; a third may."""
+    """This node cannot forward a relay to the destination node, but another intermediate node might."""
 
     def __init__(self, node: NodeId, reason: str) -> None:
         super().__init__(f"nothing is passed on to node {node}: {reason}")
 
 
 class RunsNoCaller(SwarmletError):
-    """Not a `RelayRefused`: whoever came by a detour may get through by another node."""
+    """The requesting node runs none of the service's allowed callers.
+
+    Not a `RelayRefused`, because a relay on a detour may still succeed through another node.
+    """
 
     def __init__(self, task: TaskId, node: NodeId) -> None:
         super().__init__(f"task {task}: node {node} runs none of the callers in its service's allow_from")
 
 
 class GuardedTasks(NamedTuple):
-    """Of one service."""
+    """The tasks of one service that accept relays only from certain nodes."""
 
     tasks: tuple[TaskId, ...]
     open_ports: tuple[int, ...]
     nodes: tuple[NodeId, ...]
-    """Those that may ask for its other ports."""
+    """The nodes allowed to open relays to ports other than `open_ports`."""
 
 
 class RelayHeader(NamedTuple):
-    """What the header of a relay says."""
+    """The header that opens a relay, naming its destination and client."""
 
     task: TaskId
     target_port: int
     protocol: str = TCP
     client: str = ""
-    """Its address; empty where the task is to see this node."""
+    """The client's IP address, or empty if the task should see this node's address."""
     caller: str = ""
-    """The service whose task calls by a name or a task's own address."""
+    """The calling service, for connections to a service name or task IP."""
     idle_s: float = 0.0
-    """Of UDP flows, where their service names a time."""
+    """Idle timeout of UDP flows, if the service sets one."""
 
 
-def encode_header(asked: RelayHeader) -> bytes:
-    return msgpack.packb(trimmed(asked))
+def encode_header(request: RelayHeader) -> bytes:
+    """Serialize a relay header."""
+    return msgpack.packb(trimmed(request))
 
 
 def decode_header(header: bytes) -> RelayHeader:
-    """Raises `RelayRefused` for what no proxy sends."""
+    """Parse a relay header. Raises `RelayRefused` if it is malformed."""
     try:
-        found = msgpack.unpackb(header, use_list=False)
+        fields = msgpack.unpackb(header, use_list=False)
     except (ValueError, msgpack.UnpackException) as error:
         raise RelayRefused("?", "the relay's header is not msgpack") from error
-    match found:
+    match fields:
         case (str(task), int(target_port)):
             return RelayHeader(TaskId(task), target_port)
         case (str(task), int(target_port), "udp"):
@@ -100,29 +104,29 @@ def decode_header(header: bytes) -> RelayHeader:
         case (str(task), int(target_port), "tcp", str(client), str(caller)) if is_ip_address(client):
             return RelayHeader(TaskId(task), target_port, TCP, client, caller)
         case (str(), int(), "udp", "", str()) | (str(), int(), "udp", "", str(), float()):
-            return RelayHeader(*found)
+            return RelayHeader(*fields)
     raise RelayRefused("?", BAD_HEADER)
 
 
 def encode_onward(node: NodeId, header: bytes) -> bytes:
-    """Of a relay that is for somebody whom its sender doesn't reach."""
+    """Wrap a relay header so that an intermediate node forwards it to `node`."""
     return msgpack.packb((node, header))
 
 
 def decode_onward(header: bytes) -> tuple[NodeId, bytes] | None:
-    """None where it is for this node, or for nobody."""
+    """Unwrap a forwarded header into (destination node, header), or return None if it is not one."""
     try:
-        found = msgpack.unpackb(header, use_list=False)
+        fields = msgpack.unpackb(header, use_list=False)
     except (ValueError, msgpack.UnpackException):
         return None
-    match found:
+    match fields:
         case (str(node), bytes(inner)):
             return NodeId(node), inner
     return None
 
 
 class RelayServer:
-    """It is itself the relay handler: `network.on_relay(server)`."""
+    """The handler for incoming relays. Register it with `network.on_relay(server)`."""
 
     def __init__(
         self,
@@ -131,8 +135,11 @@ class RelayServer:
         tasks_here: TasksHere | None = None,
         open_relay: OpenRelay | None = None,
     ) -> None:
-        """`local_endpoint`: where a task's port answers, by its protocol. `open_relay`: to other nodes, for those who
-        don't reach them."""
+        """Create the handler.
+
+        `local_endpoint` resolves a task, port and protocol to a local address. `open_relay` forwards relays for peers
+        that cannot reach their destination.
+        """
         self._open_relay = open_relay
         self._local_endpoint, self._tasks_here = local_endpoint, tasks_here or TasksHere()
         self._account = budget.relays
@@ -145,19 +152,21 @@ class RelayServer:
         self.accepted = 0
         self.refused = 0
         self.answers_dropped = 0
-        """Datagrams of tasks for which their relays had no room."""
+        """Reply datagrams dropped because their relay's buffer was full."""
         self.admits: Callable[[RelayHeader, str], bool] = lambda _asked, _client: True
         self.guarded: Callable[[], tuple[GuardedTasks, ...]] = tuple
 
     @property
     def active(self) -> int:
+        """The number of open relayed connections."""
         return len(self._pipes)
 
     def pipes(self) -> list[Pipe]:
-        """Those to local tasks."""
+        """Return the relayed connections to local tasks."""
         return list(self._pipes)
 
     async def __call__(self, sender: NodeId, header: bytes) -> asyncio.Protocol:
+        """Connect an incoming relay to its destination, and return the protocol for the relay's end."""
         try:
             protocol = await self._connect(sender, header)
         except (RelayRefused, RunsNoCaller):
@@ -167,26 +176,26 @@ class RelayServer:
         return protocol
 
     def end_datagrams(self) -> None:
-        """Their clients go on by another process, which knows where tasks are from now on."""
+        """Close all UDP relays, so that their clients move to the process with the current routing table."""
         for near in list(self._datagrams):
             near.close()
         for far in list(self._datagrams_passed_on):
             far.reset()
 
     async def close(self) -> None:
-        """Ends all relays to local tasks."""
+        """Close all relays to local tasks."""
         self._closed = True
         self.end_datagrams()
         for pipe in self.pipes():
             pipe.reset()
-        # The transports tell their ends in the next turn of the loop.
+        # The transports call `connection_lost` in the next loop iteration.
         await asyncio.sleep(0)
 
     async def _connect(self, sender: NodeId, header: bytes) -> asyncio.Protocol:
         if (onward := decode_onward(header)) is not None:
             return await self._pass_on(sender, *onward)
-        asked = self._checked(sender, header)
-        task, target_port, protocol, client = asked[:4]
+        request = self._checked(sender, header)
+        task, target_port, protocol, client = request[:4]
         address = self._local_endpoint(task, target_port, protocol)
         if address is None:
             raise RelayRefused(task, f"does not serve port {target_port} on this node")
@@ -194,11 +203,11 @@ class RelayServer:
             raise RelayRefused(task, "this process is stopping")
         if protocol == UDP:
             find = partial(self._local_endpoint, task, target_port, protocol)
-            admits = partial(self.admits, asked)
-            near = NearTask(self._near_side, find, admits, asked.idle_s)
+            admits = partial(self.admits, request)
+            near = NearTask(self._near_side, find, admits, request.idle_s)
             self._datagrams.add(near)
             return near
-        if not self.admits(asked, client):
+        if not self.admits(request, client):
             raise RelayRefused(task, NOT_ALLOWED)
         local = self._paid_pipe(task)
         try:
@@ -212,17 +221,21 @@ class RelayServer:
         return Pipe(lambda _: None, waits_for=local, buffer_bytes=local.buffer_bytes)
 
     def _checked(self, sender: NodeId, header: bytes) -> RelayHeader:
-        asked = decode_header(header)
-        for each in self.guarded():
-            if sender not in each.nodes and asked.target_port not in each.open_ports and asked.task in each.tasks:
-                raise RunsNoCaller(asked.task, sender)
-        return asked
+        request = decode_header(header)
+        for restriction in self.guarded():
+            if (
+                sender not in restriction.nodes
+                and request.target_port not in restriction.open_ports
+                and request.task in restriction.tasks
+            ):
+                raise RunsNoCaller(request.task, sender)
+        return request
 
     def _drop_answer(self) -> None:
         self.answers_dropped += 1
 
     def _paid_pipe(self, task: str) -> Pipe:
-        """Raises `RelayRefused`."""
+        """Create a pipe with a descriptor reservation. Raises `RelayRefused`."""
         grant = self._account.take(1, asyncio.get_running_loop().time())
         if grant is None:
             raise RelayRefused(task, "this node has no descriptor left for another relay")
@@ -231,7 +244,7 @@ class RelayServer:
         return pipe
 
     async def _pass_on(self, sender: NodeId, node: NodeId, header: bytes) -> asyncio.Protocol:
-        """To where its sender does not get. Nobody passes it on from there."""
+        """Forward a relay to a node that its sender cannot reach. Only one intermediate hop is allowed."""
         if self._open_relay is None or self._closed or decode_onward(header) is not None:
             raise NotPassedOn(node, "this is not the place")
         try:

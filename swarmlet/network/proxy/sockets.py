@@ -1,4 +1,4 @@
-"""How the data plane's TCP connections are set up."""
+"""Socket options for the data plane's TCP connections."""
 
 import socket
 import struct
@@ -7,7 +7,7 @@ from swarmlet.cluster.transport.sockets import HasDescriptor, borrowed
 from swarmlet.model.ids import Address
 
 KEEPALIVE_IDLE_S = 60
-"""Connections may be silent for ever; after this long the kernel asks whether the other end still exists."""
+"""Connections may be idle indefinitely. After this time the kernel probes whether the peer still exists."""
 KEEPALIVE_INTERVAL_S = 10
 KEEPALIVE_PROBES = 3
 SO_ORIGINAL_DST = 80
@@ -16,6 +16,7 @@ SOCKET_ADDRESS = struct.Struct("!2xH4s8x")
 
 
 def watch_silence(connected: HasDescriptor) -> None:
+    """Enable TCP keepalive on a socket."""
     with borrowed(connected) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
@@ -24,7 +25,7 @@ def watch_silence(connected: HasDescriptor) -> None:
 
 
 def original_destination(accepted: socket.socket) -> Address | None:
-    """Where a connection was meant to go before the kernel sent it here; None where it did not, or it has gone."""
+    """Return a connection's destination before NAT, or None if it was not redirected or has closed."""
     try:
         port, host = SOCKET_ADDRESS.unpack(accepted.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, SOCKET_ADDRESS.size))
     except OSError:

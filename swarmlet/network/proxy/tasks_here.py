@@ -1,10 +1,10 @@
-"""Connects to tasks on this node, as their clients where it can: then a task sees who calls, and not this node.
+"""Connections to tasks on this node, preserving the client's source IP where possible.
 
-The kernel lets a socket have a foreign address (ip(7), IP_TRANSPARENT); `names.answers_home` brings the answers here.
-A task that gets to itself sees this node: it would take its own address for a forged one.
+The socket binds to the client's address (ip(7), IP_TRANSPARENT), and `return_routes` routes the replies back to it. A
+task that connects to itself sees the node's address, since it would drop packets from its own address as spoofed.
 
-A firewall may still take such packets for forged ones. Where a task again and again answers this node at once, and its
-clients not at all, all tasks see this node for a while.
+A firewall may also drop such packets as spoofed. If tasks repeatedly respond to the node's address but not to client
+addresses, source IP preservation is turned off for a while.
 """
 
 import asyncio
@@ -22,118 +22,129 @@ from swarmlet.network.host.return_routes import alias_of, answers_come_home
 from swarmlet.network.protocol.callers import plain
 
 IP_BIND_ADDRESS_NO_PORT = 24
-"""linux/in.h: any port, chosen for the very connection."""
+"""linux/in.h: defer the choice of the source port until `connect`."""
 ANSWERED_WITHIN_S, AT_ONCE_S = 1.5, 0.05
-"""It is on this host, but may have many clients at once: these are asked for again by the kernel after a second."""
+"""A busy local task may drop a SYN, which the kernel retransmits after one second."""
 IN_A_ROW_MAX, AS_NODE_S = 3, 300.0
 PROVEN_S = 30.0
-"""Where a task answered a client so lately, no firewall is in the way, however many others it lets wait."""
+"""A source-preserving connection that succeeded this recently proves that no firewall is blocking them."""
 
 log = structlog.get_logger()
 
 
 class TasksHere:
+    """Connector to tasks on this node that preserves the client's source IP."""
+
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._own = ""
-        """What the addresses begin with of tasks that can see their clients; empty: none do."""
+        """Address prefix of the tasks that can see client IPs, or empty if none can."""
         self._tasks = range(0)
-        """The addresses of all tasks, as numbers."""
+        """The cluster's task IP range, as integers."""
         self._as_node_until, self._in_a_row = 0.0, 0
         self._answered_at = float("-inf")
-        """A client, by its own address."""
+        """When a source-preserving connection last succeeded."""
 
     def tick(self, subnet: str, containers: str) -> None:
-        """To be called now and then. `subnet`: of this node's containers; `containers`: the range of all."""
+        """Check whether source IPs can be preserved. Call periodically.
+
+        `subnet` is this node's container subnet, and `containers` is the cluster's container range.
+        """
         self._own = ""
-        with suppress(OSError):  # the kernel can't be asked now
+        with suppress(OSError):  # the kernel cannot be queried right now
             if subnet and containers and time.monotonic() >= self._as_node_until and answers_come_home():
                 self._own = subnet.removesuffix("0/24")
                 network = IPv4Network(containers)
                 self._tasks = range(int(network[0]), int(network[-1]))
 
     async def connect(self, address: Address, protocol: asyncio.Protocol, client: str = "") -> None:
-        """Has no deadline of its own. Raises `OSError`."""
-        made = self._socket_of(client, address, socket.SOCK_STREAM)
-        if made is None:
-            # The loop makes the socket itself: one of ours, whose connection is called off and which we close under it,
-            # can make libuv abort the process when the descriptor's number is taken again at once (libuv/libuv#5130).
+        """Connect a protocol to a local task from the address `client`. The caller sets the timeout.
+
+        Raises `OSError`.
+        """
+        sock = self._socket_of(client, address, socket.SOCK_STREAM)
+        if sock is None:
+            # Let the loop create the socket. If we closed our own after a cancelled connect, libuv could abort the
+            # process when the descriptor number is reused immediately (libuv/libuv#5130).
             await self._loop.create_connection(lambda: protocol, address.host, address.port)
             return
         try:
             async with asyncio.timeout(ANSWERED_WITHIN_S):
-                await _connected(made, address)
+                await _connected(sock, address)
             self._in_a_row, self._answered_at = 0, time.monotonic()
         except TimeoutError:
-            made.close()
-            made = await self._connect_as_node(address)
+            sock.close()
+            sock = await self._connect_as_node(address)
         except BaseException:
-            made.close()
+            sock.close()
             raise
-        await hand_over(made, protocol)
+        await hand_over(sock, protocol)
 
     async def _connect_as_node(self, address: Address) -> socket.socket:
-        """A task that answers this node at once, and its client not at all, is no busy one. Raises `OSError`."""
-        made = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+        """Retry from the node's address. An immediate success suggests a firewall, not a busy task.
+
+        Raises `OSError`.
+        """
+        sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         try:
-            made.setblocking(False)
+            sock.setblocking(False)
             async with asyncio.timeout(AT_ONCE_S):
-                await _connected(made, address)
+                await _connected(sock, address)
         except TimeoutError:
-            made.close()
+            sock.close()
             raise OSError(errno.ETIMEDOUT, "it answers nobody") from None
         except BaseException:
-            made.close()
+            sock.close()
             raise
         now = time.monotonic()
         self._in_a_row += now >= self._answered_at + PROVEN_S
         if self._in_a_row >= IN_A_ROW_MAX and self._own:
             self._own, self._as_node_until, self._in_a_row = "", now + AS_NODE_S, 0
             log.warning("tasks_see_this_node", task=str(address), why="they don't answer their clients' own addresses")
-        return made
+        return sock
 
     def datagrams(self, address: Address, client: str = "") -> socket.socket:
-        """To one port of a task. Raises `OSError`."""
+        """Open a UDP socket connected to a task's port. Raises `OSError`."""
         family = _family(address)
-        made = self._socket_of(plain(client), address, socket.SOCK_DGRAM) or socket.socket(family, socket.SOCK_DGRAM)
+        sock = self._socket_of(plain(client), address, socket.SOCK_DGRAM) or socket.socket(family, socket.SOCK_DGRAM)
         try:
-            made.setblocking(False)
-            made.connect(address)
+            sock.setblocking(False)
+            sock.connect(address)
         except OSError:
-            made.close()
+            sock.close()
             raise
-        return made
+        return sock
 
     def _socket_of(self, client: str, address: Address, kind: socket.SocketKind) -> socket.socket | None:
-        """None where the task can't see this client."""
-        own = self._own
+        """Create a socket bound to the client's address, or return None if that is not possible."""
+        prefix = self._own
         if (
-            not own
+            not prefix
             or not client
-            or not address.host.startswith(own)
+            or not address.host.startswith(prefix)
             or client == address.host
             or client.startswith("127.")
             or ":" in client
         ):
             return None
-        made = socket.socket(socket.AF_INET, kind)
+        sock = socket.socket(socket.AF_INET, kind)
         try:
-            made.setblocking(False)
-            made.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
-            made.setsockopt(socket.SOL_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+            sock.setblocking(False)
+            sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+            sock.setsockopt(socket.SOL_IP, IP_BIND_ADDRESS_NO_PORT, 1)
             is_task = int.from_bytes(socket.inet_aton(client)) in self._tasks
-            made.bind((alias_of(client) if is_task else client, 0))
+            sock.bind((alias_of(client) if is_task else client, 0))
         except OSError:
-            made.close()
+            sock.close()
             return None
-        return made
+        return sock
 
 
 async def hand_over(connected: socket.socket, protocol: asyncio.Protocol) -> None:
-    """Gives a socket to the event loop.
+    """Attach a connected socket to the event loop.
 
-    Where the connection ends within `connection_made`, uvloop 0.23 closes the descriptor and does not tell the socket.
-    The garbage collector would close that number again, when it is another client's.
+    If the connection ends inside `connection_made`, uvloop 0.23 closes the descriptor without telling the socket
+    object. The garbage collector would then close that number again after another client has reused it.
     """
     transport, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, sock=connected)
     if transport.is_closing() and ((held := transport.get_extra_info("socket")) is None or held.fileno() < 0):
@@ -144,15 +155,15 @@ def _family(address: Address) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address.host else socket.AF_INET
 
 
-async def _connected(made: socket.socket, address: Address) -> None:
-    """Raises `OSError`."""
+async def _connected(sock: socket.socket, address: Address) -> None:
+    """Connect a non-blocking socket and wait for the result. Raises `OSError`."""
     with suppress(BlockingIOError):
-        made.connect(address)
+        sock.connect(address)
     loop, writable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_writer(made, writable.set)
+    loop.add_writer(sock, writable.set)
     try:
         await writable.wait()
     finally:
-        loop.remove_writer(made)
-    if error := made.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        loop.remove_writer(sock)
+    if error := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
         raise OSError(error, os.strerror(error))

@@ -1,4 +1,4 @@
-"""The way to another node's traffic process: straight, or by a third one where that is cut off."""
+"""Relays to another node's data plane, either direct or through an intermediate node."""
 
 import asyncio
 import time
@@ -16,35 +16,37 @@ Factory = Callable[[], asyncio.Protocol]
 
 
 class ToNodes:
+    """Opens relays to other nodes, using a detour if the direct path is down."""
+
     def __init__(self, own: NodeId, living: Callable[[], Collection[NodeId]]) -> None:
-        """`living`: nodes whose tasks serve."""
+        """Create the connector. `living` returns the nodes that have serving tasks."""
         self._detours, self._living = Detours(own, Random()), living  # nosec B311 # no secret
         self.addresses: dict[NodeId, Address] = {}
-        """Where each node's traffic process accepts relays. Nodes that left stay in it: some bytes each."""
+        """Each node's relay address. Removed nodes stay in it, at a few bytes each."""
         self.open_straight: OpenRelay
-        """`PeerNetwork.open_relay`, of the network that reads `addresses`."""
+        """`PeerNetwork.open_relay` of the network that uses `addresses`."""
 
     async def open_relay(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
-        """Raises `SwarmletError`."""
-        until = time.monotonic() + timeout_s
+        """Open a relay to a node, through an intermediate node if necessary. Raises `SwarmletError`."""
+        deadline = time.monotonic() + timeout_s
         if self._detours.is_needed(node, time.monotonic()) and node in (living := self._living()):
-            for third in self._detours.thirds(node, self.addresses, living, time.monotonic()):
-                left_s = max(until - time.monotonic(), 0.0)
+            for intermediate in self._detours.thirds(node, self.addresses, living, time.monotonic()):
+                left_s = max(deadline - time.monotonic(), 0.0)
                 try:
-                    found = await self._straight(third, encode_onward(node, header), factory, left_s * 0.8)
+                    transport = await self._straight(intermediate, encode_onward(node, header), factory, left_s * 0.8)
                 except RemoteError as refused:
                     if refused.code == RelayRefused.__name__:
-                        raise  # the node itself has said so
+                        raise  # the destination itself refused
                 except SwarmletError:
-                    continue  # the next one may reach it
+                    continue  # the next intermediate node may reach it
                 else:
-                    self._detours.reached(node, third)
-                    return found
+                    self._detours.reached(node, intermediate)
+                    return transport
         self._detours.try_again(node, time.monotonic())
-        return await self._straight(node, header, factory, max(until - time.monotonic(), 0.0))
+        return await self._straight(node, header, factory, max(deadline - time.monotonic(), 0.0))
 
     async def pass_on(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
-        """For another node, which does not get there itself. Raises `SwarmletError`."""
+        """Open a direct relay on behalf of a peer that cannot reach the node. Raises `SwarmletError`."""
         if self._detours.is_needed(node, time.monotonic()):
             raise NotPassedOn(node, "it is not reached from here either")
         self._detours.try_again(node, time.monotonic())
@@ -52,13 +54,13 @@ class ToNodes:
 
     async def _straight(self, node: NodeId, header: bytes, factory: Factory, timeout_s: float) -> asyncio.Transport:
         try:
-            found = await self.open_straight(node, header, factory, timeout_s)
+            transport = await self.open_straight(node, header, factory, timeout_s)
         except RemoteError:
             self._detours.reached(node)
             raise
-        except PeerUnavailable as error:  # not a time-out: a task that hangs may be the reason
+        except PeerUnavailable as error:  # not timeouts, which a hung task could cause
             if not lacks_resources(error):
                 self._detours.failed(node, time.monotonic())
             raise
         self._detours.reached(node)
-        return found
+        return transport

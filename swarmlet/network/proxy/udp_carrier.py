@@ -1,12 +1,11 @@
-"""Passes datagrams of clients to tasks, and the tasks' answers back.
+"""Forwarding of client datagrams to tasks, and of their replies back.
 
-Rules:
-- A client stays with its task while that is in the table, and goes on with another one afterwards. So does one whose
-  last datagram was not answered, where the task's node is silent.
-- Where nobody listens at a task, what was sent last and not answered goes to another one at once. One that was woken
-  for its client may listen a moment later.
-- Clients beyond what this process may have open take the place of the one that has been silent for longest. Those
-  beyond the limit of their service get no answer.
+- A client stays with its task until that task leaves the routing table. It also moves if its last datagram got no reply
+  and the task's node is unreachable.
+- If a task is not listening, the last unanswered datagram is resent to another task immediately. A task that was just
+  scaled up from zero may start listening a moment later.
+- When the descriptor budget is exhausted, a new client evicts the least recently used one. Clients beyond their
+  service's limit get no reply.
 """
 
 import asyncio
@@ -31,21 +30,24 @@ from swarmlet.network.proxy.udp.sockets import Origin, TaskSocket
 
 OPEN_WITHIN_S = 3.0
 AGAIN_S = 0.2
-"""As for connections (`connecting`)."""
+"""Retry delay, the same as for TCP connections."""
 WAITING_MAX, WAITS_S = 1_000, 60.0
 Answer = Callable[[bytes, Origin], None]
-"""Sends it to a client. Raises `OSError`."""
+"""Sends a reply datagram to a client. Raises `OSError`."""
 
 
 class Talk(Protocol):
-    """With a task, for one client."""
+    """One client's UDP flow to a local or remote task."""
 
-    def send(self, data: bytes) -> None: ...
-    def close(self) -> None: ...
+    def send(self, data: bytes) -> None:
+        """Send a datagram to the task."""
+
+    def close(self) -> None:
+        """Close the flow."""
 
 
 class DatagramClient:
-    """What it has sent, and to whom."""
+    """The state of one UDP client: its endpoint and its last unanswered datagram."""
 
     __slots__ = ("grant", "is_tried_again", "load", "origin", "talk", "tried", "unanswered")
 
@@ -56,11 +58,11 @@ class DatagramClient:
         self.tried: set[EndpointLoad] = set()
         self.unanswered: bytes | None = None
         self.is_tried_again = False
-        """In a moment."""
+        """True while a retry is scheduled."""
 
 
 class DatagramCarrier:
-    """To the tasks of one route. Datagrams are given to `take`."""
+    """Load-balances the datagrams passed to `take` across the tasks of one route."""
 
     def __init__(
         self,
@@ -72,13 +74,13 @@ class DatagramCarrier:
         account: Account,
         counters: ProxyCounters,
     ) -> None:
-        """The account pays for clients."""
+        """Create a forwarder whose clients are charged to the descriptor budget `account`."""
         self._send_back, self._tasks, self._scope = answer, tasks, scope
         self._account, self._counters = account, counters
         self._balancer = Balancer(first_turn)
         self._clients: Flows[Origin, DatagramClient] = Flows()
         self._waiting: dict[DatagramClient, float] = {}
-        """For the first task of a service that sleeps, and until when."""
+        """Clients waiting for a service to scale up from zero, with their deadlines."""
         self._far: dict[tuple[NodeId, RelayHeader], FarTask] = {}
         self._loop = asyncio.get_running_loop()
         self.update(route)
@@ -86,9 +88,11 @@ class DatagramCarrier:
 
     @property
     def active(self) -> int:
+        """The number of current clients."""
         return len(self._clients)
 
     def update(self, route: Route) -> None:
+        """Apply a new route and retry the clients that are waiting for a task."""
         self.route, self._clients.idle_s = route, route.choice.udp_idle_s
         self._balancer.update(route.endpoints, self._loop.time(), route.choice)
         waiting, self._waiting = self._waiting, {}
@@ -96,22 +100,25 @@ class DatagramCarrier:
             self._send(client)
 
     def show(self) -> tuple[ShownEndpoint, ...]:
+        """Return statistics for each endpoint."""
         return self._balancer.show(self._loop.time())
 
     def stop_accepting(self) -> None:
-        """It listens nowhere."""
+        """Do nothing, because the forwarder has no listening socket."""
 
     def abort(self) -> None:
+        """Close all flows and relays."""
         self._timer.cancel()
         while (client := self._clients.end_longest_silent()) is not None:
             self._end(client)
-        for far in self._far.values():
-            far.close()
+        for relay in self._far.values():
+            relay.close()
         self._far.clear()
 
     # From clients
 
     def take(self, data: bytes, origin: Origin) -> None:
+        """Forward a client's datagram to its task, selecting one if needed."""
         if self.route.sleeps:
             self._tasks.on_use(self.route.service)
         now = self._loop.time()
@@ -126,7 +133,11 @@ class DatagramCarrier:
         self._send(client)
 
     def _is_good(self, load: EndpointLoad, has_answered: bool) -> bool:
-        """A node that is silent may be lost, or its agent alone: who gets no answer leaves, if there is another one."""
+        """Return whether a client should stay with its endpoint.
+
+        An unreachable agent may not mean a failed node, so only clients without a reply move, and only to a confirmed
+        endpoint.
+        """
         is_doubtful = load.endpoint.is_unready or (load.endpoint.is_doubtful and not has_answered)
         return load in self._balancer and not (is_doubtful and self._balancer.has_certain)
 
@@ -144,7 +155,7 @@ class DatagramCarrier:
     # To tasks
 
     def _send(self, client: DatagramClient) -> None:
-        """What it has sent last."""
+        """Send the client's last unanswered datagram."""
         if client.unanswered is None:
             return
         if client.talk is None:
@@ -160,7 +171,7 @@ class DatagramCarrier:
         now, host = self._loop.time(), plain(client.origin.client[0])
         while client.talk is None and (load := self._balancer.choose(now, client.tried, host)) is not None:
             client.tried.add(load)
-            with suppress(OSError):  # the next one may be reached
+            with suppress(OSError):  # try the next endpoint
                 on_answer, on_refused = partial(self._answer, client), partial(self._refuse, client, load)
                 client.talk = self._talk(load.endpoint, host, on_answer, on_refused)
                 client.load = load
@@ -168,19 +179,19 @@ class DatagramCarrier:
                 load.connected += 1
 
     def _refuse(self, client: DatagramClient, load: EndpointLoad) -> None:
-        """Nobody listens there."""
+        """Penalize an endpoint that is not listening, and schedule a retry."""
         if client.load is not load:
             return
         self._balancer.penalize(load, self._loop.time())
         self._leave(client)
         if not self.route.sleeps:
             self._loop.call_soon(self._send, client)
-        elif not client.is_tried_again:  # once for all that it sends meanwhile
+        elif not client.is_tried_again:  # one retry covers everything sent in the meantime
             client.is_tried_again = True
             self._loop.call_later(AGAIN_S, self._send_again, client)
 
     def _send_again(self, client: DatagramClient) -> None:
-        """Unless it has sent something itself meanwhile."""
+        """Retry the last datagram, unless a newer one has already found a task."""
         client.is_tried_again = False
         if client.talk is None:
             client.tried.clear()
@@ -193,15 +204,15 @@ class DatagramCarrier:
         on_answer: Callable[[bytes], None],
         on_refused: Callable[[], None],
     ) -> Talk:
-        """Raises `OSError`."""
+        """Open a flow to a local or remote endpoint. Raises `OSError`."""
         if endpoint.local_address is not None:
             return TaskSocket(self._tasks.here.datagrams(endpoint.local_address, client), on_answer, on_refused)
         key = endpoint.node, self._tasks.datagrams_header(endpoint, client, self._clients.idle_s)
-        far = self._far.get(key)
-        if far is None or far.is_over:
-            way = partial(self._tasks.open_datagrams, *key, timeout_s=OPEN_WITHIN_S)
-            far = self._far[key] = FarTask(way, self._scope, self._counters.drop_datagram)
-        return far.talk(client, on_answer, on_refused)
+        relay = self._far.get(key)
+        if relay is None or relay.is_over:
+            open_relay = partial(self._tasks.open_datagrams, *key, timeout_s=OPEN_WITHIN_S)
+            relay = self._far[key] = FarTask(open_relay, self._scope, self._counters.drop_datagram)
+        return relay.talk(client, on_answer, on_refused)
 
     def _answer(self, client: DatagramClient, data: bytes) -> None:
         client.unanswered = None
@@ -211,18 +222,18 @@ class DatagramCarrier:
         try:
             self._send_back(data, client.origin)
         except OSError:
-            self._counters.datagrams_dropped += 1  # its own buffer is full, or there is no way to it any more
+            self._counters.datagrams_dropped += 1  # the send buffer is full, or the client is unreachable
 
-    # Ends
+    # Cleanup
 
     def _leave(self, client: DatagramClient) -> None:
-        """Its task. It may go on with another one."""
+        """Detach a client from its task, so that it can select another."""
         load, client.load = client.load, None
-        talk, client.talk = client.talk, None
+        flow, client.talk = client.talk, None
         if load is not None:
             load.active -= 1
-        if talk is not None:
-            talk.close()
+        if flow is not None:
+            flow.close()
 
     def _end(self, client: DatagramClient) -> None:
         self._waiting.pop(client, None)
@@ -238,8 +249,8 @@ class DatagramCarrier:
             self._clients.said(client.origin, now)
         for client in self._clients.end_silent(self._loop.time()):
             self._end(client)
-        for key, far in list(self._far.items()):
-            if far.is_idle or far.is_over:
+        for key, relay in list(self._far.items()):
+            if relay.is_idle or relay.is_over:
                 del self._far[key]
-                far.close()
+                relay.close()
         self._timer = self._loop.call_later(TICK_S, self._tick)

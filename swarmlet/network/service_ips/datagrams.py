@@ -1,6 +1,6 @@
-"""Where datagrams to virtual addresses arrive, whichever of them and at whatever port (`kernel` sends them here).
+"""The UDP socket that receives datagrams for all service IPs and ports, redirected by the rules in `kernel`.
 
-A client has to be a task that shares a network with the service, or the node itself: others get no answer.
+The client must be the node itself or a task that shares a network with the service. Others get no reply.
 """
 
 from collections.abc import Callable, Collection
@@ -22,9 +22,13 @@ TakeDatagram = Callable[[Address, bytes, Origin, Answer], None]
 
 
 class VirtualDatagrams:
+    """The listener for UDP traffic to service IPs."""
+
     def __init__(self, known: Known, at: Address, take: TakeDatagram, *, shared: Collection[Address]) -> None:
-        """`at`: where the kernel sends them. `take`: who carries a datagram to the service at an address.
-        `shared`: what a process before this one shares."""
+        """Create the listener for the redirect target `at`.
+
+        `take` forwards a datagram to its service. `shared` lists the UDP ports that the predecessor process shares.
+        """
         self._known, self._at, self._take, self._shared = known, at, take, shared
         self._scope = TaskScope("virtual addresses, datagrams")
         self._conntrack: Conntrack | None = None
@@ -32,26 +36,30 @@ class VirtualDatagrams:
 
     @property
     def is_open(self) -> bool:
+        """True once the socket has been opened."""
         return self._socket is not None
 
     def open(self) -> None:
-        """Raises `OSError` and `CannotListen`."""
+        """Bind the socket if it is not open yet. Raises `OSError` and `CannotListen`."""
         if self._socket is None:
             self._conntrack = self._conntrack or Conntrack()
             opened = open_published(self._at, is_shared=self._at in self._shared)
             self._socket = ClientSocket(opened, self._on_arrived, self._conntrack.close)
 
     def share(self) -> list[Address]:
+        """Allow a successor process to bind the port, and return the shared addresses."""
         if self._socket is None:
             return []
         self._socket.share()
         return [self._at]
 
     def stop_listening(self) -> None:
+        """Release the port."""
         if self._socket is not None:
             self._socket.let_go()
 
     async def close(self) -> None:
+        """Close the socket and drop waiting datagrams."""
         if self._socket is not None:
             self._socket.close()
         await self._scope.close()
@@ -59,27 +67,27 @@ class VirtualDatagrams:
     def _on_arrived(self, data: bytes, origin: Origin) -> None:
         assert self._conntrack is not None and self._socket is not None, "they are opened together"
         try:
-            asked = self._conntrack.meant(Address(*origin.client), Address(origin.asked_host, self._at.port))
+            destination = self._conntrack.meant(Address(*origin.client), Address(origin.asked_host, self._at.port))
         except OSError as error:
             log.warning("datagram_dropped", problem=str(error))
         else:
-            if asked is not None:
-                self._on_datagram(asked, data, origin, self._socket.answer)
+            if destination is not None:
+                self._on_datagram(destination, data, origin, self._socket.answer)
 
-    def _on_datagram(self, asked: Address, data: bytes, origin: Origin, send: Answer) -> None:
+    def _on_datagram(self, destination: Address, data: bytes, origin: Origin, send: Answer) -> None:
         host = origin.client[0]
         client = self._known.directory.client(host)
-        asked = self._known.translated(asked, client)
-        service = self._known.at(asked.host)
+        destination = self._known.translated(destination, client)
+        service = self._known.at(destination.host)
         if service is None:
             return
-        if client is not None or ip_address(origin.asked_host).is_loopback:  # it is the node itself
-            if self._known.may_call(service, asked.port, host, client):
-                self._take(asked, data, origin, send)
+        if client is not None or ip_address(origin.asked_host).is_loopback:  # loopback means the node itself
+            if self._known.may_call(service, destination.port, host, client):
+                self._take(destination, data, origin, send)
         elif len(self._scope) < WAITING_MAX:
-            self._scope.spawn(self._introduce(asked, data, origin, send))
+            self._scope.spawn(self._introduce(destination, data, origin, send))
 
-    async def _introduce(self, asked: Address, data: bytes, origin: Origin, send: Answer) -> None:
-        """Of a task that has just started its node may not have told yet."""
+    async def _introduce(self, destination: Address, data: bytes, origin: Origin, send: Answer) -> None:
+        """Wait for the agent to report a newly started task, then handle its datagram."""
         if await self._known.client(origin.client[0]) is not None:
-            self._on_datagram(asked, data, origin, send)
+            self._on_datagram(destination, data, origin, send)

@@ -1,7 +1,7 @@
-"""What this host's kernel is told for its tasks: where their connections go, who may meet, how answers come home.
+"""Reconciliation of the host's nftables rules for service IPs, network isolation, egress and return routes.
 
-Each is a table of its own, and a task for itself: where the host lacks something for one of them, the others work.
-Somebody may remove rules (`nft flush ruleset`, a firewall that starts anew): all are read back each time.
+Each feature has its own table, so the others keep working if the host does not support one. The rules are verified on
+every pass, because `nft flush ruleset` or a firewall restart may remove them.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -38,7 +38,7 @@ STRAYS = "clients that have called a service while its rules were missing may ge
 READ_BACK_EVERY_S = 0.5
 
 OUTBOUND, INBOUND = ("ip", "_direct"), ("ip", "_direct_in")
-"""`kernel_path` writes these two."""
+"""These two tables are written by `kernel_path`."""
 TABLES = (
     ("ip", ""),
     ("ip", "_answers"),
@@ -49,76 +49,84 @@ TABLES = (
     OUTBOUND,
     INBOUND,
 )
-"""Families, and what their names end with."""
+"""All tables as (family, name suffix)."""
 
 
 class DesiredRules(NamedTuple):
+    """The inputs from which the host's nftables rules are generated."""
+
     is_listening: bool
-    """Whether this process has the port that takes connections; else it may be anybody's."""
+    """Whether this process owns the redirect port. Otherwise another program might own it."""
     datagrams: int
-    """The port that takes those for virtual addresses; 0 for none."""
+    """The port that receives datagrams for service IPs, or 0 for none."""
     subnet: str
-    """Of this node's containers; empty where the engine chooses their addresses."""
+    """This node's container subnet, or empty if the container engine assigns addresses."""
     tasks: Mapping[str, NamedService]
-    """By their addresses."""
+    """The services of local tasks, by task IP."""
     callers: Mapping[ServiceId, tuple[AllowedCaller, ...]]
-    """Of those services here that name them."""
+    """The `allow_from` entries of the local services that have any."""
     knows_all: bool = True
-    """Of the tasks. Until then, fences stay that a process before this one has written."""
+    """Whether `tasks` is complete. Until it is, the predecessor's isolation rules are kept."""
     egress: EgressPolicy | None = None
-    """None where it is not known (yet): then those rules stay that there are."""
+    """The egress policy, or None to keep the existing rules while it is unknown."""
 
 
 _Table = tuple[str, str, str, str, frozenset[SetPart]]
-"""What for, in which family, what its name ends with: the rules, and what is in their sets."""
+"""(problem to report on failure, family, name suffix, rules, set contents)"""
 
 
 class HostRules:
-    """Make it before the process takes connections. Its methods block, and are for one thread at a time."""
+    """Reconciler of the host's nftables rules.
+
+    Create it before the process accepts connections. Its methods block and are not thread-safe.
+    """
 
     def __init__(self, virtual: str, containers: str, port: int, *, is_direct: bool = False) -> None:
-        """`virtual`, `containers`: the ranges of services' and of all containers' addresses. `port`: where the traffic
-        process takes connections to them. `is_direct`: somebody keeps a kernel path; else an old one is removed."""
+        """Create the reconciler.
+
+        `virtual` and `containers` are the service and container IP ranges, and `port` is the data plane's redirect
+        port. Unless `is_direct` is set, leftover kernel path tables are removed.
+        """
         self._virtual, self._containers, self._port = virtual, containers, port
         self._is_direct = is_direct
         self._bridge = ""
-        """The link address of the tasks' bridge; empty while there is none."""
+        """The MAC address of the task bridge, or empty while there is none."""
         self._are_bridges_filtered = self._writes_fences = False
         self._may_have_strays = True
         self._nftables = quickest_nftables()
         self._tables: dict[tuple[str, str], KernelTable] = {}
         self._wanted: DesiredRules | None = None
         self._generation = b""
-        """Of the host's rules, before they were all found as they should be."""
+        """The nftables generation ID from before the last successful verification."""
         self._refused: dict[str, str] = {}
-        """What of the tables the kernel does not take, and why."""
+        """The kernel's error for each feature whose table it rejected."""
         self.problems: dict[str, str] = {}
-        """What of it this host can't have, and why."""
+        """The features that do not work on this host, with the reasons."""
         self.firewall_problem = ""
-        """What a firewall of the host does to tasks that ask for names, or why that is not known."""
+        """How a host firewall interferes with service discovery, or why that is unknown."""
         self.is_forwarding_shut = False
-        """Then tasks don't reach each other without this process."""
+        """True if the host blocks forwarding, so that tasks reach each other only through the proxy."""
 
     def hold(self, wanted: DesiredRules) -> bool:
-        """Make the kernel's rules those that are wanted. Whether somebody else had changed them."""
+        """Reconcile the kernel's rules, and return whether another program had changed them."""
         if wanted.subnet and not _is_within(wanted.subnet, self._containers):
-            wanted = wanted._replace(subnet="")  # the range is another one by now
+            wanted = wanted._replace(subnet="")  # the container range has changed
         before, self._wanted = (self._wanted, self._bridge, self._are_bridges_filtered), wanted
-        with suppress(OSError):  # the bridge has just gone with its last container
+        with suppress(OSError):  # the bridge was just removed with its last container
             self._are_bridges_filtered = are_bridges_filtered()
             self._bridge = wanted.subnet and link_address_on(wanted.subnet)
-        found = b""  # then all are read the next time, too
+        current_generation = b""  # an empty ID forces a full check next time too
         if (wanted, self._bridge, self._are_bridges_filtered) != before:
             self._generation = b""
         else:
             with suppress(OSError):
-                found = generation()  # which waits for the kernel to clear up what was written before
+                current_generation = generation()  # waits for the kernel to clean up earlier writes
         was_changed = False
-        if not self._generation or self._generation != found:
+        if not self._generation or self._generation != current_generation:
             self._refused = {}
             was_changed = self._hold_tables(self._all(wanted))
-            # What is written here makes another one: all are read once more.
-            self._generation = b"" if self._refused else found
+            # Our own writes change the generation, which causes one more full check.
+            self._generation = b"" if self._refused else current_generation
         self.problems = dict(self._refused)
         self._may_have_strays |= was_changed
         if self._may_have_strays and wanted.subnet and NAMES not in self._refused:
@@ -136,28 +144,33 @@ class HostRules:
         return was_changed
 
     def _delete_strays(self, subnet: str) -> None:
-        """Flows that began while the rules were missing lead nowhere, and the kernel keeps them as long as their
-        clients go on sending (kubernetes/kubernetes#48370). Nobody looks after those of a former kernel path."""
+        """Delete conntrack entries created while the rules were missing, or left by a former kernel path.
+
+        They lead nowhere, and persist as long as their clients keep sending (kubernetes/kubernetes#48370).
+        """
         ranges = IPv4Network(self._virtual), IPv4Network(self._containers)
         with Conntrack() as conntrack:
             for flow in (*conntrack.tracked(UDP), *conntrack.tracked(TCP, with_answered=False)):
-                asked = flow.asked.host
-                is_ours = not _is_in(subnet, asked) and any(IPv4Address(asked) in each for each in ranges)
+                destination = flow.asked.host
+                is_ours = not _is_in(subnet, destination) and any(
+                    IPv4Address(destination) in network for network in ranges
+                )
                 is_stray = not self._is_direct if flow.mark == KERNEL_PATH else flow.asked == flow.answerer
                 if is_ours and is_stray and (flow.protocol == UDP or not flow.is_answered):
                     conntrack.delete(flow)
 
     def _hold_tables(self, tables: Iterable[_Table]) -> bool:
         was_changed = False
-        for what, family, name, text, parts in tables:
+        for feature, family, name, text, parts in tables:
             try:
                 was_changed |= self.table(family, name).hold(text, parts)
             except (CannotProgram, OSError) as error:
-                if text:  # else there is nothing to be had
-                    self._refused[what] = str(error)
+                if text:  # a failure does not matter if the table should be empty
+                    self._refused[feature] = str(error)
         return was_changed
 
     def check_firewall(self) -> None:
+        """Inspect the host's ruleset and update `firewall_problem` and `is_forwarding_shut`."""
         try:
             ruleset = self._nftables.ruleset()
         except CannotProgram as error:
@@ -165,23 +178,24 @@ class HostRules:
             return
         subnet = (self._wanted.subnet if self._wanted is not None else "") or "10.88.0.0/16"
         self.firewall_problem = firewall_problem(ruleset, self._port, subnet)
-        # The engine writes its exceptions with the first container.
+        # The container engine only adds its exceptions when the first container starts.
         self.is_forwarding_shut = bool(self._bridge) and is_forwarding_shut(ruleset, subnet)
 
     def table(self, family: str, name: str) -> KernelTable:
-        found = self._tables.get((family, name))
-        if found is None:
-            found = self._tables[family, name] = KernelTable(self._nftables, family, _table(self._port, name))
-        return found
+        """Return the handle for an nftables table, by family and name suffix."""
+        kernel_table = self._tables.get((family, name))
+        if kernel_table is None:
+            kernel_table = self._tables[family, name] = KernelTable(self._nftables, family, _table(self._port, name))
+        return kernel_table
 
     def _all(self, wanted: DesiredRules) -> Iterator[_Table]:
         subnet, tasks, port = wanted.subnet, wanted.tasks, self._port if wanted.is_listening else 0
         if not subnet and not wanted.knows_all and self.table("ip", "_foreign").exists():
-            return  # a process before this one knew the subnet
+            return  # keep the rules of the predecessor, which knew the subnet
         names = rules(self._virtual, port, wanted.datagrams, self._containers, subnet)
         yield NAMES, "ip", "", names, NO_PARTS
         yield SEEN, "ip", "_foreign", foreign(subnet, self._containers) if subnet else "", NO_PARTS
-        # Fences for some tasks are better than none: after a boot, the first ones run before all are known.
+        # Partial isolation is better than none: after a boot, the first tasks run before all are known.
         self._writes_fences = self._writes_fences or wanted.knows_all or not self.table("ip", "_tasks").exists()
         if self._writes_fences:
             yield from self._apart(wanted, tasks)
@@ -192,7 +206,7 @@ class HostRules:
 
     def _apart(self, wanted: DesiredRules, tasks: Mapping[str, NamedService]) -> Iterator[_Table]:
         subnet, others = wanted.subnet, set()
-        if any(not _is_in(subnet, address) for address in tasks):  # the engine's own network, made before
+        if any(not _is_in(subnet, address) for address in tasks):  # older tasks on the engine's own network
             routes = ROUTES.read_text()
             others = {network_of(address, routes) for address in tasks if not _is_in(subnet, address)} - {None}
         ranges = [*filter(None, (self._virtual, self._containers))]
@@ -208,9 +222,9 @@ class HostRules:
 
 
 def remove_rules(port: int) -> None:
-    """What an agent left behind that had names for its tasks, where this one has none. Blocks."""
+    """Delete the nftables tables of an earlier agent that had service discovery enabled. Blocks."""
     for family, name in TABLES:
-        with suppress(CannotProgram):  # mostly it is not there; without nftables or privilege nobody wrote any
+        with suppress(CannotProgram):  # usually absent, and never written without nftables or privileges
             Nftables().run(f"delete table {family} {_table(port, name)}")
 
 
@@ -223,5 +237,5 @@ def _is_within(subnet: str, containers: str) -> bool:
 
 
 def _is_in(subnet: str, address: str) -> bool:
-    """Subnets have 256 addresses."""
+    """Return whether an address is in a /24 subnet."""
     return bool(subnet) and address.startswith(subnet.removesuffix("0/24"))

@@ -1,6 +1,6 @@
-"""Where connections to virtual addresses arrive, whichever of them and at whatever port (`kernel` sends them here).
+"""The TCP socket that receives connections for all service IPs and ports, redirected by the rules in `kernel`.
 
-A client has to be a task that shares a network with the service, or the node itself: others are refused.
+The client must be the node itself or a task that shares a network with the service. Others are refused.
 """
 
 import socket
@@ -22,38 +22,43 @@ Take = Callable[[Address, socket.socket], None]
 
 
 class VirtualAddresses:
+    """The listener for TCP connections to service IPs."""
+
     def __init__(self, known: Known, names: NameServer, name_server: str, take: Take) -> None:
-        """`take`: who carries an accepted client to the service at an address."""
+        """Create the listener. `take` forwards an accepted client to the service at an address."""
         self._known, self._names, self._name_server, self._take = known, names, name_server, take
         self._scope = TaskScope("virtual addresses")
         self._acceptor: Acceptor | None = None
 
     def listen(self, listener: socket.socket) -> None:
+        """Start accepting redirected connections on a socket."""
         self._acceptor = Acceptor(listener, self._on_accepted)
 
     def stop_accepting(self) -> None:
+        """Stop accepting connections."""
         if self._acceptor is not None:
             self._acceptor.close()
 
     async def close(self) -> None:
+        """Stop accepting, and close the DNS connections and waiting clients."""
         self.stop_accepting()
         await self._scope.close()
 
     def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
-        asked, is_own = original_destination(accepted), ip_address(accepted.getsockname()[0]).is_loopback
-        if asked is None:
-            refuse(accepted)  # nobody sent it here, or it has gone
+        destination, is_own = original_destination(accepted), ip_address(accepted.getsockname()[0]).is_loopback
+        if destination is None:
+            refuse(accepted)  # not redirected, or already disconnected
             return
         client = self._known.directory.client(source[0])
         if client is not None or is_own:
-            self._admit(asked, accepted, source[0], client)
+            self._admit(destination, accepted, source[0], client)
         elif len(self._scope) < WAITING_MAX:
-            self._scope.spawn(self._introduce(asked, accepted, source[0]))
+            self._scope.spawn(self._introduce(destination, accepted, source[0]))
         else:
             refuse(accepted)
 
-    async def _introduce(self, asked: Address, accepted: socket.socket, source: str) -> None:
-        """Of a task that has just started its node may not have told yet."""
+    async def _introduce(self, destination: Address, accepted: socket.socket, source: str) -> None:
+        """Wait for the agent to report a newly started task, then handle its connection."""
         try:
             client = await self._known.client(source)
         except BaseException:
@@ -62,19 +67,19 @@ class VirtualAddresses:
         if client is None:
             refuse(accepted)
         else:
-            self._admit(asked, accepted, source, client)
+            self._admit(destination, accepted, source, client)
 
-    def _admit(self, asked: Address, accepted: socket.socket, source: str, client: NamedService | None) -> None:
-        """`client`: None for the node itself."""
-        asked = self._known.translated(asked, client)
-        service = self._known.at(asked.host)
-        if service is not None and self._known.may_call(service, asked.port, source, client):
-            self._take(asked, accepted)
-        elif client is not None and asked == (self._name_server, NAMES_PORT):
+    def _admit(self, destination: Address, accepted: socket.socket, source: str, client: NamedService | None) -> None:
+        """Pass a connection to the proxy or DNS server, or refuse it. `client` is None for the node."""
+        destination = self._known.translated(destination, client)
+        service = self._known.at(destination.host)
+        if service is not None and self._known.may_call(service, destination.port, source, client):
+            self._take(destination, accepted)
+        elif client is not None and destination == (self._name_server, NAMES_PORT):
             self._scope.spawn(self._names.serve(accepted, client, source))
         else:
             if service is None:
-                self._known.notes.refused(source, asked.host, asked.port, "no_service")
+                self._known.notes.refused(source, destination.host, destination.port, "no_service")
             else:
-                self._known.notes.refused(source, service.id, asked.port, "not_allowed")
+                self._known.notes.refused(source, service.id, destination.port, "not_allowed")
             refuse(accepted)

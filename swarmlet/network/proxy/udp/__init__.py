@@ -1,1 +1,1 @@
-"""UDP: published ports whose clients and tasks exchange datagrams."""
+"""UDP proxying: flows, sockets and relays between nodes."""

@@ -1,7 +1,7 @@
-"""Who talks to whom by datagrams, and until when. Pure: time is handed in.
+"""UDP flow tracking with idle expiry. No I/O: the caller supplies the time.
 
-Nobody says where a conversation ends. One that was a question or two is over soon, so that a busy name server's clients
-do not pile up; any other may be silent for as long as connection tracking in the kernel allows.
+UDP has no close signal. Flows of only one or two queries expire quickly, so that a busy DNS server's clients do not
+accumulate. Other flows may be idle as long as the kernel's connection tracking allows.
 """
 
 from collections import OrderedDict
@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 from swarmlet._util.connection_budget import Account, Grant
 
 QUESTION_DATAGRAMS_MAX = 4
-"""To and fro. Resolvers ask for a name's A and AAAA records at once."""
+"""Datagrams in both directions of a short flow. Resolvers query A and AAAA records together."""
 QUESTION_IDLE_S = 10.0
 TALK_IDLE_S = 120.0
 """https://docs.kernel.org/networking/nf_conntrack-sysctl.html: nf_conntrack_udp_timeout_stream"""
@@ -21,43 +21,50 @@ FlowT = TypeVar("FlowT")
 
 
 class Flows(Generic[KeyT, FlowT]):
+    """A table of UDP flows with idle expiry and LRU eviction."""
+
     def __init__(self, idle_s: float = 0.0) -> None:
         self.idle_s = idle_s
-        """Of all flows, where their service names a time."""
+        """Idle timeout for all flows, if the service sets one."""
         self._flows: OrderedDict[KeyT, tuple[FlowT, int, float]] = OrderedDict()
-        """With its datagrams so far, and the time when it is over should nothing more be said. The one that was silent
-        for longest is first."""
+        """(flow, datagram count, expiry time) by key, least recently used first."""
 
     def __len__(self) -> int:
         return len(self._flows)
 
     def begin(self, key: KeyT, flow: FlowT, now: float) -> None:
+        """Add a flow."""
         self._flows[key] = flow, 0, now + (self.idle_s or QUESTION_IDLE_S)
 
     def said(self, key: KeyT, now: float) -> FlowT | None:
-        """A datagram more, whichever way. None: there is no such conversation."""
-        if (found := self._flows.get(key)) is None:
+        """Record a datagram in either direction and return its flow, or None if there is none."""
+        if (entry := self._flows.get(key)) is None:
             return None
-        flow, datagrams, _ = found
+        flow, datagrams, _ = entry
         idle_s = self.idle_s or (QUESTION_IDLE_S if datagrams < QUESTION_DATAGRAMS_MAX else TALK_IDLE_S)
         self._flows[key] = flow, datagrams + 1, now + idle_s
         self._flows.move_to_end(key)
         return flow
 
     def end(self, key: KeyT) -> FlowT | None:
-        found = self._flows.pop(key, None)
-        return None if found is None else found[0]
+        """Remove and return a flow, if it exists."""
+        entry = self._flows.pop(key, None)
+        return None if entry is None else entry[0]
 
     def end_silent(self, now: float) -> list[FlowT]:
-        over = [key for key, (_, _, until) in self._flows.items() if until <= now]
-        return [self._flows.pop(key)[0] for key in over]
+        """Remove and return the expired flows."""
+        expired = [key for key, (_, _, until) in self._flows.items() if until <= now]
+        return [self._flows.pop(key)[0] for key in expired]
 
     def room(self, account: Account, now: float, sharers: int, end: Callable[[FlowT], None]) -> Grant | None:
-        """For one more: the one that was silent for longest makes room, and is told to `end`. None: there is none."""
-        if not account.has_room(1, len(self), sharers) and (gone := self.end_longest_silent()) is not None:
-            end(gone)
+        """Reserve a descriptor for a new flow, or return None if none is available.
+
+        If necessary, the least recently used flow is evicted and passed to `end`.
+        """
+        if not account.has_room(1, len(self), sharers) and (evicted := self.end_longest_silent()) is not None:
+            end(evicted)
         return account.take(1, now, len(self), sharers)
 
     def end_longest_silent(self) -> FlowT | None:
-        """To make room."""
+        """Remove and return the least recently used flow, if any."""
         return self._flows.popitem(last=False)[1][0] if self._flows else None

@@ -1,8 +1,7 @@
-"""Datagrams to a task on another node: all clients of a port share one relay, each datagram with its client's number.
+"""UDP to tasks on other nodes. All clients of a port share one relay, and each datagram carries a flow number.
 
-A relay is a stream of bytes, encrypted like any other. Datagrams that it has no room for are dropped, and counted.
-
-Every datagram to the task begins with its client's IPv4 address, since the task's node may forget a client at any time.
+A relay is an encrypted byte stream. Datagrams that do not fit in its buffer are dropped and counted. Every datagram to
+the task starts with the client's IPv4 address, because the task's node may evict a flow at any time.
 """
 
 import asyncio
@@ -21,19 +20,19 @@ from swarmlet.network.proxy.udp.flows import Flows
 from swarmlet.network.proxy.udp.sockets import TaskSocket
 
 HEAD = struct.Struct("!IH")
-"""The client's number and the datagram's length."""
+"""Frame header: flow number and datagram length."""
 REFUSED = 0xFFFF
-"""In place of a length, which no datagram has: nobody listens at the task."""
+"""An impossible length that signals that the task is not listening."""
 NUMBERS = 1 << 32
 ADDRESS_BYTES = 4
 NO_ADDRESS = bytes(ADDRESS_BYTES)
 WAITING_MAX, WAITING_BYTES_MAX = 2_000, 1 << 20
-"""Datagrams, while the relay is being opened: all clients of a task that has gone, or was asleep, come at once."""
+"""Datagrams queued while the relay opens. All clients arrive at once after a task stops or scales from zero."""
 TICK_S = 5.0
 
 
 class Framed(asyncio.Protocol):
-    """A relay's end that speaks in datagrams."""
+    """Base class for a relay end that frames datagrams on a byte stream."""
 
     def __init__(self, on_dropped: Callable[[], None]) -> None:
         self._on_dropped = on_dropped
@@ -42,18 +41,23 @@ class Framed(asyncio.Protocol):
         self._rest = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the relay's transport."""
         self._transport = cast(asyncio.Transport, transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Forget the relay's transport."""
         self._transport = None
 
     def pause_writing(self) -> None:
+        """Start dropping outgoing datagrams."""
         self._is_full = True
 
     def resume_writing(self) -> None:
+        """Stop dropping outgoing datagrams."""
         self._is_full = False
 
     def data_received(self, data: bytes) -> None:
+        """Split the stream into datagrams and pass each to `on_datagram`."""
         for number, datagram in self._whole(data):
             self.on_datagram(number, datagram)
 
@@ -69,7 +73,7 @@ class Framed(asyncio.Protocol):
         self._rest = arrived[at:]
 
     def tell(self, number: int, datagram: bytes | None) -> None:
-        """None: refused."""
+        """Send a flow's datagram, or a refusal if `datagram` is None. Drops it if the relay is full."""
         if self._transport is not None and not self._is_full:
             head = HEAD.pack(number, REFUSED if datagram is None else len(datagram))
             self._transport.write(head + (datagram or b""))
@@ -77,10 +81,12 @@ class Framed(asyncio.Protocol):
             self._on_dropped()
 
     def close(self) -> None:
+        """Abort the relay."""
         if self._transport is not None:
             self._transport.abort()
 
     def on_datagram(self, number: int, datagram: bytes | None) -> None:
+        """Handle a flow's datagram, or a refusal if `datagram` is None."""
         raise NotImplementedError
 
 
@@ -88,30 +94,34 @@ OpenRelay = Callable[[Callable[[], asyncio.Protocol]], Awaitable[None]]
 
 
 class FarTask(Framed):
-    """The asking side: a task on another node, for all who talk to it through one published port."""
+    """The client end of a UDP relay to a remote task, shared by all flows of one published port."""
 
     def __init__(self, open_relay: OpenRelay, scope: TaskScope, on_dropped: Callable[[], None]) -> None:
         super().__init__(on_dropped)
         self._last = self._waiting_bytes = 0
         self._talks: dict[int, FarTalk] = {}
         self._waiting: list[tuple[int, bytes, bytes]] | None = []
-        """None: it is open."""
+        """Datagrams queued while the relay opens, or None once it is open."""
         self._opening = scope.spawn(self._open(open_relay))
         self.is_over = False
 
     @property
     def is_idle(self) -> bool:
+        """True if no flow uses the relay."""
         return not self._talks
 
     def talk(self, client: str, on_answer: Callable[[bytes], None], on_refused: Callable[[], None]) -> "FarTalk":
+        """Open a flow for a client address."""
         self._last = (self._last + 1) % NUMBERS
-        talk = self._talks[self._last] = FarTalk(self, self._last, client, on_answer, on_refused)
-        return talk
+        flow = self._talks[self._last] = FarTalk(self, self._last, client, on_answer, on_refused)
+        return flow
 
     def forget(self, number: int) -> None:
+        """Remove a flow."""
         self._talks.pop(number, None)
 
     def send(self, number: int, address: bytes, datagram: bytes) -> None:
+        """Send a datagram prefixed with the client's address, queuing it while the relay opens."""
         if self._waiting is None:
             self.tell(number, address + datagram)
         elif len(self._waiting) < WAITING_MAX and self._waiting_bytes < WAITING_BYTES_MAX:
@@ -121,18 +131,21 @@ class FarTask(Framed):
             self._on_dropped()
 
     def on_datagram(self, number: int, datagram: bytes | None) -> None:
-        if (talk := self._talks.get(number)) is None:
+        """Deliver a reply or refusal to its flow."""
+        if (flow := self._talks.get(number)) is None:
             return
         if datagram is None:
-            talk.on_refused()
+            flow.on_refused()
         else:
-            talk.on_answer(datagram)
+            flow.on_answer(datagram)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all flows of the relay."""
         super().connection_lost(exc)
         self._end()
 
     def close(self) -> None:
+        """Abort the relay, or cancel opening it."""
         self.is_over = True
         self._opening.cancel()
         super().close()
@@ -144,19 +157,19 @@ class FarTask(Framed):
             self._end()
             return
         waiting, self._waiting = self._waiting or [], None
-        for each in waiting:
-            self.send(*each)
+        for queued in waiting:
+            self.send(*queued)
 
     def _end(self) -> None:
-        """Whoever talks to it has to be told; each finds another task."""
+        """Report a refusal to every flow, so that each selects another task."""
         self.is_over = True
-        talks, self._talks = self._talks, {}
-        for talk in talks.values():
-            talk.on_refused()
+        flows, self._talks = self._talks, {}
+        for flow in flows.values():
+            flow.on_refused()
 
 
 class FarTalk:
-    """As `TaskSocket`, for a task elsewhere."""
+    """A UDP flow to a remote task, with the same interface as `TaskSocket`."""
 
     def __init__(
         self,
@@ -171,34 +184,39 @@ class FarTalk:
         self.on_answer, self.on_refused = on_answer, on_refused
 
     def send(self, data: bytes) -> None:
+        """Send a datagram to the task."""
         self._task.send(self._number, self._address, data)
 
     def close(self) -> None:
+        """Remove the flow from its relay."""
         self._task.forget(self._number)
 
 
 class NearTalk(NamedTuple):
+    """A relayed UDP flow to a local task."""
+
     address: Address
     socket: TaskSocket
     grant: Grant
 
     def close(self) -> None:
+        """Close the flow's socket and release its descriptor."""
         self.socket.close()
         self.grant.let_go()
 
 
 class NearSide(NamedTuple):
-    """What all relays for datagrams to this node share."""
+    """Resources shared by all incoming UDP relays of this node."""
 
     tasks: TasksHere
     account: Account
     sharers: Callable[[], int]
-    """How many relays the account is for."""
+    """Returns the number of relays that share the descriptor budget."""
     on_dropped: Callable[[], None]
 
 
 class NearTask(Framed):
-    """The answering side: a task of this node, for all who talk to it through one port of another node."""
+    """The server end of a UDP relay, which delivers the flows of one port on another node to a local task."""
 
     def __init__(
         self,
@@ -207,43 +225,49 @@ class NearTask(Framed):
         admits: Callable[[str], bool],
         idle_s: float,
     ) -> None:
-        """`find`: where the task answers now; another address after each restart of its container. `admits`: whether
-        the client at an address may begin a flow."""
+        """Create the relay end.
+
+        `find` returns the task's current address, which changes when its container restarts. `admits` decides whether a
+        client address may start a flow.
+        """
         super().__init__(side.on_dropped)
         self._side, self._find, self._admits = side, find, admits
         self._talks: Flows[int, NearTalk] = Flows(idle_s)
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start the timer that expires idle flows."""
         super().connection_made(transport)
         self._tick()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Stop the timer and close all flows."""
         super().connection_lost(exc)
         if self._timer is not None:
             self._timer.cancel()
-        while (talk := self._talks.end_longest_silent()) is not None:
-            talk.close()
+        while (flow := self._talks.end_longest_silent()) is not None:
+            flow.close()
 
     def on_datagram(self, number: int, datagram: bytes | None) -> None:
+        """Deliver a datagram to the task, opening a flow if needed, or send back a refusal."""
         if datagram is None or len(datagram) < ADDRESS_BYTES:
-            return  # which only tasks say
+            return  # only the task's end sends refusals
         now = asyncio.get_running_loop().time()
-        address, talk = self._find(), self._talks.said(number, now)
-        if talk is not None and talk.address != address:
+        address, flow = self._find(), self._talks.said(number, now)
+        if flow is not None and flow.address != address:
             self._end(number)
-            talk = None
-        if talk is None and address is not None:
+            flow = None
+        if flow is None and address is not None:
             packed = datagram[:ADDRESS_BYTES]
             client = socket.inet_ntoa(packed) if any(packed) else ""
-            talk = self._begin(number, address, client, now) if self._admits(client) else None
-        if talk is not None:
-            talk.socket.send(datagram[ADDRESS_BYTES:])
+            flow = self._begin(number, address, client, now) if self._admits(client) else None
+        if flow is not None:
+            flow.socket.send(datagram[ADDRESS_BYTES:])
         else:
             self.tell(number, None)
 
     def _begin(self, number: int, address: Address, client: str, now: float) -> NearTalk | None:
-        """None: this node has no descriptor left for it."""
+        """Open a flow, or return None if no descriptor is available."""
         grant = self._talks.room(self._side.account, now, self._side.sharers(), NearTalk.close)
         if grant is None:
             return None
@@ -256,25 +280,25 @@ class NearTask(Framed):
         except OSError:
             grant.let_go()
             return None
-        talk = NearTalk(address, opened, grant)
-        self._talks.begin(number, talk, now)
-        return talk
+        flow = NearTalk(address, opened, grant)
+        self._talks.begin(number, flow, now)
+        return flow
 
     def _answer(self, number: int, data: bytes) -> None:
         self._talks.said(number, asyncio.get_running_loop().time())
         self.tell(number, data)
 
     def _refused(self, number: int) -> None:
-        """The client is to go on with another task."""
+        """Close a flow and tell the client's node to select another task."""
         self._end(number)
         self.tell(number, None)
 
     def _end(self, number: int) -> None:
-        if (talk := self._talks.end(number)) is not None:
-            talk.close()
+        if (flow := self._talks.end(number)) is not None:
+            flow.close()
 
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
-        for talk in self._talks.end_silent(loop.time()):
-            talk.close()
+        for flow in self._talks.end_silent(loop.time()):
+            flow.close()
         self._timer = loop.call_later(TICK_S, self._tick)

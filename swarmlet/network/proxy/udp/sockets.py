@@ -1,8 +1,7 @@
-"""Sockets for datagrams: where clients are listened to, and towards a task.
+"""UDP sockets facing clients and tasks.
 
-Who asks at one of a host's addresses has to be answered from that very one, or takes the answer for a stranger's. So
-each datagram comes with the address that it was sent to, which goes out with the answer (ip(7), IP_PKTINFO; RFC 3542,
-§6).
+A reply must come from the address that the client sent to, or the client discards it. Each datagram is therefore
+received with its destination address, which becomes the reply's source (ip(7), IP_PKTINFO; RFC 3542, §6).
 """
 
 import asyncio
@@ -15,9 +14,9 @@ from swarmlet.model.ids import Address
 
 DATAGRAM_BYTES_MAX = 65_535
 AT_ONCE = 32
-"""Datagrams, before others have their turn."""
+"""Datagrams to read before yielding to the event loop."""
 BUFFER_BYTES = 1 << 20
-"""In the kernel, where they wait for this process."""
+"""Size of the kernel's receive buffer."""
 LET_GO_S = 1.0
 NOBODY, NOBODY_V6 = ("127.0.0.1", 9), ("::1", 9)
 """The discard port, from which nothing is sent (RFC 863)."""
@@ -25,25 +24,28 @@ IP_PKTINFO = 8
 """linux/in.h; Python has no name for it."""
 ANCILLARY_BYTES = socket.CMSG_SPACE(20)
 IPV4_INFO = slice(4, 8)
-"""The address to answer from, in `struct in_pktinfo`."""
+"""Position of the local address in `struct in_pktinfo`."""
 IPV6_ADDRESS = slice(0, 16)
 
 
 class Origin(NamedTuple):
-    """Whom an answer goes to, and what it has to be sent with."""
+    """A UDP client's address, and the ancillary data needed to reply to it."""
 
     client: tuple[Any, ...]
     asked: tuple[tuple[int, int, bytes], ...]
 
     @property
     def asked_host(self) -> str:
-        """This host's address that it was sent to. By IPv4 alone."""
+        """The local address to which the datagram was sent. IPv4 only."""
         return socket.inet_ntoa(self.asked[0][2][IPV4_INFO])
 
 
 def open_published(listen: Address, *, leaves_ipv4_free: bool = False, is_shared: bool = False) -> socket.socket:
-    """`is_shared`: by the process before this one. Whoever always shares does so with any other program that does, and
-    nobody notices. Raises `CannotListen`."""
+    """Bind a UDP socket for a published port. Raises `CannotListen`.
+
+    `is_shared` binds alongside the predecessor process. SO_REUSEPORT is otherwise off, because it would silently share
+    the port with unrelated programs.
+    """
     is_ipv6 = ":" in listen.host
     opened = None
     try:
@@ -66,7 +68,7 @@ def open_published(listen: Address, *, leaves_ipv4_free: bool = False, is_shared
 
 
 class ClientSocket:
-    """Where clients are listened to, until it is let go."""
+    """A listening UDP socket that receives client datagrams and sends replies."""
 
     def __init__(
         self, opened: socket.socket, on_datagram: Callable[[bytes, Origin], None], on_closed: Callable[[], None]
@@ -76,16 +78,16 @@ class ClientSocket:
         asyncio.get_running_loop().add_reader(opened, self._on_readable)
 
     def answer(self, data: bytes, origin: Origin) -> None:
-        """Raises `OSError`."""
+        """Send a reply from the address that the client used. Raises `OSError`."""
         self._opened.sendmsg([data], origin.asked, 0, origin.client)
 
     def share(self) -> None:
-        """With the process that is to succeed this one."""
+        """Allow a successor process to bind the same port."""
         self._opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         self._is_shared = True
 
     def let_go(self) -> None:
-        """Somebody else may have the port. Where it is shared, answers that are under way still leave for a moment."""
+        """Release the port. If it is shared, pending replies can still be sent for a short time."""
         if not self._is_shared:
             self.close()
         if not self._listens:
@@ -94,21 +96,22 @@ class ClientSocket:
         loop = asyncio.get_running_loop()
         loop.remove_reader(self._opened)
         try:
-            # A socket with a peer gets what that one sends alone: all others' goes to whoever opens the port next.
+            # A connected socket receives only from its peer, so all other traffic goes to the port's next owner.
             self._opened.connect(NOBODY_V6 if self._opened.family is socket.AF_INET6 else NOBODY)
-        except OSError:  # its address has left this host
+        except OSError:  # the socket's address is no longer on this host
             self.close()
             return
         while self._on_readable():
-            pass  # what has arrived before
+            pass  # drain the datagrams that have already arrived
         loop.call_later(LET_GO_S, self.close)
 
     @property
     def lingers(self) -> bool:
-        """It was let go, and still answers."""
+        """True if the port was released but still sends replies."""
         return not self._listens and self._opened.fileno() >= 0
 
     def close(self) -> None:
+        """Close the socket immediately."""
         if self._opened.fileno() >= 0:
             if self._listens:
                 asyncio.get_running_loop().remove_reader(self._opened)
@@ -117,7 +120,7 @@ class ClientSocket:
             self._on_closed()
 
     def _on_readable(self) -> bool:
-        """Whether there was anything."""
+        """Handle pending datagrams, and return whether there were any."""
         is_any = False
         for data, origin in _received(self._opened):
             self._on_datagram(data, origin)
@@ -126,36 +129,36 @@ class ClientSocket:
 
 
 def _received(opened: socket.socket) -> Iterator[tuple[bytes, Origin]]:
-    """What waits, `AT_ONCE` at most."""
+    """Yield up to `AT_ONCE` pending datagrams."""
     for _ in range(AT_ONCE):
         try:
             data, ancillary, _, client = opened.recvmsg(DATAGRAM_BYTES_MAX, ANCILLARY_BYTES)
         except BlockingIOError:
             return
         except OSError:
-            continue  # what an earlier answer met on its way
-        yield data, Origin(client, tuple(_answered_from(*each) for each in ancillary))
+            continue  # ICMP error for an earlier reply
+        yield data, Origin(client, tuple(_answered_from(*item) for item in ancillary))
 
 
 def _answered_from(level: int, kind: int, info: bytes) -> tuple[int, int, bytes]:
-    """Without the interface: the answer may leave by another."""
+    """Build a reply's packet info without the interface, since the reply may leave through another one."""
     if level == socket.IPPROTO_IPV6:
         return level, kind, info[IPV6_ADDRESS] + bytes(4)
     return level, kind, bytes(4) + info[IPV4_INFO] + bytes(4)
 
 
 class TaskSocket:
-    """One client's, so that the task tells clients apart by their ports."""
+    """A UDP socket to a task. There is one per client, so that the task can tell clients apart by port."""
 
     def __init__(
         self, connected: socket.socket, on_answer: Callable[[bytes], None], on_refused: Callable[[], None]
     ) -> None:
-        """`on_refused`: nobody listens there."""
+        """Start reading replies. `on_refused` is called if the task is not listening."""
         self._socket, self._on_answer, self._on_refused = connected, on_answer, on_refused
         asyncio.get_running_loop().add_reader(self._socket, self._on_readable)
 
     def send(self, data: bytes) -> None:
-        """What the task does not read in time is lost, as on any network."""
+        """Send a datagram to the task, or drop it if the buffer is full."""
         try:
             self._socket.send(data)
         except BlockingIOError:
@@ -164,6 +167,7 @@ class TaskSocket:
             self._on_refused()
 
     def close(self) -> None:
+        """Stop reading and close the socket."""
         if self._socket.fileno() >= 0:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
@@ -171,7 +175,7 @@ class TaskSocket:
     def _on_readable(self) -> None:
         for _ in range(AT_ONCE):
             if self._socket.fileno() < 0:
-                return  # closed by what came of the last one
+                return  # closed by the previous callback
             try:
                 data = self._socket.recv(DATAGRAM_BYTES_MAX)
             except BlockingIOError:
