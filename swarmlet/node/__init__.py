@@ -1,4 +1,4 @@
-"""A host's own loop: the tasks assigned to it against what its runtime runs, health probes, restarts with back-off.
+"""Node-local task management: reconciliation with the container runtime, health probes and restarts with backoff.
 
-Nothing here asks the leader for anything: a node that is cut off goes on healing what it runs.
+Restarts do not depend on the leader, so a partitioned node keeps its tasks running.
 """

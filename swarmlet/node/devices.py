@@ -1,14 +1,11 @@
-"""Which of a node's named devices a task gets: GPUs, sticks, whatever its configuration lists by name.
+"""Assign a node's named devices, such as GPUs, to containers.
 
-Rules:
-- The leader chooses, and writes the ids into the task; here they become names that the engine knows. What the leader
-  left open (it did not know the names when it placed the task) is chosen here, apart from all that it gave to others.
-- Whoever chose, no container gets what another one holds: the last word is said where the containers are.
-- Nothing is remembered: what a container was given is in its label. It holds that for as long as it runs or may be
-  started again; not when its task was stopped or has ended for good, which is also when the leader stops counting it.
-- One container at a time is made of those that get any: two never find the same device free.
-
-Decision records 0064 and 0065.
+- The leader writes device ids into the task; this module maps them to the engine's names. If the leader did not know
+  the names at placement time, devices are chosen here, avoiding those assigned to other tasks.
+- The node has the final say: no container gets a device that another container holds.
+- There is no separate state. A container's label lists its devices. It holds them while it runs or may restart, and
+  releases them once its task is stopped or finished, which is also when the leader stops counting them.
+- Containers with devices are created one at a time, so two never see the same device as free.
 """
 
 import asyncio
@@ -31,13 +28,15 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.shared_answers import Inventory, SharedListing
 
 Offered = Mapping[str, Mapping[str, str]]
-"""By kind and id, the names of devices: paths, or CDI names."""
+"""Device paths or CDI names, by kind and id."""
 Names = dict[str, tuple[str, ...]]
-"""By kind."""
+"""Device names by kind."""
 OVER = (Phase.STOPPED, Phase.EXITED)
 
 
 class NoDeviceFree(ContainerFailed):
+    """The node has too few free devices of the requested kind."""
+
     def __init__(self, kind: str, wanted: int, names: Iterable[str], taken: Iterable[str]) -> None:
         has = sorted(names)
         count = "all" if wanted == ALL_DEVICES else str(wanted)
@@ -48,6 +47,8 @@ class NoDeviceFree(ContainerFailed):
 
 
 class Devices:
+    """Allocator that creates containers with exclusive access to their reserved devices."""
+
     def __init__(
         self,
         offered: Offered,
@@ -56,16 +57,17 @@ class Devices:
         statuses: Callable[[], Mapping[TaskId, TaskStatus]],
         tasks: Callable[[], Iterable[Task]],
     ) -> None:
-        """`tasks`: those that are assigned to the node."""
+        """`tasks` returns the tasks assigned to this node."""
         self._offered = offered
         self._tasks = tasks
         self._runtime, self._inventory, self._statuses = runtime, inventory, statuses
         self._giving = asyncio.Lock()
 
     async def create(self, spec: ContainerSpec, own: Mapping[str, tuple[str, ...]]) -> ContainerId:
-        """The container, with the devices that its task reserves; `own` are the ids that the leader gave it.
+        """Create a container with its task's reserved devices; `own` holds the ids that the leader assigned.
 
-        Raises `ContainerFailed` also for a device that is gone, or that another container holds.
+        Raises:
+            ContainerFailed: Also if a device no longer exists or is held by another container.
         """
         wanted = spec.template.reservations.devices
         if not own and not self._offered.keys() & wanted.keys():
@@ -76,22 +78,25 @@ class Devices:
             given = names_of(self._offered, own, taken)
             left = {kind: count for kind, count in wanted.items() if kind not in own}
             given |= choose(self._offered, left, taken | self._given_to_others(spec.task))
-            told = {f"SWARMLET_DEVICES_{_word(kind)}": ",".join(names) for kind, names in sorted(given.items())}
+            variables = {f"SWARMLET_DEVICES_{_word(kind)}": ",".join(names) for kind, names in sorted(given.items())}
             devices = tuple(name for _, names in sorted(given.items()) for name in names)
-            return await self._runtime.create(replace(spec, devices=devices, environment={**spec.environment, **told}))
+            return await self._runtime.create(
+                replace(spec, devices=devices, environment={**spec.environment, **variables})
+            )
 
     def _given_to_others(self, but: TaskId) -> set[str]:
-        """What the leader gave to tasks that may not have their containers yet."""
-        statuses, found = self._statuses(), set[str]()
+        """Return the devices that the leader assigned to other tasks, which may not have containers yet."""
+        statuses, assigned = self._statuses(), set[str]()
         for task in self._tasks():
             status = statuses.get(task.id)
             if task.id != but and not (status and status.phase in OVER):
                 for kind, ids in task.devices.items():
-                    found |= {self._offered.get(kind, {}).get(device, "") for device in ids}
-        return found
+                    assigned |= {self._offered.get(kind, {}).get(device, "") for device in ids}
+        return assigned
 
 
 def names_of(offered: Offered, own: Mapping[str, tuple[str, ...]], taken: set[str]) -> Names:
+    """Map assigned device ids to names. Raises `ContainerFailed` if a device is unknown or taken."""
     names: Names = {}
     for kind, ids in own.items():
         for device in ids:
@@ -109,7 +114,7 @@ def names_of(offered: Offered, own: Mapping[str, tuple[str, ...]], taken: set[st
 
 
 def held(listing: SharedListing, statuses: Mapping[TaskId, TaskStatus], but: TaskId) -> set[str]:
-    """What is taken by tasks other than `but`."""
+    """Return the devices held by the containers of all tasks except `but`."""
     taken: set[str] = set()
     for task, container in listing.containers.items():
         if task != but and not _is_over(container, statuses.get(task)):
@@ -118,14 +123,14 @@ def held(listing: SharedListing, statuses: Mapping[TaskId, TaskStatus], but: Tas
 
 
 def _is_over(container: Container, status: TaskStatus | None) -> bool:
-    """Whatever is said of it, what runs is not; of one that belongs to no task, only its end tells."""
+    """Return whether a container has released its devices. A running container never has."""
     if status is None:
         return container.state is ContainerState.EXITED
     return status.phase in OVER and container.state is not ContainerState.RUNNING
 
 
 def choose(offered: Offered, wanted: Mapping[str, int], taken: set[str]) -> Names:
-    """By kind, the first that are free. Kinds that the node only counts are left out."""
+    """Pick the first free devices of each kind, skipping count-only kinds. Raises `NoDeviceFree`."""
     chosen: Names = {}
     for kind, count in sorted(wanted.items()):
         if kind not in offered:
@@ -140,5 +145,5 @@ def choose(offered: Offered, wanted: Mapping[str, int], taken: set[str]) -> Name
 
 
 def _word(kind: str) -> str:
-    """As a part of an environment variable's name."""
+    """Convert a device kind to an environment variable suffix."""
     return "".join(char if char.isalnum() else "_" for char in kind.upper())

@@ -1,9 +1,9 @@
-"""Does the container engine answer? Asked every few seconds, so that people are told at once when it does not.
+"""Monitor the container engine by pinging it every few seconds.
 
-What runs goes on without it, so nothing else would show for a while: an engine that hangs keeps its socket open, and
-calls to it have patient deadlines.
+Without pings an outage would go unnoticed for a while: containers keep running, a hung engine keeps its socket open,
+and engine calls have long timeouts.
 
-Now and then it also has the engine's firewall rules put back, without which containers reach nobody.
+The monitor also periodically restores the engine's firewall rules, which containers need for outbound traffic.
 """
 
 import asyncio
@@ -17,13 +17,15 @@ from swarmlet.node.runtime.interface import ContainerRuntimeError, NetworkCut, R
 
 INTERVAL_S = 3.0
 ANSWER_WITHIN_S = 5.0
-"""An engine does nothing for a ping: even a busy one on a busy host answers in milliseconds, or hardly later."""
+"""Ping timeout. Even a busy engine responds to a ping within milliseconds."""
 NETWORK_INTERVAL_S = 15.0
 
 log = structlog.get_logger()
 
 
 class EngineWatch:
+    """Health monitor for the container engine and its firewall rules."""
+
     def __init__(
         self,
         runtime: Runtime,
@@ -31,26 +33,29 @@ class EngineWatch:
         is_back: Callable[[], None],
         wall: Callable[[], float] = time.time,
     ) -> None:
-        """`is_back` is called when the engine answers again."""
+        """`is_back` is called when the engine recovers."""
         self._runtime, self._has_tasks, self._is_back, self._wall = runtime, has_tasks, is_back, wall
         self._silent_since: float | None = None
         self._engine_problem = ""
-        """Words that stay the same while it lasts; empty while the engine answers."""
+        """Description of the current outage, stable while it lasts. Empty while the engine responds."""
         self._network_problem = ""
         self.network_suspected = asyncio.Event()
-        """Set it to have the engine's rules checked at once."""
+        """Set this event to check the engine's firewall rules immediately."""
         self.networks_mended = 0
-        """How often somebody had removed the rules by which containers reach others."""
+        """Number of times the engine's firewall rules had to be restored."""
 
     def problems(self) -> tuple[str, ...]:
+        """Return descriptions of current engine and network problems."""
         return tuple(filter(None, (self._engine_problem, self._network_problem)))
 
     async def keep_asking(self) -> None:
+        """Ping the engine periodically until cancelled."""
         while True:
             await self.ask()
             await asyncio.sleep(INTERVAL_S)
 
     async def keep_network(self) -> None:
+        """Check the engine's firewall rules periodically and on request, until cancelled."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(NETWORK_INTERVAL_S):
@@ -60,6 +65,7 @@ class EngineWatch:
                 await self.mend_network()
 
     async def mend_network(self) -> None:
+        """Restore the engine's firewall rules if they are missing, and record any failure."""
         with faults_logged("network_not_looked_after"):
             try:
                 was_cut = await self._runtime.mend_network()
@@ -73,6 +79,7 @@ class EngineWatch:
                 log.warning("network_rules_put_back", hint=hint)
 
     async def ask(self) -> None:
+        """Ping the engine once and record the result."""
         try:
             async with asyncio.timeout(ANSWER_WITHIN_S):
                 await self._runtime.ping()
@@ -87,13 +94,13 @@ class EngineWatch:
                 log.info("engine_back", engine=self._runtime.name)
                 self._is_back()
 
-    def _failed(self, why: str) -> None:
-        is_news = self._silent_since is None
+    def _failed(self, reason: str) -> None:
+        is_first_failure = self._silent_since is None
         self._silent_since = self._wall() if self._silent_since is None else self._silent_since
         since = time.strftime("%H:%M:%S UTC", time.gmtime(self._silent_since))
         self._engine_problem = (
-            f"{self._runtime.name} {why}, since {since}: what runs here goes on, but nothing can be started, stopped, "
+            f"{self._runtime.name} {reason}, since {since}: what runs here goes on, but nothing can be started, stopped, "
             "or checked by a command"
         )
-        if is_news:
+        if is_first_failure:
             log.warning("engine_away", problem=self._engine_problem)

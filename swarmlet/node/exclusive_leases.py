@@ -1,10 +1,9 @@
-"""Leases of exclusive tasks: asked for by the nodes that run them, granted by the leader. See `model.exclusive`.
+"""Leases for exclusive tasks, requested by nodes and granted by the leader. See `model.exclusive`.
 
-Rules:
-- A node notes the time before it asks; what it was granted holds from then, however late the answer came. The lease is
-  on disk for the task's guard before the node's own loop hears of it.
-- A leader that was asked makes sure that it still leads, and grants from what is on record after that.
-- A node that gets no answer asks again; nothing else happens until a lease runs out.
+- A lease counts from the time of the request, however late the response arrives. It is written to disk for the task's
+  guard before the node loop is notified.
+- The leader confirms its leadership first, then grants from the committed state.
+- A node retries when it gets no response. Nothing else happens until a lease expires.
 """
 
 import asyncio
@@ -33,21 +32,24 @@ log = structlog.get_logger()
 
 
 class ExclusiveLeases:
+    """Renews this node's leases for exclusive tasks and, on the leader, grants them."""
+
     def __init__(self, consensus: Consensus, network: PeerNetwork, node_loop: NodeLoop, files: LeaseFiles) -> None:
         self._consensus, self._node_loop, self._files = consensus, node_loop, files
         self._book = LeaseBook()
         self.counters = {"renewals": 0, "renewals_failed": 0, "grants": 0}
         network.on_call(RENEW, self._grant)
 
-    # The node's part
+    # Node side
 
     def adopt(self) -> None:
-        """Before anything else: what an earlier agent was granted holds on."""
+        """Restore the leases that the previous agent stored on disk. Call this first."""
         now = boot_clock_s()
         for task, until in self._files.all().items():
             self._node_loop.leased(task, until - now)
 
     async def run(self) -> None:
+        """Renew leases and remove stale lease files until cancelled."""
         known: frozenset[TaskId] = frozenset()
         swept = False
         with listening(self._consensus.replica.changed) as changed:
@@ -62,18 +64,21 @@ class ExclusiveLeases:
                 await self._wait_for_the_next(changed, known)
 
     async def _sweep(self) -> bool:
-        """Forget leases of tasks that are no more: not by an old copy of the record, as guards kill who has none."""
+        """Delete the lease files of removed tasks and return whether that succeeded.
+
+        A read barrier comes first: guards kill tasks without a lease, so stale state must not be used.
+        """
         try:
             if await asyncio.to_thread(self._files.beside, self._on_record()):
                 await self._consensus.barrier(RENEW_TIMEOUT_S)
                 await asyncio.to_thread(self._files.keep_only, self._on_record())
-        except (SwarmletError, OSError) as error:  # a time-out is an OSError, too
+        except (SwarmletError, OSError) as error:  # includes TimeoutError
             log.info("leases_not_swept", reason=str(error))
             return False
         return True
 
     async def _wait_for_the_next(self, changed: asyncio.Event, known: frozenset[TaskId]) -> None:
-        """At once for a new task, in time for the others."""
+        """Wait until renewal is due or a new exclusive task appears."""
         ends_at = time.monotonic() + RENEW_S
         while (left_s := ends_at - time.monotonic()) > 0:
             if {task.id for task in self._own()} - known:
@@ -82,15 +87,17 @@ class ExclusiveLeases:
             changed.clear()
 
     async def _ask(self, tasks: list[TaskId]) -> bool:
-        asked_at, body = boot_clock_s(), packed_ids(tasks)
+        requested_at, body = boot_clock_s(), packed_ids(tasks)
         try:
-            answer = await self._consensus.leader_calls.call(RENEW, body, lambda: self._granting(body), RENEW_TIMEOUT_S)
-            for task in ids_of(answer):
-                until = asked_at + HELD_S
+            response = await self._consensus.leader_calls.call(
+                RENEW, body, lambda: self._granting(body), RENEW_TIMEOUT_S
+            )
+            for task in ids_of(response):
+                until = requested_at + HELD_S
                 await asyncio.to_thread(self._files.write, TaskId(task), until)
                 self._node_loop.leased(TaskId(task), until - boot_clock_s())
         except (SwarmletError, TimeoutError, OSError, NotIds) as error:
-            # A lease that is not renewed runs out, whatever the reason.
+            # A lease that is not renewed expires, whatever the reason.
             self.counters["renewals_failed"] += 1
             log.warning("leases_not_renewed", tasks=len(tasks), reason=str(error) or "no answer in time")
             return False
@@ -98,7 +105,7 @@ class ExclusiveLeases:
         return True
 
     def _own(self) -> list[Task]:
-        """Exclusive tasks of this node that run here or are to."""
+        """Return this node's exclusive tasks that have not stopped."""
         statuses = self._node_loop.statuses()
         return [
             task
@@ -110,10 +117,10 @@ class ExclusiveLeases:
     def _on_record(self) -> set[TaskId]:
         return {task.id for task in self._consensus.replica.state.tasks_on(self._consensus.node_id)}
 
-    # The leader's part
+    # Leader side
 
     def leases(self, wall_now: float) -> Leases:
-        """Until when exclusive tasks may still run anywhere. For the leader, once it knows all that was committed."""
+        """Return until when each exclusive task may still be running. Call only on a caught-up leader."""
         now = time.monotonic()
         self._book.lead(self._consensus.raft.term, now)
         return self._book.leases(self._consensus.replica.state.tasks, now, wall_now)
@@ -122,16 +129,16 @@ class ExclusiveLeases:
         return interruptible(self._grant(self._consensus.node_id, body))
 
     async def _grant(self, node: NodeId, body: bytes) -> bytes:
-        """Raises `NotTaken` where this peer does not lead, or not any longer."""
-        asked = [TaskId(each) for each in ids_of(body)]
+        """Grant the requested leases. Raises `NotTaken` if this node is not the leader."""
+        requested = [TaskId(task_id) for task_id in ids_of(body)]
         term = self._consensus.raft.term
         self._check_leads(term)
         await self._consensus.barrier(RENEW_TIMEOUT_S)
-        # Another leader may have answered the barrier: only one that led all the time has confirmed its own lead.
+        # Another leader may have served the barrier. It confirms our leadership only if the term is unchanged.
         self._check_leads(term)
         now = time.monotonic()
         self._book.lead(term, now)
-        granted = self._book.grant(node, asked, self._consensus.replica.state.tasks, now)
+        granted = self._book.grant(node, requested, self._consensus.replica.state.tasks, now)
         self.counters["grants"] += len(granted)
         return packed_ids(granted)
 

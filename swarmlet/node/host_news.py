@@ -1,12 +1,10 @@
-"""What a node tells its peers of its host, when it has changed: images and volumes that are here, ports that are taken.
+"""Publish changes to this host's cached images, volumes and occupied ports to its peers.
 
-Images and volumes only break ties between nodes, and an agent at rest has to stay below a hundredth of a processor:
-they are looked up seldom, and soon after something happened to the node's tasks, which is when they change.
+Images and volumes only break scheduling ties, and an idle agent must stay below 1 % of a CPU. They are therefore polled
+rarely, and soon after the node's tasks change.
 
-Of the ports those are told that belong to none of the cluster's programs, and peers plan by them. What the cluster
-knows of anyway is left out (published ports, those of tasks on the host's network), and so are the ports that Linux
-gives to outgoing connections: programs take them at random. A port counts when it was seen twice in a row: what has
-just been let go is nobody's.
+The scheduler uses the ports that programs outside the cluster occupy. Published ports, ports of host-network tasks and
+ephemeral ports are excluded. A port must be seen twice in a row, so that one just released is not reported.
 """
 
 import asyncio
@@ -24,15 +22,17 @@ CACHE_INTERVAL_S = 10.0
 CACHE_SLOW_S = 300.0
 
 CacheKeys = tuple[tuple[str, ...], tuple[str, ...]]
-"""Keys of images, and of volumes."""
+"""Image keys and volume keys."""
 
 RANDOM_FROM = 32_768
 PORTS_INTERVAL_S = 5.0
 PORTS_MAX = 256
-"""Of a host: every peer holds them."""
+"""Limit on reported ports per host, because every peer stores them."""
 
 
 class ImageCacheLoop:
+    """Background loop that publishes which images and volumes this node has."""
+
     def __init__(
         self,
         runtime: Runtime,
@@ -40,64 +40,74 @@ class ImageCacheLoop:
         publish: Callable[[CacheKeys], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`changes`: how often anything has happened to a task here."""
+        """`changes` returns the number of task status changes on this node so far."""
         self._runtime, self._changes, self._publish, self._clock = runtime, changes, publish, clock
         self._told: CacheKeys = ((), ())
         self._seen: int | None = None
         self._looked_at = 0.0
 
     async def run(self) -> None:
+        """Refresh periodically until cancelled."""
         while True:
             await self.refresh()
             await asyncio.sleep(CACHE_INTERVAL_S)
 
     async def refresh(self) -> None:
-        """Nothing is asked where nothing happened since the last time, unless that is long ago."""
+        """Publish changed images and volumes. Skip the query if it ran recently and no task has changed."""
         changes, now = self._changes(), self._clock()
         if changes == self._seen and now < self._looked_at + CACHE_SLOW_S:
             return
         with faults_logged("stock_not_known"):
             cache = await self._runtime.image_cache()
             self._seen, self._looked_at = changes, now
-            found = bounded(map(image_key, cache.images)), bounded(map(volume_key, cache.volumes))
-            if found != self._told:
-                self._told = found
-                self._publish(found)
+            keys = bounded(map(image_key, cache.images)), bounded(map(volume_key, cache.volumes))
+            if keys != self._told:
+                self._told = keys
+                self._publish(keys)
 
 
 class HostPortsLoop:
+    """Background loop that publishes the host ports occupied by the agent and by unrelated programs."""
+
     def __init__(
         self, agent: Iterable[int], known: Callable[[], set[int]], publish: Callable[[HostPorts], None]
     ) -> None:
-        """`agent`: its own ports. `known`: those that the cluster has given to services, as of now."""
+        """`agent` lists the agent's own ports. `known` returns the ports currently allocated to services."""
         self._agent, self._known, self._publish = tuple(sorted(set(agent))), known, publish
 
     async def run(self) -> None:
-        told: HostPorts | None = None
+        """Poll listening ports and publish changes until cancelled."""
+        published: HostPorts | None = None
         before: set[int] = set()
         while True:
             with faults_logged("host_ports_not_known"):
-                known = self._known()
+                allocated = self._known()
                 listening = await asyncio.to_thread(listening_ports)
-                foreign = listening - known - self._known() - set(self._agent)
-                found = HostPorts(agent=self._agent, others=tuple(sorted(foreign & before)[:PORTS_MAX]))
-                if found != told:
-                    self._publish(found)
-                    told = found
+                foreign = listening - allocated - self._known() - set(self._agent)
+                ports = HostPorts(agent=self._agent, others=tuple(sorted(foreign & before)[:PORTS_MAX]))
+                if ports != published:
+                    self._publish(ports)
+                    published = ports
                 before = foreign
             await asyncio.sleep(PORTS_INTERVAL_S)
 
 
 def given_ports(state: ClusterState, node: NodeId, http_ports: Iterable[int] = ()) -> set[int]:
-    """What services have of a node's TCP ports. Programs on its own network may have one for each UDP port, too.
+    """Return the TCP ports of a node that are allocated to services.
 
-    `http_ports`: where the node answers for services that have an ingress."""
-    answered = http_ports if any(each.value.spec.answered for each in state.services.values()) else ()
-    published = (port for each in state.services.values() for port in each.value.spec.template.published_ports)
+    Host-network tasks may also use the TCP port that matches each of their UDP ports. `http_ports` are the node's
+    ingress ports, which count only while some service has an ingress.
+    """
+    ingress_ports = http_ports if any(service.value.spec.answered for service in state.services.values()) else ()
+    published = (port for service in state.services.values() for port in service.value.spec.template.published_ports)
     on_host = (port for task in state.tasks_on(node) for port in task.template.host_ports)
-    return {*(port.published for port in published if port.published and port.protocol == "tcp"), *on_host, *answered}
+    return {
+        *(port.published for port in published if port.published and port.protocol == "tcp"),
+        *on_host,
+        *ingress_ports,
+    }
 
 
 def listening_ports() -> set[int]:
-    """Of this host, below those that are given at random."""
+    """Return this host's listening ports below the ephemeral range."""
     return {port for port, _ in listening_sockets() if port < RANDOM_FROM}

@@ -1,11 +1,10 @@
-"""A node's own loop: the tasks assigned to it against what its runtime has. Level-triggered.
+"""The node's level-triggered reconcile loop between assigned tasks and the runtime's containers.
 
-Rules:
-- Nothing is done before `desired` was called once: without the tasks, every container would look like an orphan.
-- Each task goes its own way (`TaskRunner`); a slow pull or a hanging engine call holds up no other task.
-- The engine's event stream gives speed, listings give certainty: one follows each RESYNC and each `resync_s`, is
-  compared with what every task knows, and shows containers that belong to no task.
-- A cancelled `run` stops watching. Containers keep running, and the next start adopts them by their labels.
+- Nothing happens before the first call of `desired`: without the tasks, every container would look like an orphan.
+- Each task has its own `TaskRunner`, so a slow pull or hung engine call blocks no other task.
+- Engine events give fast reactions; container listings give correctness. A listing follows each RESYNC event and runs
+  every `resync_s`. It corrects each task's state and reveals orphaned containers.
+- Cancelling `run` leaves containers running. The next start adopts them by their labels.
 """
 
 import asyncio
@@ -49,17 +48,21 @@ NOTHING_UNREADABLE: Mapping[TaskId, str] = MappingProxyType({})
 
 
 class UnknownTask(SwarmletError):
+    """The task is not on this node."""
+
     def __init__(self, task: TaskId) -> None:
         super().__init__(f"task {task} is not on this node")
 
 
 class NothingToRetry(SwarmletError):
+    """A retry was requested for a task that is not pending or in backoff."""
+
     def __init__(self, task: TaskId, phase: str) -> None:
         super().__init__(f"task {task} waits for no other attempt: it is {phase}")
 
 
 class NoContainerYet(SwarmletError):
-    """The task is here, but there is nothing to read logs from."""
+    """The task has no container to read logs from yet."""
 
     def __init__(self, task: TaskId, message: str) -> None:
         super().__init__(f"task {task} has no container yet" + (f": {message}" if message else ""))
@@ -74,6 +77,8 @@ async def _no_files(_task: Task) -> str:
 
 
 class NodeLoop:
+    """Reconciler that keeps this node's containers in line with its assigned tasks."""
+
     def __init__(
         self,
         node_id: NodeId,
@@ -90,7 +95,7 @@ class NodeLoop:
         provide_template: Callable[[Task], Awaitable[TaskTemplate]] = _in_clear,
         stepped: Callable[[TaskKnowledge, Event], None] = lambda _known, _event: None,
     ) -> None:
-        """`network`, `is_proven`, `provide_…`, `stepped`: as in `RunnerContext`."""
+        """See `RunnerContext` for `network`, `is_proven`, `provide_files`, `provide_template` and `stepped`."""
         self._node_id, self._runtime, self._settings = node_id, runtime, settings
         self._publish_out, self._clock, self._wall = publish, clock, wall
         self._desired: dict[TaskId, Task] | None = None
@@ -124,13 +129,13 @@ class NodeLoop:
         )
         self._engine = EngineWatch(runtime, lambda: bool(self._statuses), self._listing_wanted.set, wall)
         self.changes = 0
-        """How often a task here has come to another phase or health."""
+        """Number of phase or health changes of local tasks so far."""
 
     def desired(self, tasks: Sequence[Task], unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE) -> None:
-        """All tasks assigned to this node, as the cluster now wants them. Returns at once.
+        """Set the complete list of tasks assigned to this node. Does not block.
 
-        `unreadable`: tasks, also of other nodes, that a newer agent wrote, and what of them is not understood here.
-        Their containers are kept as they are, and no new ones are made.
+        `unreadable` maps tasks written by a newer agent version (on any node) to the part that this version does not
+        understand. Their containers are left unchanged, and no new ones are created.
         """
         foreign = [task.id for task in tasks if task.node != self._node_id]
         assert not foreign, f"tasks of other nodes: {foreign}"
@@ -139,13 +144,13 @@ class NodeLoop:
         self._desired_changed.set()
 
     def leased(self, task: TaskId, for_s: float) -> None:
-        """An exclusive task may run for so long from now. Returns at once."""
+        """Allow an exclusive task to run for `for_s` seconds from now. Does not block."""
         self._leases[task] = self._clock() + for_s
         if (runner := self._runners.get(task)) is not None:
             runner.feed(Leased(self._leases[task]))
 
     def retry(self, task: TaskId) -> None:
-        """Try now what waits for another attempt, a parked task above all. Raises `UnknownTask`, `NothingToRetry`."""
+        """Retry a pending, backed-off or parked task now. Raises `UnknownTask`, `NothingToRetry`."""
         runner, status = self._runners.get(task), self._statuses.get(task)
         if runner is None or status is None:
             raise UnknownTask(task)
@@ -155,25 +160,30 @@ class NodeLoop:
         runner.feed(RetryAsked())
 
     async def send_signal(self, task: TaskId, number: int) -> None:
-        """Raises `ContainerRuntimeError`, `TimeoutError`."""
+        """Signal a task's container, if it has one. Raises `ContainerRuntimeError`, `TimeoutError`."""
         runner = self._runners.get(task)
         if runner is not None and runner.known.container is not None:
             async with asyncio.timeout(self._settings.call_timeout_s):
                 await self._runtime.send_signal(runner.known.container, number)
 
     def statuses(self) -> Mapping[TaskId, TaskStatus]:
+        """Return a live, read-only view of the local task statuses."""
         return MappingProxyType(self._statuses)
 
     def problems(self) -> tuple[str, ...]:
-        """What keeps this node from running tasks as it should, in words for people."""
+        """Return human-readable problems that keep this node from running tasks."""
         return self._engine.problems()
 
     @property
     def counters(self) -> dict[str, int]:
+        """Counters exported as metrics."""
         return {"networks_mended": self._engine.networks_mended}
 
     def task_logs(self, task: TaskId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
-        """Also of a task that has ended, as long as its object is kept. Raises `UnknownTask`, `NoContainerYet`."""
+        """Stream a task's logs, including a finished task that is still retained.
+
+        Raises `UnknownTask`, `NoContainerYet`.
+        """
         runner = self._runners.get(task)
         if runner is None:
             raise UnknownTask(task)
@@ -183,14 +193,16 @@ class NodeLoop:
         return self._runtime.logs(runner.known.container, tail, follow)
 
     def container_of(self, task: TaskId) -> ContainerId | None:
+        """Return the id of a task's container, if it has one."""
         runner = self._runners.get(task)
         return runner.known.container if runner else None
 
     def check_network(self) -> None:
-        """Somebody has changed this host's firewall rules: the engine's may be gone."""
+        """Request a check of the engine's firewall rules after the host's rules have changed."""
         self._engine.network_suspected.set()
 
     async def run(self) -> None:
+        """Reconcile tasks and monitor the engine until cancelled."""
         try:
             async with self._around.group as group:
                 group.create_task(self._keep_assigned())
@@ -216,18 +228,20 @@ class NodeLoop:
         desired = self._desired
         assert desired is not None
         for task_id, task in desired.items():
-            # Once listed, each container has its runner: a task without one has no container.
-            known = self._runners.get(task_id)
-            runner = known or self._spawn(task_id, absent=self._listed)
+            # After the first listing every container has a runner, so a task without a runner has no container.
+            existing = self._runners.get(task_id)
+            runner = existing or self._spawn(task_id, absent=self._listed)
             runner.assign(task)
-            if known is None and (until := self._leases.get(task_id)) is not None:
+            if existing is None and (until := self._leases.get(task_id)) is not None:
                 runner.feed(Leased(until))
-        for task_id in [known for known in self._runners if known not in desired and known not in self._unreadable]:
+        for task_id in [
+            existing for existing in self._runners if existing not in desired and existing not in self._unreadable
+        ]:
             self._runners[task_id].assign(None)
         self._order_host_ports()
 
     def _order_host_ports(self) -> None:
-        """Who needs a port of the host waits for the container that is to give it up."""
+        """Block each task that needs a host port until the stopping container releases it."""
         leaving = {
             port: task_id
             for task_id, runner in self._runners.items()
@@ -247,7 +261,8 @@ class NodeLoop:
     def _forget(self, task_id: TaskId) -> None:
         del self._runners[task_id]
         self._leases.pop(task_id, None)
-        self._desired_changed.set()  # wanted again in the very moment it went, or another one waits for its port
+        # the task may have been reassigned meanwhile, or another task may be waiting for its port
+        self._desired_changed.set()
 
     # the engine -> runners
 
@@ -275,7 +290,7 @@ class NodeLoop:
                 self._compare(listing)
 
     def _compare(self, listing: SharedListing) -> None:
-        self._assign()  # a container whose task has only just arrived is no orphan
+        self._assign()  # assign first, so that a newly assigned task's container is not taken for an orphan
         for task_id, container in listing.containers.items():
             if task_id not in self._runners and task_id not in self._unreadable:
                 log.info("orphan_found", task=task_id, container=container.id, state=container.state.value)
@@ -293,7 +308,7 @@ class NodeLoop:
                         self._take(event)
             except Exception:
                 log.exception("runtime_events_unreadable")
-            # It ended, which only a closed runtime does, or failed; be patient and let listings find out what happened.
+            # The stream failed or the runtime was closed. Relist to catch up, and wait before reconnecting.
             self._listing_wanted.set()
             await asyncio.sleep(self._settings.engine.first_s)
 
@@ -301,7 +316,7 @@ class NodeLoop:
         if (runner := self._runners.get(event.task)) is not None:
             runner.feed(event)
         elif event.kind is not EventKind.EXITED:
-            self._listing_wanted.set()  # after a gap, or of a task unknown here: a listing finds an orphan at once
+            self._listing_wanted.set()  # missed events or an unknown task: relist to find orphans promptly
 
     # runners -> the rest of the agent
 
@@ -317,7 +332,7 @@ class NodeLoop:
             if changed:
                 self.changes += 1
                 if status.phase is Phase.STOPPED:
-                    self._desired_changed.set()  # its port of the host is free
+                    self._desired_changed.set()  # its host ports are now free
                 log.info(
                     "task_status",
                     task=task_id,
@@ -330,12 +345,20 @@ class NodeLoop:
 
 
 def predecessors(task: Task, others: Iterable[Task]) -> tuple[TaskId, ...]:
-    """Those of its slot, back to when that was last on another node. A job's tasks each begin anew."""
+    """Return the earlier tasks in this task's slot, newest first, since the slot moved to this node.
+
+    Job tasks have no predecessors.
+    """
     if task.run:
         return ()
-    replicas = (each for each in others if not each.run)
-    here = {each.generation: each.id for each in replicas if (each.service, each.slot) == (task.service, task.slot)}
-    return tuple(here[each] for each in takewhile(here.__contains__, range(task.generation - 1, -1, -1)))
+    replicas = (other for other in others if not other.run)
+    by_generation = {
+        other.generation: other.id for other in replicas if (other.service, other.slot) == (task.service, task.slot)
+    }
+    return tuple(
+        by_generation[generation]
+        for generation in takewhile(by_generation.__contains__, range(task.generation - 1, -1, -1))
+    )
 
 
 def _standing(status: TaskStatus) -> tuple[Phase, Health, bool]:

@@ -1,4 +1,4 @@
-"""The agent's configuration: one TOML file, one typed model, one clear line for anything wrong with it."""
+"""Agent configuration: a TOML file, its typed model and one-line validation errors."""
 
 from swarmlet.node.config.checks import (
     address_now,

@@ -1,7 +1,7 @@
-"""What a file alone can't tell: whether an agent could start with it on this host, as this user.
+"""Preflight checks that an agent can start with a configuration on this host, as this user.
 
-`check_host` is the whole list, for the agent's start and for `swarmlet agent check-config` alike. Nothing is written
-and nothing stays open. What was free here may be taken later; the agent finds that out itself.
+Agent startup and `swarmlet agent check-config` both call `check_host`. The checks write nothing and leave nothing open,
+so a port that was free here may be taken later.
 """
 
 import errno
@@ -23,12 +23,20 @@ from swarmlet.node.runtime.interface import RuntimeUnavailable
 from swarmlet.node.runtime.podman.engine_check import PodmanSlow, PodmanTooOld, described, podman_version
 
 ELSEWHERE = {socket.AF_INET: Address("192.0.2.1", 9), socket.AF_INET6: Address("2001:db8::1", 9)}
-"""Documentation addresses (RFC 5737, RFC 3849): nothing is sent there, only the way there is looked up."""
+"""Documentation addresses (RFC 5737, RFC 3849) used for route lookups. No packets are sent to them."""
 UNIX_CONNECT_TIMEOUT_S = 1.0
 
 
 def check_host(config: Config, *, is_joining: bool = False) -> None:
-    """Raises `ConfigError` for whatever would keep an agent from starting. `is_joining`: it gets a certificate."""
+    """Run all preflight checks.
+
+    Args:
+        config: The configuration to check.
+        is_joining: The node is about to get a certificate, so skip the membership check.
+
+    Raises:
+        ConfigError: If the agent could not start.
+    """
     check_addresses(config)
     check_data_dir(config)
     if not is_joining:
@@ -39,7 +47,7 @@ def check_host(config: Config, *, is_joining: bool = False) -> None:
         )
     load_secrets(config)
     if read_identity(config.data_dir) is None:
-        # One that has run here starts without its engine, too: its peers need it, and the engine may come back.
+        # A node that has run before may start without its engine: peers need it, and the engine may recover.
         check_engine(config)
 
 
@@ -80,7 +88,7 @@ def load_secrets(config: Config) -> str | None:
 
 
 def is_running(config: Config) -> bool:
-    """Whether an agent answers on this configuration's own socket."""
+    """Return whether an agent is listening on the configured Unix socket."""
     path = config.api.unix
     if path is None or not os.access(path, os.F_OK):
         return False
@@ -94,7 +102,7 @@ def is_running(config: Config) -> bool:
 
 
 def check_addresses(config: Config) -> None:
-    """Raises `ConfigError` when an address to listen on is not this host's, is in use or is not allowed."""
+    """Raise `ConfigError` if a listen address is not local, is in use or is not permitted."""
     _try_to_bind(config, "address", config.address, socket.SOCK_STREAM)
     _try_to_bind(config, "address", config.address, socket.SOCK_DGRAM)
     _try_to_bind(config, "api.listen", config.api.listen, socket.SOCK_STREAM)
@@ -104,7 +112,7 @@ def check_addresses(config: Config) -> None:
 
 
 def check_data_dir(config: Config) -> None:
-    """Raises `ConfigError` for a data directory that is another node's or cluster's, or can't be read or written."""
+    """Raise `ConfigError` if the data directory is inaccessible or belongs to another node or cluster."""
     try:
         check_owner(config.data_dir, config.cluster, config.name)
     except DirectoryOwned as error:
@@ -122,7 +130,7 @@ def check_data_dir(config: Config) -> None:
 
 
 def check_engine(config: Config) -> str:
-    """What runs the containers, in words. Raises `ConfigError` where that does not answer."""
+    """Check the container engine and return its description. Raises `ConfigError` if it is unusable."""
     if config.runtime.kind == "process":
         return "plain processes" + (" (as root, where a service names no user)" if os.geteuid() == 0 else "")
     try:
@@ -139,7 +147,7 @@ def check_engine(config: Config) -> str:
 
 
 def advertised_address(config: Config) -> Address:
-    """Where peers reach this node. Raises `ConfigError` when it has to be found out and can't be."""
+    """Return the address at which peers reach this node. Raises `ConfigError` if detection fails."""
     if config.advertise is not None:
         return config.advertise
     if not is_wildcard(config.address.host):
@@ -158,20 +166,23 @@ def advertised_address(config: Config) -> Address:
     return Address(host, config.address.port)
 
 
-def address_now(config: Config, home: Address, known: Address) -> Address:
-    """Where peers reach this node: `home`, whenever that is this host's address; else where they did last, likewise."""
+def address_now(config: Config, home: Address, last_advertised: Address) -> Address:
+    """Return the address to advertise now, allowing for changes of the host's IP.
+
+    Prefer `home`, then the last advertised address, as long as this host still has them. Otherwise detect a new one.
+    """
     if config.advertise is not None or _is_own(home.host):
         return home
-    if _is_own(known.host):
-        return known
+    if _is_own(last_advertised.host):
+        return last_advertised
     try:
         return advertised_address(config)
     except (ConfigError, OSError):
-        return known  # no network leads anywhere at the moment, or this process has no descriptor left
+        return last_advertised  # no route at the moment, or out of file descriptors
 
 
 def _is_own(host: str) -> bool:
-    """Also where that can't be said now."""
+    """Return whether the IP is local to this host. Assume so if the check is inconclusive."""
     try:
         with socket.socket(_family(Address(host, 0)), socket.SOCK_DGRAM) as probe:
             probe.bind((host, 0))
@@ -185,7 +196,7 @@ def _try_to_bind(config: Config, key: str, address: Address, kind: socket.Socket
     try:
         with socket.socket(_family(address), kind) as probe:
             if kind == socket.SOCK_STREAM:
-                # As servers do: a connection that lingers after the last agent is no reason to refuse.
+                # Like the real server, ignore the previous agent's connections in TIME_WAIT.
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(tuple(address))
             if kind == socket.SOCK_STREAM:

@@ -1,7 +1,7 @@
-"""A commented file with every key, made of the model: it can't say other than what the agent does.
+"""Generate a commented example configuration from the settings model, so that the two cannot diverge.
 
-Prose lines begin with `# `, keys that may stay away with `#` right before the key. As it stands the file is a
-first node's (`swarmlet init --config FILE`), and loads.
+Comment lines start with `# `; optional keys have `#` directly before the key. Unedited, the file is a valid
+configuration for a first node (`swarmlet init --config FILE`).
 """
 
 import textwrap
@@ -16,7 +16,7 @@ from swarmlet.node.config.settings import DERIVED, Config
 from swarmlet.node.config.values import toml_text
 
 SET_IN_EXAMPLE = {"name": "node1", "address": "10.77.0.1:8421"}
-"""What the file sets; everything else is shown with its default."""
+"""Keys that the example sets. All others are commented out and show their defaults."""
 WIDTH = 100
 HEADER = """\
 # Swarmlet agent: every key there is. A key behind a `#` is not set: it shows its default or, where
@@ -25,7 +25,7 @@ HEADER = """\
 
 
 def example() -> str:
-    """The text of a file with every key and what it is for."""
+    """Return an example configuration file that documents every key."""
     return "\n".join([HEADER, *_keys(Config, top=True), *_sections()])
 
 
@@ -51,7 +51,7 @@ def _keys(model: type[BaseModel], top: bool) -> Iterator[str]:
 
 
 def _shown(field: FieldInfo) -> Any:
-    """A default; where there is none, an example that stands for what is derived."""
+    """Return a field's default, or its example if the default is empty or derived."""
     default = field.get_default(call_default_factory=True)
     return field.examples[0] if default in (None, DERIVED, (), {}) and field.examples else default
 

@@ -1,11 +1,10 @@
-"""From a TOML file to a model, with errors that say where and what: one line, the first thing that is wrong.
+"""Load a TOML file into a pydantic model, reporting the first error on one line with its location.
 
-Single keys may be set on the command line (`--set KEY=VALUE`), in place of what the file says. Such a value is read as
-TOML where it is TOML (`true`, `3`, `["a", "b"]`), as text where it is not (`127.0.0.1:9000`), so that a shell's quotes
-are enough. Paths start at the file, as they do in it.
+`--set KEY=VALUE` overrides single keys. The value is parsed as TOML if possible (`true`, `3`, `["a", "b"]`) and as a
+string otherwise (`127.0.0.1:9000`), so shell quoting is enough. Relative paths are resolved against the file's
+directory.
 
-Works for any pydantic model whose sections are models too. An unknown key comes before anything else, since a
-misspelt key is the usual reason why another is missing.
+Unknown keys are reported first, because a misspelt key is the usual cause of a missing one.
 """
 
 import ast
@@ -31,13 +30,13 @@ if TYPE_CHECKING:
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 SIZE_BYTES_MAX = 1024 * 1024
-"""No configuration is longer; a wrong file (a disk image, a log) should be refused before it is read."""
+"""Size limit that rejects a wrong file (a disk image, a log) without reading all of it."""
 VALUE_SHOWN_MAX = 60
-"""Characters of a value in a message: the whole error has to stay one line."""
+"""Maximum characters of a value in an error message, to keep the error on one line."""
 SECRET_VALUE = JOIN_TOKEN_PREFIX
-"""A join token is shown in no error, also not under a misspelt key."""
+"""Marks values to redact: errors never show a join token, even under a misspelt key."""
 ON_COMMAND_LINE = Path("--set")
-"""Stands for the file in an error about a key that was set so."""
+"""Placeholder file name for errors in command-line overrides."""
 MESSAGES = {
     "string_type": 'must be text in "quotes"',
     "int_type": "must be a whole number",
@@ -48,12 +47,12 @@ MESSAGES = {
 
 
 class ConfigError(SwarmletError):
-    """Something in a configuration file is wrong: where it is, and what would be right."""
+    """A configuration error with its location and a suggested fix."""
 
     is_usage_error = True
 
     def __init__(self, file: Path, key: str, value: str, message: str, line: int | None = None) -> None:
-        """`key`: dotted path, empty for the file as a whole; `value`: as written in TOML, empty where there is none."""
+        """`key` is a dotted path, empty for the whole file. `value` is in TOML syntax, empty if absent."""
         place = str(file) if line is None else f"{file}:{line}"
         shown = value if len(value) <= VALUE_SHOWN_MAX else value[: VALUE_SHOWN_MAX - 1] + "…"
         subject = f"{key} = {shown}" if shown else key
@@ -66,16 +65,16 @@ class ConfigError(SwarmletError):
 
 
 class ConfigFile(Struct, frozen=True):
-    """A configuration file's name and text; relative paths in it start where it is."""
+    """A configuration file's path and text, plus command-line overrides."""
 
     file: Path
     text: str
     settings: tuple[str, ...] = ()
-    """`KEY=VALUE` from the command line, which count more than the file."""
+    """`KEY=VALUE` overrides from the command line."""
 
     @classmethod
     def read(cls, file: Path, settings: Sequence[str] = ()) -> "ConfigFile":
-        """Raises `ConfigError`."""
+        """Read a configuration file. Raises `ConfigError`."""
         try:
             with file.open("rb") as opened:
                 content = opened.read(SIZE_BYTES_MAX + 1)
@@ -90,7 +89,7 @@ class ConfigFile(Struct, frozen=True):
             raise ConfigError(file, "", "", "is not UTF-8 text", line) from error
 
     def error(self, key: str, value: str, message: str) -> ConfigError:
-        """An error about a dotted key, with its place; an item of a list is `key[0]`."""
+        """Build an error for a dotted key, with its location. List items are written `key[0]`."""
         value = "" if SECRET_VALUE in value or key == "join_token" else value
         plain_key = re.sub(r"\[\d+\]", "", key)
         wanted = key_parts(plain_key)
@@ -101,7 +100,7 @@ class ConfigFile(Struct, frozen=True):
         return ConfigError(self.file, key, value, message, self.line_of(plain_key))
 
     def line_of(self, key: str) -> int | None:
-        """The line on which a dotted key is set, where that is easily found."""
+        """Return the number of the line that sets a dotted key, if a simple scan finds it."""
         wanted, table = key_parts(key), list[str]()
         for number, line in enumerate(self.text.splitlines(), start=1):
             if header := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):
@@ -116,7 +115,7 @@ class ConfigFile(Struct, frozen=True):
 
 
 def read_model(model: type[ModelT], source: ConfigFile) -> ModelT:
-    """Raises `ConfigError`."""
+    """Parse and validate a configuration file as `model`. Raises `ConfigError`."""
     try:
         document = tomllib.loads(source.text)
     except tomllib.TOMLDecodeError as error:
@@ -126,12 +125,12 @@ def read_model(model: type[ModelT], source: ConfigFile) -> ModelT:
         return model.model_validate(document, context={"directory": source.file.absolute().parent})
     except ValidationError as error:
         details = error.errors(include_url=False)
-        first = next((each for each in details if each["type"] == "extra_forbidden"), details[0])
+        first = next((detail for detail in details if detail["type"] == "extra_forbidden"), details[0])
         raise _config_error(model, source, first) from error
 
 
 def override(document: dict[str, Any], settings: Sequence[str]) -> None:
-    """Puts each `KEY=VALUE` into the document. Raises `ConfigError` for one of another form."""
+    """Apply `KEY=VALUE` overrides to a TOML document in place. Raises `ConfigError` if one is malformed."""
     for setting in settings:
         key, equals, text = setting.partition("=")
         parts = key_parts(key)
@@ -147,7 +146,7 @@ def override(document: dict[str, Any], settings: Sequence[str]) -> None:
 
 
 def key_parts(key: str) -> list[str]:
-    """A dotted key's parts, without spaces and quotes around them."""
+    """Split a dotted key into its parts, stripping spaces and quotes."""
     return [part.strip().strip("\"'") for part in key.split(".")]
 
 
@@ -160,11 +159,11 @@ def _value(text: str) -> Any:
 
 
 def _syntax_error(source: ConfigFile, problem: str) -> ConfigError:
-    """tomllib says 'Invalid value (at line 3, column 8)', or '(at end of document)'."""
-    found = re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", problem, re.DOTALL)
-    if found is None:
+    """Convert a tomllib message, which ends in '(at line 3, column 8)' or '(at end of document)'."""
+    position = re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", problem, re.DOTALL)
+    if position is None:
         return ConfigError(source.file, "", "", f"is not valid TOML: {problem}", source.text.count("\n") + 1)
-    return ConfigError(source.file, "", "", f"column {found[3]} is not valid TOML: {found[1]}", int(found[2]))
+    return ConfigError(source.file, "", "", f"column {position[3]} is not valid TOML: {position[1]}", int(position[2]))
 
 
 def _config_error(model: type[BaseModel], source: ConfigFile, details: "ErrorDetails") -> ConfigError:
@@ -192,13 +191,13 @@ def _what_would_be_right(model: type[BaseModel], details: "ErrorDetails") -> str
 
 
 def _nearest(model: type[BaseModel], location: Sequence[str]) -> str:
-    """What an unknown key may have been meant to be."""
+    """Return an error message for an unknown key that suggests the closest known key."""
     *sections, name = location
-    here: type[BaseModel] | None = model
+    current: type[BaseModel] | None = model
     for section in sections:
-        here = section_of(here.model_fields[section]) if here and not section.isdigit() else here
-    known = list(here.model_fields) if here else []
-    if close := difflib.get_close_matches(name, known, n=1):
+        current = section_of(current.model_fields[section]) if current and not section.isdigit() else current
+    known_keys = list(current.model_fields) if current else []
+    if close := difflib.get_close_matches(name, known_keys, n=1):
         return f"is an unknown key; did you mean {close[0]}?"
     for section, field in model.model_fields.items():
         inner = section_of(field)
@@ -206,22 +205,25 @@ def _nearest(model: type[BaseModel], location: Sequence[str]) -> str:
             return f"is an unknown key here; {name} belongs in [{section}]"
     if sections and name in model.model_fields:
         return f"is an unknown key here; {name} belongs at the top, before the first [section]"
-    return f"is an unknown key; known here: {', '.join(known)}"
+    return f"is an unknown key; known here: {', '.join(known_keys)}"
 
 
 def descriptions_of(model: type[BaseModel]) -> dict[str, str]:
-    """What stands below each field. Pydantic would read the source at each start, for a few who ask."""
+    """Return each field's docstring by field name.
+
+    Pydantic could do this, but would parse the source on every start.
+    """
     (declared,) = ast.parse(inspect.getsource(model)).body
     assert isinstance(declared, ast.ClassDef)
-    found: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     for field, below in pairwise(declared.body):
         match field, below:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
-                found[name] = " ".join(text.split())
-    return found
+                descriptions[name] = " ".join(text.split())
+    return descriptions
 
 
 def section_of(field: FieldInfo) -> type[BaseModel] | None:
-    """Also where it may be missing, and of a list's items."""
+    """Return the nested model type of a field, including optional and list fields, or None."""
     kinds = (field.annotation, *get_args(field.annotation))
     return next((kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None)

@@ -1,6 +1,6 @@
-"""What one key alone can't say: contradictions between keys, and what must not be open without a secret.
+"""Validation rules that span several configuration keys.
 
-Each rule yields the key to change and what would be right, in the order in which they are told.
+Each rule yields the key to change and an error message, in reporting order.
 """
 
 import ipaddress
@@ -12,25 +12,28 @@ if TYPE_CHECKING:
     from swarmlet.node.config.settings import Config
 
 PEER_PORTS = 4
-"""That of `address`, and those above it: for connections to tasks, and for names."""
+"""Number of consecutive ports used from `address` on: peer traffic, task connections and DNS."""
 Broken = tuple[str, str]
-"""(dotted key, what would be right)"""
+"""A rule violation: (dotted key, error message)."""
 
 UNIX_PATH_BYTES_MAX = 107
-"""What the kernel takes as the path of a Unix socket (sun_path, less its closing zero)."""
+"""Kernel limit on a Unix socket path (sun_path without its terminating NUL)."""
 
 
 def is_loopback(host: str) -> bool:
+    """Return whether an IP address is a loopback address."""
     return ipaddress.ip_address(host).is_loopback
 
 
 def is_wildcard(host: str) -> bool:
+    """Return whether an IP address is 0.0.0.0 or ::."""
     return ipaddress.ip_address(host).is_unspecified
 
 
 def broken_rules(config: "Config") -> Iterator[Broken]:
+    """Yield every cross-key rule violation in a configuration."""
     yield from _start(config)
-    names = Counter(name for has in config.resources.named_devices.values() for name in has.values())
+    names = Counter(name for devices in config.resources.named_devices.values() for name in devices.values())
     for name in (name for name, count in names.items() if count > 1):
         yield "resources.devices", f"has {name} in two kinds: two tasks would get it, name it in one of them"
     yield from _addresses(config)
@@ -60,7 +63,7 @@ def _addresses(config: "Config") -> Iterator[Broken]:
     if (config.api.cert_file is None) != (config.api.key_file is None):
         given = "api.key_file" if config.api.cert_file is None else "api.cert_file"
         yield given, "is not enough: give both api.cert_file and api.key_file, or neither"
-    is_taken = api.port - peer.port in (0, 1, 2)  # the others are for connections to tasks
+    is_taken = api.port - peer.port in (0, 1, 2)  # the two ports above the peer port carry task connections
     if is_taken and (peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)):
         yield (
             "api.listen",
@@ -68,7 +71,7 @@ def _addresses(config: "Config") -> Iterator[Broken]:
         )
     yield from _ingress_ports(config)
     ranges = [
-        ipaddress.ip_network(each) for each in (config.proxy.task_addresses, config.proxy.virtual_addresses) if each
+        ipaddress.ip_network(cidr) for cidr in (config.proxy.task_addresses, config.proxy.virtual_addresses) if cidr
     ]
     if len(ranges) > 1 and ranges[0].overlaps(ranges[1]):
         yield "proxy.task_addresses", f"has addresses of proxy.virtual_addresses ({ranges[1]}) in it: choose others"
@@ -88,7 +91,7 @@ def _ingress_ports(config: "Config") -> Iterator[Broken]:
 
 def _vips(config: "Config") -> Iterator[Broken]:
     proxy = config.proxy
-    fixed = {each.host for each in (config.address, config.advertise, config.api.listen, *config.join) if each}
+    fixed = {address.host for address in (config.address, config.advertise, config.api.listen, *config.join) if address}
     for vip in config.ingress.vip:
         if vip in fixed:
             yield "ingress.vip", f"has a node's own address ({vip}): choose a free one"

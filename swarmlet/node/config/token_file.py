@@ -7,7 +7,7 @@ from pathlib import Path
 from swarmlet.errors import SwarmletError
 
 FILE_SIZE_BYTES_MAX = 1024
-"""A longer file is certainly something else; it is not read into memory."""
+"""Larger files cannot be token files and are not read into memory."""
 TOKEN_LENGTH_MIN = 16
 """Shorter tokens can be guessed."""
 
@@ -30,7 +30,7 @@ def load_token(path: Path) -> str:
 def _read_private(path: Path) -> str:
     try:
         with path.open("rb") as file:
-            # The mode is read from the opened file: what is checked is what is read.
+            # Check the mode on the open descriptor, so the file cannot be swapped between check and read.
             mode = os.fstat(file.fileno()).st_mode
             if not stat.S_ISREG(mode):
                 raise BadTokenFile(path, "is not a regular file")

@@ -1,6 +1,6 @@
-"""The kinds of value a configuration has beyond TOML's own: addresses, sizes, paths, names.
+"""Configuration value types beyond TOML's own: addresses, sizes, paths and names.
 
-Each parser takes what stands in the file, or a ready value, and raises `ValueError` with what would be right.
+Each parser accepts a raw or already parsed value, and raises `ValueError` describing the expected form.
 """
 
 import ipaddress
@@ -23,11 +23,11 @@ DEVICES_MAX = 10_000
 URL_LENGTH_MAX = 400
 VIPS_MAX = 4
 NAMED_DEVICES_MAX = 64
-"""Of one kind: their ids are gossiped."""
+"""Limit per device kind, because device ids are gossiped."""
 
 
 def parse_address(value: object, default_port: int) -> Address:
-    """`IP`, `IP:port`, `IPv6` or `[IPv6]:port`."""
+    """Parse `IP`, `IP:port`, `IPv6` or `[IPv6]:port`."""
     if isinstance(value, Address):
         return value
     wanted = f'must be an IP address with or without a port, as in "10.77.0.1:{default_port}" or "[fd00::1]"'
@@ -65,12 +65,12 @@ def _range_of_addresses(value: str) -> str:
     if not value:
         return value
     try:
-        found = ipaddress.IPv4Network(value)
+        network = ipaddress.IPv4Network(value)
     except ValueError:
         raise ValueError('must be a range of IPv4 addresses, as in "10.211.0.0/16", or "" for none') from None
-    if found.num_addresses < ADDRESSES_MIN:
-        raise ValueError(f"has too few addresses, write a range of {ADDRESSES_MIN} at least, as in {found[0]}/24")
-    return str(found)
+    if network.num_addresses < ADDRESSES_MIN:
+        raise ValueError(f"has too few addresses, write a range of {ADDRESSES_MIN} at least, as in {network[0]}/24")
+    return str(network)
 
 
 def _network(value: str) -> str:
@@ -81,23 +81,23 @@ def _network(value: str) -> str:
 
 
 def parse_vips(value: object) -> tuple[str, ...]:
-    """One address, or a list of them. Each gets its canonical spelling, which names its lease."""
+    """Parse one floating IP or a list of them into canonical form, which is also the name of the IP's lease."""
     given = value if isinstance(value, list | tuple) else [value]
     try:
-        found = dict.fromkeys(ipaddress.ip_address(str(each)) for each in given)
+        addresses = dict.fromkeys(ipaddress.ip_address(str(item)) for item in given)
     except ValueError:
         raise ValueError('must be an IP address without a prefix, as in "192.0.2.10", or a list of them') from None
-    for ip in found:
+    for ip in addresses:
         is_special = ip.is_unspecified or ip.is_loopback or ip.is_multicast or ip.is_link_local or ip.is_reserved
         if is_special or (isinstance(ip, ipaddress.IPv6Address) and (ip.scope_id or ip.ipv4_mapped)):
             raise ValueError(f"can't be {ip}: choose a free address in the nodes' subnet")
-    if len(found) > VIPS_MAX:
-        raise ValueError(f"has {len(found)} addresses, at most {VIPS_MAX} can float")
-    return tuple(map(str, found))
+    if len(addresses) > VIPS_MAX:
+        raise ValueError(f"has {len(addresses)} addresses, at most {VIPS_MAX} can float")
+    return tuple(map(str, addresses))
 
 
 def parse_size(value: object) -> object:
-    """Bytes, or a number with a unit, as in Compose: "512MiB", "4g"."""
+    """Convert a Compose-style size such as "512MiB" or "4g" to bytes. Non-strings pass through."""
     try:
         return size_bytes(value.strip()) if isinstance(value, str) else value
     except BadQuantity:
@@ -105,14 +105,16 @@ def parse_size(value: object) -> object:
 
 
 class NamedDevice(NamedTuple):
+    """A host device, such as a GPU, that is assigned to tasks individually."""
+
     id: str
-    """What services ask for and the cluster knows it by; its name where nothing else is said."""
+    """The identifier used by services and the scheduler. Defaults to the name."""
     name: str
-    """Its path, or its CDI name: what its node's container engine knows it by."""
+    """The path or CDI name passed to the container engine."""
 
 
 def parse_devices(value: object) -> int | tuple[NamedDevice, ...]:
-    """How many, or each by its name: an absolute path, or a CDI name; with an id where it has one."""
+    """Parse a device count, or a list of absolute paths or CDI names with optional ids."""
     if isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= DEVICES_MAX:
         return value
     devices = tuple(map(_device, value)) if isinstance(value, list | tuple) else (None,)
@@ -124,31 +126,31 @@ def parse_devices(value: object) -> int | tuple[NamedDevice, ...]:
         )
     if len(named) > NAMED_DEVICES_MAX:
         raise ValueError(f"names {len(named)} devices, at most {NAMED_DEVICES_MAX} of a kind can have names")
-    if len({each.name for each in named}) < len(named):
+    if len({device.name for device in named}) < len(named):
         raise ValueError("names one device twice")
-    if len({each.id for each in named}) < len(named):
+    if len({device.id for device in named}) < len(named):
         raise ValueError("gives two devices one id")
     return named
 
 
 def _device(value: object) -> NamedDevice | None:
-    """None for what is none."""
+    """Parse one device entry. Return None if it is invalid."""
     match value:
         case NamedDevice():
             return value
         case str(name):
-            found = NamedDevice(name, name)
+            device = NamedDevice(name, name)
         case {"name": str(name), "id": str(id_), **rest} if not rest and re.fullmatch(DEVICE_ID_PATTERN, id_):
-            found = NamedDevice(id_, name)
+            device = NamedDevice(id_, name)
         case {"name": str(name), **rest} if not rest:
-            found = NamedDevice(name, name)
+            device = NamedDevice(name, name)
         case _:
             return None
-    return found if re.fullmatch(r"/[^,:\s]+|" + CDI_NAME_PATTERN, name) else None
+    return device if re.fullmatch(r"/[^,:\s]+|" + CDI_NAME_PATTERN, name) else None
 
 
 def parse_duration(value: object) -> object:
-    """Seconds, or a duration as in Compose: "90s", "1m30s", "500ms"."""
+    """Convert a Compose-style duration such as "1m30s" to seconds. Non-strings pass through."""
     try:
         return duration_s(value) if isinstance(value, str) else value
     except BadQuantity as error:
@@ -156,7 +158,7 @@ def parse_duration(value: object) -> object:
 
 
 def parse_path(value: object, info: ValidationInfo) -> Path:
-    """A relative path starts at the configuration file; `~` is the user's home."""
+    """Parse a path, expanding `~` and resolving it relative to the configuration file."""
     if not isinstance(value, str | Path) or not str(value) or "\0" in str(value):
         raise ValueError('must be a path in quotes, as in "/etc/swarmlet/file"')
     try:
@@ -168,7 +170,7 @@ def parse_path(value: object, info: ValidationInfo) -> Path:
 
 
 def parse_socket(value: object, info: ValidationInfo) -> Path | None:
-    """A Unix socket's path; an empty text means none."""
+    """Parse a Unix socket path. An empty string means no socket."""
     return None if value is None or value == "" else parse_path(value, info)
 
 
@@ -225,7 +227,7 @@ PodmanSocket = Annotated[str, AfterValidator(_check_podman_socket)]
 
 
 def toml_text(value: Any) -> str:
-    """A value as it would stand in the file."""
+    """Format a value in TOML syntax."""
     match value:
         case None:
             return '""'

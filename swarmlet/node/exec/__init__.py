@@ -1,1 +1,1 @@
-"""What a client and a node say to each other in a session: exec, attach, debug, copying and port forwarding. Pure."""
+"""Session protocol between client and node for exec, attach, debug, file copy and port forwarding. No I/O."""

@@ -1,12 +1,11 @@
-"""Reads a tar archive that an enemy may have written, as it arrives. Decision record 0197.
+"""Streaming reader for untrusted tar archives.
 
-Rules:
-- The first entry is the root, and all others lie below it. No path is absolute, and none has `..` (CVE-2018-1002100).
-- An entry has its permissions and its time, and never an owner, a set-id bit or extended attributes.
-- The size counts as it is declared, before the content comes. Entries, paths and extended headers have limits, too.
-- An archive without its end marker is incomplete.
+- The first entry is the root and all others are below it. No path is absolute or contains `..` (CVE-2018-1002100).
+- Entries keep permissions and modification time, but never an owner, set-id bits or extended attributes.
+- The declared size is checked before the content arrives. Entry counts, paths and extended headers are limited too.
+- An archive without an end marker is incomplete.
 
-`tarfile` parses each header. Its own reader blocks, and takes extended headers of any size into memory.
+`tarfile` parses only single headers, because its reader blocks and loads extended headers of any size into memory.
 """
 
 import re
@@ -28,22 +27,27 @@ _PAX_RECORD = re.compile(rb"([0-9]{1,7}) ([^=]{1,1024})=")
 
 
 class BadArchive(SessionFailed):
+    """A tar archive is malformed, unsafe or too large."""
+
     def __init__(self, why: str) -> None:
         super().__init__(f"the copy was stopped: {why}")
 
 
 class TarEntry(NamedTuple):
+    """The sanitized metadata of one tar entry."""
+
     path: tuple[str, ...]
-    """Below the root; empty for the root itself."""
+    """Path components below the root; empty for the root itself."""
     type: bytes
-    """One of `tarfile`'s."""
+    """A `tarfile` type constant."""
     mode: int
     modified_at: int
     size_bytes: int = 0
     link: str = ""
-    """What a symbolic link says. Of a hard link: the other entry's path below the root."""
+    """A symlink's target, or a hard link's target path relative to the root."""
 
     def header(self, root: str) -> bytes:
+        """Encode the entry as a GNU tar header, with its path under `root`."""
         info = tarfile.TarInfo("/".join((root, *self.path)))
         info.type, info.mode, info.mtime, info.size = self.type, self.mode, self.modified_at, self.size_bytes
         info.linkname = f"{root}/{self.link}" if self.type == tarfile.LNKTYPE else self.link
@@ -51,21 +55,24 @@ class TarEntry(NamedTuple):
 
     @property
     def padding(self) -> bytes:
-        """It follows the content."""
+        """The zero bytes that pad the content to a full tar block."""
         return bytes(-self.size_bytes % BLOCK_BYTES)
 
     @property
     def link_stays_inside(self) -> bool:
-        """Of a symbolic link. `..` may only lead: behind another link it would mean anything (CVE-2019-11251).
+        """Whether this symlink's target stays inside the archive root.
 
-        Behind a loop, Python 3.11's `realpath` takes what follows `//` for an absolute path.
+        `..` is allowed only at the start, since after another link it could point anywhere (CVE-2019-11251). `//` is
+        rejected because, after a loop, Python 3.11's `realpath` treats the remainder as an absolute path.
         """
-        parts = [each for each in self.link.split("/") if each not in ("", ".")]
+        parts = [part for part in self.link.split("/") if part not in ("", ".")]
         ups = parts.count("..")
         return bool(self.link) and "//" not in f"/{self.link}" and ".." not in parts[ups:] and ups < len(self.path)
 
 
 class ArchiveReader:
+    """Incremental parser that validates a tar stream."""
+
     def __init__(self, size_bytes_max: int) -> None:
         self.root = ""
         self.entries = self.size_bytes = 0
@@ -73,12 +80,12 @@ class ArchiveReader:
         self._content_bytes = self._padding_bytes = self._headers = 0
         self._collected = bytearray()
         self._extension: tarfile.TarInfo | None = None
-        """The header whose content is being collected."""
+        """The extended header whose content is being buffered."""
         self._overrides: dict[str, str] = {}
         self._has_ended = self._root_is_directory = False
 
     def feed(self, data: bytes) -> Iterator[TarEntry | memoryview]:
-        """Entries, each followed by the parts of its content. Raises `BadArchive`."""
+        """Parse more data and yield entries, each followed by chunks of its content. Raises `BadArchive`."""
         rest = memoryview(data)
         while rest:
             if self._content_bytes:
@@ -98,7 +105,7 @@ class ArchiveReader:
             rest = rest[taken:]
 
     def finish(self) -> None:
-        """Raises `BadArchive`."""
+        """Raise `BadArchive` if the archive was empty or truncated."""
         if not self._has_ended or not self.entries:
             raise BadArchive("the archive is incomplete: the task has ended, or a file changed or can't be read")
 
@@ -153,7 +160,7 @@ class ArchiveReader:
 
 
 def _extended(kind: bytes, content: bytes) -> dict[str, str]:
-    """What a GNU or POSIX.1-2001 extended header says of the next entry."""
+    """Parse a GNU or POSIX.1-2001 extended header into overrides for the next entry."""
     if kind in _LONG_FIELDS:
         return {_LONG_FIELDS[kind]: content.rstrip(b"\0").decode(errors="surrogateescape")}
     fields, start = {}, 0

@@ -1,7 +1,7 @@
-"""The frames of a session. A frame is one byte for its kind, and its payload. Decision record 0196.
+"""Session framing. A frame is a type byte followed by a payload.
 
-On a client's connection four bytes with its length (big-endian) precede each frame; between peers each is a message.
-A session has ended well only with `EXIT`: a connection that just closes never passes for success.
+On client connections each frame has a four-byte big-endian length prefix; between peers each frame is one message. Only
+`EXIT` ends a session successfully, so a dropped connection is never mistaken for success.
 """
 
 import struct
@@ -18,15 +18,17 @@ PING_EVERY_S = 2.0
 
 
 class SessionFailed(SwarmletError):
-    """A session could not begin, or did not reach its regular end."""
+    """A session could not start or ended abnormally."""
 
 
 class FrameType(IntEnum):
+    """The type byte of a session frame."""
+
     INPUT = 0
     OUTPUT = 1
     ERROR_OUTPUT = 2
     EOF = 3
-    """Its sender has no more input, or no more output. The other direction goes on."""
+    """The sender has no more data. The other direction stays open."""
     RESIZE = 4
     """Rows and columns."""
     OPENED = 5
@@ -34,21 +36,24 @@ class FrameType(IntEnum):
     EXIT = 6
     """One byte: the exit code."""
     FAILED = 7
-    """Why, in UTF-8."""
+    """The error message, in UTF-8."""
     PING = 8
-    """Nobody answers it. A write finds a dead client also while its input is not being read."""
+    """Keepalive without a reply. Writing it detects a dead client even while its input is not being read."""
 
     def frame(self, payload: bytes | memoryview = b"") -> bytes:
+        """Encode a frame of this type."""
         return bytes((self,)) + payload
 
 
 class SessionFrame(NamedTuple):
+    """A decoded session frame."""
+
     type: FrameType
     payload: bytes
 
     @classmethod
     def parse(cls, frame: bytes) -> "SessionFrame":
-        """Raises `SessionFailed`."""
+        """Decode a frame without its length prefix. Raises `SessionFailed`."""
         if not frame or frame[0] > FrameType.PING or len(frame) != _SIZES.get(frame[0], len(frame)):
             raise SessionFailed("the other end of the session sent a malformed frame")
         return cls(FrameType(frame[0]), frame[1:])
@@ -58,11 +63,12 @@ _SIZES: dict[int, int] = {FrameType.RESIZE: 1 + TERMINAL_SIZE.size, FrameType.EX
 
 
 def with_length(frame: bytes) -> bytes:
+    """Prepend the length prefix to a frame."""
     return LENGTH.pack(len(frame)) + frame
 
 
 def length_of(prefix: bytes) -> int:
-    """Raises `SessionFailed`."""
+    """Decode a frame's length prefix. Raises `SessionFailed` if the frame is too large."""
     size_bytes: int = LENGTH.unpack(prefix)[0]
     if size_bytes > 1 + PAYLOAD_BYTES_MAX:
         raise SessionFailed(f"a frame has {size_bytes} bytes; its payload may have {PAYLOAD_BYTES_MAX} at most")

@@ -1,4 +1,4 @@
-"""What a voter asks of a task's node once it has authorized a session. Exactly one of the requests is set."""
+"""Authorized session requests that a voter forwards to the node running the task."""
 
 from swarmlet.model.frozen import Frozen
 from swarmlet.model.ids import TaskId
@@ -9,12 +9,16 @@ SESSION = "node.session"
 
 
 class DebugOrder(Frozen):
+    """An authorized request to start a debug container."""
+
     terminal: AttachRequest
     template: TaskTemplate
-    """As the stack's policy has admitted it."""
+    """The debug container's template, as admitted by the stack's policy."""
 
 
 class SessionOrder(Frozen):
+    """An authorized session request for one task. Exactly one request field is set."""
+
     task: TaskId
     execute: ExecRequest | None = None
     attach: AttachRequest | None = None

@@ -1,5 +1,5 @@
-"""Runtimes: what runs containers on a node, behind the one small interface in `interface`.
+"""Container runtimes behind the common interface in `interface`.
 
-`podman` drives a Podman engine, `process` runs plain processes with the same life cycle. Both pass the same contract
-tests, as does the one that the tests keep in memory.
+`podman` drives a Podman engine; `process` runs plain processes with the same lifecycle. Both pass the same contract
+tests as the in-memory test runtime.
 """
