@@ -46,7 +46,9 @@ def settings(authority: CertificateAuthority) -> list[str]:
 @pytest.fixture(scope="module")
 def five(settings: list[str]) -> Iterator[Cluster]:
     with cluster(5, "process") as made:
-        made.start(*settings)
+        for agent in made.agents:
+            agent.start(made.addresses[:3], *settings)
+        made.wait_formed(ISSUED_WITHIN_S)
         yield made
         assert made.stalls() == [], "no agent's event loop may stall"
 
