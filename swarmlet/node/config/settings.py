@@ -243,12 +243,16 @@ class RaftTiming(ConfigSection):
     election_max_s: Seconds = RAFT.election_timeout_max_s
     """Maximum election timeout. The timeout is randomized so that voters rarely start elections together."""
     reads: Literal["read-index", "lease"] = "read-index"
-    """How a linearizable read makes sure that its leader still leads: by asking a majority, or by a lease that the last
-    answers of a majority gave it, which is faster and safe only while clocks run at about the same rate and no host
-    is suspended; a killed leader is then replaced later. The same on every node."""
+    """How a linearizable read confirms leadership.
+
+    "read-index" asks a majority. "lease" is faster, but is safe only if clocks run at about the same rate and no host
+    is suspended, and it delays failover. Use the same value on every node.
+    """
     lease_margin: float = Field(default=RAFT.lease_margin, ge=0.0, lt=1.0, allow_inf_nan=False)
-    """With leases: the part of `election_min_s` that a lease leaves out for clocks that run at different rates. 0.25
-    allows for one that is a third faster than another."""
+    """Fraction of `election_min_s` that a read lease reserves for clock drift.
+
+    A margin of 0.25 tolerates a clock that runs a third faster than another.
+    """
     snapshot_every: int = Field(default=50_000, ge=100, le=1_000_000)
     """Log entries after which the log is compacted to a snapshot."""
 
@@ -267,13 +271,17 @@ class SchedulingSettings(ConfigSection):
     """Task placement. Use the same values on every node."""
 
     agent_grace: GraceS = 60.0
-    """When an agent is gone but its host is there (it was stopped, crashed, or is upgraded), its containers run on, and
-    are replaced elsewhere when it is not back after so long: seconds, or a duration as in "90s". A host that is lost
-    itself is not waited for."""
+    """How long to wait before rescheduling tasks when an agent is down but its host is up.
+
+    Give seconds, or a duration such as "90s". Containers keep running while the agent is stopped, crashed or upgrading.
+    There is no wait when the host itself fails.
+    """
     rebalance: Literal["off", "gentle"] = "off"
-    """"gentle": in a cluster at rest the leader moves one task at a time to where it would be placed today, for the
-    sake of evenness or of people's wishes; its successor starts first. `swarmlet cluster rebalance` does so at once,
-    whatever this says. "off": tasks stay where they are."""
+    """Whether the leader moves tasks to improve spread or satisfy placement preferences.
+
+    With "gentle", an idle cluster moves one task at a time and starts the replacement first. With "off", tasks stay
+    where they are. `swarmlet cluster rebalance` works in either mode.
+    """
 
 
 class StoreSettings(ConfigSection):
@@ -372,8 +380,11 @@ class Config(ConfigSection):
     Never share it between nodes. Default: /var/lib/swarmlet for root, otherwise ~/.local/share/swarmlet/NAME.
     """
     bootstrap: bool = False
-    """Create a new cluster at the first start, as `swarmlet init` does, and write a token for the next two hosts to
-    the file `join-token` in `data_dir`. Set it on one node only. A member ignores it."""
+    """Create a new cluster on first start, like `swarmlet init`.
+
+    A token for the next two hosts is written to the file `join-token` in `data_dir`. Set this on one node only. Ignored
+    once the node is a member.
+    """
     join: tuple[values.PeerAddress, ...] = Field(
         default=(), strict=False, max_length=JOIN_MAX, examples=[["10.77.0.2:8421", "10.77.0.3:8421"]]
     )

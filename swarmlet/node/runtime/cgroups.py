@@ -1,9 +1,8 @@
-"""What a container has used, from its control group: a few small files, where asking the engine costs milliseconds.
+"""Read a container's resource usage from its cgroup, which is much cheaper than querying the engine.
 
-Rules:
-- Both hierarchies work, also side by side (hybrid): each figure comes from the hierarchy that has its controller.
-- The group is the container's own, not one that it made within: its path is cut after the part that names it.
-- Memory is what can't be let go at once: file pages that nobody used lately don't count (Kubernetes' working set).
+- cgroup v1, v2 and hybrid setups work: each metric comes from the hierarchy that has its controller.
+- The container's own cgroup is used, not a nested one: the path is cut after the component with its id.
+- Memory is the Kubernetes working set: inactive file pages are excluded.
 
 Sources: kernel documentation admin-guide/cgroup-v1/{cpuacct,memory}.rst, admin-guide/cgroup-v2.rst; proc(5).
 """
@@ -24,14 +23,14 @@ UNIFIED = ""
 
 
 class _Names(Struct, frozen=True):
-    """What a hierarchy calls the figures of a group's memory."""
+    """The names of the memory files and keys in one cgroup version."""
 
     used: str
     inactive: str
     events: str
     limit: str
     peak: str
-    """The peak's file is missing before Linux 5.19, where the unified hierarchy has memory."""
+    """Missing on cgroup v2 before Linux 5.19."""
 
 
 _MEMORY = {
@@ -44,22 +43,23 @@ _MEMORY = {
     ),
     UNIFIED: _Names("memory.current", "inactive_file", "memory.events", "memory.max", "memory.peak"),
 }
-"""By controller, the first that a container is in."""
+"""Memory file names by controller. The first controller that a container is in applies."""
 
 
 class MemoryGroup(Struct, frozen=True):
-    """A container's memory as its control group tells it, which is there a moment longer than its processes."""
+    """A container's memory cgroup, which briefly outlives its processes."""
 
     folder: Path
     names: _Names
 
     def used_bytes(self) -> int:
+        """Return the working set: memory usage minus inactive file pages."""
         used = int((self.folder / self.names.used).read_text())
         return max(0, used - _entry(self.folder / "memory.stat", self.names.inactive))
 
 
 def number_in(file: Path) -> int | None:
-    """None for no limit (`max`, or more than any machine has) and where the kernel does not tell."""
+    """Read an integer from a cgroup file. Return None if it is unreadable or means "unlimited"."""
     try:
         number = int(file.read_text())
     except (OSError, ValueError):
@@ -68,18 +68,22 @@ def number_in(file: Path) -> int | None:
 
 
 def memory_in(folders: Mapping[str, Path]) -> MemoryGroup | None:
-    return next((MemoryGroup(folders[each], names) for each, names in _MEMORY.items() if each in folders), None)
+    """Return the memory cgroup among a container's cgroup directories, if there is one."""
+    return next(
+        (MemoryGroup(folders[controller], names) for controller, names in _MEMORY.items() if controller in folders),
+        None,
+    )
 
 
 class Cgroups:
-    """Reads files; call it from a worker thread."""
+    """Reader of container cgroups. It blocks, so call it from a worker thread."""
 
     def __init__(self, proc: Path = PROC) -> None:
         self._proc = proc
         self._mounts = _mounts((proc / "self/mountinfo").read_text())
 
     def used(self, pid: int, name: str) -> Used | None:
-        """Of the group of a process whose path names `name` (a container's id); None where it can't be read."""
+        """Return the CPU and memory usage of container `name`, found through `pid`, or None if unreadable."""
         folders = self.folders(pid, name)
         memory = memory_in(folders)
         try:
@@ -92,7 +96,7 @@ class Cgroups:
             return None
 
     def folders(self, pid: int, name: str) -> dict[str, Path]:
-        """Of that group, by controller; none where the process is gone, or in no such group."""
+        """Return the cgroup directories of container `name` by controller; empty if `pid` is not in it."""
         folders: dict[str, Path] = {}
         try:
             groups = (self._proc / str(pid) / "cgroup").read_text().splitlines()
@@ -110,12 +114,13 @@ class Cgroups:
 
 
 def kernel_controllers() -> list[str]:
+    """List the cgroup controllers that the kernel provides."""
     unified = CGROUPS / "cgroup.controllers"
-    return unified.read_text().split() if unified.exists() else [each.name for each in CGROUPS.glob("*")]
+    return unified.read_text().split() if unified.exists() else [path.name for path in CGROUPS.glob("*")]
 
 
 def _mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
-    """By controller, the first mount of its hierarchy, and which group is visible there."""
+    """Return, by controller, the first mount point of its hierarchy and the cgroup mounted there."""
     mounts: dict[str, tuple[Path, str]] = {}
     for line in mountinfo.splitlines():
         before, separator, after = line.partition(" - ")

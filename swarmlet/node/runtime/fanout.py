@@ -1,7 +1,7 @@
-"""Hands container events to everyone who reads them, each at their own pace.
+"""Broadcast container events to subscribers that read at their own pace.
 
-A reader that falls behind by `EVENTS_WAITING_MAX` loses what waits and is told to resync instead: the queue
-is bounded, and nothing is missed without a word.
+A subscriber that falls `EVENTS_WAITING_MAX` events behind gets RESYNC in place of its backlog, so queues are bounded
+and no event is lost silently.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ EVENTS_WAITING_MAX = 4_096
 
 
 class EventFanout:
-    """`connected` is whether events are flowing: a new reader's first RESYNC waits until they are."""
+    """Broadcaster of container events. A new subscriber's first RESYNC waits until the source is connected."""
 
     def __init__(self, connected: bool) -> None:
         self._connected = connected
@@ -21,14 +21,16 @@ class EventFanout:
         self._readers: set[asyncio.Queue[ContainerEvent | None]] = set()
 
     def connected(self) -> None:
-        """Events flow (again): every reader resyncs."""
+        """Mark the event source as connected and send RESYNC to every subscriber."""
         self._connected = True
         self.tell(RESYNC)
 
     def disconnected(self) -> None:
+        """Mark the event source as disconnected."""
         self._connected = False
 
     def tell(self, event: ContainerEvent) -> None:
+        """Queue an event for every subscriber."""
         for reader in self._readers:
             if reader.full():
                 while not reader.empty():
@@ -38,6 +40,7 @@ class EventFanout:
                 reader.put_nowait(event)
 
     async def read(self) -> AsyncGenerator[ContainerEvent, None]:
+        """Subscribe and yield events until the broadcaster is closed."""
         queue: asyncio.Queue[ContainerEvent | None] = asyncio.Queue(EVENTS_WAITING_MAX)
         self._readers.add(queue)
         if self._connected:
@@ -49,6 +52,7 @@ class EventFanout:
             self._readers.discard(queue)
 
     def close(self) -> None:
+        """End all subscriptions."""
         self._closed = True
         for reader in self._readers:
             if reader.full():

@@ -1,8 +1,7 @@
-"""What a run uses against its limits, read from its control groups and from /proc. Every function here blocks.
+"""Read a container's resource usage and limits from cgroups and /proc. All functions block.
 
-Rules:
-- Both hierarchies of control groups work, also side by side.
-- A file may vanish at any moment, and older kernels lack some: each figure is read by itself, or left None.
+- cgroup v1, v2 and hybrid setups work.
+- Files can vanish at any time and older kernels lack some, so each metric is read separately and may be None.
 
 Sources: kernel documentation admin-guide/cgroup-v1/{memory,pids}.rst, admin-guide/cgroup-v2.rst; proc(5).
 """
@@ -23,65 +22,65 @@ from swarmlet.node.runtime.listeners import TCP_LISTEN
 from swarmlet.node.runtime.processes import processes
 
 PROCESSES_MAX = 16
-"""Of one run, whose open files are counted."""
+"""Maximum number of processes per container whose open files are counted."""
 _FILES_LIMIT = re.compile(r"Max open files +(\d+)")
 
 
 def final_gauges(folders: Mapping[str, Path]) -> TaskGauges:
-    """The figures that outlast the processes, until the engine removes the groups. `folders`: by controller."""
-    found: dict[str, object] = {}
+    """Read the cgroup metrics that remain after a container exits. `folders` is keyed by controller."""
+    values: dict[str, object] = {}
     if (memory := memory_in(folders)) is not None:
         events = _table(memory.folder / memory.names.events)
-        found["memory_peak_bytes"] = number_in(memory.folder / memory.names.peak)
-        found["memory_limit_bytes"] = number_in(memory.folder / memory.names.limit)
+        values["memory_peak_bytes"] = number_in(memory.folder / memory.names.peak)
+        values["memory_limit_bytes"] = number_in(memory.folder / memory.names.limit)
         if events and "memory" in folders:
             events = {"oom_kill": events.get("oom_kill", 0), "max": number_in(memory.folder / "memory.failcnt") or 0}
-        found["memory_events"] = events
+        values["memory_events"] = events
     if (pids := _folder(folders, "pids")) is not None:
-        found["forks_refused"] = _table(pids / "pids.events").get("max")
-        found["pids_peak"], found["pids_limit"] = number_in(pids / "pids.peak"), number_in(pids / "pids.max")
+        values["forks_refused"] = _table(pids / "pids.events").get("max")
+        values["pids_peak"], values["pids_limit"] = number_in(pids / "pids.peak"), number_in(pids / "pids.max")
     if (cpu := _folder(folders, "cpu")) is not None:
         periods = _table(cpu / "cpu.stat")
-        found["cpu_periods"], found["cpu_periods_throttled"] = periods.get("nr_periods"), periods.get("nr_throttled")
-    return TaskGauges.model_validate(found)
+        values["cpu_periods"], values["cpu_periods_throttled"] = periods.get("nr_periods"), periods.get("nr_throttled")
+    return TaskGauges.model_validate(values)
 
 
 def shortage(gauges: TaskGauges) -> str:
-    """Words for it where the kernel has ended processes for lack of memory; else nothing."""
+    """Return a description of an OOM kill, or "" if there was none."""
     if not gauges.memory_events.get("oom_kill"):
         return ""
-    figures = {"limit": gauges.memory_limit_bytes, "peak": gauges.memory_peak_bytes}
-    known = ", ".join(f"{name} {size / 2**20:.0f} MiB" for name, size in figures.items() if size is not None)
-    return f"{OUT_OF_MEMORY} ({known})" if known else OUT_OF_MEMORY
+    sizes = {"limit": gauges.memory_limit_bytes, "peak": gauges.memory_peak_bytes}
+    details = ", ".join(f"{name} {size / 2**20:.0f} MiB" for name, size in sizes.items() if size is not None)
+    return f"{OUT_OF_MEMORY} ({details})" if details else OUT_OF_MEMORY
 
 
 def container_gauges(folders: Mapping[str, Path], pid: int, proc: Path = PROC) -> TaskGauges:
-    """Of one that runs. `pid`: its first process."""
-    found: dict[str, int | None] = {}
+    """Read the resource metrics of a running container whose main process is `pid`."""
+    values: dict[str, int | None] = {}
     if (memory := memory_in(folders)) is not None:
         with suppress(OSError, ValueError):
-            found["memory_bytes"] = memory.used_bytes()
+            values["memory_bytes"] = memory.used_bytes()
     if (pids := _folder(folders, "pids")) is not None:
-        found["pids"] = number_in(pids / "pids.current")
+        values["pids"] = number_in(pids / "pids.current")
         # Under systemd, crun puts the processes into a group below the container's own.
         members = (_text(pids / "cgroup.procs") or _text(pids / "container/cgroup.procs")).split()
-        found |= _open_files(dict.fromkeys((pid, *map(int, members))), proc)
-    return final_gauges(folders).model_copy(update=found)
+        values |= _open_files(dict.fromkeys((pid, *map(int, members))), proc)
+    return final_gauges(folders).model_copy(update=values)
 
 
 def session_gauges(leader: int) -> TaskGauges:
-    """Of plain processes, which have no control group of their own."""
-    members = [each for each in processes({leader}) if not each.is_dead]
+    """Sum the resource metrics of a process session, for tasks that have no cgroup."""
+    members = [process for process in processes({leader}) if not process.is_dead]
     if not members:
         return TaskGauges()
-    memory_bytes = sum(each.memory_pages for each in members) * os.sysconf("SC_PAGE_SIZE")
-    files = _open_files((each.pid for each in members), PROC)
+    memory_bytes = sum(process.memory_pages for process in members) * os.sysconf("SC_PAGE_SIZE")
+    files = _open_files((process.pid for process in members), PROC)
     return TaskGauges(memory_bytes=memory_bytes, pids=len(members)).model_copy(update=files)
 
 
 def listening_ports(pid: int) -> tuple[str, ...]:
-    """In the network of that process. It may take the kernel 20 ms (see `listeners`)."""
-    found = []
+    """List the listening TCP addresses in a process's network namespace. May take 20 ms (see `listeners`)."""
+    addresses = []
     for table in ("tcp", "tcp6"):
         with suppress(OSError), (PROC / f"{pid}/net/{table}").open() as rows:
             for row in islice(rows, 1, ITEMS_MAX // 2):
@@ -92,8 +91,10 @@ def listening_ports(pid: int) -> tuple[str, ...]:
                 packed = b"".join(
                     int(host[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(host), 8)
                 )
-                found.append(str(Address(str(ip_address(packed)), int(port, 16))))
-    return tuple(sorted({each for each in found if not each.startswith("127.0.0.11:")}))  # the agent's name server
+                addresses.append(str(Address(str(ip_address(packed)), int(port, 16))))
+    return tuple(
+        sorted({address for address in addresses if not address.startswith("127.0.0.11:")})
+    )  # the agent's DNS server
 
 
 def _open_files(pids: Iterable[int], proc: Path) -> dict[str, int]:
@@ -104,7 +105,7 @@ def _open_files(pids: Iterable[int], proc: Path) -> dict[str, int]:
                 counted.append((len(os.listdir(proc / f"{pid}/fd")), int(limit[1])))  # noqa: PTH208 - there may be many
     if not counted:
         return {}
-    used, allowed = max(counted, key=lambda each: each[0] / max(each[1], 1))
+    used, allowed = max(counted, key=lambda usage: usage[0] / max(usage[1], 1))
     return {"open_files": used, "open_files_limit": allowed}
 
 

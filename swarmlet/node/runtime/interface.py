@@ -1,13 +1,13 @@
-"""What a node needs from whatever runs its containers: one small asynchronous interface, three implementations.
+"""The asynchronous interface between a node and its container runtime.
 
-Rules that every implementation keeps (and the contract tests hold):
-- A container is made by `create`, started by `start`, and may be started again once it ended (same id, same
-  logs). It is never restarted by the engine itself: restarting is the node's decision.
-- `list` and `events` know only containers that carry this cluster's and this node's labels.
-- `events` begins with RESYNC and yields RESYNC again after any gap: whoever reads it lists then, and misses
-  nothing. Between two RESYNCs each start and each exit is told at least once.
-- An exit code is what a shell would show: 0–255, 128 + signal for one that a signal ended.
-- Every error is a `ContainerRuntimeError`; each call ends within a bounded time, but for the pull of an image.
+Every implementation follows these rules, which the contract tests check:
+
+- An exited container can be started again with the same id and logs. The engine never restarts it; the node does.
+- `list` and `events` cover only containers labelled with this cluster and node.
+- `events` yields RESYNC first and after any gap; the reader must then call `list`. Between two RESYNCs, every start and
+  exit is reported at least once.
+- Exit codes follow the shell convention: 0–255, with 128 + signal for a killed process.
+- Every error is a `ContainerRuntimeError`. Every call except an image pull finishes in bounded time.
 """
 
 from collections.abc import AsyncGenerator, Iterator, Mapping
@@ -38,51 +38,57 @@ HEALTH_LABEL = "io.swarmlet.image-health-check"
 NAME_SERVER_LABEL = "io.swarmlet.name-server"
 
 LOOPBACK = "127.0.0.1"
-"""Where what runs in its host's own network answers."""
+"""The address of containers on the host network."""
 
 LOG_BYTES_MAX = 10 * 1024 * 1024
-"""What a container's logs may take on disk before the oldest part is dropped."""
+"""Disk space for one container's logs before the oldest part is dropped."""
 
 LOG_LINE_CHARS_MAX = 64 * 1024
-"""A longer line is told in pieces."""
+"""Longer lines are split."""
 
 EXEC_OUTPUT_BYTES_MAX = 64 * 1024
-"""What `execute` keeps of a command's output (its beginning): probes and people need no more."""
+"""`execute` truncates a command's output to this size."""
 
 LAPSED = 75
-"""Exit code of an exclusive task's container when its lease has run out (EX_TEMPFAIL)."""
+"""Exit code of an exclusive task's container when its lease has expired (EX_TEMPFAIL)."""
 
 
 class ContainerState(StrEnum):
+    """The lifecycle state of a container."""
+
     CREATED = "created"
     RUNNING = "running"
     EXITED = "exited"
 
 
 class EventKind(StrEnum):
+    """The type of a container event."""
+
     STARTED = "started"
     EXITED = "exited"
     RESYNC = "resync"
-    """Events may have been missed: compare with `list`. Belongs to no container."""
+    """Events may have been missed, so call `list`. Not tied to a container."""
 
 
 class ContainerNetwork(Struct, frozen=True):
-    """What a node gives to containers that have networks of their own."""
+    """Network settings for containers that have their own network namespace."""
 
     name_server: str = ""
-    """Whom they ask for names; empty: those whom their host asks."""
+    """The DNS server's address. Empty means the host's resolvers."""
     subnet: str = ""
-    """The range of addresses that is this node's alone in the whole cluster; empty: the engine's own choice."""
+    """This node's container subnet, unique in the cluster. Empty lets the engine choose."""
     link_prefix: str = ""
-    """What their links' own addresses (MAC) begin with, by which the kernel knows them from their first packet on;
-    empty: the engine's own choice."""
+    """MAC address prefix that identifies the containers to the kernel from their first packet.
+
+    Empty lets the engine choose.
+    """
 
 
 ENGINES_CHOICE = ContainerNetwork()
 
 
 class ContainerSpec(Struct, frozen=True):
-    """One container to be made for one task. The runtime adds the identity labels itself."""
+    """Everything needed to create a task's container. The runtime adds the identity labels."""
 
     task: TaskId
     service: ServiceId
@@ -90,47 +96,50 @@ class ContainerSpec(Struct, frozen=True):
     """Unique on the node: `swarmlet-SERVICE-SLOT` or `swarmlet-SERVICE-TASK`."""
     template: TaskTemplate
     labels: Mapping[str, str] = field(default_factory=dict)
-    """Added to the template's."""
+    """Added to the template's labels."""
     environment: Mapping[str, str] = field(default_factory=dict)
-    """Added to the template's, and stronger."""
+    """Added to the template's environment, overriding it."""
     pod: str = ""
-    """Containers of one pod share one network, where the runtime gives containers networks of their own."""
+    """Containers in the same pod share a network namespace, if the runtime has namespaces."""
     devices: tuple[str, ...] = ()
-    """What it is given of the node's devices, as the same path inside, beside those of its template: paths, or CDI
-    names. Programs that share their host's devices anyhow are given nothing."""
+    """Host devices (paths or CDI names) added to the template's, at the same path. Plain processes ignore them."""
     image_check: HealthCheck | None = None
-    """Its image's own health check, where that counts. The engine makes none; it is kept with the container."""
+    """The image's HEALTHCHECK, if it applies. It is stored with the container; the engine does not run it."""
     network: ContainerNetwork = ENGINES_CHOICE
     predecessors: tuple[TaskId, ...] = ()
-    """Who had its place on this node before, the latest first: it goes on with the latest one's anonymous volumes."""
+    """Earlier tasks in this slot on this node, newest first. The newest one's anonymous volumes are reused."""
     files_dir: str = ""
-    """Where its sealed secrets and configs lie opened (`secret_files`); empty where it has none."""
+    """Directory with the task's decrypted secrets and configs (`secret_files`), or empty."""
 
 
 class Container(Struct, frozen=True):
+    """The observed state of a task's container."""
+
     id: ContainerId
     task: TaskId
     state: ContainerState
     exit_code: int | None
-    """Of its last run; None while it runs, never ran, or when nobody saw it end."""
+    """Exit code of the last run. None if it is running, never ran, or the exit was not observed."""
     started_at: float | None
-    """Wall time of the last start; None if it never was."""
+    """Unix time of the last start, or None if it never started."""
     endpoints: tuple[Endpoint, ...]
-    """One for each target port of its template, in their order, while it runs; empty otherwise."""
+    """One endpoint per target port of the template, in order. Empty unless running."""
     image: str
     address: str = ""
-    """Its own one, while it runs; empty where it has its host's."""
+    """The container's IP while it runs. Empty if it uses the host's."""
     devices: tuple[str, ...] = ()
-    """What its spec named."""
+    """The devices from its spec."""
     image_id: str = ""
-    """What that name stood for when it was made, where the runtime's images have ids: 12 digits, as engines show it."""
+    """The 12-digit id of the image it was created from, if the runtime has image ids."""
     image_check: HealthCheck | None = None
-    """Likewise."""
+    """The image's HEALTHCHECK when the container was created."""
     exit_reason: str = ""
-    """What is known of that run's end beside its exit code, as 'ran out of memory'."""
+    """Extra detail on the last exit, such as 'ran out of memory'."""
 
 
 class ContainerEvent(Struct, frozen=True):
+    """A container start or exit, or a request to resync."""
+
     container_id: ContainerId
     task: TaskId
     kind: EventKind
@@ -144,37 +153,43 @@ Stream = Literal["stdout", "stderr"]
 
 
 class LogLine(Struct, frozen=True):
+    """One line of a container's log."""
+
     at: float
-    """Wall time at which the line was written."""
+    """Unix time at which the line was written."""
     stream: Stream | Literal["gap"]
-    """`gap`: lines are missing before that time, and the text says why."""
+    """`gap` marks missing lines before this time; the text gives the reason."""
     text: str
-    """Without its line end."""
+    """The line without its newline."""
 
 
 class ImageCache(Struct, frozen=True):
+    """The images and volumes present on a node."""
+
     images: tuple[str, ...]
-    """By all their names."""
+    """All names of all images."""
     volumes: tuple[str, ...]
-    """Named ones, and paths of the host that tasks may have written to."""
+    """Named volumes, and host paths that tasks may have written to."""
 
 
 class ExecResult(Struct, frozen=True):
+    """The exit code and output of a command run in a container."""
+
     exit_code: int
     output: str
     """Standard output and error, mixed, at most `EXEC_OUTPUT_BYTES_MAX`."""
 
 
 class Used(Struct, frozen=True):
-    """What a container uses, all its processes together."""
+    """The total CPU and memory usage of a container's processes."""
 
     cpu_s: float
-    """Processor time since it was started; it may fall where a process left without its parent taking note."""
+    """CPU time since the start. It can decrease if a process exits without its parent reaping it."""
     memory_bytes: int
 
 
 class EndedProcess(Struct, frozen=True):
-    """A container's first process, which had this pid between these monotonic times."""
+    """A container's exited main process, and the monotonic time span in which it had this pid."""
 
     pid: int
     seen_at: float
@@ -182,51 +197,51 @@ class EndedProcess(Struct, frozen=True):
 
 
 class RunVitals(Struct, frozen=True):
-    """Of a container's present run, or of its last one until it is started again."""
+    """Diagnostic data on a container's current run, or on its last run until it restarts."""
 
     started_at: float | None = None
     finished_at: float | None = None
     command: tuple[str, ...] = ()
     environment: tuple[str, ...] = ()
-    """`NAME=value`, in clear: only for taking the values out of what is quoted."""
+    """Plaintext `NAME=value` entries, used only to redact the values from quoted output."""
     gauges: TaskGauges = field(default_factory=TaskGauges)
     paths: Mapping[str, str] = field(default_factory=dict)
-    """By `/` and the targets of its mounts: a path of the host on the same disk."""
+    """For `/` and each mount target, a host path on the same disk."""
     pid: int = 0
-    """Of its first process, while that runs in namespaces of its own and this host sees it."""
+    """The main process's pid, if it is running in its own namespaces and is visible from this host."""
     ended: EndedProcess | None = None
-    """Where the agent saw it run and end."""
+    """Set if the agent saw the process both run and exit."""
 
 
 LACKS = ("broken pipe", "too many open files", "cannot allocate memory", "no space left on device")
 
 
 class ContainerRuntimeError(SwarmletError):
-    """Something that the runtime could not do."""
+    """Base class of container runtime errors."""
 
 
 class RuntimeUnavailable(ContainerRuntimeError):
-    """The engine can't be reached or did not answer in time: nothing is known of the containers now."""
+    """The engine is unreachable or timed out, so the state of its containers is unknown."""
 
     def __init__(self, runtime: str, message: str) -> None:
         super().__init__(f"{runtime} can't be reached: {message}")
 
 
 class HostLacks(RuntimeUnavailable):
-    """Descriptors, space on a disk, memory: the engine did nothing, and nobody's container is at fault."""
+    """The host is out of file descriptors, disk space or memory. No container is at fault."""
 
     def __init__(self, message: str) -> None:
         ContainerRuntimeError.__init__(self, f"this node lacks what that takes: {message}")
 
 
 def check_lacks(message: str) -> None:
-    """Raises `HostLacks` where these words say so, and it is nobody's command or container."""
+    """Raise `HostLacks` if an engine error message indicates that a host resource is exhausted."""
     if any(lack in message.lower() for lack in LACKS):
         raise HostLacks(message)
 
 
 class ImageUnavailable(ContainerRuntimeError):
-    """The image is not here and can't be had; `message` is the engine's own words."""
+    """The image is not present and cannot be pulled. `message` comes from the engine."""
 
     def __init__(self, image: str, message: str) -> None:
         super().__init__(f"image {image} can't be had: {message}")
@@ -235,14 +250,16 @@ class ImageUnavailable(ContainerRuntimeError):
 
 
 class ImageUnknown(ImageUnavailable):
-    """Its registry answers that it has no such image."""
+    """The registry reports that the image does not exist."""
 
 
 class ContainerFailed(ContainerRuntimeError):
-    """The engine refused to create, start, stop or look into a container, in its own words."""
+    """The engine refused to create, start, stop or inspect a container."""
 
 
 class NetworkCut(ContainerRuntimeError):
+    """The engine's firewall rules for outbound container traffic are missing and cannot be restored."""
+
     def __init__(self, runtime: str, why: str) -> None:
         super().__init__(
             "somebody removed the firewall rules by which containers here reach other hosts, and "
@@ -251,91 +268,100 @@ class NetworkCut(ContainerRuntimeError):
 
 
 class ExecTimedOut(ContainerFailed):
+    """A command run in a container exceeded its timeout."""
+
     def __init__(self, argv: tuple[str, ...], timeout_s: float) -> None:
         super().__init__(f"{' '.join(argv)} did not end within {timeout_s:g} s")
 
 
 class NoSuchContainer(ContainerRuntimeError):
+    """The container does not exist."""
+
     def __init__(self, container_id: ContainerId) -> None:
         super().__init__(f"there is no container {container_id[:12]}")
 
 
 class Runtime(Protocol):
+    """The operations that a node needs from a container runtime."""
+
     name: str
-    """What `NodeFacts.runtime` says: `podman` or `process`."""
+    """The value of `NodeFacts.runtime`: `podman` or `process`."""
 
     async def ping(self) -> None:
-        """Return as soon as the engine answers, however busy it is. Raises `RuntimeUnavailable`."""
+        """Check that the engine responds, without queueing behind other calls. Raises `RuntimeUnavailable`."""
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
-        """Return when the image is here, fetched as the policy says. Raises `ImageUnavailable`.
+        """Pull an image if the policy requires it, and return its registry digest ("" if not pulled).
 
-        `ImageUnknown` where the registry was asked and has no such image: another attempt would do no better.
-
-        The answer is the digest by which its registry gives exactly this one; empty where none was asked.
+        Raises:
+            ImageUnknown: If the registry has no such image, so retrying is pointless.
+            ImageUnavailable: For any other failure.
         """
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
-        """Return when the image is here and this host has verified its signature. Raises `ImageUnavailable`."""
+        """Ensure that the image is present and its signature verified on this host. Raises `ImageUnavailable`."""
 
     async def image_check(self, image: str) -> HealthCheck | None:
-        """The HEALTHCHECK of an image that is here, where it has one."""
+        """Return the HEALTHCHECK of a local image, if it has one."""
 
     async def create(self, spec: ContainerSpec) -> ContainerId:
-        """Make a container, without starting it. Raises `ContainerFailed` when its name is taken."""
+        """Create a container without starting it. Raises `ContainerFailed` if its name is taken."""
 
     async def start(self, container_id: ContainerId) -> None:
-        """Start one that was created or has ended; nothing to do for one that runs."""
+        """Start a created or exited container. Does nothing if it is running."""
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
-        """Its stop signal (SIGTERM unless it has another), then SIGKILL after the grace period, at once without one.
+        """Stop a container and wait for it to exit. Does nothing if it has exited.
 
-        Returns when it ended. One that ended is left alone.
+        Sends its stop signal (SIGTERM by default), then SIGKILL after `grace_s`, or immediately if that is 0.
         """
 
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
-        """To its first process. One that has ended is left alone."""
+        """Send a signal to a container's main process. Does nothing if it has exited."""
 
     async def remove(self, container_id: ContainerId) -> None:
-        """Remove it and its logs and anonymous volumes, killed first if it runs; one that is gone is no error."""
+        """Kill and remove a container with its logs and anonymous volumes. A missing container is not an error."""
 
     async def list(self) -> list[Container]:
-        """All containers of this cluster and node, in whatever state."""
+        """List all containers of this cluster and node, in any state."""
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
-        """Starts and exits as they happen, RESYNC first and after each gap. Never ends by itself, never raises."""
+        """Stream container starts and exits, with RESYNC first and after each gap. Never ends or raises by itself."""
 
     def logs(self, container_id: ContainerId, tail: int | None, follow: bool) -> AsyncGenerator[LogLine, None]:
-        """The last `tail` lines (None: all that is kept), then new ones if `follow`, until the container ends."""
+        """Stream the last `tail` log lines (None for all), then, with `follow`, new lines until the container exits."""
 
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
         """Run a command inside a running container. Raises `ExecTimedOut` after `timeout_s`."""
 
     async def listens(self, container_id: ContainerId, port: int) -> bool:
-        """Whether it is this container that has a port of its host; True where that can't be known."""
+        """Return whether this container is the one listening on a host port. True if that cannot be determined."""
 
     async def vitals(self, container_id: ContainerId) -> RunVitals:
-        """Without asking the engine, so that it delays no restart. Empty for a container that is not known."""
+        """Return diagnostic data for a container, empty if it is unknown.
+
+        This does not call the engine, so it never delays a restart.
+        """
 
     async def usage(self) -> Mapping[TaskId, Used]:
-        """Of each running container, cheaply; one whose figures can't be read is left out."""
+        """Return the CPU and memory usage of each running container, omitting unreadable ones. Cheap to call."""
 
     async def image_cache(self) -> ImageCache:
-        """The images and volumes that are here, whoever brought them."""
+        """List all images and volumes on this host, including those not created by swarmlet."""
 
     async def mend_network(self) -> bool:
-        """Put back the rules by which containers reach others, where somebody removed them. Whether that was so.
+        """Restore the engine's firewall rules if they were removed, and return whether they were.
 
-        Raises `NetworkCut` where they can't be put back.
+        Raises `NetworkCut` if they cannot be restored.
         """
 
     async def close(self) -> None:
-        """Let go of the engine. Containers keep running; streams that are still read end."""
+        """Disconnect from the engine and end open streams. Containers keep running."""
 
 
 @contextmanager
 def faults_logged(event: str) -> Iterator[None]:
-    """For who asks again anyhow: what a runtime can't do now, and its defects, stop nothing else."""
+    """Log and suppress any exception, for periodic work that will be retried anyway."""
     try:
         yield
     except ContainerRuntimeError as error:
@@ -345,7 +371,7 @@ def faults_logged(event: str) -> Iterator[None]:
 
 
 def identity_labels(cluster: str, node: NodeId, spec: ContainerSpec) -> dict[str, str]:
-    """All labels of a container: the template's, the spec's, and those by which the node knows its own."""
+    """Return a container's labels: the template's, the spec's, and those that identify its task and node."""
     return {
         **spec.template.labels,
         **spec.labels,
@@ -353,18 +379,19 @@ def identity_labels(cluster: str, node: NodeId, spec: ContainerSpec) -> dict[str
         NODE_LABEL: node,
         TASK_LABEL: spec.task,
         SERVICE_LABEL: spec.service,
-        # Also where they are empty, or a service or its image could write them.
+        # Set even when empty, so that a service or image cannot forge them.
         DEVICES_LABEL: ",".join(spec.devices),
         HEALTH_LABEL: spec.image_check.model_dump_json(exclude_defaults=True) if spec.image_check else "",
     }
 
 
 def devices_in(labels: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the device names recorded in a container's labels."""
     return tuple(name for name in labels.get(DEVICES_LABEL, "").split(",") if name)
 
 
 def image_check_in(labels: Mapping[str, str]) -> HealthCheck | None:
-    """Of the image that a container with these labels was made from; none where it was written in another way."""
+    """Return the image HEALTHCHECK recorded in a container's labels, or None if missing or invalid."""
     try:
         return HealthCheck.model_validate_json(labels[HEALTH_LABEL])
     except (KeyError, ValueError):
@@ -372,8 +399,7 @@ def image_check_in(labels: Mapping[str, str]) -> HealthCheck | None:
 
 
 def target_ports(template: TaskTemplate) -> tuple[int, ...]:
-    """The ports that the container itself listens on, each once: declared, then probed, scraped and asked by the
-    ingress."""
+    """Return the distinct ports that a container listens on: declared, probe, metrics and ingress ports."""
     declared = [port.target for port in template.ports]
     checks = (template.health_check, template.readiness)
     declared += [check.probe.port for check in checks if check is not None and check.probe.kind != "command"]

@@ -1,8 +1,7 @@
-"""Where a node keeps the leases of its exclusive tasks: a file each, read by the guards that kill those without one.
+"""Lease files of exclusive tasks, read by the guards that kill a task whose lease has expired.
 
-`FOLDER/TASK/until` holds the boot's id and the time, in hundredths of a second since that boot, up to which the task
-may run: a lease means nothing after the host was started anew. Times are of the clock that goes on while a host sleeps.
-A file is replaced as a whole: a guard sees the old lease or the new one.
+`FOLDER/TASK/until` holds the boot id and the expiry in hundredths of a second since boot, so a reboot invalidates the
+lease. The clock includes time spent suspended. Files are replaced atomically.
 """
 
 import os
@@ -16,16 +15,16 @@ from swarmlet.model.ids import TaskId
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 UNTIL = "until"
 LEASES_DIR = "leases"
-"""In a node's state directory."""
+"""Subdirectory of the node's state directory."""
 
 
 def boot_clock_s() -> float:
-    """Seconds since the host's boot, those in which it slept included: what guards read from /proc/uptime."""
+    """Return the seconds since boot, including suspend. Guards read the same clock from /proc/uptime."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def replace_file(path: Path, content: bytes, mode: int) -> None:
-    """As a whole, for containers that read it meanwhile; not synced: what a power cut spoils is written anew."""
+    """Replace a file atomically if its content differs. There is no fsync: it is rewritten after a power cut."""
     if path.exists() and path.read_bytes() == content:
         return
     new = path.with_name(f"{path.name}.new")
@@ -35,43 +34,48 @@ def replace_file(path: Path, content: bytes, mode: int) -> None:
 
 
 class TaskFolders:
-    """A folder for each task, in one of the node's. All methods block for a moment."""
+    """A directory with one subdirectory per task. All methods block briefly."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def folder_of(self, task: TaskId) -> Path:
+        """Return the path of a task's directory."""
         return self._folder / task
 
     def beside(self, tasks: Collection[TaskId]) -> set[TaskId]:
-        """Others than these that have one."""
+        """Return the tasks that have a directory but are not in `tasks`."""
         try:
-            found = os.listdir(self._folder)  # noqa: PTH208  (names are wanted, not paths)
+            names = os.listdir(self._folder)  # noqa: PTH208  (names are wanted, not paths)
         except FileNotFoundError:
             return set()
-        return {TaskId(name) for name in found} - set(tasks)
+        return {TaskId(name) for name in names} - set(tasks)
 
     def keep_only(self, tasks: Collection[TaskId]) -> None:
+        """Delete the directories of all tasks that are not in `tasks`."""
         for task in self.beside(tasks):
             shutil.rmtree(self.folder_of(task), ignore_errors=True)
 
 
 class LeaseFiles(TaskFolders):
+    """The on-disk leases of this node's exclusive tasks."""
+
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         self._boot_id = BOOT_ID.read_text().strip()
 
     def prepare(self, task: TaskId) -> None:
-        """Its folder, which a container is given before the first lease is there."""
+        """Create a task's lease directory, which is mounted before the first lease is granted."""
         self.folder_of(task).mkdir(parents=True, exist_ok=True)
         self.folder_of(task).chmod(0o755)  # the guard runs as the container's user
 
     def write(self, task: TaskId, until_s: float) -> None:
+        """Store a task's lease expiry, in seconds since boot."""
         self.prepare(task)
         replace_file(self.folder_of(task) / UNTIL, f"{self._boot_id} {int(until_s * 100)}\n".encode(), 0o644)
 
     def read(self, task: TaskId) -> float:
-        """Until when it may run; 0 if it has no lease of this boot."""
+        """Return a task's lease expiry in seconds since boot, or 0 if it has no lease from this boot."""
         try:
             boot_id, until = (self.folder_of(task) / UNTIL).read_text().split()
         except (OSError, ValueError):
@@ -79,5 +83,5 @@ class LeaseFiles(TaskFolders):
         return int(until) / 100 if boot_id == self._boot_id and until.isdecimal() else 0.0
 
     def all(self) -> dict[TaskId, float]:
-        """What an earlier agent left, as long as it is of this boot."""
+        """Return the expiry of every lease stored since this boot."""
         return {task: until for task in self.beside(()) if (until := self.read(task))}

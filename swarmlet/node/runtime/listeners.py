@@ -1,10 +1,10 @@
-"""Who listens on this host: which TCP ports are taken, and whether it is a certain container that has one.
+"""Find this host's listening TCP sockets and the processes that own them.
 
-The port of a container in its host's own network may still belong to the container before it, to a program of the host,
-or to this cluster's own proxy, and each would let a probe succeed.
+A host-network container's port may still belong to its predecessor, to a host program or to the cluster's proxy, and
+any of them would make a probe succeed.
 
-The kernel is asked for listeners alone (sock_diag(7)). Its tables in /proc (proc_pid_net(5)) serve where it is built
-without that: to show them it walks through the room of all connections, which takes 20 ms on a host of 24 GiB.
+sock_diag(7) is preferred because it returns only listeners. The fallback, /proc/net/tcp (proc_pid_net(5)), walks the
+whole connection hash table, which takes 20 ms on a host with 24 GiB.
 """
 
 import socket
@@ -23,16 +23,18 @@ TCP_LISTEN = 10
 
 
 class ListeningSocket(NamedTuple):
+    """The port and inode of a listening TCP socket."""
+
     port: int
     inode: int
 
 
 def listening_sockets() -> list[ListeningSocket]:
-    """Blocks. Where the kernel tells it in neither way, none is known."""
+    """List this host's listening TCP sockets, or none if the kernel does not expose them. Blocks."""
     with suppress(OSError, NetlinkError):
         # `DiagSocket` reports a kernel without sock_diag as one without listeners.
-        if found := [*asked_of_the_kernel(socket.AF_INET), *asked_of_the_kernel(socket.AF_INET6)]:
-            return found
+        if sockets := [*asked_of_the_kernel(socket.AF_INET), *asked_of_the_kernel(socket.AF_INET6)]:
+            return sockets
     return list(read_from(TABLES))
 
 
@@ -48,7 +50,7 @@ def asked_of_the_kernel(family: int) -> list[ListeningSocket]:
 
 
 def read_from(tables: Iterable[Path]) -> Iterator[ListeningSocket]:
-    """Listeners come first in each table."""
+    """Yield the listening sockets in /proc/net/tcp-style tables, where they come first."""
     for table in tables:
         with suppress(FileNotFoundError), table.open() as lines:
             next(lines, None)
@@ -60,7 +62,7 @@ def read_from(tables: Iterable[Path]) -> Iterator[ListeningSocket]:
 
 
 def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
-    """True also where that can't be known: its processes or its sockets can't be seen from here. Blocks."""
+    """Return whether a matching process listens on `port`; True if that cannot be determined. Blocks."""
     sockets = {f"socket:[{inode}]" for taken, inode in listening_sockets() if taken == port}
     seen = False
     for process in processes():
@@ -73,9 +75,9 @@ def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
 
 
 def free_ports(targets: Iterable[int]) -> dict[int, int]:
-    """A different free port on the loopback address for each target port.
+    """Map each target port to a distinct free loopback port.
 
-    Another process may take it before the task does: that one fails then, and is started again.
+    Another process may take a port first, in which case the task fails and is restarted.
     """
     with ExitStack() as held:
         return {target: held.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for target in targets}

@@ -1,12 +1,11 @@
-"""Reads a task's log file, also while conmon or a supervisor writes and rotates it. Decision record 0187.
+"""Read a task's log file while conmon or a supervisor writes and rotates it.
 
-Rules:
-- Both writers rotate by putting a new file at the path. A reader finishes the old file by its descriptor first.
-- Where lines were rotated away before they were read, a line of the stream `gap` stands in their place.
-- A reader that does not follow stops where the file ended: a task may write faster than anybody reads.
-- A reader holds one block in memory. For a tail it counts lines backwards from the end, and parses only those.
+- Both writers rotate by putting a new file at the path. A reader first finishes the old file through its descriptor.
+- Lines lost to rotation are replaced by one line on the `gap` stream.
+- Without `follow`, reading stops at the file's initial end, since a task may write faster than it can be read.
+- A reader holds one block in memory. For a tail it counts lines backwards and parses only those.
 
-Formats: `TIME o|e TEXT` (`process.supervisor`); `TIME stdout|stderr F|P TEXT` (Kubernetes' CRI, which conmon writes).
+Formats: `TIME o|e TEXT` (`process.supervisor`); `TIME stdout|stderr F|P TEXT` (Kubernetes CRI, written by conmon).
 """
 
 import asyncio
@@ -25,28 +24,28 @@ from typing import BinaryIO
 from swarmlet.node.runtime.interface import LOG_LINE_CHARS_MAX, ContainerFailed, LogLine, Stream
 
 POLL_S = 0.1
-"""How late a followed line may be: there is no file notification in the standard library."""
+"""Polling interval when following; the standard library has no file notifications."""
 READ_BYTES = 128 * 1024
 FILE_TICK_S = time.clock_getres(5)  # CLOCK_REALTIME_COARSE
-"""The times of files are up to one tick of the kernel behind the clock."""
+"""File timestamps lag the clock by up to one kernel tick."""
 ROTATED = "earlier lines are missing: the log reached its size limit and was rotated"
 
 _RECORD = re.compile(rb"(?:(\d+\.\d+) ([oe])|(\S+) std([oe])(?:ut|rr) ([FP])) (.*)", re.DOTALL)
 _PARTIAL = re.compile(rb"\S+ std(out|err) P ")
 _AT_EMPTY_PATH, _STATX_BTIME = 0x1000, 0x800
 _STATX = struct.Struct("=I76xqI164x")
-"""Of statx(2): the mask, and the time of birth."""
+"""The mask and birth time in a statx(2) result."""
 _LIBC = ctypes.CDLL(None)
 
 
 async def read_lines(
     path: Path, tail: int | None, follow: bool, running: Callable[[], bool]
 ) -> AsyncGenerator[LogLine, None]:
-    """All that is kept or the last `tail` lines, then what comes while the container runs."""
+    """Yield all log lines or the last `tail`, then, with `follow`, new lines while the container runs."""
     parser = _LineParser()
     batches = _batches(path, tail, follow, parser)
     while True:
-        # Asked before reading: what was written before the end is read after it.
+        # Check before reading, so that output written just before the exit is still read.
         is_last_round = not follow or not running()
         try:
             while lines := await asyncio.to_thread(next, batches):
@@ -62,22 +61,22 @@ async def read_lines(
 
 
 class _LineParser:
-    """Joins the parts of lines. A line has the time of its last part, so that times rise across both streams."""
+    """Parser that joins partial records. A line takes its last part's timestamp, so timestamps stay ordered."""
 
     def __init__(self) -> None:
         self._parts: dict[Stream, bytes] = {}
         self._at = 0.0
 
     def parse(self, records: list[bytes]) -> Iterator[LogLine]:
-        for found in filter(None, map(_RECORD.match, records)):
+        for fields in filter(None, map(_RECORD.match, records)):
             try:
-                at = float(found[1]) if found[1] else datetime.fromisoformat(found[3].decode()).timestamp()
+                at = float(fields[1]) if fields[1] else datetime.fromisoformat(fields[3].decode()).timestamp()
             except ValueError:
                 continue  # torn by a full disk
-            stream: Stream = "stdout" if (found[2] or found[4]) == b"o" else "stderr"
-            text = self._parts.pop(stream, b"") + found[6]
+            stream: Stream = "stdout" if (fields[2] or fields[4]) == b"o" else "stderr"
+            text = self._parts.pop(stream, b"") + fields[6]
             self._at = at
-            if found[5] == b"P" and len(text) <= LOG_LINE_CHARS_MAX:
+            if fields[5] == b"P" and len(text) <= LOG_LINE_CHARS_MAX:
                 self._parts[stream] = text
             else:
                 yield LogLine(at, stream, text.decode(errors="replace"))
@@ -87,8 +86,8 @@ class _LineParser:
 
 
 def _batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) -> Iterator[list[LogLine]]:
-    """Never ends. An empty one: there are no more lines now."""
-    older = path.with_name(path.name + ".1")  # only a supervisor keeps one
+    """Yield batches of lines forever. An empty batch means that nothing more is available now."""
+    older = path.with_name(path.name + ".1")  # only the process supervisor keeps a rotated file
     left: os.stat_result | None = None
     while True:
         with ExitStack() as stack:
@@ -111,19 +110,19 @@ def _batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) ->
 
 
 def _unread(paths: tuple[Path, Path], left: os.stat_result | None, stack: ExitStack) -> list[BinaryIO]:
-    """Oldest first. `left`: the file that was read last."""
+    """Open the unread log files, oldest first. `left` is the last file read."""
     files: dict[int, BinaryIO] = {}
-    for path in reversed(paths):  # in this order a rotation in between shows one file twice, and hides none
+    for path in reversed(paths):  # in this order a concurrent rotation can show a file twice but never hides one
         with suppress(FileNotFoundError):
             file = stack.enter_context(path.open("rb"))
-            found = os.fstat(file.fileno())
-            if left is None or not left.st_nlink or found.st_ino != left.st_ino:
-                files[found.st_ino] = file
+            file_stat = os.fstat(file.fileno())
+            if left is None or not left.st_nlink or file_stat.st_ino != left.st_ino:
+                files[file_stat.st_ino] = file
     return list(reversed(files.values()))
 
 
 def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
-    """Puts the files before their last so many lines. False: they have fewer."""
+    """Position the files before their last `lines` lines. Return False if they have fewer."""
     is_last = True
     for file in reversed(files):
         start = 0
@@ -139,7 +138,7 @@ def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
 
 
 def _backwards(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
-    """Each whole record, and where it ends."""
+    """Yield each complete record with its end offset, last record first."""
     at = size = os.fstat(file.fileno()).st_size
     end, rest = size + 1, b""
     while at:
@@ -155,12 +154,12 @@ def _backwards(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
 def _until_rotated(path: Path, file: BinaryIO, end: float, parser: _LineParser) -> Iterator[list[LogLine]]:
     unfinished = b""
     while file.tell() < end:
-        # Asked before reading: what was written before is read after it.
+        # Check before reading, so that output written just before the rotation is still read.
         has_successor = _has_successor(path, file)
         data = file.read(READ_BYTES)
         *records, unfinished = (unfinished + data).split(b"\n")
-        if found := list(parser.parse(records)):
-            yield found
+        if lines := list(parser.parse(records)):
+            yield lines
         elif not data:
             if has_successor:
                 return
@@ -175,25 +174,27 @@ def _has_successor(path: Path, file: BinaryIO) -> bool:
 
 
 def _follows_gap(file: BinaryIO, first: LogLine, left: os.stat_result | None, files: int) -> bool:
-    """Whether a rotation has dropped unread lines before this file. `files`: how many are unread."""
+    """Return whether rotation dropped unread lines before this file. `files` is the number of unread files."""
     born_ns = _born_ns(file)
     if born_ns is None:
         return False
     if left is not None and files > 1:
         return (
             os.fstat(file.fileno()).st_mtime_ns > left.st_ctime_ns
-        )  # its direct successor was full when it was dropped
+        )  # the direct successor was already full when the last file was dropped
     if left is not None:
-        return not left.st_nlink and born_ns > left.st_ctime_ns  # its direct successor was made before it replaced it
-    # A rotation makes a file for a line that is waiting. conmon makes the very first one long before the program runs.
+        # a direct successor is created before it replaces the last file
+        return not left.st_nlink and born_ns > left.st_ctime_ns
+    # Rotation creates a file for a line that is already waiting, whereas conmon creates the first file long before any
+    # output.
     is_conmons = b"T" in os.pread(file.fileno(), 11, 0)
     return (is_conmons or files > 1) and first.at <= born_ns / 1e9 + FILE_TICK_S
 
 
 def _born_ns(file: BinaryIO) -> int | None:
-    """None where the file system or the C library does not tell."""
-    answer, statx = ctypes.create_string_buffer(_STATX.size), getattr(_LIBC, "statx", None)
-    if statx is None or statx(file.fileno(), b"", _AT_EMPTY_PATH, _STATX_BTIME, answer):
+    """Return a file's creation time, or None if the file system or C library does not provide it."""
+    buffer, statx = ctypes.create_string_buffer(_STATX.size), getattr(_LIBC, "statx", None)
+    if statx is None or statx(file.fileno(), b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return None
-    mask, seconds, nanoseconds = _STATX.unpack(answer.raw)
+    mask, seconds, nanoseconds = _STATX.unpack(buffer.raw)
     return int(seconds * 10**9 + nanoseconds) if mask & _STATX_BTIME else None

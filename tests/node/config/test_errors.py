@@ -30,7 +30,7 @@ def test_a_key_like_no_other_lists_what_is_known() -> None:
 
 def test_a_missing_key_says_what_it_is_for_and_how_to_write_it() -> None:
     assert str(the_error_of('name = "a"\n')).startswith(
-        f"{FILE}: address: is missing: Where this node and its peers talk"
+        f"{FILE}: address: is missing: The local IP address and port for peer traffic"
     )
     assert 'as in address = "10.77.0.1:8421"' in the_error_of('name = "a"\n').message
 

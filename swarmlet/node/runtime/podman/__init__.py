@@ -1,1 +1,1 @@
-"""Containers by a Podman engine (4.3 or later), over its socket."""
+"""Container runtime backed by the API socket of Podman 4.3 or later."""

@@ -1,10 +1,10 @@
-"""Keeps an image from giving orders to the OCI runtime, which runs as the host's root.
+"""Prevent an image's annotations from controlling the OCI runtime, which runs as root on the host.
 
-Podman 4 copies the annotations of an image's manifest to its containers. By some of them crun loads a library or
-another seccomp filter, and runc sets properties of a systemd unit (CVE-2024-3154). Policies see only the Compose file.
+Podman 4 copies manifest annotations to containers. Some make crun load a library or a different seccomp filter, or make
+runc set systemd unit properties (CVE-2024-3154). Admission policies see only the Compose file.
 
-So a container starts only if its service or the engine wrote each such annotation. The container is inspected and not
-its image, since a tag can move in between. A label says what the service wrote.
+A container therefore starts only if each such annotation comes from its service or the engine. A label records the
+service's annotations. The container is inspected rather than the image, since a tag can move in between.
 """
 
 import json
@@ -30,6 +30,7 @@ OF_THE_ENGINE = (
 
 
 def declared_label(template: TaskTemplate) -> dict[str, str]:
+    """Return the label that lists the annotations declared by the service."""
     return {DECLARED_LABEL: json.dumps(sorted(template.options.annotations))}
 
 

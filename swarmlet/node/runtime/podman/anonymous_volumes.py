@@ -1,9 +1,8 @@
-"""Anonymous volumes (`volumes: [/data]`, an image's VOLUME) pass from a task to the next one in its place, as
-`docker compose up` hands them on.
+"""Pass anonymous volumes on to the next task in the same slot, as `docker compose up` does.
 
-Rules:
-- They are those of the latest container before it, and only if that one has ended: no two write to the same.
-- They stay what they are to the engine, and go with the last container that has them.
+- Anonymous volumes come from `volumes: [/data]` or an image's VOLUME.
+- They are taken from the newest previous container, and only if it has exited, so two never write to one volume.
+- They stay anonymous in the engine and are removed with the last container that uses them.
 """
 
 import re
@@ -16,23 +15,23 @@ from swarmlet.node.runtime.podman import images
 from swarmlet.node.runtime.podman.engine import Engine
 
 _ANONYMOUS = re.compile(r"[0-9a-f]{64}")
-"""What the engine calls them."""
+"""The form of the engine's names for anonymous volumes."""
 
 
 async def handed_on(engine: Engine, predecessor: ContainerId, template: TaskTemplate) -> dict[str, dict[str, Any]]:
-    """By their places in the new container, as the engine takes them. Raises `EngineRefused`."""
+    """Return the engine's specs for the volumes inherited from `predecessor`, by target. Raises `EngineRefused`."""
     try:
         mounted = (await engine.inspect_container(predecessor)).mounts
     except NoSuchContainer:
         return {}
-    found = {each.destination: each.name for each in mounted if _ANONYMOUS.fullmatch(each.name)}
-    if not found:
+    anonymous = {mount.destination: mount.name for mount in mounted if _ANONYMOUS.fullmatch(mount.name)}
+    if not anonymous:
         return {}
-    of_image = {normpath(target) for target in (await images.details(engine, template.image)).volumes}
-    declared = {each.target for each in template.mounts if each.kind is MountKind.VOLUME and not each.source}
-    wanted = declared | (of_image - {each.target for each in template.mounts})
+    image_volumes = {normpath(target) for target in (await images.details(engine, template.image)).volumes}
+    declared = {mount.target for mount in template.mounts if mount.kind is MountKind.VOLUME and not mount.source}
+    wanted = declared | (image_volumes - {mount.target for mount in template.mounts})
     return {
         target: {"Name": name, "Dest": target, "Options": ["rw"], "IsAnonymous": True}
-        for target, name in found.items()
+        for target, name in anonymous.items()
         if target in wanted
     }

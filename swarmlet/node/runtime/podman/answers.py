@@ -1,13 +1,11 @@
-"""What the engine answers: read in this one place, typed, and tolerant of what is new.
+"""Typed models of Podman's API responses, tolerant of new fields.
 
-Rules:
-- Only what is used is declared. Other fields are passed over, and null (as Go writes an empty list or map) is absence.
-- An answer that lacks what nothing can do without raises `UnclearAnswer`: that costs the task whose call it was a clear
-  message.
-- Versions differ in form, not in sense: a stop signal is a number (4.x) or a name (5.x).
+- Only fields in use are declared. Others are ignored, and null (Go's empty list or map) counts as absent.
+- A response without a required field raises `UnclearAnswer`, which fails only the calling task.
+- Versions differ in representation: a stop signal is a number in 4.x and a name in 5.x.
 
-Sources: Podman's API reference (docs.podman.io, libpod) for 4.3, 4.9 and 5.4. Tests run the first and the last;
-answers of 4.9 are under `tests/node/runtime/data`.
+Sources: Podman's API reference (docs.podman.io, libpod) for 4.3, 4.9 and 5.4. Tests run against 4.3 and 5.4; recorded
+responses from 4.9 are in `tests/node/runtime/data`.
 """
 
 import signal
@@ -36,7 +34,7 @@ _NEVER_YEAR = 1
 
 
 class UnclearAnswer(ContainerFailed):
-    """`field`: what is missing or of another form than in the versions that are known."""
+    """A Podman response lacks a required field or has an unexpected form."""
 
     def __init__(self, field: str, reason: str) -> None:
         known = f"known are those of {', '.join(TRIED)}"
@@ -44,10 +42,10 @@ class UnclearAnswer(ContainerFailed):
 
 
 def wall_time(written: object) -> float | None:
-    """None for Go's zero time, and for what is no time."""
+    """Parse a Podman timestamp as Unix time. Return None for Go's zero time or an invalid value."""
     try:
-        moment = datetime.fromisoformat(str(written))
-        return None if moment.year == _NEVER_YEAR else moment.timestamp()
+        parsed = datetime.fromisoformat(str(written))
+        return None if parsed.year == _NEVER_YEAR else parsed.timestamp()
     except (ValueError, OverflowError):
         return None
 
@@ -59,10 +57,12 @@ StopSignal = Annotated[int, BeforeValidator(lambda word: signal_number(str(word)
 def _without_nulls(value: object) -> object:
     if not isinstance(value, dict):
         return value
-    return {key: _without_nulls(each) for key, each in value.items() if each is not None}
+    return {key: _without_nulls(item) for key, item in value.items() if item is not None}
 
 
 class EngineAnswer(BaseModel):
+    """Base class of Podman API response models."""
+
     model_config = ConfigDict(alias_generator=to_pascal, frozen=True, extra="ignore", populate_by_name=True)
 
     @model_validator(mode="before")
@@ -75,7 +75,7 @@ AnswerT = TypeVar("AnswerT", bound=EngineAnswer)
 
 
 def read(shape: type[AnswerT], body: bytes) -> AnswerT:
-    """Raises `UnclearAnswer`."""
+    """Parse a JSON response body as the given model. Raises `UnclearAnswer`."""
     try:
         return shape.model_validate_json(body)
     except ValidationError as error:
@@ -96,7 +96,7 @@ def _unclear(error: ValidationError) -> UnclearAnswer:
 
 
 class ContainerRun(EngineAnswer):
-    """Where a container is in its present run, or how the last one ended."""
+    """The state of a container's current or last run."""
 
     status: str
     pid: int = 0
@@ -112,25 +112,27 @@ class _Network(EngineAnswer):
 
 
 class Row(EngineAnswer):
-    """One container in a list."""
+    """One entry in Podman's container list."""
 
     id: str
     labels: Mapping[str, str] = {}
     state: str = ""
     started_at: Annotated[int, BeforeValidator(lambda at: at if isinstance(at, int) else 0)] = 0
-    """In whole seconds; only compared with what an inspection said."""
+    """In whole seconds; only used for comparison with an inspection."""
     image: str = ""
     image_id: str = Field("", alias="ImageID")
 
 
 class _Mount(EngineAnswer):
     name: str = ""
-    """Of a volume."""
+    """The volume's name, for volume mounts."""
     source: str = ""
     destination: str = ""
 
 
 class Inspection(EngineAnswer):
+    """The result of inspecting a container."""
+
     id: str
     state: ContainerRun
     mounts: Sequence[_Mount] = ()
@@ -151,12 +153,16 @@ class Inspection(EngineAnswer):
 
     @property
     def command(self) -> tuple[str, ...]:
-        """Without the engine's init. Of a command without arguments, the engine repeats the program as one."""
+        """The container's command line without the engine's init.
+
+        For a command without arguments, Podman repeats the program as an argument.
+        """
         if self.path.endswith("init") and list(self.args[:1]) == ["--"]:
             return tuple(self.args[1:])
         return tuple(self.args) if not self.path or list(self.args) == [self.path] else (self.path, *self.args)
 
     def row(self) -> Row:
+        """Convert to a container list entry."""
         return Row(
             id=self.id,
             labels=self.labels,
@@ -168,33 +174,45 @@ class Inspection(EngineAnswer):
 
 
 class Made(EngineAnswer):
+    """The response to a create request."""
+
     id: str
 
 
 class ExecEnded(EngineAnswer):
+    """The state of an exec session."""
+
     exit_code: int
     running: bool = False
     pid: int = 0
 
 
 class Image(EngineAnswer):
+    """One entry in Podman's image list."""
+
     names: Sequence[str] = ()
 
 
 class ImageDetails(EngineAnswer):
+    """The result of inspecting an image."""
+
     id: str = ""
     entrypoint: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Entrypoint"))
     volumes: Mapping[str, object] = Field({}, validation_alias=AliasPath("Config", "Volumes"))
-    """By where they are mounted."""
+    """Keyed by mount target."""
     repo_digests: Sequence[str] = ()
     health_check: Mapping[str, object] = Field({}, validation_alias=AliasChoices("Healthcheck", "HealthCheck"))
 
 
 class PullLine(EngineAnswer):
+    """One line of an image pull's progress stream."""
+
     error: str = Field("", alias="error")
 
 
 class ListedVolume(EngineAnswer):
+    """One entry in Podman's volume list."""
+
     name: str
 
 
@@ -203,7 +221,7 @@ class _Member(EngineAnswer):
 
 
 class Pod(EngineAnswer):
-    """Of one pod, and of one in a list: these name their own container differently."""
+    """An inspected or listed pod. The two responses name the infra container differently."""
 
     id: str
     name: str
@@ -212,7 +230,11 @@ class Pod(EngineAnswer):
 
 
 class ListedNetwork(EngineAnswer):
+    """A Podman network and its subnets."""
+
     class Subnet(EngineAnswer):
+        """A subnet and its gateway."""
+
         subnet: str = Field(alias="subnet")
         gateway: str = Field("", alias="gateway")
 
@@ -221,6 +243,8 @@ class ListedNetwork(EngineAnswer):
 
 
 class Event(EngineAnswer):
+    """One entry in Podman's event stream."""
+
     action: str = ""
     container: str = Field("", validation_alias=AliasPath("Actor", "ID"))
     attributes: Mapping[str, str] = Field({}, validation_alias=AliasPath("Actor", "Attributes"))
@@ -228,6 +252,8 @@ class Event(EngineAnswer):
 
 
 class EngineInfo(EngineAnswer):
+    """The cgroup and rootless settings reported by `podman info`."""
+
     cgroups: str = Field(default="", validation_alias=AliasPath("host", "cgroupVersion"))
     manager: str = Field(default="", validation_alias=AliasPath("host", "cgroupManager"))
     controllers: tuple[str, ...] = Field(default=(), validation_alias=AliasPath("host", "cgroupControllers"))

@@ -42,6 +42,8 @@ class Lane(Enum):
 
 
 class ClientPool:
+    """Thread pools that run blocking podman-py requests, with a concurrency limit per lane."""
+
     def __init__(self, socket_path: str, writers: int) -> None:
         limits = {Lane.READ: READERS_MAX, Lane.WRITE: writers, Lane.PING: 1}
         self._socket_path = socket_path
@@ -58,7 +60,9 @@ class ClientPool:
         """Run `request` in a thread and return its result.
 
         Args:
+            lane: The concurrency class of the request.
             action: What the request does, for error messages: "start a pod".
+            request: The blocking call.
             timeout_s: Counted from when the request gets a slot in its lane.
             container: The container that the request names, if any.
 

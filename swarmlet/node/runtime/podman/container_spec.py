@@ -1,11 +1,10 @@
-"""A task's template in the engine's own words (the libpod API's SpecGenerator, 4.0 and later). Pure.
+"""Translate a task template into a libpod SpecGenerator (API 4.0 and later). No I/O.
 
-Rules:
-- The engine restarts nothing and probes nothing: both are the node's work, also what an image's own HEALTHCHECK says.
-- What must be known of a container later (its ports) is in its labels, never in the agent's memory.
-- Logs go to a file with a limit: journald may be absent, and an unbounded log fills the disk.
-- Of the options only what was asked for is written: everything else stays the engine's default. The domain name has no
-  field in that API; it is set as the kernel parameter that it is, in the container's own UTS namespace.
+- The engine never restarts or health-checks a container, even for an image's HEALTHCHECK. The node does both.
+- Anything needed later, such as ports, is stored in labels rather than in the agent's memory.
+- Logs go to a size-limited file, because journald may be absent and an unbounded log fills the disk.
+- Only requested options are set; the rest keep the engine's defaults. The API has no field for the domain name, so it
+  is set as a sysctl in the container's UTS namespace.
 """
 
 import math
@@ -31,23 +30,23 @@ from swarmlet.node.runtime.podman.rootless import FORWARDS_LABEL
 PORTS_LABEL = "io.swarmlet.ports"
 CPU_PERIOD_US = 100_000
 _OWN_USERS = {"userns": {"nsmode": "auto"}, "idmappings": {"AutoUserNs": True, "AutoUserNsOpts": {"Size": 65_536}}}
-"""By itself the engine maps only the users that it finds in the image."""
+"""By default the engine maps only the users that it finds in the image."""
 _UNLIMITED_WORD = 2**64 - 1
-"""RLIM_INFINITY, as the engine passes it on."""
+"""RLIM_INFINITY as an unsigned 64-bit integer."""
 
 
 def container_payload(
     spec: ContainerSpec, cluster: str, node: NodeId, network: str, files: Sequence[Mapping[str, Any]] = ()
 ) -> dict[str, Any]:
-    """`network`: the engine's name for the one that it is on, unless its template says otherwise.
+    """Build the request body for creating a container.
 
-    `files` are the mounts of configs and secrets, as the engine takes them.
+    `network` is the Podman network to use in bridge mode. `files` are the mounts for configs and secrets.
     """
     template = spec.template
     own_labels = {
         **declared_label(template),
         PORTS_LABEL: ",".join(str(port) for port in target_ports(template)),
-        FORWARDS_LABEL: "",  # or a service or its image could name any port of the node as its own
+        FORWARDS_LABEL: "",  # reset, or a service or image could claim any port of the node
         NAME_SERVER_LABEL: spec.network.name_server if template.options.network is NetworkMode.BRIDGE else "",
     }
     payload: dict[str, Any] = {
@@ -78,7 +77,7 @@ def container_payload(
 
 
 def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any]:
-    """`devices`: paths or CDI names, given beside those of the options."""
+    """Translate container options. `devices` are extra paths or CDI names."""
     security, sysctls = options.security, dict(options.sysctls)
     if options.domainname:
         sysctls["kernel.domainname"] = options.domainname
@@ -114,19 +113,22 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
 
 
 def name_resolution(spec: ContainerSpec) -> dict[str, Any]:
-    """Of a container or a pod. As Docker has it, a name without dots is asked for as it is, before the host's search
-    domains are tried, and the host's /etc/hosts is for the host alone: older engines pass that over."""
+    """Return the DNS settings for a container or pod.
+
+    As in Docker, a name without dots is tried before the host's search domains, and the host's /etc/hosts is not copied
+    (older engines ignore that setting).
+    """
     network, options = spec.network, spec.template.options
     if not network.name_server:
         return {}
     of_container, of_pod = {"base_hosts_file": "none"}, {"hostsFile": "none"}  # since Podman 5.0, and 5.4
-    ndots = [] if any(each.startswith("ndots:") for each in options.dns_options) else ["ndots:0"]
+    ndots = [] if any(option.startswith("ndots:") for option in options.dns_options) else ["ndots:0"]
     # The name server forwards to the template's own `dns` servers, so the container is not given them.
     return {"dns_server": [network.name_server], "dns_option": [*options.dns_options, *ndots], **of_container, **of_pod}
 
 
 def on_bridge(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:
-    """Of a container, or of a pod whose containers share it. `spec`: of the one for which it is made, if any."""
+    """Return the settings that attach a container or pod to a bridge network, with a MAC derived from `spec`."""
     link: dict[str, str] = {}
     if spec is not None and spec.network.link_prefix:
         own = blake2b((spec.pod or spec.task).encode(), digest_size=4).digest()
@@ -148,19 +150,19 @@ def _device(device: Device) -> dict[str, Any]:
 
 
 def in_pod(payload: Mapping[str, Any], pod: str) -> dict[str, Any]:
-    """The network is the pod's, then, and may not be asked for again."""
+    """Adapt a container payload to join a pod, dropping its own network settings."""
     own = {"netns", "Networks"}
     return {**{key: value for key, value in payload.items() if key not in own}, "pod": pod}
 
 
 def endpoints_at(address: str, labels: Mapping[str, str]) -> tuple[Endpoint, ...]:
-    """Where a container with this address answers, by the ports its labels name."""
+    """Return a container's endpoints at `address`, using the ports recorded in its labels."""
     ports = [int(port) for port in labels.get(PORTS_LABEL, "").split(",") if port]
     return tuple(Endpoint(target_port=port, host=address, port=port) for port in ports) if address else ()
 
 
 def bound(source: Path, target: str) -> dict[str, Any]:
-    """A file or folder of the node, which nobody in the container can write to."""
+    """Return the spec of a read-only bind mount."""
     return {"type": "bind", "source": str(source), "destination": target, "options": ["bind", "ro"]}
 
 
@@ -173,7 +175,7 @@ def _mount(mount: Mount) -> dict[str, Any]:
 
 
 def _tmpfs(mount: Mount) -> list[str]:
-    """Podman gives no tmpfs an owner: where one is asked for, everybody in the container may do what the owner may."""
+    """Return tmpfs options. Podman cannot set an owner, so if one is requested, everyone gets the owner's permissions."""
     flags = [option for option in mount.options if not option.startswith(("uid=", "gid="))]
     mode = mount.mode | (mount.mode >> 6 & 0o7) if flags != list(mount.options) else mount.mode
     size = [f"size={mount.size_bytes}"] if mount.size_bytes else []
@@ -181,14 +183,14 @@ def _tmpfs(mount: Mount) -> list[str]:
 
 
 def _volume(mount: Mount) -> dict[str, Any]:
-    """A named volume is made when it is missing; one without a name goes with its container."""
+    """Return a volume spec. A missing named volume is created; an anonymous one is removed with its container."""
     name = {"Name": mount.source} if mount.source else {}
     return {**name, "Dest": mount.target, "Options": ["ro" if mount.read_only else "rw"]}
 
 
 def _limits(limits: Resources, options: ContainerOptions) -> dict[str, Any]:
     time = {"period": CPU_PERIOD_US, "quota": round(limits.cpus * CPU_PERIOD_US)} if limits.cpus else {}
-    # Memory and swap together: as much swap as memory, which is what Docker and Podman's own command allow.
+    # The limit covers memory plus swap. Allow as much swap as memory, like Docker and the Podman CLI.
     memory = {"limit": limits.memory_bytes, "swap": 2 * limits.memory_bytes}
     cpu = {**time, "shares": options.cpu_shares, "cpus": options.cpuset}
     wanted: dict[str, dict[str, Any]] = {"cpu": cpu, "memory": memory, "pids": {"limit": limits.pids}}

@@ -1,10 +1,9 @@
-"""The restrictions and limits of a container whose service says nothing about them. Decision record 0182.
+"""Default security restrictions and resource limits for containers.
 
-Rules:
-- The node adds them when it makes a container. They are in no template, so a change of them replaces no container.
-- Whatever the service says wins. A privileged container gets the limits and none of the restrictions.
-- A default that the host can't enforce is left out: the engine would refuse to start the container.
-- The seccomp profile is the engine's own.
+- The node adds them at container creation. They are not in the template, so changing them replaces no container.
+- The service's own settings win. A privileged container gets the limits but not the restrictions.
+- A default that the host cannot enforce is omitted, since the engine would refuse to start the container.
+- The seccomp profile is the engine's default.
 """
 
 import os
@@ -21,7 +20,7 @@ from swarmlet.node.runtime.cgroups import kernel_controllers
 from swarmlet.node.runtime.podman.engine import Engine
 
 DROPPED_CAPABILITIES = ("AUDIT_WRITE", "MKNOD", "NET_RAW", "SETFCAP")
-"""Of Docker's fourteen. Entry points need the others to prepare their files and to change their user."""
+"""Dropped from Docker's default set of 14. Entrypoints need the rest to prepare files and switch user."""
 PIDS = 8_192
 """A quarter of the smallest usual `kernel.pid_max`."""
 OPEN_FILES_SOFT, OPEN_FILES_HARD = 65_536, 524_288
@@ -34,7 +33,7 @@ log = structlog.get_logger()
 
 
 class DefaultLimits(Struct, frozen=True):
-    """0: this host can't enforce it."""
+    """Default resource limits for containers. 0 means that this host cannot enforce the limit."""
 
     memory_bytes: int
     pids: int
@@ -44,43 +43,53 @@ class DefaultLimits(Struct, frozen=True):
     def of(
         cls, host_memory_bytes: int, controllers: Collection[str], files_max: int, processes_max: int
     ) -> "DefaultLimits":
-        """The last two are the agent's own hard limits, which an engine beside it can grant, too."""
+        """Compute the default limits for a host.
+
+        `files_max` and `processes_max` are the agent's hard limits, which a local engine can also grant.
+        """
         spared = min(max(host_memory_bytes // 10, SPARED_BYTES_MIN), SPARED_BYTES_MAX, host_memory_bytes // 2)
         return cls(
             host_memory_bytes - spared if "memory" in controllers else 0,
             PIDS if "pids" in controllers else 0,
             (
                 Ulimit(name="nofile", soft=min(OPEN_FILES_SOFT, files_max), hard=min(OPEN_FILES_HARD, files_max)),
-                # Beside any other ulimit Podman 4.3 forgets its configured ones, and asks for more than it may have.
+                # If any other ulimit is set, Podman 4.3 ignores its configured ones and requests more than it is
+                # allowed.
                 Ulimit(name="nproc", soft=processes_max, hard=processes_max),
             ),
         )
 
 
 def with_defaults(template: TaskTemplate, defaults: DefaultLimits) -> TaskTemplate:
+    """Return the template with default limits and restrictions filled in."""
     options, limits = template.options, template.limits
     memory = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
     limits = limits.model_copy(
         update={"memory_bytes": limits.memory_bytes or memory, "pids": limits.pids or defaults.pids}
     )
-    ulimits = {each.name: each for each in (*defaults.ulimits, *options.ulimits)}
+    ulimits = {ulimit.name: ulimit for ulimit in (*defaults.ulimits, *options.ulimits)}
     options = options.model_copy(update={"ulimits": tuple(ulimits.values())})
     if not options.privileged and not options.security.may_gain_privileges:
         security = options.security.model_copy(update={"no_new_privileges": True})
         options = options.model_copy(update={"security": security})
     named, dropped = {*template.cap_add, *template.cap_drop}, template.cap_drop
     if not options.privileged and "ALL" not in named:
-        dropped += tuple(each for each in DROPPED_CAPABILITIES if each not in named)
+        dropped += tuple(capability for capability in DROPPED_CAPABILITIES if capability not in named)
     return template.model_copy(update={"options": options, "limits": limits, "cap_drop": dropped})
 
 
 class EngineHost(Struct, frozen=True):
+    """Properties of the engine's host: rootless mode and enforceable default limits."""
+
     is_rootless: bool
     limits: DefaultLimits
 
     @classmethod
     async def of(cls, engine: Engine) -> "EngineHost":
-        """Root does not ask the engine, which takes up to a second for the answer. Raises `EngineRefused`."""
+        """Detect the host's properties. Raises `EngineRefused`.
+
+        As root this skips `podman info`, which can take a second.
+        """
         is_rootless, controllers = False, kernel_controllers()
         if os.geteuid() != 0 and (info := await engine.info()).is_rootless:
             is_delegated = (info.cgroups, info.manager) == ("v2", "systemd")
@@ -93,6 +102,6 @@ class EngineHost(Struct, frozen=True):
 
 
 def _processes_max() -> int:
-    """Podman lowers its own limit to the kernel's, or to 2 ** 20."""
+    """Return the highest usable nproc limit. Podman lowers its own to `kernel.pid_max` or 2 ** 20."""
     limits = resource.getrlimit(resource.RLIMIT_NPROC)[1], int(PID_MAX.read_text()), 1 << 20
-    return min(each for each in limits if each != resource.RLIM_INFINITY)
+    return min(limit for limit in limits if limit != resource.RLIM_INFINITY)

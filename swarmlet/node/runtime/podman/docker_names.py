@@ -1,10 +1,10 @@
-"""Docker's containers find their name server at 127.0.0.11, and people's configurations name it, as nginx's `resolver`
-does: what is asked there goes to the node's name server here.
+"""Redirect Docker's embedded DNS address, 127.0.0.11, to the node's DNS server.
 
-Rules:
-- The kernel does it, in the container's own network, from shortly after the start of each run. Nothing runs for it.
-- Packets with loopback addresses leave a container for that alone, and none that come from outside are let in.
-- Where it can't be done a container lacks this address and nothing else.
+Existing configurations, such as nginx's `resolver`, often hard-code that address.
+
+- nftables rules in the container's network namespace do this from shortly after each start. No process is needed.
+- Only these DNS packets leave a container with loopback addresses, and none are accepted from outside.
+- If the rules cannot be installed, the container only loses this address.
 """
 
 import ctypes
@@ -24,7 +24,7 @@ from swarmlet.node.runtime.processes import is_process_of
 CLONE_NEWNET = 0x40000000
 """linux/sched.h"""
 LOOPBACK_LEAVES = Path("/proc/sys/net/ipv4/conf/all/route_localnet")
-"""Of the network that the reading thread is in."""
+"""Applies to the calling thread's network namespace."""
 RULES = """\
 add table ip swarmlet_names
 delete table ip swarmlet_names
@@ -48,27 +48,30 @@ log = structlog.get_logger()
 
 
 class DockerNames:
+    """Installer of the rules that redirect 127.0.0.11 to the node's DNS server in each container."""
+
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "docker-names")
-        """Nobody else uses it: it goes into containers' networks."""
+        """A dedicated thread, because it enters containers' network namespaces."""
         self._problem = ""
-        """Told already."""
+        """The last problem logged, to avoid repeating it."""
 
-    def began(self, seen: Observation) -> None:
-        """A container's run. Returns at once."""
-        if is_ip_address(seen.name_server):
-            self._thread.submit(self._lead, seen)
+    def began(self, observation: Observation) -> None:
+        """Install the redirect for a container that has just started. Does not block."""
+        if is_ip_address(observation.name_server):
+            self._thread.submit(self._lead, observation)
 
     def close(self) -> None:
+        """Cancel pending work and release the thread."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
-    def _lead(self, seen: Observation) -> None:
+    def _lead(self, observation: Observation) -> None:
         try:
-            with network_of(seen):
-                Nftables().run(RULES.format(name_server=seen.name_server))
+            with network_of(observation):
+                Nftables().run(RULES.format(name_server=observation.name_server))
                 LOOPBACK_LEAVES.write_text("1")
         except FileNotFoundError:
-            return  # it has ended
+            return  # the container has exited
         except (OSError, CannotProgram) as error:
             if str(error) != self._problem:
                 log.warning("podman.docker_names_missing", problem=str(error))
@@ -76,10 +79,13 @@ class DockerNames:
 
 
 @contextmanager
-def network_of(seen: Observation) -> Iterator[None]:
-    """Takes this thread into it, and back. Raises `OSError`, and `FileNotFoundError` where it has ended."""
-    with Path("/proc/thread-self/ns/net").open() as own, Path(f"/proc/{seen.pid}/ns/net").open() as theirs:
-        if not is_process_of(seen.id, seen.pid):
+def network_of(observation: Observation) -> Iterator[None]:
+    """Run the calling thread in a container's network namespace.
+
+    Raises `OSError`; `FileNotFoundError` means that the container has exited.
+    """
+    with Path("/proc/thread-self/ns/net").open() as own, Path(f"/proc/{observation.pid}/ns/net").open() as theirs:
+        if not is_process_of(observation.id, observation.pid):
             raise FileNotFoundError
         enter_network(theirs.fileno())
         try:
@@ -89,6 +95,6 @@ def network_of(seen: Observation) -> Iterator[None]:
 
 
 def enter_network(network: int) -> None:
-    """By the namespace's descriptor. Python has `os.setns` from 3.12 on."""
+    """Move this thread into a network namespace, given its descriptor. `os.setns` needs Python 3.12."""
     if ctypes.CDLL(None, use_errno=True).setns(network, CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), f"setns: {os.strerror(ctypes.get_errno())}")

@@ -1,14 +1,11 @@
-"""Why a container ended, where its exit code does not say it.
+"""Determine why a container exited when its exit code does not tell.
 
-Rules:
-- Out of memory: the kernel counts what it ended for that in the container's control group, which the engine removes a
-  moment after the end. So the count is read the very moment that the first process is seen to end. Not every engine
-  notes it by itself (Podman 4.3 says no).
-- Files of control groups are read by a worker thread: opening one waits while the kernel makes or removes groups, which
-  can take a tenth of a second on a busy host.
-- A program that can't be run: runc has started by then, so the engine tells of a run like any other, with exit code 1.
-  The reason is the only line in the container's log. It gets the exit code that a shell would give it.
-- What is said of an end is said of one run: the next one begins without it.
+- OOM kills are counted in the container's cgroup, which the engine removes right after the exit. The count is read as
+  soon as the main process exits, since Podman 4.3 does not report it.
+- cgroup files are read in a worker thread: opening one can block for 100 ms while the kernel adds or removes cgroups.
+- If the program cannot be executed, runc has already started and the engine reports an ordinary exit with code 1. The
+  reason is the only line in the log. Such an exit gets the code that a shell would give it.
+- A reason applies to one run and is cleared on restart.
 """
 
 import asyncio
@@ -30,7 +27,7 @@ from swarmlet.node.runtime.podman.ledger import Observation
 from swarmlet.node.runtime.podman.streams import log_lines
 
 NEVER_BEGAN_WITHIN_S = 3.0
-"""A run that was longer did begin: what it wrote at last is its own."""
+"""A longer run did execute its program, so its last log line is not from the OCI runtime."""
 LOG_READ_WITHIN_S = 5.0
 RUNC_FAILED = 1
 CANT_BE_EXECUTED, NOT_FOUND = 126, 127
@@ -45,14 +42,14 @@ _REASONS = (
 )
 
 
-def why_not_run(said: str) -> tuple[int, str] | None:
-    """A shell's exit code and plain words for what an OCI runtime says of a program that it can't run."""
-    found = _EXEC_FAILED.search(said)
-    if found is None:
+def why_not_run(message: str) -> tuple[int, str] | None:
+    """Translate an OCI runtime's exec error into a shell exit code and a readable reason, or None."""
+    failure = _EXEC_FAILED.search(message)
+    if failure is None:
         return None
     for sign, exit_code, words in _REASONS:
-        if sign in found["why"].lower():
-            return exit_code, f"{found['program'].strip()} {words} ({sign})"
+        if sign in failure["why"].lower():
+            return exit_code, f"{failure['program'].strip()} {words} ({sign})"
     return None
 
 
@@ -60,72 +57,83 @@ class _LiveRun(Struct, frozen=True):
     started_at: float | None
     pid: int
     seen_at: float
-    """Monotonic."""
+    """Monotonic time."""
     groups: dict[str, Path]
 
 
 class Endings:
+    """Tracker that collects exit reasons and final resource metrics of containers."""
+
     def __init__(self, engine: Engine, cgroups: Cgroups) -> None:
         self._engine, self._cgroups = engine, cgroups
         self._live: dict[ContainerId, _LiveRun] = {}
         self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges], EndedProcess]] = {}
-        """Of those that have ended: when they were started, what their control groups said last, and their process."""
+        """Per exited container: its start time, final cgroup metrics and main process."""
         self._known: dict[ContainerId, str] = {}
-        """Of runs that the engine has yet to tell the end of."""
+        """Exit reasons recorded before the engine has reported the exit."""
 
-    async def began(self, seen: Observation) -> None:
-        self._known.pop(seen.id, None)
+    async def began(self, observation: Observation) -> None:
+        """Locate the cgroups of a container that has just started."""
+        self._known.pop(observation.id, None)
         seen_at = time.monotonic()
-        if folders := await asyncio.to_thread(self._cgroups.folders, seen.pid, seen.id):
-            self._live[seen.id] = _LiveRun(seen.started_at, seen.pid, seen_at, folders)
+        if folders := await asyncio.to_thread(self._cgroups.folders, observation.pid, observation.id):
+            self._live[observation.id] = _LiveRun(observation.started_at, observation.pid, seen_at, folders)
 
     def process_ended(self, container_id: ContainerId) -> None:
-        """To be called at once; `explained` waits for what is read from now on."""
+        """Start reading a container's final cgroup metrics. Call this as soon as its main process exits."""
         if container_id not in self._live:
             return
         loop, run = asyncio.get_running_loop(), self._live.pop(container_id)
         ended = EndedProcess(run.pid, run.seen_at, time.monotonic())
         self._final[container_id] = run.started_at, loop.run_in_executor(None, final_gauges, run.groups), ended
 
-    async def vitals(self, seen: Observation | None) -> RunVitals:
-        if seen is None:
+    async def vitals(self, observation: Observation | None) -> RunVitals:
+        """Return diagnostic data for a container's current or last run."""
+        if observation is None:
             return RunVitals()
-        finished_at = None if seen.exit_code is None else seen.finished_at
-        vitals = RunVitals(seen.started_at, finished_at, seen.command, seen.environment, paths=dict(seen.paths))
-        if seen.running and seen.id in self._live:
-            gauges = await asyncio.to_thread(container_gauges, self._live[seen.id].groups, seen.pid)
-            return replace(vitals, gauges=gauges, pid=seen.pid)
-        if seen.id in self._final and self._final[seen.id][0] == seen.started_at:
-            _, final, ended = self._final[seen.id]
+        finished_at = None if observation.exit_code is None else observation.finished_at
+        vitals = RunVitals(
+            observation.started_at,
+            finished_at,
+            observation.command,
+            observation.environment,
+            paths=dict(observation.paths),
+        )
+        if observation.running and observation.id in self._live:
+            gauges = await asyncio.to_thread(container_gauges, self._live[observation.id].groups, observation.pid)
+            return replace(vitals, gauges=gauges, pid=observation.pid)
+        if observation.id in self._final and self._final[observation.id][0] == observation.started_at:
+            _, final, ended = self._final[observation.id]
             return replace(vitals, gauges=await asyncio.shield(final), ended=ended)
         return vitals
 
     def blame(self, container_id: ContainerId, reason: str) -> None:
-        """It is about to be ended, for this reason."""
+        """Record the reason for which a container is about to be killed."""
         self._known[container_id] = reason
 
     def forget(self, container_id: ContainerId) -> None:
+        """Drop all data on a removed container."""
         self._live.pop(container_id, None)
         self._final.pop(container_id, None)
         self._known.pop(container_id, None)
 
-    async def explained(self, seen: Observation, before: Observation | None) -> Observation:
-        """With the reason of its end, if it has ended and there is one."""
-        if seen.state is not ContainerState.EXITED or seen.exit_code == 0:
-            return seen
-        if before is not None and before.exit_reason and before.started_at == seen.started_at:
-            return replace(seen, exit_code=before.exit_code, exit_reason=before.exit_reason)
-        blamed = self._known.pop(seen.id, "")
-        if reason := shortage((await self.vitals(seen)).gauges) or blamed:
-            return replace(seen, exit_reason=reason)
-        lasted_s = (seen.finished_at or 0.0) - (seen.started_at or 0.0)
-        if seen.exit_code != RUNC_FAILED or lasted_s > NEVER_BEGAN_WITHIN_S:
-            return seen
-        failure = why_not_run(await self._last_words(seen.id))
-        return replace(seen, exit_code=failure[0], exit_reason=failure[1]) if failure else seen
+    async def explained(self, observation: Observation, before: Observation | None) -> Observation:
+        """Return the observation with its exit reason filled in, if one is known."""
+        if observation.state is not ContainerState.EXITED or observation.exit_code == 0:
+            return observation
+        if before is not None and before.exit_reason and before.started_at == observation.started_at:
+            return replace(observation, exit_code=before.exit_code, exit_reason=before.exit_reason)
+        blamed = self._known.pop(observation.id, "")
+        if reason := shortage((await self.vitals(observation)).gauges) or blamed:
+            return replace(observation, exit_reason=reason)
+        lasted_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
+        if observation.exit_code != RUNC_FAILED or lasted_s > NEVER_BEGAN_WITHIN_S:
+            return observation
+        failure = why_not_run(await self._last_words(observation.id))
+        return replace(observation, exit_code=failure[0], exit_reason=failure[1]) if failure else observation
 
     async def _last_words(self, container_id: ContainerId) -> str:
-        """Of its log; a container without one has none."""
+        """Return the container's last log line, or "" if there is none."""
         last = ""
         with suppress(ContainerRuntimeError, TimeoutError):
             async with (

@@ -65,6 +65,7 @@ class Engine:
 
     @property
     def is_closed(self) -> bool:
+        """Whether `close` has been called."""
         return self._pool.is_closed
 
     async def close(self) -> None:
@@ -79,6 +80,7 @@ class Engine:
             raise RuntimeUnavailable(RUNTIME_NAME, "it responds to a ping with an error")
 
     async def info(self) -> EngineInfo:
+        """Return Podman's cgroup and rootless settings."""
         return await self._read("describe the host", lambda client: validate(EngineInfo, client.system.info()))
 
     def counts_processes_as_we_do(self) -> bool:
@@ -103,6 +105,7 @@ class Engine:
         )
 
     async def inspect_container(self, container: str) -> Inspection:
+        """Return a container's configuration and state."""
         return await self._read(
             "inspect a container", lambda client: validate(Inspection, _handle(client, container).inspect()), container
         )
@@ -111,10 +114,10 @@ class Engine:
         """Create a container from a libpod SpecGenerator, and return its id."""
         # `containers.create` silently drops `entrypoint=[]` and mount options such as `noexec`, rejects fields
         # such as `base_hosts_file`, and inspects the new container.
-        made = await self._write(
+        created = await self._write(
             "create a container", lambda client: read(Made, _post(client, "/containers/create", spec).content)
         )
-        return ContainerId(made.id)
+        return ContainerId(created.id)
 
     async def init_container(self, container: str) -> None:
         """Prepare a container so that a client can attach before its program starts."""
@@ -125,6 +128,7 @@ class Engine:
         await self._write("start a container", lambda client: _handle(client, container).start(), container)
 
     async def kill_container(self, container: str, signal_number: int) -> None:
+        """Send a signal to a container's main process."""
         await self._write(
             "signal a container", lambda client: _handle(client, container).kill(int(signal_number)), container
         )
@@ -162,10 +166,10 @@ class Engine:
     async def create_exec(self, container: str, config: Mapping[str, Any]) -> str:
         """Create an exec session without starting it, and return its id."""
         path = f"/containers/{container}/exec"
-        made = await self._write(
+        created = await self._write(
             "create a command", lambda client: read(Made, _post(client, path, config).content), container
         )
-        return made.id
+        return created.id
 
     async def inspect_exec(self, exec_id: str, timeout_s: float = CALL_TIMEOUT_S) -> ExecEnded | None:
         """Return the state of an exec session, or None if Podman no longer has it."""
@@ -177,11 +181,13 @@ class Engine:
         return await self._pool.run(Lane.READ, "inspect a command", request, timeout_s)
 
     async def resize_exec(self, exec_id: str, rows: int, columns: int) -> None:
+        """Resize an exec session's terminal."""
         await self._resize(f"/exec/{exec_id}/resize", rows, columns)
 
     # Pods
 
     async def has_pod(self, pod: str) -> bool:
+        """Return whether a pod exists."""
         return await self._exists("pods", pod)
 
     async def list_pods(self, labels: Sequence[str]) -> list[Pod]:
@@ -190,6 +196,7 @@ class Engine:
         return await self._read("list pods", lambda client: _rows(Pod, client.pods.list(filters=filters)))
 
     async def inspect_pod(self, pod: str) -> Pod:
+        """Return a pod's details."""
         return await self._read("inspect a pod", lambda client: validate(Pod, client.pods.get(pod).attrs))
 
     async def create_pod(self, spec: Mapping[str, Any]) -> None:
@@ -204,20 +211,25 @@ class Engine:
         await self._write("create a pod", request)
 
     async def start_pod(self, pod: str) -> None:
+        """Start a pod."""
         await self._write("start a pod", lambda client: PodHandle({"Id": pod}, client.api).start())
 
     async def remove_pod(self, pod: str, *, force: bool = False) -> None:
+        """Remove a pod; with `force`, even if it has running containers."""
         await self._write("remove a pod", lambda client: client.pods.remove(pod, force=force))
 
     # Images
 
     async def has_image(self, image: str) -> bool:
+        """Return whether an image is present locally."""
         return await self._exists("images", image)
 
     async def list_images(self) -> list[Image]:
+        """List the local images."""
         return await self._read("list images", lambda client: _rows(Image, client.images.list()))
 
     async def inspect_image(self, image: str) -> ImageDetails:
+        """Return a local image's details."""
         return await self._read(
             "inspect an image", lambda client: validate(ImageDetails, client.images.get(image).attrs)
         )
@@ -225,12 +237,15 @@ class Engine:
     # Networks
 
     async def has_network(self, network: str) -> bool:
+        """Return whether a network exists."""
         return await self._exists("networks", network)
 
     async def list_networks(self) -> list[ListedNetwork]:
+        """List Podman's networks."""
         return await self._read("list networks", lambda client: _rows(ListedNetwork, client.networks.list()))
 
     async def inspect_network(self, network: str) -> ListedNetwork:
+        """Return a network's subnets and gateways."""
         return await self._read(
             "inspect a network", lambda client: validate(ListedNetwork, client.networks.get(network).attrs)
         )
@@ -250,12 +265,15 @@ class Engine:
     # Volumes
 
     async def has_volume(self, volume: str) -> bool:
+        """Return whether a volume exists."""
         return await self._exists("volumes", volume)
 
     async def list_volumes(self) -> list[ListedVolume]:
+        """List Podman's volumes."""
         return await self._read("list volumes", lambda client: _rows(ListedVolume, client.volumes.list()))
 
     async def create_volume(self, volume: str, driver_options: Mapping[str, str]) -> None:
+        """Create a named volume with the local driver."""
         await self._write(
             "create a volume", lambda client: client.volumes.create(volume, driver="local", driver_opts=driver_options)
         )

@@ -1,7 +1,7 @@
-"""Is there a container engine, and one that is known? Asked before an agent starts, and answered in words for people.
+"""Check before agent startup that a supported Podman is available.
 
-Podman's API is the same from 4.0 on as far as it is used here; what versions say differently is read by
-`answers.py`. `TRIED` are those that every test has run with, or whose recorded answers it reads.
+The API used here is stable from 4.0 on; `answers.py` handles the differences between versions. `TRIED` lists the
+versions that the tests run against or have recorded responses from.
 """
 
 import re
@@ -18,10 +18,12 @@ T = TypeVar("T")
 TRIED = ("4.3", "4.9", "5.4")
 OLDEST_MAJOR = 4
 ANSWER_WITHIN_S = 10.0
-"""A service that its socket starts takes a moment for its first answer."""
+"""A socket-activated service needs some time for its first response."""
 
 
 class PodmanTooOld(ContainerRuntimeError):
+    """The installed Podman is older than the minimum supported version."""
+
     def __init__(self, version: str) -> None:
         super().__init__(
             f"Podman {version} is too old: {OLDEST_MAJOR}.0 and later versions work ({', '.join(TRIED)} were tried)"
@@ -29,7 +31,7 @@ class PodmanTooOld(ContainerRuntimeError):
 
 
 class PodmanSlow(ContainerRuntimeError):
-    """Somebody listens at its socket, so it is installed."""
+    """Podman's socket is listening, but it did not respond in time."""
 
     def __init__(self, socket_url: str) -> None:
         super().__init__(f"Podman is there, but has not answered within {ANSWER_WITHIN_S:g} s at {socket_url}")
@@ -54,7 +56,7 @@ def ask_podman(socket_url: str, request: Callable[["PodmanClient"], T]) -> T:
 
 
 def podman_version(socket_url: str) -> str:
-    """As the engine says it. Blocks; raises `RuntimeUnavailable`, `PodmanSlow` and `PodmanTooOld`."""
+    """Return Podman's version. Blocks; raises `RuntimeUnavailable`, `PodmanSlow` and `PodmanTooOld`."""
     version = str(ask_podman(socket_url, lambda client: client.system.version()["Version"]))
     major = re.match(r"\d+", version)
     if major and int(major[0]) < OLDEST_MAJOR:
@@ -63,9 +65,10 @@ def podman_version(socket_url: str) -> str:
 
 
 def is_tried(version: str) -> bool:
+    """Return whether swarmlet was tested with this Podman version."""
     return version.startswith(tuple(f"{tried}." for tried in TRIED))
 
 
 def described(version: str) -> str:
-    """For people: with a word where nobody has tried that version."""
+    """Format a Podman version for users, noting if it is untested."""
     return f"Podman {version}" + ("" if is_tried(version) else f" (not tried yet; {', '.join(TRIED)} were)")

@@ -1,14 +1,11 @@
-"""Commands in containers: run, answered as a shell would, and gone when their time is over.
+"""Run commands in containers, with shell-style exit codes and enforced timeouts.
 
-Rules:
-- The engine can end no command. One that outlives its time is ended here, with all that came of it.
-- A command that can't be run has a shell's exit status (126, 127) and the engine's reason as its output.
-- An engine that lacks something itself (descriptors, memory, disk), answers nobody, or lost sight of the command, says
-  nothing of it.
-- The engine leaves two processes and a record behind each command for five minutes, as Docker keeps the result. A probe
-  every second would keep six hundred processes a container that way. The inner of the two only sleeps before it has the
-  engine tidy up: SIGTERM ends its sleep, and the engine tidies up at once. Where agent and engine don't see the same
-  processes nothing is found and nothing is lost.
+- The engine cannot kill an exec'd command, so one that times out is killed here with its descendants.
+- A command that cannot be executed gets exit code 126 or 127, with the engine's reason as output.
+- If the engine is out of resources, unresponsive or lost track of the command, no result is reported.
+- After each command the engine keeps two conmon processes for five minutes, so a probe every second would leave 600 per
+  container. The inner one only sleeps before cleanup, and SIGTERM triggers that cleanup at once. If agent and engine
+  are in different PID namespaces, this step does nothing.
 """
 
 import asyncio
@@ -35,24 +32,29 @@ from swarmlet.node.runtime.podman.streams import frames
 from swarmlet.node.runtime.processes import MARK, end_marked, is_process_of, processes
 
 STILL_THERE_S = 3.0
-"""An engine that does not say within so long what became of a command hangs itself."""
+"""Timeout for inspecting a command. An engine that exceeds it is considered hung."""
 ENGINE_FAILED = 125
-"""Exit status of a command that the engine failed to run, for no reason of the command's own."""
+"""Exit code for a failure of the engine rather than the command."""
 LOST = re.compile(r"^Error: read unixpacket .*\n?", re.MULTILINE)
-"""What the engine adds to a command's output where that ended before the engine had begun to read it."""
+"""Noise that the engine appends when a command exits before its output is read."""
 SWEEP_AFTER_S = (0.05, 0.2, 1.0)
-"""The monitor begins to sleep a moment after the command's result is known."""
+"""Delays between cleanup attempts; conmon starts sleeping shortly after the result is known."""
 SESSIONS_WAITING_MAX = 1_000
-"""More are left to the engine's own five minutes."""
+"""Further sessions are left to the engine's five-minute cleanup."""
 
 
 class Execs:
+    """Runner of non-interactive commands in containers."""
+
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._monitors = _Monitors()
 
     async def run(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
-        """Raises `ExecTimedOut`, `NoSuchContainer`, `ContainerFailed`, `RuntimeUnavailable`."""
+        """Run a command in a container and return its exit code and output.
+
+        Raises `ExecTimedOut`, `NoSuchContainer`, `ContainerFailed`, `RuntimeUnavailable`.
+        """
         name = secrets.token_hex(8)
         wanted = {"AttachStdout": True, "AttachStderr": True, "Cmd": list(argv), "Env": [f"{MARK}={name}"]}
         try:
@@ -63,10 +65,11 @@ class Execs:
             raise NoSuchContainer(container_id) if refused.status == 404 else refused from None
 
     def ended(self, session: str) -> None:
-        """Of a command that somebody else has run."""
+        """Schedule cleanup of a finished exec session that was started elsewhere."""
         self._monitors.ended(session)
 
     async def close(self) -> None:
+        """Clean up the remaining finished sessions."""
         await self._monitors.close()
 
     async def _run(
@@ -82,7 +85,7 @@ class Execs:
             await self._exit_code(container_id, session)
             raise ExecTimedOut(argv, timeout_s) from None
         finally:
-            if not is_over:  # its time is up, or nobody waits for it any more
+            if not is_over:  # timed out or cancelled
                 await asyncio.to_thread(end_marked, name, lambda pid: is_process_of(container_id, pid))
             self._monitors.ended(session)
         output = LOST.sub("", output)
@@ -102,7 +105,7 @@ class Execs:
         return output.decode(errors="replace")
 
     async def _exit_code(self, container_id: ContainerId, session: str) -> int:
-        """Raises `RuntimeUnavailable` where the engine hangs itself."""
+        """Return a command's exit code. Raises `RuntimeUnavailable` if the engine hangs."""
         ended = await self._engine.inspect_exec(session, timeout_s=STILL_THERE_S)
         if ended is None:  # sessions are removed with their container
             raise NoSuchContainer(container_id)
@@ -110,16 +113,16 @@ class Execs:
 
 
 def _engines_reason(output: str) -> str:
-    """Why it could not run a command, said in that one's place: `Error: runc: … container process: WHY: OCI …`."""
+    """Extract WHY from output of the form `Error: runc: … container process: WHY: OCI …`."""
     line = output.partition("\n")[0]
-    said, is_engines, _ = line.partition(": OCI ")
-    return said.removeprefix("Error: ").rpartition("container process: ")[2] if is_engines else ""
+    message, is_engines, _ = line.partition(": OCI ")
+    return message.removeprefix("Error: ").rpartition("container process: ")[2] if is_engines else ""
 
 
 class _Monitors:
     def __init__(self) -> None:
         self._waiting: dict[str, int] = {}
-        """Session -> how often it was swept without being found."""
+        """Failed cleanup attempts by session."""
         self._sweeper: asyncio.Task[None] | None = None
 
     def ended(self, session: str) -> None:
@@ -129,7 +132,7 @@ class _Monitors:
             self._sweeper = asyncio.create_task(self._sweep())
 
     async def close(self) -> None:
-        """A last sweep, so that a stopped agent leaves nothing."""
+        """Clean up one last time, so that a stopped agent leaves no processes behind."""
         if self._sweeper is not None:
             self._sweeper.cancel()
             await asyncio.gather(self._sweeper, return_exceptions=True)
@@ -137,32 +140,32 @@ class _Monitors:
             await asyncio.to_thread(_end_monitors, frozenset(self._waiting))
 
     async def _sweep(self) -> None:
-        """One search for all that wait, more patient with each that isn't found."""
+        """Clean up all waiting sessions in one process scan, backing off for those not found."""
         while self._waiting:
             await asyncio.sleep(SWEEP_AFTER_S[min(self._waiting.values())])
             wanted = frozenset(self._waiting)
-            found = await asyncio.to_thread(_end_monitors, wanted)
+            woken = await asyncio.to_thread(_end_monitors, wanted)
             for session in wanted:
                 tries = self._waiting.pop(session) + 1
-                if session not in found and tries < len(SWEEP_AFTER_S):
+                if session not in woken and tries < len(SWEEP_AFTER_S):
                     self._waiting[session] = tries
 
 
 def _end_monitors(sessions: frozenset[str]) -> set[str]:
-    """Wake the sleeping monitors of these sessions; those that had one."""
-    monitors = {each.pid: each.parent for each in processes() if each.name == "conmon"}
-    found = set()
+    """Wake the sleeping conmon processes of these sessions, and return the sessions that had one."""
+    monitors = {process.pid: process.parent for process in processes() if process.name == "conmon"}
+    woken = set()
     for pid, parent in monitors.items():
-        # The outer one waits for the inner: it is left alone.
+        # The outer conmon exits with the inner one, so leave it alone.
         if parent in monitors and (session := _session_of(pid)) in sessions:
-            found.add(session)
+            woken.add(session)
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGTERM)
-    return found
+    return woken
 
 
 def _session_of(monitor: int) -> str:
-    """As its command line names it."""
+    """Return the exec session id from a conmon process's command line."""
     try:
         words = Path(f"/proc/{monitor}/cmdline").read_text().split("\0")
     except OSError:

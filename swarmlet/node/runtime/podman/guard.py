@@ -1,15 +1,13 @@
-"""The guard of an exclusive task: the first process of its container, which ends when the lease has run out.
+"""The lease guard: PID 1 of an exclusive task's container, which exits when the lease expires.
 
-The end of its first process is the end of everything in a container; the kernel sees to that. So nothing outside has to
-work for a task without a lease to die: no agent, no engine, no second supervisor that may die with the agent. Whoever
-starts such a container starts the guard, and without a lease it runs nothing.
+The kernel kills a container's processes when PID 1 exits, so fencing needs no working agent, engine or supervisor.
+Every start of the container goes through the guard, which runs nothing without a lease.
 
-Rules:
-- It is what the engine takes for the container's init, mounted read-only with the static busybox that runs it, beside
-  the folder with the lease. It needs nothing of the image.
-- It looks four times a second, and makes no process to do so: a limit on processes can't stop it. What stops the whole
-  container (a pause, a suspended host) stops the task with it.
-- It passes signals on to the task's process and ends with that one's exit status.
+- The guard is the container's init. It is mounted read-only with a static busybox and the lease directory, so it needs
+  nothing from the image.
+- It checks the lease four times a second without forking, so a PID limit cannot block it. Pausing the container or
+  suspending the host also stops the task.
+- It forwards signals to the task and exits with the task's exit code.
 """
 
 import os
@@ -59,23 +57,25 @@ exit {LAPSED}
 
 
 class Guard:
+    """Installer of the init script that kills an exclusive task when its lease expires."""
+
     def __init__(self, folder: Path, leases: Path) -> None:
-        """`folder` is for the guard's program, `leases` where this node's leases are."""
+        """`folder` receives the guard's files; `leases` is this node's lease directory."""
         self._folder, self._leases = folder, leases
         self._installed = False
 
     def install(self) -> None:
-        """Blocking, once. Raises `ContainerFailed` where the host has no static busybox."""
+        """Write the guard's files once. Blocks; raises `ContainerFailed` if the host has no static busybox."""
         if self._installed:
             return
-        found = shutil.which("busybox")
-        if found is None or is_dynamic(Path(found)):
+        busybox = shutil.which("busybox")
+        if busybox is None or is_dynamic(Path(busybox)):
             raise ContainerFailed(
                 "an exclusive service needs a static busybox on its node to guard it: apt-get install busybox-static"
             )
         self._folder.mkdir(parents=True, exist_ok=True)
         self._folder.chmod(0o755)
-        replace_file(self._folder / "busybox", Path(found).read_bytes(), 0o755)
+        replace_file(self._folder / "busybox", Path(busybox).read_bytes(), 0o755)
         replace_file(self._folder / "guard", SCRIPT.encode(), 0o755)
         never = self._folder / "never"
         if not never.is_fifo():
@@ -85,14 +85,16 @@ class Guard:
         self._installed = True
 
     def payload(self) -> dict[str, Any]:
+        """Return the container settings that make the guard its init process."""
         return {"init": True, "init_path": str(self._folder / "guard")}
 
     def mounts(self, task: TaskId) -> list[dict[str, Any]]:
+        """Return the read-only mounts of the guard and the task's lease directory."""
         return [bound(self._folder, f"{INSIDE}/guard"), bound(self._leases / task, f"{INSIDE}/lease")]
 
 
 def is_dynamic(program: Path) -> bool:
-    """Whether it needs a loader: an ELF file's header table then names one (PT_INTERP)."""
+    """Return whether a program is anything other than a static 64-bit ELF file (one without PT_INTERP)."""
     content = program.read_bytes()
     if content[:4] != b"\x7fELF" or content[4] != 2:
         return True

@@ -1,9 +1,8 @@
-"""Paths of this host that tasks mount: made where the engine misses them, as Docker does it, and remembered.
+"""Create missing bind mount sources, as Docker does, and remember the writable ones.
 
-Rules:
-- Only the engine looks for them. On a file system that hangs, whoever looks is stuck.
-- Those that tasks may write to are known after their end, as volumes are: later tasks are placed where the data is.
-  What is on a network's file system is everywhere.
+- Only the engine checks whether a path exists, because a hung file system would block the agent.
+- Writable paths are remembered after the task exits, like volumes, so later tasks are placed near their data. Paths on
+  network file systems are excluded, since they are available everywhere.
 """
 
 import errno
@@ -24,18 +23,18 @@ log = structlog.get_logger()
 
 
 def missed(mounts: Iterable[Mount], refusal: str) -> Mount | None:
-    """The one whose path does not exist, by the engine's words."""
-    return next((each for each in mounts if f"statfs {each.source}: no such file" in refusal), None)
+    """Return the mount whose source the engine's error message reports as missing."""
+    return next((mount for mount in mounts if f"statfs {mount.source}: no such file" in refusal), None)
 
 
 def make(mount: Mount) -> None:
-    """Raises `ContainerFailed` and `HostLacks`."""
+    """Create a bind mount's source directory. Raises `ContainerFailed` and `HostLacks`."""
     source = Path(mount.source)
     try:
-        missing = [each for each in (source, *source.parents) if not each.exists()]
+        missing = [directory for directory in (source, *source.parents) if not directory.exists()]
         source.mkdir(parents=True, exist_ok=True)
-        for each in missing:
-            each.chmod(0o755, follow_symlinks=False)  # the agent's umask is for its own files
+        for directory in missing:
+            directory.chmod(0o755, follow_symlinks=False)  # override the agent's restrictive umask
     except OSError as error:
         message = f"{mount.source}, to be mounted on {mount.target}, can't be made on this node: {error.strerror}"
         check_lacks(message)
@@ -46,14 +45,14 @@ def make(mount: Mount) -> None:
 
 
 class HostPaths:
-    """Those that tasks may have written to. All methods block for a moment."""
+    """Persistent record of the host paths that tasks may have written to. All methods block briefly."""
 
     def __init__(self, folder: Path) -> None:
-        """`folder`: for a link to each."""
+        """`folder` holds one symlink per path."""
         self._folder = folder
 
     def remember(self, mounts: Iterable[Mount]) -> None:
-        """What can't be written is forgotten: it is only a help."""
+        """Record the writable local bind mounts. Errors are ignored, since this is only a scheduling hint."""
         with suppress(OSError):
             self._folder.mkdir(parents=True, exist_ok=True)
             for mount in mounts:
@@ -61,7 +60,7 @@ class HostPaths:
                     _link(self._folder / volume_key(mount.source), mount.source)
 
     def known(self) -> list[str]:
-        """The latest ones."""
+        """Return the most recently used paths, and prune older ones."""
         links = sorted(self._folder.glob("*"), key=lambda link: link.lstat().st_mtime, reverse=True)
         for link in links[KEYS_MAX:]:
             link.unlink()
@@ -69,16 +68,16 @@ class HostPaths:
 
 
 def _file_system(path: str) -> str:
-    """Its kind, without a look at it."""
-    found = {"/": ""}
+    """Return the type of a path's file system without accessing the path."""
+    types = {"/": ""}
     for line in MOUNTS.read_text().splitlines():
         _, at, kind, *_ = line.split(" ")
-        found[at] = kind.removeprefix("fuse.")
-    return found[max((at for at in found if f"{path}/".startswith(f"{at.rstrip('/')}/")), key=len)]
+        types[at] = kind.removeprefix("fuse.")
+    return types[max((at for at in types if f"{path}/".startswith(f"{at.rstrip('/')}/")), key=len)]
 
 
 def _link(link: Path, source: str) -> None:
     try:
         link.symlink_to(source)
     except FileExistsError:
-        os.utime(link, follow_symlinks=False)  # it is among the latest
+        os.utime(link, follow_symlinks=False)  # mark as recently used

@@ -1,6 +1,6 @@
-"""Images on the engine: asked for, pulled, described. That many want one at a time is the node's business.
+"""Look up, pull and inspect Podman images. The caller deduplicates concurrent pulls.
 
-An image's own HEALTHCHECK is read here. Only images in Docker's format have one.
+Only Docker-format images have a HEALTHCHECK.
 """
 
 import re
@@ -22,17 +22,17 @@ from swarmlet.node.runtime.podman.streams import lines
 _UNKNOWN = re.compile(
     r"(manifest|name) unknown|repository name not known|unknown: .*not found|StatusCode: 404", re.IGNORECASE
 )
-"""What an engine says where its registry answers so: by the specification, by Harbor and others, without a reason."""
+"""Engine messages for "no such image" from spec-conforming registries, Harbor and others, and bare 404s."""
 _TIMINGS = {
     "Interval": "interval_s",
     "Timeout": "timeout_s",
     "StartPeriod": "start_period_s",
     "StartInterval": "start_interval_s",
 }
-"""Of an image's health check, in nanoseconds; 0 where it does not say."""
+"""HEALTHCHECK timing fields. Values are in nanoseconds, and 0 means unset."""
 
 NO_REGISTRY = "no unqualified-search registries"
-"""What an engine says of a name without a registry, where its host's configuration doesn't say whose it may be."""
+"""The engine's error for a short name when the host has no search registries."""
 DOCKER_HUB, OFFICIAL = "docker.io/", "docker.io/library/"
 """Compose files mean these. The engine finds such an image by its short name, too."""
 
@@ -40,38 +40,40 @@ log = structlog.get_logger()
 
 
 async def ensure(engine: Engine, image: str, policy: PullPolicy) -> str:
-    """The digest of one that was fetched; empty for one that was here. Raises `ImageUnavailable`."""
+    """Pull an image if the policy requires it, and return its digest ("" if not pulled). Raises `ImageUnavailable`."""
     try:
-        here = await short_names.cached(engine, image)
-        if here and policy is not PullPolicy.ALWAYS:
+        local_name = await short_names.cached(engine, image)
+        if local_name and policy is not PullPolicy.ALWAYS:
             return ""
         if policy is PullPolicy.NEVER:
             raise ImageUnavailable(image, "it is not on this node, and its pull policy is never")
         try:
-            # By its short name the engine would fetch a look-alike again, where it has one.
-            has_look_alike = not here and await engine.has_image(image)
+            # Pulling by short name would refresh a cached image of the same name from another registry.
+            has_look_alike = not local_name and await engine.has_image(image)
             await (_pull_by_full_name if has_look_alike else _pull)(engine, image)
         except ImageUnavailable as refused:
             if NO_REGISTRY not in str(refused):
                 raise
             await _pull(engine, image, f"{DOCKER_HUB if '/' in image else OFFICIAL}{image}")
-        if (here := await short_names.cached(engine, image)) is None:
+        if (local_name := await short_names.cached(engine, image)) is None:
             raise ImageUnavailable(
                 image, "Podman took it from a registry that is not in registries.conf: write its full name"
             )
-        return digest_of(await details(engine, here))
+        return digest_of(await details(engine, local_name))
     except EngineRefused as refused:
         raise ImageUnavailable(image, str(refused)) from None
 
 
 async def details(engine: Engine, image: str) -> ImageDetails:
-    """Raises `EngineRefused`."""
+    """Inspect a local image, resolving short names. Raises `EngineRefused`."""
     return await engine.inspect_image(await short_names.exact(engine, image))
 
 
 async def _pull_by_full_name(engine: Engine, image: str) -> None:
-    """Only a registry that says it has no such image passes the turn to the next."""
-    *first, last = (each for each in await short_names.meanings(image) if each != short_names.LOCAL + image)
+    """Try each full name in order, moving on only if a registry reports that it has no such image."""
+    *first, last = (
+        candidate for candidate in await short_names.meanings(image) if candidate != short_names.LOCAL + image
+    )
     for name in first:
         with suppress(ImageUnknown):
             return await _pull(engine, image, name)
@@ -79,7 +81,7 @@ async def _pull_by_full_name(engine: Engine, image: str) -> None:
 
 
 async def _pull(engine: Engine, image: str, whole_name: str = "") -> None:
-    """The engine answers 200 at once and tells failure as a line in the body."""
+    """Pull an image. The engine responds 200 immediately and reports failure in the body."""
     error = ""
     async with engine.streams.pull(whole_name or image) as reader:
         async for line in lines(reader):
@@ -90,21 +92,21 @@ async def _pull(engine: Engine, image: str, whole_name: str = "") -> None:
 
 
 def is_unknown(error: str) -> bool:
-    """Whether all registries that were asked for an image say that they don't have it.
+    """Return whether a pull error shows that every registry tried lacks the image.
 
-    An engine tells its attempts one after the other, and before a registry's own answer those of its mirrors.
+    The engine lists its attempts in order, with a registry's mirrors before the registry itself.
     """
     attempts = " ".join(error.split()).split("initializing source ")[1:]
     return attempts != [] and all(_UNKNOWN.search(attempt.rpartition("]): ")[2]) for attempt in attempts)
 
 
 def digest_of(image: ImageDetails) -> str:
-    """Of an image that was fetched: engines list it as `NAME@DIGEST`, a platform's own beside that of all platforms."""
+    """Return a pulled image's digest. Engines list `NAME@DIGEST` for both the platform manifest and the index."""
     return min((name.rpartition("@")[2] for name in image.repo_digests), default="")
 
 
 def health_check_of(image: ImageDetails) -> HealthCheck | None:
-    """From the engine's description of an image. One that nobody can make sense of is told, and none."""
+    """Return an image's HEALTHCHECK, if it has one. An invalid one is logged and ignored."""
     declared: Mapping[str, Any] = image.health_check
     if not declared.get("Test"):
         return None

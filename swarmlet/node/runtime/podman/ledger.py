@@ -1,10 +1,10 @@
-"""What was last seen of each container, and which events follow from seeing it anew. Pure.
+"""Track the last observed state of each container and derive events from changes. No I/O.
 
-A container seen for the first time after its end makes no event: whoever resyncs lists it.
+The engine's events are only hints to inspect: they arrive up to 250 ms late, when the container may already be running
+again. Events are therefore derived by comparing two observations. Each transition is reported once, in order, and a
+late hint changes nothing.
 
-The engine's event stream is only a hint to inspect: it is up to a quarter of a second late (its event file is
-polled), and by then the container may run again. So events are made by comparing two observations of the container
-itself. Each transition is told once, in order, and a late hint changes nothing.
+A container first seen after its exit produces no event; a resync lists it.
 """
 
 import signal
@@ -25,14 +25,16 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.runtime.podman.answers import ContainerRun, Inspection
 
 EXIT_CODES = range(256)
-"""The engine says -1 of an end that it did not see."""
+"""Valid exit codes. The engine reports -1 for an exit that it did not see."""
 OF_SHUTDOWN = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
-"""How containers end when their host is shut down in good order."""
+"""Exit codes of containers stopped by an orderly host shutdown."""
 FILE_TICK_S = 0.02
-"""An end has the time of a file, which is up to a tick of the kernel behind the clock that starts are noted by."""
+"""Exit times are file timestamps, which lag the clock used for start times by up to one kernel tick."""
 
 
 class Observation(Struct, frozen=True):
+    """A container's state at one inspection."""
+
     id: ContainerId
     task: TaskId
     state: ContainerState
@@ -42,15 +44,15 @@ class Observation(Struct, frozen=True):
     address: str = ""
     stop_signal: int = signal.SIGTERM
     finished_at: float | None = None
-    """Of its last end that the engine noted, which may be one of an earlier run."""
+    """Time of the last exit that the engine recorded, possibly from an earlier run."""
     pod: str = ""
     """The engine's id of its pod."""
     exit_reason: str = ""
     """See `Container`."""
     name_server: str = ""
-    """Its node's, where it asks that for names."""
+    """The node's DNS server, if the container uses it."""
     abandoned: bool = False
-    """The engine takes it for running, and will for ever: what would tell it of the end is gone, too."""
+    """The engine will report it as running forever, because the monitor that reports its exit is gone too."""
     command: tuple[str, ...] = ()
     environment: tuple[str, ...] = ()
     log_path: str = ""
@@ -59,31 +61,32 @@ class Observation(Struct, frozen=True):
 
     @property
     def running(self) -> bool:
+        """Whether the container is running."""
         return self.state is ContainerState.RUNNING
 
 
-def state_of(word: str, is_there: bool = False) -> ContainerState:
-    """The engine knows more states; what is between two of ours counts as the one it comes from.
+def state_of(status: str, is_there: bool = False) -> ContainerState:
+    """Map a Podman status to a `ContainerState`.
 
-    Of a word that is new, whether its process is there decides.
+    A transitional status counts as the state it comes from. For an unknown status, whether the process exists decides.
     """
-    if word in ("created", "configured", "initialized"):
+    if status in ("created", "configured", "initialized"):
         return ContainerState.CREATED
-    if word in ("running", "paused", "stopping"):
+    if status in ("running", "paused", "stopping"):
         return ContainerState.RUNNING
-    known = word in ("stopped", "exited", "removing", "dead", "unknown")
-    return ContainerState.EXITED if known or not is_there else ContainerState.RUNNING
+    is_exited = status in ("stopped", "exited", "removing", "dead", "unknown")
+    return ContainerState.EXITED if is_exited or not is_there else ContainerState.RUNNING
 
 
 def observation_of(inspected: Inspection, before: Observation | None = None, booted_at: float = 0.0) -> Observation:
-    """From the engine's answer; `before`: the last one of the same container. `booted_at`: when its host was."""
+    """Convert an inspection to an `Observation`, given the previous one and the host's boot time."""
     run = inspected.state
     state = state_of(run.status, is_there=run.pid > 0)
     if state is ContainerState.CREATED and run.started_at is not None:
-        state = ContainerState.EXITED  # Podman 4 makes it anew when its host was, whatever it had done
+        state = ContainerState.EXITED  # after a reboot Podman 4 resets every container to "created"
     addresses = [network.address for network in inspected.networks.values() if network.address]
     if not addresses and inspected.network_mode == "host":
-        addresses = [LOOPBACK]  # it answers where its host does
+        addresses = [LOOPBACK]  # host network
     return Observation(
         id=ContainerId(inspected.id),
         task=TaskId(inspected.labels.get(TASK_LABEL, "")),
@@ -98,24 +101,24 @@ def observation_of(inspected: Inspection, before: Observation | None = None, boo
         command=inspected.command,
         environment=tuple(inspected.environment),
         log_path=inspected.log_path,
-        paths=(("/", inspected.static_dir), *((each.destination, each.source) for each in inspected.mounts)),
+        paths=(("/", inspected.static_dir), *((mount.destination, mount.source) for mount in inspected.mounts)),
         name_server=inspected.labels.get(NAME_SERVER_LABEL, ""),
         exit_reason=OUT_OF_MEMORY if run.oom_killed else "",
     )
 
 
 def _tells(run: ContainerRun, before: Observation | None, booted_at: float) -> bool:
-    """Whether its exit code says how the program did: not if it was ended, as it seems, with all of its host."""
+    """Return whether the exit code reflects the program's outcome rather than a host shutdown."""
     with_its_host = run.exit_code in OF_SHUTDOWN and not run.oom_killed and (run.finished_at or 0.0) < booted_at
     return _was_seen_to_end(run, before) and not with_its_host
 
 
 def _was_seen_to_end(run: ContainerRun, before: Observation | None) -> bool:
-    """Whether its exit code is of this run.
+    """Return whether the exit code belongs to this run.
 
-    The engine keeps an older one, or 0, for a container that ended with its host. An end that is new since the last
-    observation is this run's, whatever its time says: clocks may be set back, and of a container that ends at once the
-    engine may note the start after the end. Without an earlier observation the end has to have a time after the start.
+    For a container that died with its host, the engine keeps an older code or 0. An exit that is new since the last
+    observation belongs to this run whatever its timestamp: clocks can be set back, and for a very short run the engine
+    may record the start after the exit. Without an earlier observation, the exit must be later than the start.
     """
     if run.finished_at is None or run.started_at is None or run.exit_code not in EXIT_CODES:
         return False
@@ -127,54 +130,63 @@ def _was_seen_to_end(run: ContainerRun, before: Observation | None) -> bool:
 
 
 class Ledger:
+    """The last observation of each container, from which start and exit events are derived."""
+
     def __init__(self) -> None:
         self._last: dict[ContainerId, Observation] = {}
 
     def last(self, container_id: ContainerId) -> Observation | None:
+        """Return the last observation of a container, if any."""
         return self._last.get(container_id)
 
-    def observe(self, seen: Observation) -> list[ContainerEvent]:
-        """The events between the last observation of this container and this one."""
-        before = self._last.get(seen.id)
-        self._last[seen.id] = seen
-        same_run = before is not None and before.started_at == seen.started_at
+    def observe(self, observation: Observation) -> list[ContainerEvent]:
+        """Store an observation and return the events since the previous one."""
+        before = self._last.get(observation.id)
+        self._last[observation.id] = observation
+        same_run = before is not None and before.started_at == observation.started_at
         was_running = before is not None and before.running
         events = []
         if was_running and not same_run:
-            events.append(ContainerEvent(seen.id, seen.task, EventKind.EXITED, None))
-        if seen.running and not (same_run and was_running):
-            events.append(ContainerEvent(seen.id, seen.task, EventKind.STARTED))
-        if seen.state is ContainerState.EXITED and before is not None and not (same_run and not was_running):
+            events.append(ContainerEvent(observation.id, observation.task, EventKind.EXITED, None))
+        if observation.running and not (same_run and was_running):
+            events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
+        if observation.state is ContainerState.EXITED and before is not None and not (same_run and not was_running):
             if not same_run:
-                events.append(ContainerEvent(seen.id, seen.task, EventKind.STARTED))
-            events.append(ContainerEvent(seen.id, seen.task, EventKind.EXITED, seen.exit_code, seen.exit_reason))
+                events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
+            events.append(
+                ContainerEvent(
+                    observation.id, observation.task, EventKind.EXITED, observation.exit_code, observation.exit_reason
+                )
+            )
         return events
 
     def gone(self, container_id: ContainerId) -> list[ContainerEvent]:
-        """The engine doesn't know it any more."""
+        """Forget a removed container, and return an exit event if it was running."""
         before = self._last.pop(container_id, None)
         if before is None or not before.running:
             return []
         return [ContainerEvent(container_id, before.task, EventKind.EXITED, None)]
 
     def observations(self) -> list[Observation]:
+        """Return the last observation of every container."""
         return list(self._last.values())
 
     def known(self) -> frozenset[ContainerId]:
+        """Return the ids of all tracked containers."""
         return frozenset(self._last)
 
     def agrees(self, container_id: ContainerId, state: ContainerState, started_at_s: int) -> bool:
-        """Whether a row of the engine's list (whole seconds) tells nothing that the last observation didn't."""
+        """Return whether a container list entry (in whole seconds) matches the last observation."""
         before = self._last.get(container_id)
         if before is None or before.state is not state:
             return False
         return state is ContainerState.CREATED or int(before.started_at or 0) == started_at_s
 
     def is_news(self, container_id: ContainerId, action: str, at: float) -> bool:
-        """Whether the engine's event tells of something that was not seen yet."""
+        """Return whether an engine event reports a change that has not been observed yet."""
         before = self._last.get(container_id)
         if action == "remove":
-            return before is not None  # of one that is known to be gone, its end was told
+            return before is not None  # an untracked container's exit has already been reported
         if before is None or before.started_at is None:
             return True
         if action == "died":

@@ -1,8 +1,7 @@
-"""The engine's list of a node's containers, also where one of them makes the engine refuse the list.
+"""List a node's containers even when one broken container makes Podman's list call fail.
 
-Podman gathers figures of all containers for it, and gives up at the first that it can't read, as one whose network
-namespace is gone. The others would be unknown then, to a node that can do nothing without knowing them. So the list is
-asked for in parts, by the first digits of ids, until the odd one is alone: that one is inspected, which works.
+Podman gives up at the first container that it cannot read, such as one whose network namespace is gone. The list is
+then requested in parts by id prefix until the broken container is isolated, and that one is inspected instead.
 """
 
 import asyncio
@@ -17,19 +16,21 @@ from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
 DIGITS = "0123456789abcdef"
 DIGITS_MAX = 4
 ODD_MAX = 8
-"""Where more parts than these are refused, it is not for single containers."""
+"""If more parts than this fail, the cause is not a few broken containers."""
 
 log = structlog.get_logger()
 
 
 class ContainerListing:
+    """Container lister that works around individual unreadable containers."""
+
     def __init__(self, engine: Engine, labels: list[str]) -> None:
         self._engine, self._labels = engine, labels
         self._refusal = ""
-        """Told already."""
+        """The last error logged, to avoid repeating it."""
 
     async def rows(self) -> list[Row]:
-        """Raises `RuntimeUnavailable`."""
+        """List this node's containers. Raises `RuntimeUnavailable`."""
         try:
             rows = await self._part("")
         except EngineRefused as refused:
@@ -41,28 +42,28 @@ class ContainerListing:
         return rows
 
     async def _part(self, digits: str) -> list[Row]:
-        """Of those whose ids begin so."""
+        """List the containers whose ids start with `digits`."""
         return await self._engine.list_containers(self._labels, digits)
 
     async def _parts(self, digits: str, refused: EngineRefused) -> list[Row]:
         parts = [digits + digit for digit in DIGITS]
-        answers = await asyncio.gather(*map(self._part, parts), return_exceptions=True)
-        if sum(isinstance(answer, EngineRefused) for answer in answers) > ODD_MAX or len(digits) == DIGITS_MAX:
+        results = await asyncio.gather(*map(self._part, parts), return_exceptions=True)
+        if sum(isinstance(result, EngineRefused) for result in results) > ODD_MAX or len(digits) == DIGITS_MAX:
             raise RuntimeUnavailable(RUNTIME_NAME, str(refused))
         rows: list[Row] = []
-        for part, answer in zip(parts, answers, strict=True):
-            match answer:
+        for part, result in zip(parts, results, strict=True):
+            match result:
                 case EngineRefused():
-                    rows += await self._odd(part, answer)
+                    rows += await self._odd(part, result)
                 case BaseException():
-                    raise answer
+                    raise result
                 case _:
-                    rows += answer
+                    rows += result
         return rows
 
     async def _odd(self, digits: str, refused: EngineRefused) -> list[Row]:
         try:
             inspected = await self._engine.inspect_container(digits)
-        except (EngineRefused, NoSuchContainer):  # several begin so, or it has just gone
+        except (EngineRefused, NoSuchContainer):  # the prefix is ambiguous, or the container was just removed
             return await self._parts(digits, refused)
         return [inspected.row()]

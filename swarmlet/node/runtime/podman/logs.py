@@ -1,7 +1,7 @@
-"""A container's log: from conmon's file where the agent can read that, else from the engine.
+"""Read container logs from conmon's file if the agent has access, otherwise through the engine.
 
-The engine's own stream does not say when a rotation has cost it lines. Reading the file also takes no lock of the
-engine, so it does not delay a restart.
+The file is preferred because the engine's stream does not report lines lost to rotation, and because reading it takes
+no engine lock that could delay a restart.
 """
 
 import asyncio
@@ -20,20 +20,22 @@ from swarmlet.node.runtime.podman.streams import log_lines
 async def container_log(
     engine: Engine, observer: Observer, container_id: ContainerId, tail: int | None, follow: bool
 ) -> AsyncGenerator[LogLine, None]:
+    """Yield the last `tail` log lines (None for all), then, with `follow`, new ones until the container exits."""
+
     def running() -> bool:
         last = observer.ledger.last(container_id)
         return last is not None and last.running and not engine.is_closed
 
-    seen = observer.ledger.last(container_id)
-    if seen is None or not await asyncio.to_thread(os.access, seen.log_path, os.R_OK):
-        seen = await observer.refresh(container_id)
-    if seen.state is ContainerState.CREATED:
+    observation = observer.ledger.last(container_id)
+    if observation is None or not await asyncio.to_thread(os.access, observation.log_path, os.R_OK):
+        observation = await observer.refresh(container_id)
+    if observation.state is ContainerState.CREATED:
         return
-    if await asyncio.to_thread(os.access, seen.log_path, os.R_OK):
-        async with aclosing(read_lines(Path(seen.log_path), tail, follow, running)) as lines:
+    if await asyncio.to_thread(os.access, observation.log_path, os.R_OK):
+        async with aclosing(read_lines(Path(observation.log_path), tail, follow, running)) as lines:
             async for line in lines:
                 yield line
         return
-    async with engine.streams.logs(container_id, tail, follow and seen.running) as reader:
+    async with engine.streams.logs(container_id, tail, follow and observation.running) as reader:
         async for line in log_lines(reader):
             yield line

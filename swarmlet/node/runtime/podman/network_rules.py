@@ -1,11 +1,11 @@
-"""Firewall rules by which containers reach others, kept where somebody removes them.
+"""Restore the firewall rules for outbound container traffic after something removes them.
 
-Podman programs a network's rules when a container joins it, and never looks again: `nft flush ruleset`, or a firewall
-that is loaded anew, cuts all running containers off from other hosts, and nothing says so. Its API can't renew them,
-but whenever another container joins, all of the network's rules are programmed: an empty pod does so for a moment.
+Podman installs a network's rules when a container joins and never rechecks them, so `nft flush ruleset` or a firewall
+reload silently cuts containers off. Its API cannot reload the rules, but any joining container reinstalls them, so a
+temporary empty pod is used.
 
-Whether they are there is read from the kernel by `nft`. Where that is missing, or time after time shows no such rules
-though a pod has just joined (another firewall holds them), nothing is known and nothing is done.
+The rules are read with `nft`. Nothing is done if `nft` is missing, or if it repeatedly shows no rules right after a pod
+has joined (another firewall backend holds them).
 """
 
 import asyncio
@@ -23,24 +23,26 @@ from swarmlet.node.runtime.podman.pods import Pods
 
 READ_WITHIN_S = 10.0
 IN_VAIN_MAX = 3
-"""Attempts in a row. One says little: a firewall that is being loaded may flush the rules again at that moment."""
+"""Consecutive failed repairs before giving up. One is not enough: a reloading firewall may flush again."""
 OWN = " swarmlet_"
-"""In the names of tables by which agents lead their tasks' connections."""
+"""Marks the names of swarmlet's own nftables tables."""
 Subnets = tuple[str, ...]
 
 log = structlog.get_logger()
 
 
 class NetworkRules:
+    """Repairer of Podman's firewall rules for the networks in use."""
+
     def __init__(self, engine: Engine, pods: Pods, addresses: Callable[[], Collection[str]]) -> None:
-        """`addresses`: those of running containers; the rules of a network go with its last one."""
+        """`addresses` returns the IPs of running containers; a network has rules only while it has one."""
         self._engine, self._pods, self._addresses = engine, pods, addresses
         self._known: dict[str, Subnets] = {}
-        """The engine's networks."""
+        """Subnets by Podman network name."""
         self._in_vain = 0
 
     async def mend(self) -> bool:
-        """Whether they had been removed. Raises `NetworkCut`, and the engine's errors."""
+        """Restore missing rules and return whether any were restored. Raises `NetworkCut` and engine errors."""
         if self._in_vain >= IN_VAIN_MAX:
             return False
         cut, unseen = await _cut_off(await self._in_use()), list[str]()
@@ -58,10 +60,12 @@ class NetworkRules:
     async def _in_use(self) -> dict[str, Subnets]:
         addresses = self._addresses()
         if not all(any(map(_has(address), self._known.values())) for address in addresses):
-            found = await self._engine.list_networks()
-            self._known = {network.name: tuple(each.subnet for each in network.subnets) for network in found}
+            networks = await self._engine.list_networks()
+            self._known = {network.name: tuple(subnet.subnet for subnet in network.subnets) for network in networks}
         return {
-            name: subnets for name, subnets in self._known.items() if any(_has(each)(subnets) for each in addresses)
+            name: subnets
+            for name, subnets in self._known.items()
+            if any(_has(address)(subnets) for address in addresses)
         }
 
 
@@ -71,7 +75,7 @@ def _has(address: str) -> Callable[[Subnets], bool]:
 
 
 async def _cut_off(networks: Mapping[str, Subnets]) -> dict[str, Subnets]:
-    """Those whose containers have no way out; none where that can't be read."""
+    """Return the networks whose outbound rules are missing, or none if the ruleset is unreadable."""
     rules = await _ruleset() if networks else None
     if rules is None:
         return {}
@@ -79,7 +83,7 @@ async def _cut_off(networks: Mapping[str, Subnets]) -> dict[str, Subnets]:
 
 
 def has_way_out(ruleset: str, subnet: str) -> bool:
-    """Whether a chain of its own is entered for what comes from a network, as all versions of netavark have it."""
+    """Return whether the ruleset jumps to a chain for traffic from `subnet`, as all netavark versions do."""
     tables = (
         table for table in re.split(r"^table ", ruleset, flags=re.MULTILINE) if OWN not in table.partition("{")[0]
     )

@@ -1,10 +1,9 @@
-"""The engine's networks that containers are on: one of this node's own subnet, or the engine's default.
+"""Manage the Podman network for containers: one on this node's subnet, or the engine's default.
 
-Rules:
-- A subnet's network is made with its first container, and again where somebody has removed it (`podman network prune`).
-- The engine refuses a subnet that its host uses already. Containers get the default network then: all works but what
-  other nodes do with their own addresses.
-- Nobody sends to a link that is gone (`settle_bridges`). Engines with netavark 1.4 leave that to ARP's time-outs.
+- The subnet's network is created with its first container, and again after removal (`podman network prune`).
+- The engine rejects a subnet that the host already uses. Containers then get the default network, where everything
+  works except that other nodes cannot use their IPs.
+- `settle_bridges` prevents traffic to stale MAC addresses, which netavark 1.4 leaves to ARP timeouts.
 """
 
 import asyncio
@@ -25,20 +24,19 @@ from swarmlet.node.runtime.podman.errors import EngineRefused
 
 IPV6 = Path("/proc/sys/net/ipv6")
 DEFAULT = "podman"
-"""It is always there."""
+"""Podman's default network, which always exists."""
 
 IN_USE = "already used"
-"""What the engine says of a subnet that the host has."""
+"""The engine's error for a subnet that the host already uses."""
 OWN_LINKS = "sw-"
-"""What the names of their bridges begin with."""
+"""Name prefix of swarmlet's bridges."""
 OWN_BRIDGE = re.compile(rf"{OWN_LINKS}\d+-\d+-\d+")
 
 WITHOUT_IPV6 = {"net.ipv6.conf.eth0.disable_ipv6": "1"}
-"""Our networks have IPv4 alone. By the link-local addresses that the kernel gives to each link all the same, tasks
-could reach each other past the rules for their networks."""
+"""Our networks are IPv4 only. IPv6 link-local addresses would let tasks bypass network policy."""
 
 ANY_PORT = {"net.ipv4.ip_unprivileged_port_start": "0"}
-"""Whoever a program runs as, it may listen at port 80: Docker has it so, and images rely on it."""
+"""Let any user listen on low ports such as 80. Docker does this, and images rely on it."""
 
 SIOCGIFHWADDR, SIOCSIFHWADDR, IFREQ = 0x8927, 0x8924, struct.Struct("16s24x")
 """See netdevice(7)."""
@@ -47,18 +45,23 @@ log = structlog.get_logger()
 
 
 class StackNetworks:
+    """Manager of the bridge networks that this node's containers join."""
+
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._refused: dict[str, str] = {}
-        """Subnets, and what the engine has against them."""
+        """The engine's error for each rejected subnet."""
         self._has_told_unsettled = False
 
     def sysctls(self, network: str) -> dict[str, str]:
-        """Of a container, or of a pod, that is on this network alone."""
+        """Return the sysctls for a container or pod that is attached only to this network."""
         return ANY_PORT | (WITHOUT_IPV6 if network != DEFAULT and IPV6.exists() else {})
 
     async def name_of(self, subnet: str) -> str:
-        """The network for containers that are made now; empty stands for the default. Raises `EngineRefused`."""
+        """Return the name of a subnet's network, creating it if needed. Raises `EngineRefused`.
+
+        An empty or rejected subnet gives the default network.
+        """
         if not subnet:
             return DEFAULT
         name = f"swarmlet-{subnet.partition('/')[0]}"
@@ -68,7 +71,7 @@ class StackNetworks:
         try:
             await self._engine.create_bridge_network(name, link, subnet)
         except EngineRefused as refused:
-            # Another container may have wanted it at the same moment.
+            # Another container's creation may have raced with this one.
             if not await self._engine.has_network(name):
                 if IN_USE not in str(refused):
                     raise
@@ -78,28 +81,28 @@ class StackNetworks:
         return name
 
     async def extra_hosts(self, options: ContainerOptions, network: str) -> list[str]:
-        """With an address in place of `host-gateway`, which Podman 4.3 refuses. Raises `EngineRefused`."""
+        """Return `extra_hosts` with `host-gateway` resolved, since Podman 4.3 rejects it. Raises `EngineRefused`."""
         lines = [line.partition(":") for line in options.extra_hosts]
         host = HOST_GATEWAY
         if options.network is not NetworkMode.BRIDGE:
             host = LOOPBACK
-        # Without root a bridge's gateway is not the host: only the engine knows the way there.
+        # In rootless mode the bridge's gateway is not the host, so leave it to the engine.
         elif os.geteuid() == 0 and any(address == HOST_GATEWAY for _, _, address in lines):
-            found = await self._engine.inspect_network(network)
-            host = next((each.gateway for each in found.subnets if each.gateway), HOST_GATEWAY)
+            inspected = await self._engine.inspect_network(network)
+            host = next((subnet.gateway for subnet in inspected.subnets if subnet.gateway), HOST_GATEWAY)
         return [f"{name}:{host if address == HOST_GATEWAY else address}" for name, _, address in lines]
 
     async def settle_bridges(self) -> None:
-        """After a container has started. Each bridge of ours is given the link address (MAC) that it has.
+        """Pin each of our bridges to its current MAC address. Call this after a container starts.
 
-        The kernel then keeps that address. Else a bridge has that of one of its containers, and when this one ends, the
-        others go on sending there for half a minute (containers/netavark#833). The kernel also forgets whom it knew on
-        the bridge, so a new container is not sought at the link of one that had its address before (moby/moby#36069).
+        An unpinned bridge uses a container's MAC, and when that container exits the others keep sending to it for 30 s
+        (containers/netavark#833). Setting the MAC also flushes the neighbour cache, so a reused IP does not resolve to
+        its previous container (moby/moby#36069).
         """
         try:
-            await asyncio.to_thread(_set_link_addresses)  # it waits while the kernel takes any other link down
+            await asyncio.to_thread(_set_link_addresses)  # blocks while the kernel takes any link down
         except OSError as error:
-            is_gone = error.errno == errno.ENODEV  # with its last container
+            is_gone = error.errno == errno.ENODEV  # removed with its last container
             if not is_gone and not self._has_told_unsettled:
                 self._has_told_unsettled = True
                 log.warning("podman.bridge_not_settled", problem=error.strerror, hint="it needs CAP_NET_ADMIN")
